@@ -152,6 +152,20 @@ def address() -> None:
     pair(server, socket.gethostname())
 
 
+def remembered() -> None:
+    """Listen on the first address and connect to it in every step, as Ray does. Another program there has port 29501."""
+    first = socket.gethostbyname(socket.gethostname())
+    lasting = socket.create_server((first, 29500))
+    for _ in steps():
+        for host, family in ((first, socket.AF_INET), (f"::ffff:{first}", socket.AF_INET6)):
+            new = socket.create_server((host, 0), family=family, dualstack_ipv6=family == socket.AF_INET6)
+            for server in (lasting, new):
+                ping, pong = pair(server, host)
+                ping.sendall(b"x")
+                assert pong.recv(1) == b"x"
+    socket.create_connection((first, 29501)).close()
+
+
 def renamed() -> None:
     """Read two files, of which one is renamed and one grows while the job waits for a node."""
     with Path("input").open() as moved, Path("growing").open() as growing:

@@ -254,6 +254,23 @@ fn a_job_gets_the_next_nodes_address_and_passes_over_one_that_has_its_port() {
 }
 
 #[test]
+fn a_jobs_first_address_leads_to_its_own_node_except_for_the_ports_of_others() {
+    let network = Network::new();
+    let cluster = start_cluster("3");
+    let machines = [1, 2, 3].map(|number| network.machine(&cluster, &format!("n{number}"), number));
+    let _other_program = machines[0].within(|| TcpListener::bind("0.0.0.0:29501").unwrap());
+
+    let job = start_program(&cluster, "remembered", &[]);
+    for (from, to) in [("n1", "n2"), ("n2", "n3")] {
+        let said = gpun(&cluster, &format!("drain --now --node {from}"));
+        assert_contains_in_order(&said, &[&format!("continues on {to}.")]);
+        cluster.wait_more_lines("remembered", 3);
+    }
+    let notices = finish(&cluster, job, "remembered", 1).notices;
+    assert!(!notices.contains("first address"), "{notices}");
+}
+
+#[test]
 fn a_shell_follows_its_job_with_its_terminal() {
     let cluster = start_cluster("2");
     let mut shell = Terminal::start(&cluster.shell(ALICE, "exec srun --mem=100 --pty bash --norc"), 24, 80);

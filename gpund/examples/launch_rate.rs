@@ -6,7 +6,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -20,8 +19,6 @@ use gpund::launch::spec::{LaunchSpec, Limits, Root};
 use gpund::sys::Linux;
 use gpund::sys::identity::Identity;
 use nix::sys::resource::{UsageWho, getrusage};
-
-static RUNC: LazyLock<PathBuf> = LazyLock::new(|| MachineConfig::default().runtime().expect("runc is installed"));
 
 fn main() -> Result<()> {
     let mut args = std::env::args().skip(1).filter(|a| !a.starts_with('-')).map(|a| a.parse::<u32>());
@@ -79,6 +76,7 @@ struct Bench {
     root: PathBuf,
     shim: PathBuf,
     init: PathBuf,
+    runc: PathBuf,
     cgroup: String,
     next: AtomicU32,
 }
@@ -95,6 +93,7 @@ impl Bench {
             root: root.into(),
             shim,
             init,
+            runc: MachineConfig::default().runtime()?,
             cgroup: format!("/launch_rate_{}", std::process::id()),
             next: AtomicU32::new(1),
         };
@@ -109,7 +108,7 @@ impl Bench {
         let bundle = self.root.join("bare");
         fs::create_dir_all(bundle.join("rootfs"))?;
         fs::copy(&self.init, bundle.join("rootfs/true"))?;
-        if !Command::new(&*RUNC).arg("spec").arg("--bundle").arg(&bundle).status()?.success() {
+        if !Command::new(&self.runc).arg("spec").arg("--bundle").arg(&bundle).status()?.success() {
             bail!("runc spec failed");
         }
         let path = bundle.join("config.json");
@@ -167,7 +166,7 @@ impl Bench {
         fs::write(bundle.join("config.json"), serde_json::to_vec(&config)?)?;
         let pid_file = bundle.join("pid");
         let run = |args: &[&str]| -> Result<()> {
-            let mut command = Command::new(&*RUNC);
+            let mut command = Command::new(&self.runc);
             command.arg("--root").arg(self.root.join("runc")).args(args);
             command.stdin(Stdio::null()).stdout(Stdio::null());
             if !command.status()?.success() {
@@ -203,7 +202,7 @@ impl Bench {
             },
             root: Root::Host { writable: vec![home] },
             cgroup_parent: self.cgroup.clone(),
-            runc: RUNC.clone(),
+            runc: self.runc.clone(),
             runc_root: self.root.join("runc"),
             share: self.root.join("share"),
             init: self.init.clone(),

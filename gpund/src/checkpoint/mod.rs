@@ -49,6 +49,7 @@ mod dump;
 mod earlier_nodes;
 mod entry_watch;
 pub(crate) mod fallback;
+mod first_addresses;
 pub(crate) mod forecast;
 mod foreign;
 pub mod gpu;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::carried::{self, CarriedFile};
 use super::connections::{self, SavedSocket};
+use super::first_addresses::{self, FirstAddresses};
 use super::held::OpenFiles;
 use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
 use super::local_writes::LocalWrites;
@@ -51,6 +52,7 @@ struct CheckpointNotes {
     connections: Vec<SavedSocket>,
     /// The inodes of the Unix sockets whose connections a restore resets.
     reset_unix_sockets: BTreeSet<u64>,
+    first_addresses: Option<FirstAddresses>,
     local_writes: LocalWrites,
     /// The mount points at which the job saw the node's folders.
     seen_folders: Vec<RawText>,
@@ -90,6 +92,7 @@ pub fn record(
     let notes = CheckpointNotes {
         connections: connections::record(&open, &images)?,
         reset_unix_sockets: unix_connections::record(&open, &images)?,
+        first_addresses: first_addresses::record(dir, spec)?,
         written: record_written_files(&open, &view, purpose, deadline)?,
         carried: carried::record(&open, &view, &images)?,
         local_writes: LocalWrites::record(dir, spec, &root, &open, &view)?,
@@ -173,10 +176,14 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     optional::remove_absent_mounts(&images, &view, &notes.shared_devices)?;
     let unfollowed = notes.local_writes.check(dir, spec, &view)?;
     ports::adapt(&mut files, spec)?;
+    let not_redirected = match &notes.first_addresses {
+        Some(first) => first_addresses::redirect(first, dir, spec)?,
+        None => None,
+    };
     let rolled_back = written::roll_back(&notes.written, &view, spec)?;
     // A sealed job's notes come from another lab, which must not learn what this machine has.
     let lost = if spec.sealed.is_some() { None } else { lost_folders::notice(&notes.seen_folders, dir, spec, &view) };
-    for notice in rolled_back.into_iter().chain(lost).chain(unfollowed) {
+    for notice in rolled_back.into_iter().chain(lost).chain(unfollowed).chain(not_redirected) {
         let mut notice_file = File::options().append(true).create(true).open(dir.notice())?;
         writeln!(notice_file, "{}: {notice}", spec.signature())?;
     }

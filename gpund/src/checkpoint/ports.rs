@@ -71,13 +71,13 @@ fn address_from_words(words: impl Iterator<Item = u64>) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes.as_slice()).ok().map(IpAddr::from)
 }
 
-fn address_to_words(address: IpAddr) -> Vec<u64> {
+pub(super) fn address_words(address: IpAddr) -> Vec<u32> {
     let bytes = match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
     let (words, _) = bytes.as_chunks();
-    words.iter().map(|word| u32::from_ne_bytes(*word).into()).collect()
+    words.iter().map(|word| u32::from_ne_bytes(*word)).collect()
 }
 
 /// Returns the loopback address of the same form as `address`: IPv4, IPv4 mapped into IPv6, or IPv6.
@@ -89,16 +89,42 @@ pub fn loopback_like(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns the address that replaces one of the job's previous node. A listener gets this node's `own` address, and so
-/// is open to the same network as before.
+/// Returns the address that replaces one of the job's previous node.
 fn replacement_address(old: IpAddr, own: Option<IpAddr>, is_listener: bool) -> IpAddr {
+    match old {
+        _ if is_listener => listening_address(old, own),
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Returns this node's `own` address in the form of `old`, so that a listener is open to the same network as before.
+pub(super) fn listening_address(old: IpAddr, own: Option<IpAddr>) -> IpAddr {
     match (old, own) {
-        (IpAddr::V4(_), _) if !is_listener => Ipv4Addr::UNSPECIFIED.into(),
-        (IpAddr::V6(_), _) if !is_listener => Ipv6Addr::UNSPECIFIED.into(),
         (IpAddr::V6(_), Some(IpAddr::V4(own))) => own.to_ipv6_mapped().into(),
         (_, Some(own)) if own.is_ipv4() == old.is_ipv4() => own,
         _ => loopback_like(old),
     }
+}
+
+/// Returns whether this machine lacks the address, which a trial bind tells.
+pub(super) fn is_foreign(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
+/// The local end of a socket in CRIU's images.
+pub(super) struct BoundAddress {
+    pub address: IpAddr,
+    pub port: u16,
+    pub is_listener: bool,
+}
+
+pub(super) fn bound_address(socket: &Message) -> Option<BoundAddress> {
+    Some(BoundAddress {
+        address: address_from_words(socket.numbers(inet::ADDRESS))?,
+        port: socket.number(inet::PORT).and_then(|port| u16::try_from(port).ok()).unwrap_or(0),
+        is_listener: socket.number(inet::STATE) == Some(state::LISTEN.into()),
+    })
 }
 
 /// Assigns addresses of this machine to the sockets in `files`, and waits for ports that will be free soon. Fails if
@@ -121,14 +147,10 @@ fn rename_cuda_socket(socket: &mut Message) {
 }
 
 fn adapt_socket(socket: &mut Message, spec: &LaunchSpec, deadline: Instant) -> io::Result<()> {
-    let port = socket.number(inet::PORT).and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
-    let Some(mut address) = address_from_words(socket.numbers(inet::ADDRESS)) else { return Ok(()) };
-    let is_listener = socket.number(inet::STATE) == Some(state::LISTEN.into());
-    // A trial bind tells whether this machine has the address.
-    let is_foreign = UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
-    if is_foreign {
+    let Some(BoundAddress { mut address, port, is_listener }) = bound_address(socket) else { return Ok(()) };
+    if is_foreign(address) {
         address = replacement_address(address, spec.own_address(), is_listener);
-        socket.set_numbers(inet::ADDRESS, address_to_words(address));
+        socket.set_numbers(inet::ADDRESS, address_words(address).into_iter().map(u64::from));
     }
     if is_listener {
         wait_for_port(address, port, deadline)?;
@@ -186,7 +208,7 @@ mod tests {
         ] {
             let new = replacement_address(old.parse().unwrap(), own.map(|own| own.parse().unwrap()), listens);
             assert_eq!(new.to_string(), expected);
-            assert_eq!(address_from_words(address_to_words(new).into_iter()), Some(new));
+            assert_eq!(address_from_words(address_words(new).into_iter().map(u64::from)), Some(new));
         }
     }
 }

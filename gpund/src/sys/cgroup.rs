@@ -115,6 +115,11 @@ impl Cgroups {
         mounts.map(|mount| group_folder(mount, group)).collect()
     }
 
+    /// Returns a group's folder in v2, which may be mounted beside v1.
+    pub(crate) fn v2_folder(&self, group: &str) -> Option<PathBuf> {
+        Some(group_folder(self.v2.as_ref()?, group))
+    }
+
     /// Returns a group's folder in the hierarchy that has the controller, or `None` if that is not mounted.
     pub fn folder(&self, controller: &str, group: &str) -> Option<PathBuf> {
         let mount = match self.v1.iter().find(|hierarchy| hierarchy.has(controller)) {

@@ -14,6 +14,7 @@ use nix::errno::Errno;
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
 
+use super::ebpf::{Hook, Instruction};
 use super::raw;
 
 /// Takes ownership of the descriptor that a system call returned.
@@ -111,33 +112,37 @@ pub fn reset_cpu_affinity() -> io::Result<()> {
     check(unsafe { syscall(libc::SYS_sched_setaffinity, 0, size_of_val(&all_cpus), all_cpus.as_ptr()) })
 }
 
-/// Attaches an eBPF program that decides which devices a cgroup v2 may use. Its children may add their own programs.
-pub fn limit_devices(group: &Path, program: &[[u8; 8]]) -> io::Result<()> {
+/// Attaches an eBPF program to a cgroup v2. It also runs for the group's children, which may add their own programs.
+pub fn attach_program(group: &Path, hook: Hook, program: &[Instruction]) -> io::Result<()> {
     const LOAD: u32 = 5;
     const ATTACH: u32 = 8;
     const DEVICE_PROGRAM: u32 = 15;
-    const TO_DEVICES: u32 = 6;
+    const SOCKET_ADDRESS_PROGRAM: u32 = 18;
     const ALLOW_MULTI: u32 = 2;
     #[repr(C)]
     struct LoadRequest {
         program_type: u32,
         length: u32,
-        instructions: *const [u8; 8],
+        instructions: *const Instruction,
         license: *const libc::c_char,
+        unused: [u32; 11],
+        hook: u32,
     }
     let group = File::open(group)?;
     let length = u32::try_from(program.len()).map_err(io::Error::other)?;
     let load = LoadRequest {
-        program_type: DEVICE_PROGRAM,
+        program_type: if hook == Hook::Device { DEVICE_PROGRAM } else { SOCKET_ADDRESS_PROGRAM },
         length,
         instructions: program.as_ptr(),
         license: c"Apache-2.0".as_ptr(),
+        unused: [0; 11],
+        hook: hook as u32,
     };
     // SAFETY: both requests are the beginnings of `bpf_attr` with these sizes, and all they point to lives through
     // the calls. The first call returns a new descriptor.
     unsafe {
         let loaded = owned(syscall(libc::SYS_bpf, LOAD, &raw const load, size_of::<LoadRequest>()))?;
-        let attach = [group.as_raw_fd() as u32, loaded.as_raw_fd() as u32, TO_DEVICES, ALLOW_MULTI];
+        let attach = [group.as_raw_fd() as u32, loaded.as_raw_fd() as u32, hook as u32, ALLOW_MULTI];
         check(syscall(libc::SYS_bpf, ATTACH, attach.as_ptr(), size_of_val(&attach)))
     }
 }

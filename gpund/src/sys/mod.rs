@@ -9,6 +9,7 @@ pub mod clock;
 pub(crate) mod confine;
 pub mod cuda;
 pub mod device;
+pub(crate) mod ebpf;
 pub mod firewall;
 pub(crate) mod fuse;
 pub mod identity;

@@ -5,6 +5,7 @@ use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter
 
 use super::config::{AllowedDevice, Argument, DeviceKind, Seccomp};
 use crate::sys::device::USUAL;
+use crate::sys::ebpf::{CONTEXT, Instruction, exit_with, instruction, opcode};
 
 /// The calling conventions of x86-64 machines.
 const ARCHITECTURES: [&str; 3] = ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"];
@@ -133,40 +134,24 @@ pub fn device_rules(allowed: &[AllowedDevice]) -> Vec<String> {
     rules
 }
 
-/// The operation codes of eBPF that the device program uses.
-mod opcode {
-    pub const LOAD: u8 = 0x61;
-    pub const COPY: u8 = 0xbf;
-    pub const SET: u8 = 0xb7;
-    pub const AND: u8 = 0x57;
-    pub const SHIFT_RIGHT: u8 = 0x77;
-    pub const SKIP_UNLESS_EQUAL: u8 = 0x55;
-    pub const EXIT: u8 = 0x95;
-}
-
-/// The registers of the device program, named for their contents. The kernel fixes the first two.
+/// The registers of the device program, named for their contents.
 mod register {
-    pub const RESULT: u8 = 0;
-    /// Points to the kernel's `bpf_cgroup_dev_ctx`.
-    pub const CONTEXT: u8 = 1;
     pub const KIND: u8 = 2;
     pub const ACCESS: u8 = 3;
     pub const MAJOR: u8 = 4;
     pub const MINOR: u8 = 5;
 }
 
-type EbpfInstruction = [u8; 8];
-
 /// Returns the eBPF program for cgroup v2. It has the rules of [`device_rules`], except the one for 10:200.
-pub fn device_program(allowed: &[AllowedDevice]) -> Vec<EbpfInstruction> {
+pub fn device_program(allowed: &[AllowedDevice]) -> Vec<Instruction> {
     const ACCESS_MKNOD: u32 = 1;
     const KIND_BLOCK: u32 = 1;
     const KIND_CHARACTER: u32 = 2;
-    // The first field of the context has the device's kind in its low half, and the access in its high half.
+    // The first field of `bpf_cgroup_dev_ctx` has the device's kind in its low half, and the access in its high half.
     let mut program = vec![
-        instruction(opcode::LOAD, register::KIND, register::CONTEXT, 0, 0),
-        instruction(opcode::LOAD, register::MAJOR, register::CONTEXT, 4, 0),
-        instruction(opcode::LOAD, register::MINOR, register::CONTEXT, 8, 0),
+        instruction(opcode::LOAD, register::KIND, CONTEXT, 0, 0),
+        instruction(opcode::LOAD, register::MAJOR, CONTEXT, 4, 0),
+        instruction(opcode::LOAD, register::MINOR, CONTEXT, 8, 0),
         instruction(opcode::COPY, register::ACCESS, register::KIND, 0, 0),
         instruction(opcode::AND, register::KIND, 0, 0, 0xffff),
         instruction(opcode::SHIFT_RIGHT, register::ACCESS, 0, 0, 16),
@@ -192,24 +177,13 @@ pub fn device_program(allowed: &[AllowedDevice]) -> Vec<EbpfInstruction> {
 }
 
 /// Appends instructions that allow the access if each register has its value, and otherwise continue after them.
-fn allow_if_equal(program: &mut Vec<EbpfInstruction>, conditions: &[(u8, u32)]) {
+fn allow_if_equal(program: &mut Vec<Instruction>, conditions: &[(u8, u32)]) {
     let allow = exit_with(1);
     for (index, (register, value)) in conditions.iter().enumerate() {
         let remaining = conditions.len() - index - 1 + allow.len();
         program.push(instruction(opcode::SKIP_UNLESS_EQUAL, *register, 0, remaining as u16, *value));
     }
     program.extend(allow);
-}
-
-fn exit_with(result: u32) -> [EbpfInstruction; 2] {
-    [instruction(opcode::SET, register::RESULT, 0, 0, result), instruction(opcode::EXIT, 0, 0, 0, 0)]
-}
-
-fn instruction(opcode: u8, destination: u8, source: u8, offset: u16, value: u32) -> EbpfInstruction {
-    let mut bytes = [opcode, source << 4 | destination, 0, 0, 0, 0, 0, 0];
-    bytes[2..4].copy_from_slice(&offset.to_le_bytes());
-    bytes[4..].copy_from_slice(&value.to_le_bytes());
-    bytes
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use super::config::{Cpu, Memory, Resources};
 use super::{filters, with_path};
 use crate::sys::cgroup::Cgroups;
+use crate::sys::ebpf::Hook;
 use crate::sys::{Sys, confine, ensure_dirs};
 
 /// The controllers of cgroup v1 that every container joins, with or without a limit. Each further hierarchy would
@@ -119,7 +120,7 @@ pub fn create(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resourc
                 enable(sys, &folder, controller);
             }
             let program = filters::device_program(&resources.devices);
-            confine::limit_devices(&folder, &program).map_err(with_path(&folder))?;
+            confine::attach_program(&folder, Hook::Device, &program).map_err(with_path(&folder))?;
         } else if cgroups.folder("cpuset", group).as_ref() == Some(&folder) {
             inherit(sys, &folder, "cpuset.cpus")?;
             inherit(sys, &folder, "cpuset.mems")?;

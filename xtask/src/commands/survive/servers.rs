@@ -36,6 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
     GoServer,
+    Ray,
     Jax,
     NextflowTask,
 }
@@ -44,6 +45,7 @@ impl Program {
     fn description(self) -> &'static str {
         match self {
             Self::GoServer => "between machines: Caddy, a Go server",
+            Self::Ray => "between machines: Ray with new actors after the move",
             Self::Jax => "between machines: JAX with two tasks and a pause of 90 s",
             Self::NextflowTask => "between machines: a task polled as by Nextflow, with a wait of six minutes",
         }
@@ -52,7 +54,7 @@ impl Program {
     /// Returns how long the saved job finds no node.
     fn pause(self) -> Duration {
         Duration::from_secs(match self {
-            Self::GoServer => 0,
+            Self::GoServer | Self::Ray => 0,
             Self::Jax => 90,
             Self::NextflowTask => 360,
         })
@@ -61,6 +63,7 @@ impl Program {
     fn sbatch_options(self) -> &'static [&'static str] {
         match self {
             Self::GoServer => &["--wrap", CADDY_SCRIPT],
+            Self::Ray => &["--wrap=venv/bin/python ray_actors.py"],
             Self::Jax => &["--ntasks=2", "--wrap=srun venv/bin/python jax_tasks.py"],
             Self::NextflowTask => &[
                 "--no-requeue",
@@ -77,19 +80,22 @@ impl Program {
                 install_from_conda_forge(tools, &["caddy"])?;
                 Ok(fs::copy(tools.join("bin/caddy"), work.join("caddy")).map(drop)?)
             }
-            Self::Jax => {
-                fs::copy(sources.join("jax_tasks.py"), work.join("jax_tasks.py"))?;
-                context::run(Command::new(PYTHON).args(["-m", "venv"]).arg(work.join("venv")))?;
-                context::run(Command::new(work.join("venv/bin/pip")).args(["install", "--quiet", "jax==0.10.*"]))
-            }
+            Self::Ray => install_python_program(sources, "ray_actors.py", "ray==2.61.*", work),
+            Self::Jax => install_python_program(sources, "jax_tasks.py", "jax==0.10.*", work),
             Self::NextflowTask => Ok(()),
         }
     }
 }
 
+fn install_python_program(sources: &Path, script: &str, requirement: &str, work: &Path) -> Result<()> {
+    fs::copy(sources.join(script), work.join(script))?;
+    context::run(Command::new(PYTHON).args(["-m", "venv"]).arg(work.join("venv")))?;
+    context::run(Command::new(work.join("venv/bin/pip")).args(["install", "--quiet", requirement]))
+}
+
 /// Returns the programs whose description contains `filter`.
 pub(super) fn select(filter: &str) -> Vec<Program> {
-    let all = [Program::GoServer, Program::Jax, Program::NextflowTask];
+    let all = [Program::GoServer, Program::Ray, Program::Jax, Program::NextflowTask];
     all.into_iter().filter(|program| program.description().contains(filter)).collect()
 }
 
