@@ -63,7 +63,7 @@ impl Program {
     fn sbatch_options(self) -> &'static [&'static str] {
         match self {
             Self::GoServer => &["--wrap", CADDY_SCRIPT],
-            Self::Ray => &["--wrap=venv/bin/python ray_actors.py"],
+            Self::Ray => &["--wrap=RAY_AUTH_MODE=disabled venv/bin/python ray_actors.py"],
             Self::Jax => &["--ntasks=2", "--wrap=srun venv/bin/python jax_tasks.py"],
             Self::NextflowTask => &[
                 "--no-requeue",
