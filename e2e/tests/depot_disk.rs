@@ -72,6 +72,17 @@ impl Site {
     }
 }
 
+/// Checks that `gpun status` and the metrics have the size of the nodes' disk, and less room than that.
+fn assert_node_disk_is_shown(site: &Site) {
+    let status: serde_json::Value = serde_json::from_str(&site.cluster.sh(User::Root, "gpun status --json")).unwrap();
+    let [size, room] = ["bytes", "room_bytes"].map(|key| status["node_disk"][key].as_u64().unwrap());
+    assert!(room < size, "{status}");
+    assert!(site.cluster.sh(User::Root, "gpun status").contains("\nThis machine's disk: room for "));
+    let metrics = site.metrics();
+    assert!(metrics.contains(&format!("\ngpunion_node_disk_bytes{{node=\"n2\"}} {size}\n")), "{metrics}");
+    assert!(metrics.contains("\ngpunion_node_disk_room_bytes{node=\"n2\"} "), "{metrics}");
+}
+
 #[test]
 fn unneeded_data_gives_way_to_another_users_work_and_a_full_disk_is_shown() {
     let temp = tempfile::tempdir().unwrap();
@@ -108,6 +119,7 @@ fn unneeded_data_gives_way_to_another_users_work_and_a_full_disk_is_shown() {
     // Operators see that, and who holds the room. Nothing that a job needs can be freed.
     assert!(cluster.sh(User::Root, "gpun status").contains("FULL"));
     assert!(site.metrics().contains("\ngpunion_depot_disk_full 1\n"), "{}", site.metrics());
+    assert_node_disk_is_shown(&site);
     let log = fs::read_to_string(cluster.dir().join("log/gpunctld.log")).unwrap();
     assert!(log.contains("the depot's disk is full"), "{log}");
     cluster.sh(User::Root, "gpun workspace free --all");

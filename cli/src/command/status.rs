@@ -3,6 +3,8 @@
 use anyhow::ensure;
 use clap::Args;
 use gpun_compat::text::{gres, memory, printable::printable, time};
+use gpun_depot::size;
+use gpun_disk::{Account, Need};
 use gpun_proto::{
     core::{
         job::{ArrayRole, JobState},
@@ -83,10 +85,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let depot = depot_copy::keeper_state(&cluster::dir());
     let depot_disk = depot.as_ref().and_then(|depot| depot.disk);
     let copy = depot.filter(|depot| !depot.location.is_empty());
+    let node_disk = node_disk();
     if args.json {
         let mut status = status_json(&cluster, &nodes, &counts, now_ms);
         status["depot"] = copy.as_ref().map_or(Value::Null, depot_copy::json);
         status["depot_disk"] = depot_disk.map_or(Value::Null, depot_copy::disk_json);
+        status["node_disk"] =
+            node_disk.map_or(Value::Null, |disk| json!({ "bytes": disk.size, "room_bytes": disk.room(Need::Leave) }));
         status["drains"] = eviction::local_nodes().iter().map(drain_json).collect();
         out.line(&status.to_string());
         return Ok(0);
@@ -108,8 +113,18 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if let Some(disk) = depot_disk {
         out.line(&depot_copy::disk_line(disk));
     }
+    if let Some(disk) = node_disk {
+        out.line(&format!("This machine's disk: room for {} of {}", size(disk.room(Need::Leave)), size(disk.size)));
+    }
     print_lab_standings(&mut client, out);
     Ok(0)
+}
+
+/// Returns the disk on which this machine's nodes keep their jobs, or `None` if it has no node.
+fn node_disk() -> Option<Account> {
+    let dir = cluster::dir();
+    let names = cluster::local_nodes(&dir).ok()?;
+    gpun_disk::account_of(&dir.join("nodes").join(names.first()?)).ok()
 }
 
 /// Shows this machine's owner whose jobs run here. This comes first, so that it works while no controller can be

@@ -392,6 +392,7 @@ impl Shell {
                 health.readings = readings.filter_map(|reading| decode(reading).ok()).collect();
                 health.load_hundredths = Some(heartbeat.load_hundredths);
                 health.memory_unused = Some(MemoryMib(heartbeat.memory_unused_mib));
+                health.disk = heartbeat.disk;
             }
         }
         self.step_leader(ControlEvent::Heard { node });

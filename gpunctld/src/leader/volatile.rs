@@ -23,6 +23,7 @@ pub struct NodeHealth {
     pub last_contact: TimeMs,
     pub load_hundredths: Option<u32>,
     pub memory_unused: Option<MemoryMib>,
+    pub disk: Option<gpun_proto::pb::NodeDisk>,
     /// The address at which the node serves steps over the network, if it does.
     pub steps_at: Option<SocketAddr>,
     /// The usage of the node's GPUs.

@@ -335,7 +335,7 @@ impl ControllerLink {
                     return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop });
                 }
                 Ok(()) = self.offer.changed() => return Err(LinkError::Changed),
-                _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus)))?,
+                _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus, self.node_dir())))?,
             }
         }
     }
@@ -438,9 +438,11 @@ fn send(out: &UnboundedSender<FromNode>, message: from_node::Message) -> Result<
     out.send(FromNode { message: Some(message) }).map_err(|_| LinkError::Closed)
 }
 
-fn health(gpus: &NodeGpus) -> pb::Health {
+fn health(gpus: &NodeGpus, node_dir: &Path) -> pb::Health {
     let health = probe::health();
+    let disk = gpun_disk::account_of(node_dir).inspect_err(|error| tracing::debug!(%error, "cannot measure the disk"));
     pb::Health {
+        disk: disk.ok().map(|disk| pb::NodeDisk { size: disk.size, room: disk.room(gpun_disk::Need::Leave) }),
         gpus: gpus.readings().iter().map(gpun_proto::encode).collect(),
         load_hundredths: health.load_hundredths,
         memory_unused_mib: health.memory_unused_mib,

@@ -340,7 +340,7 @@ fn check_apart(n1: &Machine, n2: &Machine) -> Result<()> {
     )?;
     n1.wait_until("test -z \"$(squeue -h)$(pgrep pasta)\"")?;
     let printed = n1.run(
-        "cd /var/tmp/bobs; head -n 1 out; stat -c %U result; cat result; grep -v : out | awk 'NR > 1 && $0 != NR - 1'",
+        "cd /var/tmp/bobs; grep -v : out | head -n 1; stat -c %U result; cat result; grep -v : out | awk 'NR > 1 && $0 != NR - 1'",
     )?;
     ensure!(
         printed == "bob on n2\nbob\ndata\n",

@@ -1,6 +1,7 @@
 //! Serves metrics for Prometheus, under the names that Slurm 25.11 uses for its own. Only the leader serves them.
 
 mod depot;
+mod disks;
 mod gpus;
 mod page;
 
@@ -101,6 +102,7 @@ fn render_page(
         "/metrics" => {
             write_jobs(&mut page, state);
             write_nodes(&mut page, state);
+            disks::write_disks(&mut page, state, volatile);
             gpus::write_gpus(&mut page, state, volatile);
             write_partitions(&mut page, state);
             write_scheduler(&mut page, stats);
