@@ -59,7 +59,8 @@ fn check_moves(n1: &Machine, n2: &Machine) -> Result<()> {
          sh -c 'nslookup -type=a localhost && : > /tmp/stop'",
     )?;
     n1.wait_until("test -z \"$(squeue -h)\"")?;
-    let printed = n1.run("cd /var/tmp/bobs; grep -v : out | head -n 1; grep -v : out | awk 'NR > 1 && $0 != NR - 1'")?;
+    let printed =
+        n1.run("cd /var/tmp/bobs; grep -v : out | head -n 1; grep -v : out | awk 'NR > 1 && $0 != NR - 1'")?;
     ensure!(printed == "began on n2\n", "the job should have begun once, on n2, and lost no line");
     let result = n1.run("cat /var/tmp/bobs/result /var/tmp/hub/file")?;
     ensure!(result == "data\nold\nnew\nold\n", "the job should have kept its files open, and changed none at home");
