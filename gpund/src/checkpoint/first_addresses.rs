@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::images::{FILES_IMAGE, Image, file};
 use super::ports::{self, state};
-use crate::launch::folder::{JobDir, write_json};
+use crate::launch::folder::{FIRST_ADDRESSES, JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::ebpf::{CONTEXT, Hook, Instruction, exit_with, instruction, opcode};
@@ -40,17 +39,12 @@ pub(super) struct FirstAddresses {
     other_ports: BTreeSet<u16>,
 }
 
-/// Returns the file that passes the addresses from a restore to the job's next dump.
-fn kept_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("first-addresses.json")
-}
-
 /// Returns the addresses for the notes of a dump: those from the job's checkpoint, or else this node's.
 pub(super) fn record(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Option<FirstAddresses>> {
     if spec.sealed.is_some() {
         return Ok(None);
     }
-    match fs::read(kept_file(dir)) {
+    match fs::read(dir.path().join(FIRST_ADDRESSES)) {
         Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes)?)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
@@ -76,7 +70,7 @@ pub(super) fn redirect(first: &FirstAddresses, dir: &JobDir, spec: &LaunchSpec) 
     if spec.sealed.is_some() {
         return Ok(None);
     }
-    write_json(&kept_file(dir), first, false)?;
+    write_json(&dir.path().join(FIRST_ADDRESSES), first, false)?;
     let foreign: Vec<IpAddr> = first.addresses.iter().copied().filter(|address| ports::is_foreign(*address)).collect();
     let Some(example) = foreign.first() else { return Ok(None) };
     let failure = attach_programs(&foreign, &first.other_ports, spec).err();

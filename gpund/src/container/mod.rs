@@ -73,8 +73,9 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The files and folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_ENTRIES: [&str; 18] = [
+const TEMPORARY_ENTRIES: [&str; 19] = [
     SALT,
+    crate::launch::folder::FIRST_ADDRESSES,
     "tmp",
     "vartmp",
     runtime_folder::FOLDER,

@@ -284,6 +284,9 @@ pub(crate) const NOTICE: &str = "notice";
 /// The names of [`JobDir::streams`].
 pub(crate) const STREAMS: [&str; 2] = ["stdout", "stderr"];
 
+/// The file that passes the addresses of a job's first node from a restore to the job's next dump.
+pub(crate) const FIRST_ADDRESSES: &str = "first-addresses.json";
+
 /// The folders in which the runtime's helpers look for programs.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
