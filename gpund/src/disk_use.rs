@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::container::{data, image};
 use crate::sys::tree::{self, DiskUsage};
+use gpund_store::{data, image};
 
 /// A measurement is repeated after this many times as long as it took.
 const REST_FACTOR: u32 = 200;

@@ -24,16 +24,6 @@ pub mod checkpoint {
     pub mod gpu {
         pub use crate::checkpoint::gpu::{run_put_on as on, run_take_off as off};
     }
-
-    pub mod vault {
-        pub use crate::checkpoint::vault::{
-            StoredCheckpoint as Stored, VaultLocation as Place, VaultRateLimit as Pace,
-        };
-
-        pub mod direct {
-            pub use crate::checkpoint::vault::direct::VaultServer as Desk;
-        }
-    }
 }
 
 pub mod config {
@@ -106,25 +96,6 @@ pub mod image {
 
     pub mod manifest {
         pub use crate::{container::image::manifest::*, sys::budget::BadImage};
-    }
-}
-
-pub mod launch {
-    pub mod attempts {
-        pub use crate::launch::attempts::AttemptStore as Disk;
-    }
-
-    pub mod gpus {
-        pub use crate::launch::gpus::{
-            GpuKind as Sort, GpuSet as Found, GpuUnit as Unit, JobGpus as Given, SavePermit as Permit,
-        };
-    }
-
-    pub mod spec {
-        pub use crate::launch::spec::{
-            CheckpointTools as Means, DepotImage as InDepot, MoveFacts as Moves, VaultLocation as Place,
-            VaultRateLimit as Pace,
-        };
     }
 }
 
@@ -259,37 +230,6 @@ pub mod supervise {
         },
         sys::process::hold_init,
     };
-}
-
-pub mod sys {
-    pub use crate::sys::{
-        AttachPoint as Place, FileKind as Kind, ProcessHandle as Held, ReapedChild as Reaped,
-        ignore_not_found as gone_is_fine,
-    };
-
-    pub mod budget {
-        pub use crate::sys::budget::BudgetedReader as Counted;
-    }
-
-    pub mod cgroup {
-        pub use gpun_proto::mountinfo::unescape;
-    }
-
-    pub mod cuda {
-        pub use crate::sys::cuda::{CudaError as Failure, LoadedKernel as Work, ProcessState as State};
-    }
-
-    pub mod pmix {
-        pub use crate::sys::pmix::{MpiProgram as Program, TaskEvents as Told};
-    }
-
-    pub mod probe {
-        pub use crate::sys::probe::{CpuLocation as Place, StatedResources as Stated};
-    }
-
-    pub mod tree {
-        pub use crate::sys::tree::DiskUsage as Amount;
-    }
 }
 
 pub mod vault {

@@ -13,6 +13,7 @@
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
 //! | [`container`] | from a launch to a bundle, and its start |
+//! | [`gpund_store`] | the vault, the caches, and room on the disks |
 //! | [`policy`] | the owner's terms, and what they mean for the guests |
 //! | [`gpu`] | finding and watching GPUs |
 //! | [`launch`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
@@ -28,7 +29,6 @@ pub mod event;
 pub mod eviction;
 mod former;
 pub mod gpu;
-pub mod launch;
 pub mod launcher;
 pub mod measure;
 pub mod network;
@@ -43,8 +43,9 @@ mod sampler;
 pub mod scratch;
 pub mod shim;
 pub mod step;
-pub mod sys;
 pub mod watch;
+
+pub use {gpund_launch as launch, gpund_sys as sys};
 
 #[doc(hidden)]
 pub use former::*;

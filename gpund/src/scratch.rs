@@ -17,8 +17,9 @@ use std::{fs, io};
 use gpun_core::MemoryMib;
 use gpun_disk::Need;
 use gpun_node::shimlink::{Event, ShimCommand};
+use gpund_store::room::NodeStores;
 
-use crate::checkpoint::room::{self, NodeStores};
+use crate::checkpoint::sizes;
 use crate::launch::folder::{CHECKPOINT, DOORS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
@@ -295,7 +296,7 @@ fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Surve
         let requested_bytes = spec.limits.tmp_mib.saturating_mul(1 << 20);
         let mut limit = disk.limit(percent, requested_bytes);
         limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
-        survey.temporary_bytes += room::dump_bytes_on_disk(&dir, &spec);
+        survey.temporary_bytes += sizes::dump_bytes_on_disk(&dir, &spec);
         match tree::measure_without(dir.path(), is_written_by_node, limit) {
             Ok(used) => {
                 let is_sealed = spec.sealed.is_some();

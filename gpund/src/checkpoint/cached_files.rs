@@ -7,9 +7,9 @@ use gpun_depot::client::{Each, Source, is_passing};
 use gpun_depot::unpack::{CachedPaths, ContentCache};
 use gpun_disk::Need;
 use gpun_proto::pb::FileList;
+use gpund_store::data::{Cache, Content};
 
 use super::room::NodeStores;
-use crate::container::data::{Cache, Content};
 use crate::launch::spec::{LaunchSpec, VaultRateLimit};
 
 /// The way to a job's files. As a [`Source`] it bypasses the cache, and makes a connection for each request.

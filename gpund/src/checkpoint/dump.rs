@@ -23,7 +23,7 @@ use super::vault::received;
 use super::view::ContainerView;
 use super::{
     DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes,
-    overlay_watches, page_server, room, swrk, timing, vault_room,
+    overlay_watches, page_server, room, sizes, swrk, timing, vault_room,
 };
 use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
@@ -130,7 +130,7 @@ pub(super) fn dump_into(
 
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     // A job that leaves is killed before its private folders are stored, so they need no copy.
-    let copy_bytes = if is_periodic { room::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
+    let copy_bytes = if is_periodic { sizes::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
     let total_bytes = memory_bytes.saturating_add(copy_bytes);
     let time_left = deadline.saturating_duration_since(Instant::now());
     timing::check_write_time(dir, &spec, memory_bytes, time_left).map_err(cannot_save)?;

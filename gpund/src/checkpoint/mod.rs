@@ -56,7 +56,6 @@ pub mod gpu;
 mod handled_memory;
 pub(crate) mod handover;
 mod held;
-mod images;
 mod in_depot;
 mod injected_code;
 mod kept_ends;
@@ -75,15 +74,14 @@ pub(crate) mod pages_in_memory;
 mod ports;
 mod restore;
 pub(crate) mod retention;
-pub(crate) mod room;
 mod salt;
 mod save;
+pub(crate) mod sizes;
 pub(crate) mod stages;
 mod swrk;
 pub(crate) mod timing;
 mod unix_connections;
 mod unsavable;
-pub mod vault;
 mod vault_room;
 mod view;
 mod watches;
@@ -107,7 +105,10 @@ pub use save::{
 };
 pub(crate) use unsavable::ended_processes;
 
-use crate::container::{data, editors, runtime_folder, scratch_folder};
+pub use gpund_store::vault;
+use gpund_store::{criu_images as images, data, room};
+
+use crate::container::{editors, runtime_folder, scratch_folder};
 
 #[doc(hidden)]
 pub use crate::former::checkpoint::*;

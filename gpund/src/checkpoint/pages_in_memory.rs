@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
 
-use super::vault::pagemap::pages_files;
+use super::vault::pages_files;
 use super::{IMAGES_FOLDER, criu};
 use crate::container::fetched_folder;
 use crate::launch::folder::JobDir;

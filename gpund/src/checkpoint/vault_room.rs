@@ -9,7 +9,7 @@ use super::dump::{cannot_save, image_file_bytes};
 use super::salt::job_salt;
 use super::save::{previous_manifest, private_folders_in};
 use super::vault::{StoreRequest, Vault, is_unreachable};
-use super::{DumpPurpose, gpu, in_depot, room};
+use super::{DumpPurpose, gpu, in_depot, room, sizes};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 
@@ -45,7 +45,7 @@ pub(super) fn check_before_dump(
 
 /// Accepts a depot that does not answer, if the dump may wait for it on this machine's disk.
 fn check_depot(vault: Vault, dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64) -> io::Result<()> {
-    let is_within_cap = |cap| memory_bytes.saturating_add(room::private_bytes(dir)) <= cap;
+    let is_within_cap = |cap| memory_bytes.saturating_add(sizes::private_bytes(dir)) <= cap;
     let (sender, answer) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || sender.send(vault.time().map(drop)).is_ok())?;
     match answer.recv_timeout(DEPOT_WAIT) {
@@ -69,7 +69,7 @@ pub(super) fn claim_before_kill(dir: &JobDir, spec: &LaunchSpec, deadline: Insta
     let claim_room = || {
         let Some(claim) = room::vault_claim(spec, Need::Leave) else { return open(spec)?.time().map(drop) };
         let image_bytes = image_bytes_to_store(dir, spec)?;
-        match claim.reserve(image_bytes.saturating_add(room::private_bytes(dir))) {
+        match claim.reserve(image_bytes.saturating_add(sizes::private_bytes(dir))) {
             Err(error) if NoRoom::of(&error).is_some() => {
                 claim.reserve(image_bytes)?;
                 let halfway = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;

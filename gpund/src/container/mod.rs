@@ -85,7 +85,7 @@ const TEMPORARY_ENTRIES: [&str; 19] = [
     editors::FOLDER,
     "doors",
     "upper",
-    data::CHANGES_FOLDER,
+    gpund_store::data::CHANGES_FOLDER,
     "work",
     OWNED_LAYERS,
     "run",

@@ -21,10 +21,10 @@ use gpun_node::moving::{JournalPosition, JournalReader};
 use gpun_proto::mountinfo;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
+use gpund_store::room::NodeStores;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::Daemon;
-use crate::checkpoint::room::NodeStores;
 use crate::checkpoint::vault::ahead::{AheadFetch, Announcement, SpoolRoom};
 use crate::checkpoint::vault::spool::Spool;
 use crate::container::hostroot;

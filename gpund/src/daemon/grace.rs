@@ -18,7 +18,7 @@ use gpun_proto::pb::OwnerAnswer;
 
 use super::{Daemon, NodeEvent};
 use crate::checkpoint::forecast::{SaveNeed, differs_notably};
-use crate::checkpoint::{dump_time, gpu, handled_bytes, handover, room, timing};
+use crate::checkpoint::{dump_time, gpu, handled_bytes, handover, sizes, timing};
 use crate::container::image;
 use crate::disk_use::DiskUse;
 use crate::launch::folder::JobDir;
@@ -224,7 +224,7 @@ impl Daemon {
 }
 
 fn measure_private_files(job_folder: &Path) -> Option<u64> {
-    Some(room::private_bytes(&JobDir::new(job_folder)))
+    Some(sizes::private_bytes(&JobDir::new(job_folder)))
 }
 
 /// Returns how much of a grace the dump of a job may take.

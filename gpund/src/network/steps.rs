@@ -172,3 +172,37 @@ fn to_request(
     stream.set_nonblocking(false)?;
     Ok(StepRequest { hello, stream, nonce, pass })
 }
+
+#[cfg(test)]
+mod tests {
+    use gpun_proto::admission::ConnectionLimits;
+    use tokio::sync::mpsc::unbounded_channel;
+
+    use super::*;
+    use crate::checkpoint::vault::{Vault, VaultLocation};
+
+    #[test]
+    fn the_port_of_steps_also_serves_checkpoints() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let [here, there] = ["here", "there"].map(|name| VaultLocation::folder(at(name)));
+        fs::create_dir_all(at("from/tmp")).unwrap();
+        fs::create_dir(at("to")).unwrap();
+        let data: Vec<u8> = (0..3_000_000_u32).map(|i| (i / 7) as u8).collect();
+        fs::write(at("from/tmp/data"), &data).unwrap();
+        let saved = Vault::open(&there).unwrap().store(&at("from"), &["tmp"], None).unwrap().manifest;
+
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let node = listener.local_addr().unwrap();
+        let (news, _events) = unbounded_channel();
+        let gate = ConnectionLimiter::new(ConnectionLimits::for_files(1024));
+        runtime.spawn(serve_network(listener, gate, news, VaultServer::open(&there).unwrap()));
+
+        let ours = Vault::open(&here).unwrap();
+        ours.fetch(&saved, &at("to"), Some(node)).unwrap();
+        assert_eq!(fs::read(at("to/tmp/data")).unwrap(), data);
+        ours.forget(&saved, Some(node)).unwrap();
+        assert_eq!(ours.fetch(&saved, &at("to"), Some(node)).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}

@@ -46,6 +46,9 @@ const LIBRARIES: &[&str] = &[
     "study/src/",
     "gpunctld/src/",
     "gpund/src/",
+    "gpund/sys/src/",
+    "gpund/launch/src/",
+    "gpund/store/src/",
 ];
 
 const BANS: &[Ban] = &[
@@ -116,7 +119,7 @@ const BANS: &[Ban] = &[
         instead: "a returned value or, in a daemon, tracing",
     },
     Ban {
-        within: &["gpund/src/"],
+        within: &["gpund/src/", "gpund/sys/src/", "gpund/launch/src/", "gpund/store/src/"],
         patterns: &[Pattern::Word("remove_dir_all")],
         in_tests: false,
         reason: "it calls itself for each level, and a job decides how deep its folders are",

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use gpun_depot::data::CACHE_VARIABLES;
 
-use super::{entries_of, mounts};
+use gpund_store::data::entries_of;
+
+use super::mounts;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;

@@ -9,7 +9,9 @@ use std::path::Path;
 
 use gpun_init::ACTIVATED_VARIABLE;
 
-use super::{Cache, conda_variables, trees};
+use gpund_store::data::{Cache, trees};
+
+use super::conda_variables;
 use crate::container::image_files::ImageFiles;
 use crate::launch::folder::JobDir;
 use crate::launch::project::{ACTIVATION_SCRIPT, Environment};

@@ -9,7 +9,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Cache, trees};
+use gpund_store::data::{CHANGES_FOLDER, Cache, trees};
+
 use crate::container::check_target;
 use crate::container::hostroot::Bind;
 use crate::container::image_files::ImageFiles;
@@ -18,9 +19,6 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::overlay::METACOPY_LAYER;
 use crate::sys::{OWNED_LAYERS, Overlay, Sys, ensure_dirs};
-
-/// The subfolder of a job's folder with its changes to each scratch folder. They count as the job's use of the disk.
-pub(crate) const CHANGES_FOLDER: &str = "overlays";
 
 /// Returns the folder in which the overlays are prepared. Nothing in it counts as the job's use of the disk.
 fn overlays_folder(dir: &JobDir) -> PathBuf {

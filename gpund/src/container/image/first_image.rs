@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::layer_store::LayerStore;
+use gpund_store::image::layer_store::LayerStore;
+
 use super::manifest::Image;
 use crate::container::fetched_folder;
 use crate::launch::error::{PrepareError, on_node};

@@ -1,37 +1,25 @@
 //! Builds root file systems from images: the depot's, local OCI layouts, and tar, SquashFS and SIF files.
 //!
-//! The work has two phases. [`unpack_for`] verifies the image by its digests and unpacks each layer once, into a store
-//! that all jobs of the node share. [`root`] then mounts the layers with overlayfs, under a writable folder of the job.
-//! [`collect`] removes layers that are no longer used.
+//! The work has two phases. [`unpack_for`] brings the layers into the node's cache, [`gpund_store::image`]. [`root`]
+//! then mounts them with overlayfs, under a writable folder of the job.
 //!
 //! An image is made for root or for its `USER`, and a job runs as its own user. So the mount shows the files of the
 //! image's user as the job's. The job gains nothing on the machine by that: what it changes is copied to its own
 //! folder, which no user can enter, and no program in a container can gain rights from a file.
 
-pub mod collect;
-pub mod compression;
-mod download;
-pub mod environment;
-pub mod fetch;
 mod first_image;
-mod layer_store;
-pub mod manifest;
-pub(super) mod room;
-mod source;
-pub mod squashfs;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use gpun_core::savable::WHY_REMAPPED_ROOT;
-
 use gpun_core::cuda::CudaVersion;
+use gpun_core::savable::WHY_REMAPPED_ROOT;
+use gpund_store::image::layer_store::{LayerStore, layer_name};
+pub use gpund_store::image::{IMAGE_PERCENT, collect, compression, environment, fetch, manifest, squashfs, store};
 
 pub(crate) use self::first_image::may_outlive_its_path;
-pub(super) use self::layer_store::sync_file_system;
-use self::layer_store::{LayerStore, layer_name};
 use self::manifest::Image;
 use super::home::SPARE_HOME;
 use super::hostroot::Bind;
@@ -48,9 +36,6 @@ use crate::sys::{FileKind, Overlay, Sys, behind_links, ensure_dir, ignore_not_fo
 #[doc(hidden)]
 pub use crate::former::container::image::*;
 
-/// The percentage of the disk's free space that an image may take, unless gpund.toml sets another.
-pub const IMAGE_PERCENT: u32 = 50;
-
 /// An image that is mounted as a job's root file system, with the settings of the job that depend on it.
 #[derive(Debug)]
 pub struct MountedImage {
@@ -64,11 +49,6 @@ pub struct MountedImage {
     pub work_dir: RawText,
     /// The standard streams, by their paths in the container.
     pub stdio: Stdio,
-}
-
-/// Returns the folder of the unpacked images, given the node's folder for files that jobs share.
-pub fn store(share: &Path) -> PathBuf {
-    share.join("images")
 }
 
 /// Returns true if the image can be mounted now. Otherwise [`unpack_for`] has to run first.
@@ -88,7 +68,7 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     let record = job_record(dir);
     let text = serde_json::to_vec(&image).unwrap_or_default();
     sys.create(&record, &text, 0o600, None).map_err(on_node("cannot write", &record))?;
-    data::fetch_for_job(spec)
+    gpund_store::data::fetch_for_job(spec)
 }
 
 /// Removes the unfinished layer that an interrupted [`unpack_for`] has left.

@@ -13,7 +13,7 @@ use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, 
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::write_watch::WriteWatch;
 use crate::checkpoint::{self, gpu, pages_in_memory};
-use crate::container::{self, data, direct, image, runtime_error, training};
+use crate::container::{self, direct, image, runtime_error, training};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
@@ -90,7 +90,7 @@ impl Supervisor<'_> {
 
     /// Holds the job's image and data folders in the node's store, and has a child fetch what that lacks.
     fn unpack_image(&mut self) {
-        let has_data = match data::hold_for_job(&self.spec) {
+        let has_data = match gpund_store::data::hold_for_job(&self.spec) {
             Ok(has_data) => has_data,
             Err(error) => return self.fail_start(error),
         };

@@ -1,0 +1,21 @@
+//! Describes one attempt of a job as data on disk. The daemon and the job's supervisor share this crate and nothing
+//! else.
+//!
+//! This crate is internal to gpund, which re-exports it as `launch`.
+
+pub mod attempts;
+pub mod error;
+pub mod folder;
+mod former;
+pub mod gpus;
+pub mod node_folders;
+pub mod parcel;
+pub mod project;
+pub mod shim_client;
+pub mod shim_mode;
+pub mod spec;
+#[doc(hidden)]
+pub mod testing;
+pub mod training;
+pub mod usage;
+mod vault_rate;

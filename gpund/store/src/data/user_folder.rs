@@ -1,0 +1,161 @@
+//! The folder with one user's contents: its paths, its locks, and the removal of loose contents.
+
+use std::collections::HashSet;
+use std::fs::{self, File, Metadata, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use gpun_core::Digest;
+use gpun_depot::client::names;
+use gpund_sys::{Linux, Sys, ignore_not_found};
+
+use super::{cache_folder, create_private_folders, entries_of};
+
+const FILES: &str = "files";
+const INCOMING: &str = "incoming";
+const HOLDS: &str = "holds";
+
+/// The length of a content's name in hexadecimal digits. Earlier versions have left copies with longer names.
+const NAME_DIGITS: usize = 64;
+
+#[derive(Clone, Debug)]
+pub(crate) struct UserFolder(PathBuf);
+
+/// Keeps the collector from removing some contents, also future ones, until it is dropped or its process ends.
+#[derive(Debug)]
+pub(super) struct Hold {
+    path: PathBuf,
+    _locked: File,
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        // The collector removes a file that is no longer locked.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+impl UserFolder {
+    pub(super) fn of(store: &Path, uid: u32) -> Self {
+        Self(users_folder(store).join(uid.to_string()))
+    }
+
+    /// Returns the folder with the contents of the tree that has this name.
+    pub fn of_tree(store: &Path, tree: &str) -> Self {
+        Self(users_folder(store).join(tree.split_once('-').map_or(tree, |(uid, _)| uid)))
+    }
+
+    pub fn all(store: &Path) -> Vec<Self> {
+        entries_of(&users_folder(store)).map(|entry| Self(entry.path())).collect()
+    }
+
+    pub(super) fn create(&self) -> io::Result<()> {
+        [FILES, INCOMING, HOLDS].iter().try_for_each(|name| create_private_folders(&self.0.join(name)))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(super) fn file(&self, name: Digest) -> PathBuf {
+        self.0.join(FILES).join(name.to_string())
+    }
+
+    pub(super) fn incoming(&self, name: Digest) -> PathBuf {
+        self.0.join(INCOMING).join(name.to_string())
+    }
+
+    /// Waits until no other process adds small contents here. The turn lasts as long as the file.
+    pub(super) fn take_turn(&self) -> io::Result<File> {
+        // Locks are not fair. With this one, a process that ends its turn cannot pass the one that waits for it.
+        let _next_in_line = Linux.lock_file(&self.0.join("queue"))?;
+        Linux.lock_file(&self.0.join("turn"))
+    }
+
+    /// Holds contents. One that exists afterwards stays as long as the hold.
+    pub(super) fn hold(&self, names: impl Iterator<Item = Digest>) -> io::Result<Hold> {
+        let holds = self.0.join(HOLDS);
+        let against_collector = File::open(&holds)?;
+        against_collector.lock_shared()?;
+        let path = holds.join(format!("{:032x}", rand::random::<u128>()));
+        let mut file = File::create_new(&path)?;
+        file.lock()?;
+        file.write_all(&names.flat_map(|name| name.0).collect::<Vec<u8>>())?;
+        Ok(Hold { path, _locked: file })
+    }
+
+    /// Returns when contents were last held.
+    pub fn last_used(&self) -> io::Result<SystemTime> {
+        fs::metadata(self.0.join(HOLDS))?.modified()
+    }
+
+    fn stored(&self) -> impl Iterator<Item = (fs::DirEntry, Metadata)> + use<> {
+        let entries = entries_of(&self.0.join(FILES)).chain(entries_of(&self.0.join(INCOMING)));
+        entries.filter_map(|entry| entry.metadata().ok().map(|meta| (entry, meta)))
+    }
+
+    pub(super) fn measure(&self) -> u64 {
+        self.stored().map(|(_, meta)| allocated_bytes(&meta)).sum()
+    }
+
+    /// Removes the loose contents that are not held, and for whose last use `is_due` returns true. Returns the space
+    /// that has become free.
+    pub fn remove_loose(&self, is_due: impl Fn(SystemTime) -> bool) -> io::Result<u64> {
+        let against_new_holds = match File::open(self.0.join(HOLDS)) {
+            // The folder is just being made.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+            other => other?,
+        };
+        against_new_holds.lock()?;
+        let held = self.held_names()?;
+        let mut freed_bytes = 0;
+        for (entry, meta) in self.stored() {
+            let file_name = entry.file_name();
+            let Some(name) = file_name.to_string_lossy().get(..NAME_DIGITS).and_then(Digest::from_hex) else {
+                continue;
+            };
+            if meta.nlink() == 1 && !held.contains(&name) && is_due(last_use(&meta)) {
+                ignore_not_found(fs::remove_file(entry.path()))?;
+                freed_bytes += allocated_bytes(&meta);
+            }
+        }
+        Ok(freed_bytes)
+    }
+
+    /// Reads the holds, and removes those whose process has ended.
+    fn held_names(&self) -> io::Result<HashSet<Digest>> {
+        let mut held = HashSet::new();
+        for entry in fs::read_dir(self.0.join(HOLDS))? {
+            let path = entry?.path();
+            let mut file = match File::open(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                other => other?,
+            };
+            match file.try_lock() {
+                Ok(()) => ignore_not_found(fs::remove_file(&path))?,
+                Err(TryLockError::WouldBlock) => {
+                    let mut bytes = Vec::new();
+                    io::copy(&mut file, &mut bytes)?;
+                    held.extend(names(&bytes));
+                }
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+        Ok(held)
+    }
+}
+
+fn users_folder(store: &Path) -> PathBuf {
+    cache_folder(store).join("users")
+}
+
+fn allocated_bytes(meta: &Metadata) -> u64 {
+    meta.blocks().saturating_mul(512)
+}
+
+/// Returns when a content was last read, or gained or lost a link.
+fn last_use(meta: &Metadata) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(meta.atime().max(meta.ctime())).unwrap_or(0))
+}

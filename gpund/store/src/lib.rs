@@ -1,0 +1,17 @@
+//! What a node keeps on its disks beyond the life of one attempt, and what of it gives way when room is short.
+//!
+//! | module | duty |
+//! | --- | --- |
+//! | [`room`] | claims room from the account of [`gpun_disk`], and removes from the stores below what gives way |
+//! | [`vault`] | the checkpoints |
+//! | [`image`], [`data`] | the caches of images and of users' files, which share a folder, a cap and a collector |
+//! | [`criu_images`] | the format of the files in a dump |
+//!
+//! Nothing here starts, mounts or saves a job. This crate is internal to gpund.
+
+pub mod criu_images;
+pub mod data;
+mod former;
+pub mod image;
+pub mod room;
+pub mod vault;

@@ -1,0 +1,270 @@
+//! Fetches the chunks that another node announces into a [`Spool`], without being able to read them.
+
+use std::collections::HashSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use blake3::Hash;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use gpun_disk::Claim;
+use gpun_node::moving::PieceUse;
+use gpun_proto::background::TrafficClass;
+use gpund_sys::probe;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::direct::VaultPeer;
+use super::link_speed::LinkSpeed;
+use super::spool::Spool;
+use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking, take_room};
+
+/// How many chunks are requested at once.
+const REQUESTS_MAX: usize = 12;
+
+/// How many waiting names outlast their round until the next one has any. They fill 1 Gbit/s while CRIU starts.
+const OUTDATED_NAMES_MAX: usize = 64;
+
+/// How long the requests that are under way may finish after the fetch has been ended.
+const LAST_REQUESTS_WAIT: Duration = Duration::from_millis(500);
+
+/// The least room that a file takes on a disk.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Names that the source has announced.
+#[derive(Debug)]
+pub struct Announcement {
+    pub usage: PieceUse,
+    pub names: Vec<Hash>,
+}
+
+/// The names that have not been requested yet.
+#[derive(Default)]
+struct WaitingNames {
+    /// The newest are last and are taken first, because the job may have overwritten what its last checkpoint holds.
+    names: Vec<Hash>,
+    /// The names are those of a round that is over.
+    are_outdated: bool,
+}
+
+impl WaitingNames {
+    fn add(&mut self, announcement: Announcement) {
+        if announcement.usage == PieceUse::Replace {
+            self.names.drain(..self.names.len().saturating_sub(OUTDATED_NAMES_MAX));
+            self.are_outdated = true;
+        }
+        if self.are_outdated && !announcement.names.is_empty() {
+            self.names.clear();
+            self.are_outdated = false;
+        }
+        self.names.extend(announcement.names);
+    }
+}
+
+/// The fetch for one expected job.
+#[derive(Debug)]
+pub struct AheadFetch {
+    pub place: VaultLocation,
+    /// Whether the vault is a folder on a disk of this machine. What is there already needs no copy.
+    pub is_vault_local: bool,
+    /// The address of the source, which has what a folder lacks.
+    pub source: Option<SocketAddr>,
+    pub spool: Spool,
+    pub room: SpoolRoom,
+    pub claim: Option<Arc<Claim>>,
+    /// Set while no announced chunk remains to be fetched.
+    pub is_idle: Arc<AtomicBool>,
+}
+
+/// The disk space of one spool, which is given back when this value is dropped.
+#[derive(Debug)]
+pub struct SpoolRoom {
+    bytes: AtomicU64,
+    bytes_max: u64,
+    all_bytes: Arc<AtomicU64>,
+    all_bytes_max: u64,
+}
+
+impl SpoolRoom {
+    /// `all_bytes` counts the bytes in all spools of the node.
+    pub fn new(bytes_max: u64, all_bytes: Arc<AtomicU64>, all_bytes_max: u64) -> Self {
+        Self { bytes: AtomicU64::new(0), bytes_max, all_bytes, all_bytes_max }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    fn claim(&self, bytes: u64) -> io::Result<()> {
+        let all_bytes = self.all_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if all_bytes > self.all_bytes_max || self.bytes() + bytes > self.bytes_max {
+            self.all_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, "the room for chunks fetched ahead is used up"));
+        }
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Drop for SpoolRoom {
+    fn drop(&mut self) {
+        self.all_bytes.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
+}
+
+impl AheadFetch {
+    /// Fetches what is announced, until the channel is closed or a chunk cannot be fetched or kept. It blocks.
+    pub fn run(&self, announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
+        let vault = Vault::open_as(&self.place, TrafficClass::Background)?;
+        self.spool.create()?;
+        vault.runtime.block_on(self.fetch_all(&vault, announcements))
+    }
+
+    async fn fetch_all(&self, vault: &Vault, mut announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
+        let peer = self.source.map(|source| VaultPeer::new(source, self.place.relay.as_deref()));
+        let mut waiting = WaitingNames::default();
+        let mut requested = HashSet::new();
+        let mut running = FuturesUnordered::new();
+        let mut busy_time = Duration::ZERO;
+        let mut was_slow = false;
+        let mut link = LinkSpeed::default();
+        loop {
+            // A fast link soon makes up for lost time, so the machine's other work gets the processors first.
+            let requests_max = if link.is_fast() && !probe::has_idle_processor() { 1 } else { REQUESTS_MAX };
+            while running.len() < requests_max
+                && let Some(name) = waiting.names.pop()
+            {
+                if requested.insert(name) {
+                    running.push(self.fetch_chunk(vault, peer.as_ref(), name));
+                }
+            }
+            self.is_idle.store(running.is_empty() && announcements.is_empty(), Ordering::Relaxed);
+            let busy_since = (!running.is_empty()).then(Instant::now);
+            tokio::select! {
+                received = announcements.recv() => {
+                    let Some(announcement) = received else { break };
+                    waiting.add(announcement);
+                }
+                Some(fetched) = running.next() => fetched?,
+            }
+            busy_time += busy_since.map_or(Duration::ZERO, |since| since.elapsed());
+            link.note(vault.transferred_bytes(), busy_time);
+            let is_slow = vault.backend.is_folder() && link.is_slow();
+            if is_slow != was_slow {
+                self.spool.set_from_slow_link(is_slow);
+                was_slow = is_slow;
+            }
+        }
+        // These chunks keep the link busy while the job's launch starts, which fetches any that fail.
+        let _ = tokio::time::timeout(LAST_REQUESTS_WAIT, running.count()).await;
+        Ok(())
+    }
+
+    async fn fetch_chunk(&self, vault: &Vault, peer: Option<&VaultPeer>, name: Hash) -> io::Result<()> {
+        if self.spool.has(&name) || (self.is_vault_local && vault.backend.written_at(CHUNKS, &name).await?.is_some()) {
+            return Ok(());
+        }
+        let object = match read_object(vault, peer, &name).await {
+            // A list also refers to names that are no chunks, and old chunks may have been removed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            read => read?,
+        };
+        let bytes = (object.len() as u64).max(BLOCK_BYTES);
+        self.room.claim(bytes)?;
+        take_room(self.claim.as_ref(), bytes).await?;
+        let spool = self.spool.clone();
+        run_blocking(move || spool.put(&name, &object)).await
+    }
+}
+
+async fn read_object(vault: &Vault, peer: Option<&VaultPeer>, name: &Hash) -> io::Result<Vec<u8>> {
+    match (vault.backend.get(CHUNKS, name, object_limit(CHUNKS)).await, peer) {
+        (Err(_), Some(peer)) if vault.backend.is_folder() => {
+            let object = peer.get(CHUNKS, name).await?;
+            vault.count_transfer(&object);
+            vault.backend.throttle(object.len()).await?;
+            Ok(object)
+        }
+        (read, _) => read,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use tokio::sync::mpsc::unbounded_channel;
+
+    use super::*;
+
+    const OBJECT_BYTES: u64 = 2 * BLOCK_BYTES;
+
+    fn name(byte: u8) -> Hash {
+        Hash::from_bytes([byte; 32])
+    }
+
+    /// Returns a fetch from a vault that has the chunks 1, 2 and 3.
+    fn fetch_in(dir: &Path, is_vault_local: bool, room: SpoolRoom) -> AheadFetch {
+        let place = VaultLocation::folder(dir.join("vault"));
+        let vault = Vault::open(&place).unwrap();
+        for byte in 1..=3 {
+            vault.runtime.block_on(vault.backend.put(CHUNKS, &name(byte), vec![byte; OBJECT_BYTES as usize])).unwrap();
+        }
+        let spool = Spool::of(dir, 7);
+        AheadFetch { place, is_vault_local, source: None, spool, room, claim: None, is_idle: Arc::default() }
+    }
+
+    /// Announces the three chunks, one of them twice, and one that does not exist. Returns when the fetch is idle.
+    fn announce_and_wait(fetch: &AheadFetch) -> io::Result<()> {
+        let (sender, receiver) = unbounded_channel();
+        sender.send(Announcement { usage: PieceUse::Replace, names: [1, 9, 2, 1, 3].map(name).into() }).unwrap();
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| fetch.run(receiver));
+            while !fetch.is_idle.load(Ordering::Relaxed) && !running.is_finished() {
+                std::thread::yield_now();
+            }
+            drop(sender);
+            running.join().unwrap()
+        })
+    }
+
+    #[test]
+    fn announced_chunks_are_spooled_unless_they_are_on_this_machine() {
+        for is_vault_local in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let fetch = fetch_in(dir.path(), is_vault_local, SpoolRoom::new(u64::MAX, Arc::default(), u64::MAX));
+            announce_and_wait(&fetch).unwrap();
+            assert_eq!(fetch.room.bytes(), if is_vault_local { 0 } else { 3 * OBJECT_BYTES });
+            assert_eq!(fetch.spool.take(&name(2)), (!is_vault_local).then(|| vec![2; OBJECT_BYTES as usize]));
+            assert_eq!(fetch.spool.take(&name(2)), None);
+        }
+    }
+
+    #[test]
+    fn a_few_outdated_names_wait_until_the_next_round_has_any() {
+        let mut waiting = WaitingNames::default();
+        waiting.add(Announcement { usage: PieceUse::Replace, names: (0..100).map(name).collect() });
+        waiting.add(Announcement { usage: PieceUse::Replace, names: Vec::new() });
+        assert_eq!((waiting.names.len(), waiting.names.last()), (OUTDATED_NAMES_MAX, Some(&name(99))));
+        for byte in [200, 201] {
+            waiting.add(Announcement { usage: PieceUse::Append, names: vec![name(byte)] });
+        }
+        assert_eq!(waiting.names, [name(200), name(201)]);
+    }
+
+    #[test]
+    fn a_spool_keeps_to_its_own_limit_and_to_that_of_the_node() {
+        for (bytes_max, all_bytes_max) in [(2 * OBJECT_BYTES, u64::MAX), (u64::MAX, 2 * OBJECT_BYTES + 5)] {
+            let dir = tempfile::tempdir().unwrap();
+            let all_bytes = Arc::new(AtomicU64::new(5));
+            let fetch = fetch_in(dir.path(), false, SpoolRoom::new(bytes_max, all_bytes.clone(), all_bytes_max));
+            assert_eq!(announce_and_wait(&fetch).unwrap_err().kind(), io::ErrorKind::QuotaExceeded);
+            assert!(fs::read_dir(fetch.spool.path()).unwrap().count() <= 2);
+            drop(fetch);
+            assert_eq!(all_bytes.load(Ordering::Relaxed), 5);
+        }
+    }
+}

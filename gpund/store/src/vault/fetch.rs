@@ -1,0 +1,279 @@
+//! Reads a checkpoint back into files.
+//!
+//! The job waits for [`Vault::unpack`], which flushes nothing. If the checkpoint came from another node,
+//! [`Vault::replicate`] stores a durable copy on this node afterwards. The other node keeps its copy all the while,
+//! and does not leave the cluster before [`Vault::confirm_replica`].
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use blake3::Hash;
+use futures_util::future::try_join;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use gpun_disk::Claim;
+use parking_lot::Mutex;
+
+use super::direct::VaultPeer;
+use super::error::{clearer_error, object_error};
+use super::link_speed::LinkSpeed;
+use super::list::{ChunkTarget, ContentList, NamedTargets};
+use super::object::decode_object;
+use super::secret::SecretName;
+use super::spool::Spool;
+use super::sweep::is_safe_from_sweep;
+use super::{CHUNKS, LISTS, Vault, run_blocking, tree};
+
+/// This many requests wait for another node beside the chunks that are being decrypted, so that the link stays busy.
+const REQUESTS_AHEAD: usize = 8;
+
+/// A chunk that was written into the vault has usually reached the disk when this many more have been.
+const CHUNKS_IN_CACHE: usize = 16;
+
+/// Which checkpoint to unpack, and where.
+pub struct FetchRequest<'a> {
+    manifest: &'a str,
+    /// An empty folder.
+    into: &'a Path,
+    /// The node that saved the checkpoint. It is asked for what a vault that is a folder lacks.
+    from: Option<SocketAddr>,
+    /// The chunks that this node has fetched ahead.
+    spool: Option<Spool>,
+    /// Is called when all files exist, and before any is filled.
+    on_created: Option<&'a dyn Fn()>,
+    /// Gives the room for the unpacked files.
+    claim: Option<Arc<Claim>>,
+}
+
+impl<'a> FetchRequest<'a> {
+    pub fn new(manifest: &'a str, into: &'a Path, from: Option<SocketAddr>) -> Self {
+        Self { manifest, into, from, spool: None, on_created: None, claim: None }
+    }
+
+    pub fn with_claim(self, claim: Arc<Claim>) -> Self {
+        Self { claim: Some(claim), ..self }
+    }
+
+    pub fn with_spool(self, spool: Spool) -> Self {
+        Self { spool: Some(spool), ..self }
+    }
+
+    pub fn on_created(self, action: &'a dyn Fn()) -> Self {
+        Self { on_created: Some(action), ..self }
+    }
+}
+
+/// The result of unpacking a checkpoint.
+pub struct UnpackedCheckpoint {
+    pub salt: [u8; 32],
+    /// The size of its files together.
+    pub bytes: u64,
+    /// Some of it came from another node, so this node's vault may lack it.
+    pub needs_replica: bool,
+}
+
+/// The facts that the chunks of one fetch share.
+struct ChunkReader<'a> {
+    vault: &'a Vault,
+    salt: [u8; 32],
+    peer: Option<&'a VaultPeer>,
+    spool: Option<&'a Spool>,
+    claim: Option<&'a Arc<Claim>>,
+    /// The spool was filled from `peer` over a slow link, which its chunks should not cross again.
+    keeps_spooled: bool,
+    began: Instant,
+    link: Mutex<LinkSpeed>,
+    /// The chunks that were last written into the vault, and are still in the page cache.
+    cached: Mutex<VecDeque<Hash>>,
+}
+
+impl ChunkReader<'_> {
+    fn is_spooled(&self, name: &str) -> bool {
+        let (Some(spool), Ok(secret)) = (self.spool, SecretName::parse(name)) else { return false };
+        spool.has(&secret.public_name())
+    }
+
+    async fn fill_all(&self, chunks: Vec<(&str, Vec<ChunkTarget>)>, at_once: usize) -> io::Result<()> {
+        let fills = stream::iter(chunks).map(|(name, targets)| self.fill(name, targets));
+        fills.buffer_unordered(at_once).try_collect().await
+    }
+
+    async fn fill(&self, name: &str, targets: Vec<ChunkTarget>) -> io::Result<()> {
+        let secret = SecretName::parse(name)?;
+        let contents = self.read(secret).await.map_err(|error| object_error(CHUNKS, &secret.public_name(), &error))?;
+        let claim = self.claim.cloned();
+        run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents, claim.as_deref()))).await
+    }
+
+    /// Returns the verified contents of a chunk from the nearest place that has them.
+    async fn read(&self, secret: SecretName) -> io::Result<Vec<u8>> {
+        if let Some(contents) = self.take_from_spool(secret).await {
+            return Ok(contents);
+        }
+        match (self.vault.read_local_object(CHUNKS, self.salt, secret).await, self.peer) {
+            (Err(local), Some(peer)) => {
+                self.read_from_peer(peer, secret).await.map_err(|remote| clearer_error(local, remote))
+            }
+            (local, _) => local,
+        }
+    }
+
+    async fn take_from_spool(&self, secret: SecretName) -> Option<Vec<u8>> {
+        let spool = self.spool?.clone();
+        let object = run_blocking(move || Ok(spool.take(&secret.public_name()))).await.ok()??;
+        self.decode(secret, object, self.keeps_spooled).await.ok()
+    }
+
+    async fn read_from_peer(&self, peer: &VaultPeer, secret: SecretName) -> io::Result<Vec<u8>> {
+        let object = self.vault.ask_peer(peer, CHUNKS, secret).await?;
+        self.decode(secret, object, self.is_link_slow()).await
+    }
+
+    /// On a slow link there is time to write chunks into the vault as they arrive. That saves sending them again for
+    /// [`Vault::replicate`].
+    fn is_link_slow(&self) -> bool {
+        let mut link = self.link.lock();
+        link.note(self.vault.transferred_bytes(), self.began.elapsed());
+        link.is_slow()
+    }
+
+    /// Returns the verified contents of a chunk from another node. With `is_kept`, it also goes into the vault.
+    async fn decode(&self, secret: SecretName, object: Vec<u8>, is_kept: bool) -> io::Result<Vec<u8>> {
+        let copy = is_kept.then(|| object.clone());
+        let contents = decode_object(CHUNKS, self.salt, secret, object).await?;
+        if let Some(copy) = copy {
+            self.keep(secret.public_name(), copy).await;
+        }
+        Ok(contents)
+    }
+
+    /// Writes a verified chunk into the vault. A failure is ignored, because the restore does not need that copy.
+    async fn keep(&self, public_name: Hash, object: Vec<u8>) {
+        let _ = self.vault.backend.put_unpaced(CHUNKS, &public_name, object).await;
+        let oldest = {
+            let mut cached = self.cached.lock();
+            cached.push_back(public_name);
+            if cached.len() > CHUNKS_IN_CACHE { cached.pop_front() } else { None }
+        };
+        if let Some(oldest) = oldest {
+            self.vault.backend.drop_from_cache(CHUNKS, &oldest).await;
+        }
+    }
+}
+
+impl Vault {
+    /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
+    /// the node that saved the checkpoint, at `from`, and stored here too.
+    ///
+    /// Fails with `TimedOut` if the vault or that node is unreachable. Another try may succeed.
+    pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
+        let unpacked = self.unpack(&FetchRequest::new(manifest, into, from), |_| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "it names files that only the depot has"))
+        })?;
+        if unpacked.needs_replica { self.replicate(manifest, from) } else { Ok(()) }
+    }
+
+    /// Unpacks a checkpoint, and has `write_named` fill the files whose contents it only names. Errors are those of
+    /// [`Vault::fetch`].
+    pub fn unpack(
+        &self,
+        request: &FetchRequest<'_>,
+        write_named: impl FnOnce(&NamedTargets<'_>) -> io::Result<()>,
+    ) -> io::Result<UnpackedCheckpoint> {
+        let bytes_before = self.transferred_bytes();
+        let peer = self.peer(request.from);
+        let mut list = self.runtime.block_on(self.read_list(request.manifest, peer.as_ref()))?;
+        tree::sanitize(&mut list.entries, self.slot)?;
+        let files = list.entries.iter().map(|entry| entry.create(request.into)).collect::<io::Result<Vec<_>>>()?;
+        if let Some(action) = request.on_created {
+            action();
+        }
+        let named = list.named_targets(&files)?;
+        if !named.paths.is_empty() {
+            write_named(&named)?;
+        }
+        let reader = ChunkReader {
+            vault: self,
+            salt: list.salt,
+            peer: peer.as_ref(),
+            spool: request.spool.as_ref(),
+            claim: request.claim.as_ref(),
+            keeps_spooled: peer.is_some() && request.spool.as_ref().is_some_and(Spool::is_from_slow_link),
+            began: Instant::now(),
+            link: Mutex::default(),
+            cached: Mutex::default(),
+        };
+        // The spooled chunks need only the cores, so they are unpacked while the others keep the link busy.
+        let chunks = list.chunk_targets(&files)?;
+        let (spooled, others): (Vec<_>, Vec<_>) = chunks.into_iter().partition(|(name, _)| reader.is_spooled(name));
+        let at_once = self.backend.concurrency();
+        let requests_ahead = if peer.is_some() { REQUESTS_AHEAD } else { 0 };
+        let fills = try_join(reader.fill_all(spooled, at_once), reader.fill_all(others, at_once + requests_ahead));
+        self.runtime.block_on(fills)?;
+        for entry in &list.entries {
+            entry.restore_modified_time(request.into)?;
+        }
+        let needs_replica = peer.is_some() && self.transferred_bytes() > bytes_before;
+        Ok(UnpackedCheckpoint { salt: list.salt, bytes: list.content_bytes(), needs_replica })
+    }
+
+    /// Completes this vault's copy of a checkpoint from the node at `from`, and makes it durable. Errors are those of
+    /// [`Vault::fetch`].
+    pub fn replicate(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<()> {
+        let Some(peer) = self.peer(from) else { return Ok(()) };
+        // The text is stored as it came, because the manifest is its hash.
+        let json = self.runtime.block_on(self.read_list_text(manifest, Some(&peer)))?;
+        let list: ContentList = serde_json::from_slice(&json)?;
+        let now = self.time()?;
+        let public_name = SecretName::parse(manifest)?.public_name();
+        let is_listed = self.runtime.block_on(self.backend.written_at(LISTS, &public_name))?.is_some();
+        let unlisted_at = if is_listed { None } else { Some(now) };
+        let chunks = stream::iter(list.chunk_sizes());
+        let copies = chunks.map(|(name, size)| self.replicate_chunk(&peer, list.salt, name, size, unlisted_at));
+        self.runtime.block_on(copies.buffer_unordered(REQUESTS_AHEAD).try_collect::<()>())?;
+        self.commit_list(&list, json, now).map(drop)
+    }
+
+    /// Returns whether [`Vault::replicate`] may wait until `job` runs, because the node at `from` has agreed to stay
+    /// for it. A node of an earlier version leaves as soon as the job runs.
+    pub fn postpone_replica(&self, manifest: &str, from: Option<SocketAddr>, job: u32) -> io::Result<bool> {
+        let list = SecretName::parse(manifest)?;
+        Ok(self.peer(from).is_some_and(|peer| self.runtime.block_on(peer.announce_copy(&list, job))))
+    }
+
+    /// Releases the node at `from` after a postponed [`Vault::replicate`] has succeeded.
+    pub fn confirm_replica(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<()> {
+        let Some(peer) = self.peer(from) else { return Ok(()) };
+        self.runtime.block_on(peer.confirm_copy(&SecretName::parse(manifest)?))
+    }
+
+    /// `size` is what the list records. `unlisted_at` is the vault's time if the chunk's list has yet to be stored here.
+    async fn replicate_chunk(
+        &self,
+        peer: &VaultPeer,
+        salt: [u8; 32],
+        name: &str,
+        size: Option<u64>,
+        unlisted_at: Option<SystemTime>,
+    ) -> io::Result<()> {
+        let secret = SecretName::parse(name)?;
+        let public_name = secret.public_name();
+        if let Some(found) = self.backend.look_up(CHUNKS, &public_name).await? {
+            let is_whole = size.is_none_or(|size| found.may_have_size(size));
+            if is_whole && unlisted_at.is_none_or(|now| is_safe_from_sweep(found.written, now)) {
+                return Ok(());
+            }
+            // An old chunk that an earlier checkpoint has left here could be swept before the list refers to it.
+            if let Ok(contents) = self.read_local_object(CHUNKS, salt, secret).await {
+                return self.write_object(CHUNKS, secret, contents, &[]).await;
+            }
+        }
+        let name_error = |error: io::Error| object_error(CHUNKS, &public_name, &error);
+        let object = self.ask_peer(peer, CHUNKS, secret).await.map_err(name_error)?;
+        decode_object(CHUNKS, salt, secret, object.clone()).await.map_err(name_error)?;
+        self.backend.put_unpaced(CHUNKS, &public_name, object).await
+    }
+}

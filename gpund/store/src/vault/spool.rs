@@ -1,0 +1,69 @@
+//! The spool: the encrypted chunks that a node has fetched for a job that it expects.
+//!
+//! They cannot be verified before the job's launch brings the key. So they stay out of the vault, where a writer could
+//! rely on them. Nothing is synced.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use blake3::Hash;
+
+/// The folder in a node's folder that holds the spools of all jobs.
+pub const SPOOLS_FOLDER: &str = "arrivals";
+
+/// The file in a spool that exists while its chunks come from another node over a slow link.
+const SLOW_LINK_MARK: &str = "slow-link";
+
+/// The spool of one job. Its folder need not exist.
+#[derive(Clone, Debug)]
+pub struct Spool(PathBuf);
+
+impl Spool {
+    pub fn of(node_dir: &Path, job: u32) -> Self {
+        Self(node_dir.join(SPOOLS_FOLDER).join(job.to_string()))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(super) fn create(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
+    }
+
+    pub(super) fn has(&self, public_name: &Hash) -> bool {
+        self.file_of(public_name).exists()
+    }
+
+    pub(super) fn put(&self, public_name: &Hash, object: &[u8]) -> io::Result<()> {
+        let file = self.file_of(public_name);
+        let partial = file.with_extension("part");
+        fs::write(&partial, object)?;
+        fs::rename(partial, file)
+    }
+
+    /// Removes an object and returns it, unverified. So a job's spool and its images do not both take memory.
+    pub(super) fn take(&self, public_name: &Hash) -> Option<Vec<u8>> {
+        let file = self.file_of(public_name);
+        let object = fs::read(&file).ok()?;
+        // The daemon removes whatever is left.
+        let _ = fs::remove_file(file);
+        Some(object)
+    }
+
+    /// Failure is ignored, because the mark only saves traffic.
+    pub(super) fn set_from_slow_link(&self, is_slow: bool) {
+        let mark = self.0.join(SLOW_LINK_MARK);
+        let _ = if is_slow { fs::write(mark, "") } else { fs::remove_file(mark) };
+    }
+
+    pub(super) fn is_from_slow_link(&self) -> bool {
+        self.0.join(SLOW_LINK_MARK).exists()
+    }
+
+    fn file_of(&self, public_name: &Hash) -> PathBuf {
+        self.0.join(public_name.to_hex().as_str())
+    }
+}
