@@ -1,5 +1,12 @@
 //! What the controller and the nodes must agree on about the vault.
 
+/// The kind of the objects that each describe a checkpoint. One begins with a count of four bytes, little-endian, and
+/// that many public names of the objects that it refers to.
+pub const LISTS: &str = "lists";
+
+/// The kind of the objects that hold the bytes of checkpoints.
+pub const CHUNKS: &str = "chunks";
+
 /// The most jobs in one [`crate::pb::StoredJobs`].
 pub const STORED_JOBS_MAX: usize = 1024;
 

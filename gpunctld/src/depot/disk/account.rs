@@ -4,7 +4,7 @@
 //!
 //! 1. Garbage, which nothing refers to.
 //! 2. [Caches](Worth::Cache), the longest unused first.
-//! 3. [Older versions](Worth::OlderVersion) of running jobs' files, the oldest first.
+//! 3. [Older versions](Worth::OlderVersion) of jobs' files and checkpoints, the oldest first.
 //!
 //! What a job needs, the only copy of anybody's work, and the reserve never do.
 
@@ -106,7 +106,7 @@ impl Demand {
 pub enum Worth {
     /// A data folder, workspace or image that no job needs. It can be sent or fetched again.
     Cache,
-    /// Files of a running job, of which the depot has a later version.
+    /// A job's files or checkpoint, of which the depot has a later version.
     OlderVersion,
     /// A job needs it, or is about to.
     Needed,

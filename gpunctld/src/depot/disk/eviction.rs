@@ -1,7 +1,7 @@
 //! Applies the rules of [`account`] to the depot's files.
 //!
-//! A job's own folder is no holding, apart from its previous round, so results, output and checkpoints cannot give way
-//! here. The depot cannot read checkpoints either: a node gives up its job's older one when it is refused room.
+//! Of a job's own folder only its previous round and its older checkpoint are holdings, so results, output and the
+//! latest checkpoint cannot give way here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,6 +36,7 @@ enum HoldingId {
     Sent(u32, SentFolder),
     Image(Digest),
     PreviousRound(JobKey),
+    OlderCheckpoint(JobKey),
 }
 
 /// The record that keeps the contents of a user's folder.
@@ -153,8 +154,11 @@ impl Contents for DepotContents<'_> {
         for uid in self.uids() {
             let jobs = sealed_jobs_of(&state, uid);
             holdings.extend(self.sent_holdings(uid, &jobs));
-            for job in jobs.into_iter().filter(|job| job.holds_resources()) {
+            for job in jobs.iter().filter(|job| job.holds_resources()) {
                 log_failure(self.previous_round(job).map(|round| holdings.extend(round)));
+            }
+            for job in jobs.iter().filter(|job| job.checkpoint.is_some()) {
+                log_failure(self.older_checkpoint(job).map(|older| holdings.extend(older)));
             }
         }
         if self.only_uid.is_none() {
@@ -174,6 +178,10 @@ impl Contents for DepotContents<'_> {
                 HoldingId::Sent(uid, folder) => sent.entry(uid).or_default().push(folder),
                 HoldingId::Image(image) => images.push(image),
                 HoldingId::PreviousRound(key) => log_failure(self.remove_previous_round(&state, key)),
+                HoldingId::OlderCheckpoint(key) => {
+                    let context = JobContext::new(&state, key, &self.depot.settings);
+                    log_failure(self.depot.jobs.with(key, |files| files.remove_older_checkpoint(context)));
+                }
             }
         }
         for (uid, folders) in sent {
@@ -244,6 +252,17 @@ impl DepotContents<'_> {
                 worth: Worth::OlderVersion,
                 unused_for: files.record_age(),
                 bytes: bytes_of_list(&files.folder, list),
+            }))
+        })
+    }
+
+    fn older_checkpoint(&self, job: &Job) -> Result<Option<Holding<HoldingId>>, DepotError> {
+        self.depot.jobs.with_job(job, |files| {
+            Ok(files.older_checkpoint(job)?.map(|older| Holding {
+                id: HoldingId::OlderCheckpoint(JobKey::of(job)),
+                worth: Worth::OlderVersion,
+                unused_for: older.age(),
+                bytes: files.bytes_of(&older),
             }))
         })
     }

@@ -35,10 +35,6 @@ fn read_hold(path: &Path) -> io::Result<Option<ContentHold>> {
 }
 
 impl JobFiles {
-    fn holds_folder(&self) -> PathBuf {
-        self.folder.join("vault").join(HOLDS)
-    }
-
     /// Returns the contents of a hold that the job's node cannot fetch. The user's other files count as lacking, so the
     /// answer says nothing about them.
     pub fn lacking_in_hold(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
@@ -46,13 +42,14 @@ impl JobFiles {
         if name == ContentHold::of([]).name() {
             return Ok(Vec::new());
         }
-        let hold_path = self.holds_folder().join(name.to_string());
+        let hold_path = self.objects_folder(HOLDS).join(name.to_string());
         let _ = self.store.recall_lost(&hold_path);
         let stored = read_hold(&hold_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(hold) = stored.filter(|hold| hold.name() == name) else {
             return Err(DepotError::Missing("the depot has lost the names of the checkpoint's files".to_owned()));
         };
+        self.rely_on(&hold_path)?;
         let sent = self.sent_contents();
         let mut lacking = Vec::new();
         for (content, size) in hold.contents() {
@@ -94,7 +91,7 @@ impl JobFiles {
 
     fn visit_held(&self, mut visit: impl FnMut(Digest)) -> io::Result<()> {
         // A folder that cannot be read must not count as empty.
-        let holds = match fs::read_dir(self.holds_folder()) {
+        let holds = match fs::read_dir(self.objects_folder(HOLDS)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             listed => listed?,
         };

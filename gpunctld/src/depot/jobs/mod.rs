@@ -14,6 +14,7 @@
 
 mod attempts;
 mod changes;
+mod checkpoints;
 mod contents;
 mod copied;
 mod delivery;

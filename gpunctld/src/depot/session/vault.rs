@@ -1,5 +1,5 @@
 //! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them,
-//! except for the holds, which name the contents that it must keep.
+//! except for the names at the beginning of each list, and for the holds, which name the contents that it must keep.
 
 use std::{
     fs::{self, File},
@@ -13,6 +13,7 @@ use gpun_depot::{attempt::HOLDS, client::name, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
     pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},
+    vault::{CHUNKS, LISTS},
 };
 
 use super::{Reply, Session, Upload, missing};
@@ -21,9 +22,6 @@ use crate::depot::{
     quota::bytes_below,
     store::{entries, name_of},
 };
-
-/// The kind of the objects that each describe a checkpoint.
-const LISTS: &str = "lists";
 
 impl Session<'_> {
     /// Serves a request about an object, and writes the answer. An error is the connection's.
@@ -50,7 +48,7 @@ impl Session<'_> {
     fn kind_folder(&self, object: &DepotObject) -> Result<(JobKey, PathBuf), DepotError> {
         let state = self.depot.cluster.state();
         let key = match self.expected_job(&state) {
-            Some(job) if object.act() == Act::Get && object.kind == "chunks" => JobKey::of(&job),
+            Some(job) if object.act() == Act::Get && object.kind == CHUNKS => JobKey::of(&job),
             _ => JobKey::of(&*self.running_sealed(&state)?),
         };
         // The node chooses the kind, and it becomes a folder's name, so it must not contain `/` or `..`.
@@ -118,7 +116,9 @@ impl Session<'_> {
     }
 
     fn object_time(&self, object: &DepotObject) -> Result<DepotAnswer, DepotError> {
-        let metadata = fs::metadata(self.object_path(object)?)?;
+        let (key, _) = self.kind_folder(object)?;
+        let path = self.object_path(object)?;
+        let metadata = self.depot.jobs.with(key, |files| Ok(files.rely_on(&path)))??;
         let since = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(DepotAnswer {
             written_ms: since.as_millis() as u64,

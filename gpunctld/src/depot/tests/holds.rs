@@ -23,7 +23,7 @@ fn content(text: &str) -> (Digest, u64) {
 }
 
 /// Runs `act` on a connection of the attempt's node.
-fn as_node<T>(world: &World, attempt: &SealedAttempt, act: impl FnOnce(&mut Client) -> T) -> T {
+pub(super) fn as_node<T>(world: &World, attempt: &SealedAttempt, act: impl FnOnce(&mut Client) -> T) -> T {
     world.with_depot_for(Some("lab"), || {
         act(&mut Client::for_job(&world.socket(), attempt.job_id, attempt.number).unwrap())
     })

@@ -5,6 +5,7 @@
 
 mod access;
 mod cases;
+mod checkpoints;
 mod copy;
 mod data;
 mod holds;

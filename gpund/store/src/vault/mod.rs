@@ -80,6 +80,7 @@ use std::time::SystemTime;
 use blake3::Hash;
 use gpun_disk::{Claim, Need};
 use gpun_proto::background::TrafficClass;
+use gpun_proto::vault::{CHUNKS, LISTS};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
@@ -103,9 +104,7 @@ use gpund_sys::slot::Slot;
 #[doc(hidden)]
 pub use crate::former::vault::*;
 
-// The kinds of objects. Each is a folder or a prefix in the vault.
-const LISTS: &str = "lists";
-const CHUNKS: &str = "chunks";
+// Further kinds of objects. Each kind is a folder or a prefix in the vault.
 /// The kind of the short-lived objects that test the vault.
 const TRIALS: &str = "trials";
 /// The kind of the one object whose age tells when the vault was last swept.
