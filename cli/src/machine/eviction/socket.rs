@@ -26,6 +26,9 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the node daemon may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The same, once it has answered. The dumps of a drain can make a machine very slow, and the drain continues anyway.
+const LATER_REPLY_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// The option `--node`.
 #[derive(clap::Args)]
 pub struct WhichNode {
@@ -120,6 +123,7 @@ impl NodeSocket {
         let mut buffer = [0; 4096];
         loop {
             if let Some(answer) = self.frames.next_message::<OwnerAnswer>()? {
+                self.stream.set_read_timeout(Some(LATER_REPLY_TIMEOUT))?;
                 if !answer.refused.is_empty() {
                     return Err(anyhow::Error::msg(answer.refused));
                 }
