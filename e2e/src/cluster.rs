@@ -146,6 +146,19 @@ impl Cluster {
         first.into_iter().chain(self.args.iter().cloned()).collect()
     }
 
+    /// Stops the daemons as their systemd service does, while a fake `systemctl` reports the machine as `system_state`.
+    /// Returns what that printed.
+    pub fn stop_service(&self, system_state: &str) -> String {
+        let systemctl = self.work().join("systemctl");
+        fs::write(&systemctl, format!("#!/bin/sh\necho {system_state}\n")).expect("the folder is ours");
+        set_mode(&systemctl, 0o755);
+        let mut stop = self.command(User::Root, "gpun");
+        stop.args(["down", "--service"]).env("PATH", self.work()).env("MAINPID", "1");
+        let ran = run(stop, None);
+        assert!(ran.out.contains("is down"), "{ran:?}");
+        ran.out
+    }
+
     /// Kills all daemons and jobs at once and removes their cgroups and mounts, as if the machine had lost power.
     pub fn power_off(&self) {
         let dir = self.dir.to_string_lossy().into_owned();

@@ -3,7 +3,7 @@
 
 use std::{fs, net::TcpListener, time::Instant};
 
-use gpun_e2e::{Cluster, Disk, User, http, small_image};
+use gpun_e2e::{Cluster, Disk, User, http, processes, small_image};
 
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
@@ -143,4 +143,33 @@ fn unneeded_data_gives_way_to_another_users_work_and_a_full_disk_is_shown() {
     site.cancel(site.fill_with_data("third"));
     assert!(cluster.sh(User::Root, "gpun workspace free --user 61001").contains(" MiB in the depot"));
     assert!(site.depot_disk()["room_bytes"].as_u64().unwrap() > 30 << 20);
+}
+
+#[test]
+fn a_drained_job_waits_for_room_in_the_depot_unless_it_is_cancelled() {
+    let temp = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(&temp.path().join("disk"), 150);
+    let site = Site::new(&disk);
+    let cluster = &site.cluster;
+    cluster.sh(User::Root, "gpun drain --node n2");
+    let script = "head -c 2000000 /dev/urandom > /tmp/state; echo starts; while sleep 0.2; do echo runs; done";
+    let [kept, cancelled] = ["kept", "cancelled"].map(|name| {
+        let job = site.submit(BOB, "bob", &format!("-o {name}"), script);
+        cluster.wait("Bob's job runs", || cluster.read(&format!("bob/{name}")).contains("starts").then_some(()));
+        job
+    });
+    site.submit(ALICE, "alice", "-H", "true");
+    let filler = site.fill_with_data("data");
+
+    let drained = cluster.sh(User::Root, "gpun resume --node n2; gpun drain --now --node n1");
+    assert_eq!(drained.matches("is saved on this machine, and waits for the depot").count(), 2, "{drained}");
+    cluster.sh(BOB, &format!("scancel {cancelled}"));
+    let saver = format!("{}/nodes/n1/jobs/{cancelled}.", cluster.dir().display());
+    cluster.wait("the cancelled job's saver has exited", || processes(&["\0save\0", &saver]).is_empty().then_some(()));
+
+    site.cancel(filler);
+    cluster.wait("the other job continues", || cluster.field(kept, "%T %N").filter(|shown| shown == "RUNNING n2"));
+    cluster.wait_more_lines("bob/kept", 5);
+    assert_eq!(cluster.read("bob/kept").replace("runs\n", ""), "starts\n");
+    assert_eq!(cluster.wait_over(cancelled), "CANCELLED");
 }

@@ -638,6 +638,14 @@ fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
     }
 }
 
+/// Waits until a counting job runs on `m1`, ends it, and checks that it has started only once.
+fn assert_continues_at_home(home: &Site, job: u32) {
+    home.wait("the job continues at home", || (home.field(job, "%N %T")? == "m1 RUNNING").then_some(()));
+    home.wait_more_lines("p/out", 2);
+    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
+    assert_eq!((home.wait_over(job), home.read("p/starts")), ("COMPLETED".to_owned(), "start\n".to_owned()));
+}
+
 #[test]
 fn an_owner_needs_no_network_and_the_guest_goes_back_to_its_checkpoint() {
     let campus = start_campus(1);
@@ -662,10 +670,7 @@ fn an_owner_needs_no_network_and_the_guest_goes_back_to_its_checkpoint() {
 
     // The job continues from its checkpoint, so it does not record a second start.
     lab.machine.mend();
-    home.wait("the job continues at home", || (home.field(job, "%N %T")? == "m1 RUNNING").then_some(()));
-    home.wait_more_lines("p/out", 2);
-    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
-    assert_eq!((home.wait_over(job), home.read("p/starts")), ("COMPLETED".to_owned(), "start\n".to_owned()));
+    assert_continues_at_home(home, job);
 }
 
 #[test]
@@ -680,10 +685,33 @@ fn a_guest_that_is_drained_without_a_network_is_sent_later() {
 
     // The job has no other checkpoint, so it would record a second start without this one.
     lab.machine.mend();
-    home.wait("the job continues at home", || (home.field(job, "%N %T")? == "m1 RUNNING").then_some(()));
+    assert_continues_at_home(home, job);
+}
+
+#[test]
+fn the_dump_of_a_guest_outlasts_a_shutdown_without_a_network() {
+    let campus = start_campus(1);
+    let [home, lab, ..] = &campus.0;
+    let job = submit(home, ALICE, "", &format!("echo start >> starts; {COUNT}"));
     home.wait_more_lines("p/out", 2);
-    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
-    assert_eq!((home.wait_over(job), home.read("p/starts")), ("COMPLETED".to_owned(), "start\n".to_owned()));
+    lab.machine.cut();
+    let said = lab.stop_service("stopping");
+    assert!(said.contains("is saved on this machine, and waits for the depot"), "{said}");
+
+    // At its end, a shutdown sends SIGTERM to all processes.
+    let jobs_folder = format!("{}/nodes/m2/jobs", lab.dir().display());
+    for pid in processes(&[&jobs_folder]) {
+        let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+    }
+    lab.wait("the supervisor and the saver have exited", || processes(&[&jobs_folder]).is_empty().then_some(()));
+    lab.power_off();
+
+    // The drain keeps the job from continuing on the same machine.
+    home.sh(User::Root, "scontrol update nodename=m2 state=drain reason=test");
+    lab.machine.mend();
+    lab.gpun("up");
+    assert_continues_at_home(home, job);
+    lab.wait_clean();
 }
 
 #[test]

@@ -270,14 +270,6 @@ fn the_doctor_tries_the_machines_runc_and_criu() {
     }
 }
 
-/// Stops the cluster as its systemd service does, while a fake `systemctl` reports the machine as `system_state`.
-fn stop_service(cluster: &Cluster, system_state: &str) {
-    write_program(cluster, "systemctl", format!("#!/bin/sh\necho {system_state}\n"));
-    let mut stop = cluster.command(User::Root, "gpun");
-    let ran = stop.args(["down", "--service"]).env("PATH", cluster.work()).env("MAINPID", "1").output().unwrap();
-    assert!(String::from_utf8_lossy(&ran.stdout).contains("is down"), "{ran:?}");
-}
-
 #[test]
 fn a_shutdown_is_a_drain_that_ends_with_it() {
     let cluster = start_cluster();
@@ -288,13 +280,13 @@ fn a_shutdown_is_a_drain_that_ends_with_it() {
     assert_eq!(gpun(&cluster, &["down", "--service"]).out, "", "a service that has ended by itself stops nothing");
 
     // A restart of the service, as at an upgrade, leaves the job running.
-    stop_service(&cluster, "running");
+    cluster.stop_service("running");
     cluster.wait_more_lines("out", 5);
     cluster.start();
     assert_eq!(cluster.shown(job, "Restarts"), "0");
 
     // A shutdown of the machine saves the job, which continues after the next start.
-    stop_service(&cluster, "stopping");
+    cluster.stop_service("stopping");
     assert_safe!(cluster.leftovers().cgroups.is_empty(), "the job is still here");
     cluster.power_off();
     cluster.start();

@@ -72,14 +72,21 @@ impl JobDir {
     /// # Errors
     /// Fails with `WouldBlock` if a supervisor of this folder is alive.
     pub fn shim_command(&self, shim: &Path) -> io::Result<Command> {
-        let lock = self.lock()?.ok_or(io::ErrorKind::WouldBlock)?;
-        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.path.join("shim.log"))?;
+        let mut command = self.locked_command(shim)?;
         file::ignore_not_found(fs::remove_file(self.path.join(SOCKET)))?;
         let dir = File::open(&self.path)?;
         let socket: OwnedFd = UnixListener::bind(socket_path(&dir))?.into();
+        command.arg(&self.path).stdout(Stdio::from(socket));
+        Ok(command)
+    }
+
+    /// Returns a command that holds the supervisor's lock, and writes to its log. Fails like [`JobDir::shim_command`].
+    pub fn locked_command(&self, shim: &Path) -> io::Result<Command> {
+        let lock = self.lock()?.ok_or(io::ErrorKind::WouldBlock)?;
+        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.path.join("shim.log"))?;
         let mut command = Command::new(shim);
-        command.arg(&self.path).env_clear().env("PATH", self.search_path()).current_dir("/");
-        command.stdin(Stdio::from(lock)).stdout(Stdio::from(socket)).stderr(Stdio::from(log));
+        command.env_clear().env("PATH", self.search_path()).current_dir("/");
+        command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(Stdio::from(log));
         Ok(command)
     }
 

@@ -125,7 +125,7 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
             checkpoint::dump(&args.job_dir()?, args.seconds()?, false)?;
         }
         ShimMode::Keep => checkpoint::keep_and_log(&args.job_dir()?, args.seconds()?, log_line)?,
-        ShimMode::Save => checkpoint::save(&args.job_dir()?, args.number()?)?,
+        ShimMode::Save => save(&args.job_dir()?, args.number()?)?,
         ShimMode::SaveFallback => checkpoint::save_fallback(&args.job_dir()?)?,
         ShimMode::CopyAhead => checkpoint::copy_ahead(&args.job_dir()?)?,
         ShimMode::Fetch => fetch(&args.job_dir()?)?,
@@ -221,6 +221,18 @@ fn run_step(mut args: ModeArguments) -> Result<()> {
     }
     let socket: OwnedFd = io::stdin().as_fd().try_clone_to_owned()?;
     run::run(&dir, step, grant, socket)
+}
+
+fn save(dir: &JobDir, at_ms: u64) -> Result<()> {
+    let watched = dir.clone();
+    std::thread::Builder::new().spawn(move || {
+        if let Err(error) = checkpoint::wait_for_cancel(&watched) {
+            eprintln!("cannot give up the dump: {error}");
+        }
+        eprintln!("gpund-shim: the job was cancelled");
+        std::process::exit(1)
+    })?;
+    Ok(checkpoint::save(dir, at_ms)?)
 }
 
 fn fetch(dir: &JobDir) -> Result<()> {

@@ -17,8 +17,6 @@ const UNDER_WAY_FILE: &str = "dump.begun";
 const WHOLE_FILE: &str = "dump.whole";
 /// Holds the time, by the boot clock, at which the dump of a job that has to leave must be complete.
 const LEAVING_FILE: &str = "dump.leave";
-/// Exists if the job's dump must not wait on this machine for an absent depot.
-const NO_WAIT_FILE: &str = "dump.nowait";
 
 /// Removes what an earlier dump has left. Call it before a dumper is started.
 pub(crate) fn reset(dir: &JobDir) -> io::Result<()> {
@@ -29,15 +27,6 @@ pub(crate) fn reset(dir: &JobDir) -> io::Result<()> {
 /// Tells the dumper that the job has to leave, and that its dump must be complete `within` this time.
 pub(crate) fn ask_to_leave(dir: &JobDir, within: Duration) -> io::Result<()> {
     write_json(&dir.path().join(LEAVING_FILE), &boot_ms().saturating_add(within.as_millis() as u64), false)
-}
-
-/// Tells the job's saver, now or later, to give up if the depot does not answer.
-pub(crate) fn forbid_waiting(dir: &JobDir) -> io::Result<()> {
-    fs::write(dir.path().join(NO_WAIT_FILE), "")
-}
-
-pub(super) fn may_wait(dir: &JobDir) -> bool {
-    !dir.path().join(NO_WAIT_FILE).exists()
 }
 
 /// Returns the deadline from [`ask_to_leave`], if that has been called since the dumper started.

@@ -84,6 +84,7 @@ mod unix_connections;
 mod unsavable;
 mod vault_room;
 mod view;
+pub(crate) mod waiting_dump;
 mod watches;
 pub(crate) mod write_watch;
 mod written;
@@ -101,7 +102,7 @@ pub use restore::{
 pub(crate) use restore::{may_have_resumed, may_have_resumed_before_error, needs_replica};
 pub use save::{
     PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, save_fallback,
-    take_periodic,
+    take_periodic, wait_for_cancel,
 };
 pub(crate) use unsavable::ended_processes;
 

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_disk::{Claim, Need};
+use gpun_node::agent::Cause;
 use gpun_node::phase::{Chip, Leaving};
 use gpun_proto::awaited_copies::AwaitedCopies;
 use gpun_proto::background::TrafficClass;
@@ -22,10 +23,12 @@ use super::vault::received::ReceivedMemory;
 use super::vault::{
     PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, is_unreachable, pages_files,
 };
+use super::waiting_dump::{self, DumpWait, Obstacle};
 use super::{
     DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, fallback, gpu, handover, in_depot, named_files, retention, room,
     timing, vault_room,
 };
+use crate::launch::attempts::read_record;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
@@ -35,8 +38,8 @@ use crate::sys::{self, Linux, Sys};
 /// The file in a job's folder that lists the checkpoints taken while the job ran.
 pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
 
-/// How long the dump of a sealed job that has left waits on this machine's disk for a depot that does not answer.
-const DEPOT_WAIT_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// How often a saver looks whether its job has been cancelled.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How much of the complaints of `cp` is passed on.
 const COPY_MESSAGE_BYTES_MAX: u64 = 4096;
@@ -112,23 +115,36 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     store(dir, base, at_ms, DumpUse::Last, DumpPurpose::Leaving).inspect(|()| retention::prune(dir, &spec, true))
 }
 
-/// Stores the dump of a sealed job that has left. The owner has her machine back, so this outlasts an absent depot.
+/// Returns when the job's dump is no longer wanted. The process that [saves](save) it should then exit.
+pub fn wait_for_cancel(dir: &JobDir) -> io::Result<()> {
+    while read_record(dir).is_none_or(|record| record.wish.end != Some(Cause::Cancelled)) {
+        std::thread::sleep(CANCEL_POLL_INTERVAL);
+    }
+    waiting_dump::unmark(dir)
+}
+
+/// Stores the dump of a sealed job that has left. The owner has her machine back, so this outlasts a depot that is
+/// absent or full.
 fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> io::Result<()> {
-    let began = Instant::now();
+    let mut wait = DumpWait::new(dir, at_ms);
     let mut may_give_up_older = true;
     loop {
-        let is_there = Vault::open(&spec.means.vault)?.time();
+        let is_there = Vault::open(&spec.means.vault).and_then(|vault| vault.time());
         let stored = is_there.and_then(|_| store(dir, base, at_ms, DumpUse::Again, DumpPurpose::Leaving));
-        match &stored {
-            Err(error) if is_unreachable(error) && handover::may_wait(dir) && began.elapsed() < DEPOT_WAIT_MAX => {
-                std::thread::sleep(Duration::from_secs(1));
-            }
+        let Err(error) = stored else { return Ok(()) };
+        let lacks_room = error.kind() == io::ErrorKind::QuotaExceeded;
+        let tries_again = if is_unreachable(&error) {
+            wait.pause(Obstacle::Absent)
+        } else if lacks_room && in_depot::is_disk_short(spec).unwrap_or(false) {
+            // Others may need the room that this try has taken.
+            retention::prune(dir, spec, false);
+            wait.pause(Obstacle::DiskFull)
+        } else {
             // Each earlier checkpoint may keep its own version of a large file, and this one is worth more.
-            Err(error)
-                if error.kind() == io::ErrorKind::QuotaExceeded
-                    && std::mem::take(&mut may_give_up_older)
-                    && in_depot::give_up_older(dir, spec).unwrap_or(false) => {}
-            _ => return stored,
+            lacks_room && std::mem::take(&mut may_give_up_older) && in_depot::give_up_older(dir, spec).unwrap_or(false)
+        };
+        if !tries_again {
+            return waiting_dump::unmark(dir).and(Err(error));
         }
     }
 }

@@ -15,7 +15,7 @@ use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::{Daemon, NodeEvent, cleanup, now};
-use crate::checkpoint::fallback;
+use crate::checkpoint::{fallback, waiting_dump};
 use crate::container::pids;
 use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;
@@ -127,6 +127,9 @@ impl Daemon {
     /// Takes over an attempt that an earlier daemon launched.
     pub(super) fn adopt(&mut self, key: Key) {
         tracing::info!(job = %key, "found a job that was started");
+        if let Err(error) = waiting_dump::resume(&self.disk.job_dir(key), &self.shim) {
+            tracing::error!(job = %key, %error, "cannot send the dump that has waited on this machine");
+        }
         self.spawn_watcher(key, None);
         if let Some(held) = self.node.ledger.view.held.get(&key)
             && let Ok(spec) = self.disk.job_dir(key).read_launch()

@@ -9,7 +9,7 @@ use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 
 use super::{Daemon, gpu_count};
-use crate::checkpoint::{dumped_bytes, gpu, handover};
+use crate::checkpoint::{dumped_bytes, gpu, waiting_dump};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
 use crate::gpu::monitor::GpuFaults;
@@ -48,10 +48,10 @@ impl Daemon {
         self.store_eviction_order(Some(order), uid)
     }
 
-    /// Keeps the dumps of sealed jobs from waiting for an absent depot, and the owner from waiting for them.
+    /// Keeps the dumps of sealed jobs from waiting for the depot on the owner's disk.
     fn forbid_waiting(&self) {
         for key in self.node.ledger.keys() {
-            if let Err(error) = handover::forbid_waiting(&self.disk.job_dir(key)) {
+            if let Err(error) = waiting_dump::forbid(&self.disk.job_dir(key)) {
                 tracing::debug!(job = %key, %error, "cannot tell a job's saver not to wait");
             }
         }
@@ -74,7 +74,6 @@ impl Daemon {
     fn shut_down(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
         tracing::info!(uid, "the machine is shutting down; evicting its jobs");
         let order = EvictionOrder::new(drain, None, gpu_count(&self.site), uid, probe::now())?;
-        self.forbid_waiting();
         self.is_order_unstored = false;
         self.set_eviction_order(Some(order));
         Ok(())
@@ -190,6 +189,7 @@ impl Daemon {
             gone,
             sent_away: false,
             in_epilog,
+            awaits_depot: waiting_dump::exists(&dir),
             is_saving_training: held
                 .training
                 .as_ref()

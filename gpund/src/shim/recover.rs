@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
-use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Phase};
+use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase};
 use gpun_proto::mountinfo;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{socket, supervisor};
+use crate::checkpoint::waiting_dump;
 use crate::container::hostroot::mount_points;
 use crate::launch::folder::{JobDir, is_missing_or_torn, read_json};
 use crate::launch::parcel::Parcel;
@@ -70,8 +71,8 @@ pub fn inspect(job_dir: &Path) -> io::Result<Inspection> {
 
 /// Removes everything of a launch whose supervisor has died, and writes its `exit.json`.
 ///
-/// The record holds the script's own end if the script got that far, and [`ExitKind::NodeFailed`] otherwise. If there
-/// is a record already, it is returned and nothing else is done.
+/// The record holds the script's own end if the script got that far, the checkpoint of a dump that has outlasted the
+/// supervisor, or else [`ExitKind::NodeFailed`]. If there is a record already, it is returned and nothing else is done.
 pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanError> {
     let dir = JobDir::new(job_dir);
     // The lock is held to the end, so that no supervisor starts meanwhile.
@@ -137,7 +138,11 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     let tasks = crate::launch::usage::at_end(dir, end.as_ref(), saved_steps);
     // The depot takes a sealed job's results after its end only if the node has announced that.
     let can_deliver = spec.sealed.is_none() || is_announced(dir);
+    let leaving = waiting_dump::stored(dir);
     let (kind, end) = match end {
+        _ if leaving.is_some() => {
+            (ExitKind::Exited, ScriptExit { signal: libc::SIGKILL as u8, ..ScriptExit::default() })
+        }
         Some(end) if can_deliver => (ExitKind::Exited, end),
         _ => {
             let reason = "the job's supervisor was killed, and the job with it".to_owned();
@@ -156,7 +161,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         ended_ms: sys.now_ms(),
         usage: cgroups.usage(sys, &cgroup),
         drain: None,
-        leaving: None,
+        leaving,
         training: None,
         tasks,
         gpu_history: crate::gpu::monitor::read_history(dir).map(Box::new),
@@ -178,6 +183,8 @@ fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Res
     let has_files = dir.workspace().exists() || Parcel::unpacked(dir).path().join("workspace").exists();
     let occasion = if !has_files || !dir.running().exists() {
         DepotOccasion::NotStarted
+    } else if matches!(record.leaving, Some(Leaving::Saved { .. })) {
+        DepotOccasion::Saved
     } else if record.kind == ExitKind::Exited {
         DepotOccasion::Ended
     } else {

@@ -64,6 +64,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
                 Some(view) => fate_in_cluster(guest, view, &node_state, &mut pending_since),
                 None => fate_on_node(guest, &node_state),
             };
+            let fate = fate.or_else(|| fate_of_waiting_dump(guest, &node_state));
             match fate.or_else(|| fate_in_epilog(guest, &node_state, &mut epilog_since)) {
                 Some(fate) => out.line(&fate_line(guest, &shown_ids, &fate)),
                 None => unreported.push(guest),
@@ -107,6 +108,11 @@ fn fetch_jobs(client: &mut Option<BlockingClient>, guests: &[&Guest]) -> Vec<Job
 fn fate_line(guest: &Guest, shown_ids: &BTreeMap<u32, String>, fate: &str) -> String {
     let id = shown_ids.get(&guest.job_id).cloned().unwrap_or_else(|| guest.job_id.to_string());
     printable(&format!("Job {id} of {} {fate}.", guest.user)).into_owned()
+}
+
+fn fate_of_waiting_dump(guest: &Guest, node_state: &OwnerAnswer) -> Option<String> {
+    let waits = node_state.guests.iter().any(|other| other.job_id == guest.job_id && other.awaits_depot);
+    waits.then(|| "is saved on this machine, and waits for the depot, which is full or not responding".to_owned())
 }
 
 /// Describes a guest whose epilog is slow. `epilog_since` records when each job was first seen in its epilog.

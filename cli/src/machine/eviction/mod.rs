@@ -53,7 +53,7 @@ pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
 pub(crate) fn send_all_away_within(reason: &str, timeout: Duration, out: &mut Out) -> anyhow::Result<()> {
     let mut node = NodeSocket::find(None)?;
     let state = node.ask(Ask::Drain(full_drain_request(reason)))?;
-    wait_until_vacated(node, state, timeout, out)
+    wait_until_vacated(node, state, |_| true, timeout, out)
 }
 
 /// Saves the jobs of all nodes on this machine before it shuts down, and prints any errors.
@@ -69,7 +69,9 @@ pub(crate) fn for_shutdown_in(dir: &Path, out: &mut Out) {
     let names = cluster::local_nodes(dir).unwrap_or_default();
     let drains: Vec<_> = names.iter().map(|name| start_shutdown_drain(dir, name)).collect();
     for drain in drains {
-        if let Err(error) = drain.and_then(|(node, state)| wait_until_vacated(node, state, STORE_TIMEOUT, out)) {
+        let vacated = drain
+            .and_then(|(node, state)| wait_until_vacated(node, state, |guest| !guest.awaits_depot, STORE_TIMEOUT, out));
+        if let Err(error) = vacated {
             complain(&format!("gpun down: {error:#}"));
         }
     }
@@ -91,11 +93,12 @@ pub(crate) fn full_drain_request(reason: &str) -> OwnerDrain {
     }
 }
 
-/// Waits until the jobs of a drained node are in the vault, and then until other nodes have them. `timeout` only limits
-/// the first wait.
+/// Waits until the jobs of a drained node that are `awaited` are in the vault, and then until other nodes have them.
+/// `timeout` only limits the first wait.
 fn wait_until_vacated(
     mut node: NodeSocket,
     mut state: OwnerAnswer,
+    awaited: fn(&Guest) -> bool,
     timeout: Duration,
     out: &mut Out,
 ) -> anyhow::Result<()> {
@@ -103,7 +106,7 @@ fn wait_until_vacated(
     let seconds = timeout.as_secs();
     let started = Instant::now();
     let mut is_wait_reported = false;
-    while let Some(guest) = state.guests.first() {
+    while let Some(guest) = state.guests.iter().find(|guest| awaited(guest)) {
         if started.elapsed() > timeout {
             bail!("job {} was not saved and stored within {seconds} s; the cluster may be unreachable", guest.job_id);
         }

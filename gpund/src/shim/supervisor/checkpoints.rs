@@ -8,7 +8,7 @@ use gpun_node::shimlink::Event;
 
 use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
 use crate::checkpoint::retention::{self, CHECKPOINTS_KEPT};
-use crate::checkpoint::{self, fallback, gpu, handover};
+use crate::checkpoint::{self, fallback, gpu, handover, waiting_dump};
 use crate::container::runtime_error::last_line;
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
@@ -204,8 +204,15 @@ impl Supervisor<'_> {
     }
 
     /// Moves the dump of an evicted job into the vault, and waits for that. No process of the job may be left.
+    ///
+    /// If the saver is killed while the dump waits, as at a shutdown, this process exits and leaves the dump in place.
     pub(super) fn save_dump(&self, dumped_ms: u64) -> Result<Leaving, String> {
-        self.run_saver(&[ShimMode::Save.word(), self.folder_argument(), dumped_ms.to_string()])
+        let saved = self.run_saver(&[ShimMode::Save.word(), self.folder_argument(), dumped_ms.to_string()]);
+        if saved.is_err() && waiting_dump::exists(&self.dir) {
+            log("the job's dump has not reached the depot, and is left to gpund");
+            std::process::exit(1);
+        }
+        saved
     }
 
     /// Stores the periodic dump that an eviction has set aside, if the job has left without a newer one.

@@ -179,6 +179,13 @@ pub fn child_signal_fd() -> io::Result<OwnedFd> {
     }
 }
 
+/// Lets SIGTERM end a child of a supervisor, which inherits what [`child_signal_fd`] has done to that signal.
+pub fn die_of_sigterm() -> io::Result<()> {
+    // SAFETY: the default action runs no code of this process.
+    unsafe { libc::signal(libc::SIGTERM, libc::SIG_DFL) };
+    Ok(nix::sys::signal::SigSet::from(nix::sys::signal::Signal::SIGTERM).thread_unblock()?)
+}
+
 /// Reads all pending signals from [`child_signal_fd`]. Returns true if one is a SIGTERM from process 1, which sends it
 /// to every process when the machine shuts down.
 pub fn read_shutdown_signal(signals: &OwnedFd) -> bool {
