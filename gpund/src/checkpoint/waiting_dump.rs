@@ -15,7 +15,7 @@ use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Linux, ignore_not_found, raw};
 
-/// Holds the time of the dump, in Unix milliseconds. It exists from the dump's first wait, unless its saver gives up.
+/// Contains the time of the dump, in Unix milliseconds. It is written at the first wait, and removed if the saver fails.
 const MARK_FILE: &str = "dump.waits";
 /// Exists if the dump must not wait on this machine.
 const NO_WAIT_FILE: &str = "dump.nowait";
@@ -58,7 +58,7 @@ impl<'a> DumpWait<'a> {
         Self { dir, at_ms, obstacle: None }
     }
 
-    /// Sleeps until the next try is due. Returns false if there is to be none.
+    /// Sleeps until the next try is due. Returns false if the saver must stop trying.
     pub(super) fn pause(&mut self, obstacle: Obstacle) -> bool {
         let since = self.obstacle.filter(|(last, _)| *last == obstacle).map_or_else(Instant::now, |(_, since)| since);
         let is_first = self.obstacle.replace((obstacle, since)).is_none();

@@ -1,4 +1,4 @@
-//! What a node keeps on its disks beyond the life of one attempt, and what of it gives way when room is short.
+//! Stores a node's checkpoints and caches, and removes parts of them when a disk is short of room.
 //!
 //! | module | duty |
 //! | --- | --- |

@@ -26,7 +26,7 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the node daemon may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same, once it has answered. The dumps of a drain can make a machine very slow, and the drain continues anyway.
+/// How long a daemon that has answered before may take. The dumps of a drain can make a machine very slow.
 const LATER_REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The option `--node`.

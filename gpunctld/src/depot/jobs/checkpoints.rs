@@ -61,9 +61,10 @@ impl JobFiles {
 
     pub fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
         let Some(newest) = &job.checkpoint else { return Ok(None) };
-        let Some(older) = newest.before.as_deref().filter(|_| newest.undone().is_none()) else { return Ok(None) };
-        let (list, newest_list) = (self.list_of(older), self.list_of(newest));
-        if list == newest_list || !list.exists() || !newest_list.exists() {
+        let Some(older) = &newest.before else { return Ok(None) };
+        let list = self.list_of(older);
+        let newest_list = self.list_of(newest);
+        if newest.undone().is_some() || list == newest_list || !list.exists() || !newest_list.exists() {
             return Ok(None);
         }
         let newest_time = fs::metadata(newest_list)?.modified()?;

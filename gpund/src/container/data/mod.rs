@@ -1,4 +1,4 @@
-//! Gives a sealed job its data folders and its environment from the node's cache, [`gpund_store::data`].
+//! Mounts a sealed job's data folders and environment from the node's cache, [`gpund_store::data`].
 
 mod conda_variables;
 mod dropped;
