@@ -7,23 +7,34 @@ use std::{fs, io};
 use crate::{Need, account_of};
 
 const FILE: &str = "start.room";
-const BYTES: usize = 256 << 10;
+
+/// The room that one start gets.
+const START_BYTES: u64 = 256 << 10;
+/// The disk may stay full for several starts.
+const STARTS: u64 = 4;
 
 /// Sets the room aside, unless that has been done or the disk is nearly full.
 pub fn keep(node_dir: &Path) -> io::Result<()> {
     let file = node_dir.join(FILE);
-    if file.exists() || account_of(node_dir)?.room(Need::Ahead) < BYTES as u64 {
+    let bytes = STARTS * START_BYTES;
+    if fs::metadata(&file).is_ok_and(|kept| kept.len() == bytes) || account_of(node_dir)?.room(Need::Ahead) < bytes {
         return Ok(());
     }
     // A file system that compresses would give zeros no room.
-    fs::write(file, rand::random_iter().take(BYTES).collect::<Vec<u8>>())
+    let random: Vec<u8> = rand::random_iter().take(START_BYTES as usize).collect();
+    fs::write(file, random.repeat(STARTS as usize))
 }
 
-/// Gives the room to whatever is written next, if the disk has less than that.
+/// Gives the room of one start to whatever is written next, if the disk has less than half of that.
 pub fn release_if_full(node_dir: &Path) {
-    if account_of(node_dir).is_ok_and(|disk| disk.free < BYTES as u64)
-        && let Err(error) = fs::remove_file(node_dir.join(FILE))
+    if account_of(node_dir).is_ok_and(|disk| disk.free < START_BYTES / 2)
+        && let Err(error) = release(&node_dir.join(FILE))
     {
         tracing::debug!(%error, "the disk is full, and no room was set aside for the start");
     }
+}
+
+fn release(path: &Path) -> io::Result<()> {
+    let file = fs::File::options().write(true).open(path)?;
+    file.set_len(file.metadata()?.len().saturating_sub(START_BYTES))
 }

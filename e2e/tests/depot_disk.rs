@@ -160,9 +160,16 @@ fn a_drained_job_waits_for_room_in_the_depot_unless_it_is_cancelled() {
     });
     site.submit(ALICE, "alice", "-H", "true");
     let filler = site.fill_with_data("data");
+    // Another program takes some of the reserve, so that the depot refuses even the smallest object.
+    fs::write(disk.path().join("other"), vec![1; 1 << 20]).unwrap();
 
     let drained = cluster.sh(User::Root, "gpun resume --node n2; gpun drain --now --node n1");
     assert_eq!(drained.matches("is saved on this machine, and waits for the depot").count(), 2, "{drained}");
+    // A new daemon knows too that the jobs have left.
+    cluster.kill("nodes/n1/gpund.pid");
+    cluster.start();
+    let status = cluster.sh(User::Root, "gpun status");
+    assert_eq!(status.matches(" gone ").count(), 2, "{status}");
     cluster.sh(BOB, &format!("scancel {cancelled}"));
     let saver = format!("{}/nodes/n1/jobs/{cancelled}.", cluster.dir().display());
     cluster.wait("the cancelled job's saver has exited", || processes(&["\0save\0", &saver]).is_empty().then_some(()));

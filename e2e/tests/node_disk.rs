@@ -201,8 +201,40 @@ fn a_full_disk_requeues_a_job_within_its_limit_and_the_owner_can_take_the_machin
     cluster.sh(User::Root, &format!("truncate -s -1M {ballast:?}"));
     cluster.wait("the order is stored", || cluster.dir().join("nodes/n1/owner.json").exists().then_some(()));
 
-    cluster.kill("nodes/n1/gpund.pid");
-    cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
-    cluster.start();
-    assert!(cluster.sh(User::Root, "gpun drain --kill").starts_with("n1 is yours"));
+    for _ in 0..2 {
+        cluster.kill("nodes/n1/gpund.pid");
+        cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
+        cluster.start();
+        assert!(cluster.sh(User::Root, "gpun drain --kill").starts_with("n1 is yours"));
+    }
+}
+
+#[test]
+fn a_full_disk_ends_only_the_largest_job_and_does_not_blame_its_restore() {
+    let cluster = up_with_node_disk(400);
+    let [large, small] = [("large", 30), ("small", 5)].map(|(name, mib)| {
+        let script = format!(
+            "[ -e {name}.ready ] || head -c {mib}M /dev/urandom > /tmp/a; touch {name}.ready; while sleep 0.1; do echo; done"
+        );
+        let job = cluster.sbatch(BOB, &["--mem=100", "-o", name, "--wrap", &script]);
+        cluster.wait("the job has its files", || cluster.read_if(&format!("{name}.ready")));
+        job
+    });
+    cluster.sh(User::Root, "gpun drain --now; gpun resume");
+    for name in ["large", "small"] {
+        cluster.wait_more_lines(name, 5);
+    }
+    let history = |job| cluster.sh(BOB, &format!("sacct -D -X -n -P -j {job} -o state,systemcomment"));
+    let small_before = history(small);
+    let count_in = |name| fs::read_dir(cluster.dir().join("nodes/n1").join(name)).unwrap().count();
+    cluster
+        .wait("the first attempts' files are gone", || ([count_in("jobs"), count_in("trash")] == [2, 0]).then_some(()));
+
+    let ballast = cluster.dir().join("nodes/n1/ballast");
+    let free = size_and_free(ballast.parent().unwrap()).1;
+    cluster.sh(User::Root, &format!("fallocate -l {} {ballast:?}", free - 10 * MIB));
+    let ended = cluster.wait("the large job is ended", || Some(history(large)).filter(|text| text.lines().count() > 2));
+    assert!(ended.contains("disk is full") && !ended.contains("could not be restored"), "{ended}");
+    cluster.wait_more_lines("small", 10);
+    assert_eq!(history(small), small_before);
 }

@@ -11,7 +11,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use gpun_core::MemoryMib;
@@ -40,6 +40,9 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How long a supervisor may take to end its job.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the room of a job that was ended may take to come back. No other job is blamed for a full disk meanwhile.
+const ROOM_RETURN_TIME: Duration = Duration::from_secs(10);
 
 /// The capacity of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,8 +228,9 @@ pub fn watch(jobs: &Path, percent: u32) {
 
 fn watch_capped(jobs: &Path, percent: u32, cap: &dyn Fn() -> Option<MemoryMib>) {
     let mut meter = WriteMeter::default();
+    let mut last_ended = None;
     loop {
-        match enforce_limits(jobs, percent, &mut meter) {
+        match enforce_limits(jobs, percent, &mut meter, &mut last_ended) {
             // The daemon has not created the folder yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -242,8 +246,14 @@ fn watch_capped(jobs: &Path, percent: u32, cap: &dyn Fn() -> Option<MemoryMib>) 
     }
 }
 
-/// Polls the disk. If a measurement is due, measures the jobs and ends those that take too much.
-fn enforce_limits(jobs: &Path, percent: u32, meter: &mut WriteMeter) -> io::Result<()> {
+/// Polls the disk. If a measurement is due, measures the jobs and ends those that take too much. `last_ended` is when
+/// it last did that.
+fn enforce_limits(
+    jobs: &Path,
+    percent: u32,
+    meter: &mut WriteMeter,
+    last_ended: &mut Option<Instant>,
+) -> io::Result<()> {
     let mut disk = DiskSpace::of(jobs)?;
     if !meter.is_due(disk.free) {
         return Ok(());
@@ -260,7 +270,11 @@ fn enforce_limits(jobs: &Path, percent: u32, meter: &mut WriteMeter) -> io::Resu
     let ending = jobs_to_end(&DiskSpace { free: free_soon, ..disk }, &survey.usages);
     // Every poll measures until those jobs have ended, because nothing can be written to a full disk to trigger it.
     meter.measured(if ending.is_empty() { slack(&disk, percent, &survey.usages) } else { DiskUsage::default() });
+    if !is_anybody_over && last_ended.is_some_and(|ended| ended.elapsed() < ROOM_RETURN_TIME) {
+        return Ok(());
+    }
     for (index, reason) in ending {
+        *last_ended = Some(Instant::now());
         let (dir, spec) = &survey.jobs[index];
         end_job(dir, spec, reason, is_anybody_over);
     }

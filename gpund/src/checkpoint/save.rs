@@ -20,9 +20,7 @@ use super::salt::job_salt;
 use super::stages::{Stage, StageTimer, Volume};
 use super::vault::journal::Journal;
 use super::vault::received::ReceivedMemory;
-use super::vault::{
-    PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, is_unreachable, pages_files,
-};
+use super::vault::{PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
 use super::waiting_dump::{self, DumpWait, Obstacle};
 use super::{
     DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, fallback, gpu, handover, in_depot, named_files, retention, room,
@@ -132,16 +130,19 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
         let is_there = Vault::open(&spec.means.vault).and_then(|vault| vault.time());
         let stored = is_there.and_then(|_| store(dir, base, at_ms, DumpUse::Again, DumpPurpose::Leaving));
         let Err(error) = stored else { return Ok(()) };
-        let lacks_room = error.kind() == io::ErrorKind::QuotaExceeded;
-        let tries_again = if is_unreachable(&error) {
-            wait.pause(Obstacle::Absent)
-        } else if lacks_room && in_depot::is_disk_short(spec).unwrap_or(false) {
-            // Others may need the room that this try has taken.
-            retention::prune(dir, spec, false);
-            wait.pause(Obstacle::DiskFull)
-        } else {
+        let tries_again = match Obstacle::of(spec, &error) {
+            Some(Obstacle::Absent) => wait.pause(Obstacle::Absent),
+            Some(Obstacle::DiskFull) => {
+                // Others may need the room that this try has taken.
+                retention::prune(dir, spec, false);
+                wait.pause(Obstacle::DiskFull)
+            }
             // Each earlier checkpoint may keep its own version of a large file, and this one is worth more.
-            lacks_room && std::mem::take(&mut may_give_up_older) && in_depot::give_up_older(dir, spec).unwrap_or(false)
+            None => {
+                error.kind() == io::ErrorKind::QuotaExceeded
+                    && std::mem::take(&mut may_give_up_older)
+                    && in_depot::give_up_older(dir, spec).unwrap_or(false)
+            }
         };
         if !tries_again {
             return waiting_dump::unmark(dir).and(Err(error));

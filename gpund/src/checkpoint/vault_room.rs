@@ -8,7 +8,8 @@ use gpun_disk::{Claim, Need, NoRoom, is_same_disk};
 use super::dump::{cannot_save, image_file_bytes};
 use super::salt::job_salt;
 use super::save::{previous_manifest, private_folders_in};
-use super::vault::{StoreRequest, Vault, is_unreachable};
+use super::vault::{StoreRequest, Vault};
+use super::waiting_dump::Obstacle;
 use super::{DumpPurpose, gpu, in_depot, room, sizes};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -43,16 +44,16 @@ pub(super) fn check_before_dump(
     check().map_err(|error| vault_failure(spec, error))
 }
 
-/// Accepts a depot that does not answer, if the dump may wait for it on this machine's disk.
+/// Accepts a depot that does not answer or is full, if the dump may wait for it on this machine's disk.
 fn check_depot(vault: Vault, dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64) -> io::Result<()> {
     let is_within_cap = |cap| memory_bytes.saturating_add(sizes::private_bytes(dir)) <= cap;
     let (sender, answer) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || sender.send(vault.time().map(drop)).is_ok())?;
     match answer.recv_timeout(DEPOT_WAIT) {
-        Ok(Err(error)) if !is_unreachable(&error) => Err(error),
+        Ok(Err(error)) if Obstacle::of(spec, &error).is_none() => Err(error),
         Ok(Ok(())) => Ok(()),
         _ if spec.limits.disk_max.is_none_or(is_within_cap) => Ok(()),
-        Ok(unreachable) => unreachable,
+        Ok(refused) => refused,
         Err(_) => answer.recv().map_err(io::Error::other)?,
     }
 }

@@ -10,9 +10,12 @@ use std::time::{Duration, Instant};
 
 use gpun_node::phase::Leaving;
 
+use super::in_depot;
 use super::save::{last_saved, periodic_checkpoints};
+use super::vault::is_unreachable;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_mode::ShimMode;
+use crate::launch::spec::LaunchSpec;
 use crate::sys::{Linux, ignore_not_found, raw};
 
 /// Contains the time of the dump, in Unix milliseconds. It is written at the first wait, and removed if the saver fails.
@@ -30,6 +33,17 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 pub(super) enum Obstacle {
     Absent,
     DiskFull,
+}
+
+impl Obstacle {
+    /// Returns `None` for an error that no waiting mends. A job whose user is over the quota does not wait either.
+    pub(super) fn of(spec: &LaunchSpec, error: &io::Error) -> Option<Self> {
+        if is_unreachable(error) {
+            return Some(Self::Absent);
+        }
+        let lacks_room = error.kind() == io::ErrorKind::QuotaExceeded;
+        (lacks_room && in_depot::is_disk_short(spec).unwrap_or(false)).then_some(Self::DiskFull)
+    }
 }
 
 /// Returns the pause before the next try, or `None` if it is time to give up. `unsaved` is how long the job has run

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_core::TimeMs;
 use gpun_node::agent::{Eviction, Held, Key, Stage};
 use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
@@ -172,7 +173,8 @@ impl Daemon {
         let gpus = &held.wish.gpus;
         let dir = self.disk.job_dir(key);
         let spec = dir.read_launch().ok()?;
-        let started = self.started(key);
+        // A supervisor that is storing a dump tells a new daemon nothing before it has done.
+        let started = self.started(key).or_else(|| Some(TimeMs(dir.read_running().ok()??.started_ms)));
         let in_epilog = dir.before_epilog().exists();
         let gone = in_epilog || (started.is_some() && self.has_vacated(&spec));
         let order = self.eviction_order.as_ref();
@@ -241,7 +243,6 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
 
-    use gpun_core::TimeMs;
     use gpun_core::lending::LendingPolicy;
     use gpun_proto::pb::OwnerLeave;
 

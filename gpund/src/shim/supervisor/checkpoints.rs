@@ -246,7 +246,7 @@ impl Supervisor<'_> {
         let (has_succeeded, output) =
             self.sys.run(Path::new(OWN_PROGRAM), arguments).map_err(|error| error.to_string())?;
         if !has_succeeded {
-            return Err(last_line(&output).to_owned());
+            return Err(last_line(&output).trim_start_matches("gpund-shim: ").to_owned());
         }
         checkpoint::last_saved(self.sys, &self.dir).ok_or_else(|| "it is not in the vault".to_owned())
     }

@@ -162,7 +162,7 @@ impl Supervisor<'_> {
         } else if self.is_shutting_down {
             record.reason = Some(format!("{} shut down before the job was saved", self.spec.node_name));
             record.leaving = Some(Leaving::Lost);
-        } else if self.is_restore() && record.kind == ExitKind::NodeFailed {
+        } else if self.is_restore() && record.kind == ExitKind::NodeFailed && record.started_ms == 0 {
             record.leaving = self.restore_failure.take();
         }
     }

@@ -51,9 +51,6 @@ impl Supervisor<'_> {
     pub(super) fn record_starvation(&mut self, record: &mut ExitRecord) {
         // A dump may lack the process that was killed.
         self.dumped_ms = None;
-        if record.started_ms > 0 {
-            self.restore_failure = None;
-        }
         record.kind = ExitKind::NodeFailed;
         // The flag would tell the user that the job has exceeded its own limit.
         record.oom = false;
