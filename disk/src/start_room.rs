@@ -25,7 +25,7 @@ pub fn keep(node_dir: &Path) -> io::Result<()> {
     fs::write(file, random.repeat(STARTS as usize))
 }
 
-/// Gives the room of one start to whatever is written next, if the disk has less than half of that.
+/// Frees the room for one start, if the disk has less than half of that.
 pub fn release_if_full(node_dir: &Path) {
     if account_of(node_dir).is_ok_and(|disk| disk.free < START_BYTES / 2)
         && let Err(error) = release(&node_dir.join(FILE))

@@ -357,7 +357,7 @@ fn list_files(name: &str, out: &mut Out) -> anyhow::Result<()> {
     check_job_name(name)?;
     for job in fetch_statuses(name)? {
         let waiting = format!("{} ({})", file_count(job.depot_files), size(job.depot_bytes));
-        out.line(&printable(&format!("Job {}: the depot has {waiting} that are not in {}.", job.label, job.folder)));
+        out.line(&printable(&format!("Job {}: the depot has {waiting} not yet in {}.", job.label, job.folder)));
         print_indented(&job.notes, out);
         print_indented(&job.lines, out);
         for entry in &job.files {

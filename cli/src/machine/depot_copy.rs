@@ -47,7 +47,10 @@ pub(crate) fn disk_line(disk: DepotDisk) -> String {
     if !disk.is_full {
         return line;
     }
-    format!("{line}; FULL, so files are refused: `gpun workspace usage --all` shows operators who holds the room")
+    format!(
+        "{line}; FULL, so files are refused: `gpun workspace usage --all` shows operators who holds the room. The rest \
+         is other programs' files, and a reserve of twice `min_free_disk_mib`"
+    )
 }
 
 pub(crate) fn disk_json(disk: DepotDisk) -> Value {
