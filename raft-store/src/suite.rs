@@ -51,7 +51,8 @@ struct Builder {
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let config = Config { min_free_mib: 0, ..Config::new(dir.path(), 1) };
+        // All of the suite's stores stay open until its end. With the usual reserve they would take 13 GB.
+        let config = Config { min_free_mib: 0, reserve_mib: 1, ..Config::new(dir.path(), 1) };
         let db = Arc::new(Db::open(&config).unwrap());
         self.opened.send(db.clone()).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
