@@ -25,9 +25,14 @@ pub fn keep(node_dir: &Path) -> io::Result<()> {
     fs::write(file, random.repeat(STARTS as usize))
 }
 
-/// Frees the room for one start, if the disk has less than half of that.
+/// Returns whether the disk of `place` has less than half of the room for a start.
+pub fn is_full(place: &Path) -> bool {
+    account_of(place).is_ok_and(|disk| disk.free < START_BYTES / 2)
+}
+
+/// Frees the room for one start, if the disk is full.
 pub fn release_if_full(node_dir: &Path) {
-    if account_of(node_dir).is_ok_and(|disk| disk.free < START_BYTES / 2)
+    if is_full(node_dir)
         && let Err(error) = release(&node_dir.join(FILE))
     {
         tracing::debug!(%error, "the disk is full, and no room was set aside for the start");

@@ -49,7 +49,13 @@ struct StartedNode {
 ///
 /// `controllers` is the value of `--controllers`, and `host` is this machine's name. Returns the exit status.
 pub fn start(dir: &Path, controllers: Option<u64>, host: &str, json: bool, out: &mut Out) -> anyhow::Result<u8> {
-    start_locked(dir, daemon::wait_for_lock(dir)?, controllers, host, json, out)
+    start_locked(dir, daemon::wait_for_lock(dir)?, controllers, host, json, out).map_err(|error| {
+        if gpun_disk::start_room::is_full(dir) {
+            error.context(format!("the disk of {} is full; free some space there, and try again", dir.display()))
+        } else {
+            error
+        }
+    })
 }
 
 /// Works like [`start`] for a caller that already has the cluster's lock. The lock is released on return.
@@ -85,9 +91,15 @@ pub(crate) fn start_locked(
                     "gpun up: this machine's controller was removed from the cluster; the machine continues as a node",
                 );
             }
-            let started_nodes = start_nodes(dir, &stopped_nodes, &addresses.unwrap_or_default(), &progress)?;
+            let addresses = addresses.unwrap_or_default();
+            let mut started_nodes = start_nodes(dir, &stopped_nodes, &addresses, &progress)?;
             // On such a machine, the node daemon serves the controller's socket and forwards the calls.
-            (controller::connect_to(dir, REGISTRATION_TIMEOUT)?, started_nodes)
+            let answered = controller::connect_to(dir, REGISTRATION_TIMEOUT).and_then(|mut client| {
+                controller::list_nodes(&mut client, names_of(&nodes))?;
+                Ok(client)
+            });
+            check_running(&mut started_nodes)?;
+            (answered.with_context(|| describe_unreached(&addresses))?, started_nodes)
         }
     };
     wait_for_nodes(&mut client, dir, &nodes, started_nodes, started_at, &progress)?;
@@ -224,11 +236,7 @@ fn wait_for_nodes(
         }
         let Some(first_late) = late.first() else { return Ok(()) };
         progress.say(&format!("nodes: {} of {} up", nodes.len() - late.len(), nodes.len()));
-        for StartedNode { daemon, child } in &mut started {
-            if let Ok(Some(status)) = child.try_wait() {
-                bail!("{} ended with {status}; {}", daemon.title, daemon.log_tail());
-            }
-        }
+        check_running(&mut started)?;
         for name in &late {
             let daemon = Daemon::node(dir, name);
             // A child was checked above. `pid` misses it while the kernel is still loading its program.
@@ -242,6 +250,23 @@ fn wait_for_nodes(
         }
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn check_running(started: &mut [StartedNode]) -> anyhow::Result<()> {
+    for StartedNode { daemon, child } in started {
+        if let Ok(Some(status)) = child.try_wait() {
+            bail!("{} ended with {status}; {}", daemon.title, daemon.log_tail());
+        }
+    }
+    Ok(())
+}
+
+fn describe_unreached(addresses: &[String]) -> String {
+    format!(
+        "this machine's daemon runs, so `gpun drain` works, and it keeps trying to reach the cluster at {}; check the \
+         network",
+        addresses.join(", ")
+    )
 }
 
 /// Returns whether a node is up, or answers and stays down until an operator resumes it.
