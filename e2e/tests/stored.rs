@@ -1,7 +1,7 @@
-//! Tests that the depot and the checkpoints of the last release open whole.
+//! Tests that the depot and the checkpoints of releases open whole. Those used the system's runc.
 //!
-//! `cargo xtask soak` builds that release, and puts the folder of its programs in `GPUN_LAST_RELEASE`. Without that
-//! variable, the current build plays the old version too.
+//! `cargo xtask soak` builds each release, and puts the folder of its programs in a variable. Without that variable, the
+//! current build plays the old version too.
 
 use std::fs;
 use std::io::Write;
@@ -31,11 +31,20 @@ fn submit_sealed(cluster: &Cluster, name: &str, options: &str, script: &str) -> 
 
 #[test]
 fn soak_the_depot_and_checkpoints_of_the_last_release_open_whole() {
-    let old_gpun = match std::env::var_os("GPUN_LAST_RELEASE") {
+    check_upgrade("GPUN_LAST_RELEASE");
+}
+
+#[test]
+fn soak_the_depot_and_checkpoints_of_an_earlier_release_open_whole() {
+    check_upgrade("GPUN_DEPOT_RELEASE");
+}
+
+fn check_upgrade(variable: &str) {
+    let old_gpun = match std::env::var_os(variable) {
         Some(folder) => PathBuf::from(folder).join("gpun"),
         None => program("gpun"),
     };
-    // The last release gives a sealed job a home only if its user has an account.
+    // Release 52651ca gives a sealed job a home only if its user has an account.
     for (file, line) in [("/etc/passwd", "alice:x:61001:61001::/home/alice:/bin/sh"), ("/etc/group", "alice:x:61001:")]
     {
         writeln!(fs::File::options().append(true).open(file).unwrap(), "{line}").unwrap();

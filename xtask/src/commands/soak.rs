@@ -30,11 +30,16 @@ struct UpgradeTest {
     variable: &'static str,
 }
 
-const UPGRADE_TESTS: [UpgradeTest; 2] = [
+const UPGRADE_TESTS: [UpgradeTest; 3] = [
     UpgradeTest { name: "soak_daemons_are_upgraded_one_after_the_other", commit: "04f654c", variable: "GPUN_RELEASED" },
     UpgradeTest {
-        name: "soak_the_depot_and_checkpoints_of_the_last_release_open_whole",
+        name: "soak_the_depot_and_checkpoints_of_an_earlier_release_open_whole",
         commit: "52651ca",
+        variable: "GPUN_DEPOT_RELEASE",
+    },
+    UpgradeTest {
+        name: "soak_the_depot_and_checkpoints_of_the_last_release_open_whole",
+        commit: "69059f5",
         variable: "GPUN_LAST_RELEASE",
     },
 ];
