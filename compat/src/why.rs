@@ -100,6 +100,13 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
     let run = job.run.as_ref();
     let started = run.map(|run| clock(run.launched.unwrap_or(run.placed), zone)).unwrap_or_default();
     let nodes = node_list(&answer.job.nodes);
+    if job.unsaved.as_deref() == Some(gpun_core::moves::DUMP_WAITS) {
+        return format!(
+            " had to leave {nodes}, and is saved there until the depot answers and has room.\n  \
+             `gpun workspace usage` shows your quota and the depot's disk. Without room, the save is given up after as \
+             long as its work took, within a minute to an hour."
+        );
+    }
     let mut out = if run.is_some_and(|run| run.launched.is_none()) {
         format!(" was placed on {nodes} at {started}, and has not started there yet.")
     } else {

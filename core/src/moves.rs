@@ -27,6 +27,12 @@ pub const NOT_BACK_ON_GPU: &str = "it could not return to its GPU";
 /// The beginning of a node's explanation if a process of a restore was killed.
 pub const RESTORE_INTERRUPTED: &str = "its restore was interrupted";
 
+/// The beginning of a node's explanation if it has sent a job away for lack of disk space.
+pub const DISK_IS_FULL: &str = "the node's disk is full, and this job's private folders take much of it";
+
+/// The [`Job::unsaved`] of a sealed job that has been dumped, and cannot be stored yet.
+pub const DUMP_WAITS: &str = "its dump waits on the node until the depot answers and has room";
+
 /// For this many seconds after a restore, a job's failure is attributed to the move. A longer time would repeat more
 /// jobs that fail for reasons of their own.
 pub const FRAGILE_S: u64 = 60;

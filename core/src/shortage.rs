@@ -11,7 +11,7 @@ use crate::{Attempt, NodeId, TimeMs, job::Job};
 const PAUSE_MIN_S: u64 = 10;
 const PAUSE_MAX_S: u64 = 600;
 
-/// The shortages that have ended a job's last attempts before they began.
+/// The shortages that have ended a job's last attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ShortageWait {
@@ -37,7 +37,7 @@ impl ShortageWait {
 }
 
 impl Job {
-    /// Records that the present attempt could not start on `node`.
+    /// Records that the present attempt could not start on `node`, or had to leave its full disk.
     pub(crate) fn note_shortage(&mut self, node: NodeId, now: TimeMs) {
         let (mut nodes, pause_s) = match self.shortage.take() {
             None => (Vec::new(), PAUSE_MIN_S),

@@ -11,7 +11,7 @@ use gpun_core::{
     desired::desired,
     gpu::{Gpu, GpuModel, SavedGpus, Vendor},
     job::{Hold, JobState},
-    moves::NOT_BACK_ON_GPU,
+    moves::{DISK_IS_FULL, NOT_BACK_ON_GPU},
     node::{GresInventory, Inventory},
     prefetch::{AHEAD_BYTES_MIN, ATTEMPT_AHEAD, FetchNeed},
     spec::{GresRequest, JobSpec},
@@ -116,6 +116,46 @@ fn a_shortage_after_the_start_is_a_fault_of_the_node() {
     world.launch("n1", job, 1);
     world.end("n1", job, 1, EndKind::Shortage, exit_code(0));
     assert_eq!(world.job_state(job), JobState::NodeFail);
+}
+
+fn leave_full_disk(world: &mut World, job: JobId, node: &str, checkpoint: Option<Checkpoint>) {
+    let text = Some(DISK_IS_FULL.to_owned());
+    let end = PartEndReport { text, checkpoint, ..ended(world.now, EndKind::Released, exit_code(0)) };
+    let attempt = world.job(job).attempt.0;
+    world.report(node, job, attempt, JobEvent::Ended(end));
+    assert_eq!(world.job(job).short_nodes(world.now), [world.node_id(node)]);
+    assert_eq!(world.job(job).moved.as_ref().unwrap().cause(), format!("it had to leave its node: {DISK_IS_FULL}"));
+}
+
+#[test]
+fn a_job_avoids_a_full_disk_and_is_held_only_if_it_keeps_losing_its_work() {
+    for is_saved in [true, false] {
+        let mut world = World::new();
+        let job = world.submit(tasks(1));
+        for attempt in 1..=3 {
+            world.advance(60);
+            world.place(job, &["n1"]);
+            world.launch("n1", job, attempt.into());
+            let checkpoint = is_saved.then(|| Checkpoint { manifest: digest(attempt), ..small_checkpoint() });
+            leave_full_disk(&mut world, job, "n1", checkpoint);
+            assert_eq!(world.job(job).continues(), is_saved);
+            assert_eq!(world.job(job).is_held_after_faults(), !is_saved && attempt == 3);
+        }
+    }
+}
+
+#[test]
+fn a_full_disk_is_named_although_another_part_ends_first() {
+    let mut world = World::new();
+    let job = world.submit(JobSpec { nodes_min: Some(2), ..tasks(2) });
+    world.place(job, &["n1", "n2"]);
+    for node in ["n1", "n2"] {
+        world.launch(node, job, 1);
+    }
+    world.report("n2", job, 1, JobEvent::Leaving { warning_s: 0 });
+    world.end("n1", job, 1, EndKind::Exited, exit_code(0));
+    leave_full_disk(&mut world, job, "n2", None);
+    assert_eq!((world.job_state(job), world.job(job).launch_faults), (JobState::Pending, 1));
 }
 
 #[test]

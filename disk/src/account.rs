@@ -23,6 +23,9 @@ pub enum Need {
     Checkpoint,
     /// It saves a job that has to leave, and whose work is lost otherwise.
     Leave,
+    /// It dumps a job that leaves because the reserve is no longer whole. The dump is removed together with the job's
+    /// files, so it may take half of what is free.
+    Vacate,
 }
 
 /// What can be removed without the loss of anybody's work.
@@ -42,7 +45,9 @@ impl Need {
         match self {
             Self::Ahead => &[],
             Self::Start => &[Expendable::Leftover, Expendable::Cache],
-            Self::Checkpoint | Self::Leave => &[Expendable::Leftover, Expendable::Cache, Expendable::OlderCheckpoint],
+            Self::Checkpoint | Self::Leave | Self::Vacate => {
+                &[Expendable::Leftover, Expendable::Cache, Expendable::OlderCheckpoint]
+            }
         }
     }
 }
@@ -64,6 +69,7 @@ impl Account {
         match need {
             Need::Ahead | Need::Checkpoint => room - room / LEAVING_SHARE_DIVISOR,
             Need::Start | Need::Leave => room,
+            Need::Vacate => room.max((self.free / 2).saturating_sub(self.promised)),
         }
     }
 }
@@ -118,6 +124,13 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn the_dumps_of_jobs_that_leave_a_full_disk_share_half_of_what_is_free() {
+        for (free, promised, room) in [(40, 0, 20), (40, 15, 5), (0, 0, 0), (500, 0, 450)] {
+            assert_eq!(Account { size: 1000, free, promised }.room(Need::Vacate), room);
+        }
+    }
 
     #[test]
     fn the_room_is_what_the_reserve_and_the_promises_leave() {

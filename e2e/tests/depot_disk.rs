@@ -12,7 +12,7 @@ const BOB: User = User::Guest(61002);
 const BOBS_SCRIPT: &str =
     "echo starts; until [ -e /tmp/go ]; do sleep 0.05; done; head -c 31457280 /dev/urandom > result";
 
-/// A cluster of two nodes, in which a user's quota is far larger than the depot's disk.
+/// A cluster of two nodes, in which a user's quota is by default far larger than the depot's disk.
 struct Site {
     cluster: Cluster,
     image: String,
@@ -21,11 +21,15 @@ struct Site {
 
 impl Site {
     fn new(disk: &Disk) -> Self {
+        Self::with_quota(disk, "100")
+    }
+
+    fn with_quota(disk: &Disk, user_gib: &str) -> Self {
         let metrics_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let toml = format!(
             "[cluster]\ndef_mem_per_cpu = 100\n\
              [controller]\nmin_free_disk_mib = 8\nmetrics_address = \"127.0.0.1:{metrics_port}\"\n\
-             [depot]\nuser_gib = 100\nfolder = \"{}/depot\"\n",
+             [depot]\nuser_gib = {user_gib}\nfolder = \"{}/depot\"\n",
             disk.path().display()
         );
         let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "1000"], &toml);
@@ -179,4 +183,26 @@ fn a_drained_job_waits_for_room_in_the_depot_unless_it_is_cancelled() {
     cluster.wait_more_lines("bob/kept", 5);
     assert_eq!(cluster.read("bob/kept").replace("runs\n", ""), "starts\n");
     assert_eq!(cluster.wait_over(cancelled), "CANCELLED");
+}
+
+#[test]
+fn a_drained_job_waits_for_room_in_its_users_quota_and_says_so() {
+    let temp = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(&temp.path().join("disk"), 150);
+    let site = Site::with_quota(&disk, "0.03");
+    let cluster = &site.cluster;
+    let script = "head -c 12000000 /dev/urandom > /tmp/state; echo starts; while sleep 0.2; do echo runs; done";
+    let job = site.submit(ALICE, "alice", "-o ../out", script);
+    cluster.wait_more_lines("out", 2);
+    cluster.sh(ALICE, "mkdir data; head -c 20M /dev/urandom > data/set");
+    let filler = site.submit(ALICE, "alice", "-H --data=../data", "true");
+
+    let node = cluster.field(job, "%N").unwrap();
+    cluster.sh(User::Root, &format!("gpun drain --now --node {node}"));
+    let waits = format!("had to leave {node}, and is saved there until the depot");
+    cluster.wait("the user is told", || cluster.sh(ALICE, &format!("gpun why {job}")).find(&waits));
+    site.cancel(filler);
+    cluster.wait("the job continues", || cluster.sh(ALICE, &format!("gpun why {job}")).find("It continues"));
+    cluster.wait_more_lines("out", 5);
+    assert_eq!(cluster.read("out").replace("runs\n", ""), "starts\n");
 }

@@ -2,12 +2,12 @@
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use gpun_e2e::{Cluster, Disk, User};
+use gpun_e2e::{Cluster, Disk, User, small_image};
 
 const ALICE: User = User::Guest(61311);
 const BOB: User = User::Guest(61312);
@@ -156,15 +156,25 @@ fn a_job_is_killed_for_a_drain_only_if_its_files_fit() {
     assert_eq!(vault.stored_bytes(), 0);
 }
 
-/// Starts a cluster whose node has a disk of its own.
+/// Starts a cluster whose node `n1` has a disk of its own. The node `n2` is drained.
 fn up_with_node_disk(mib: u32) -> Cluster {
     let cluster = Cluster::empty();
     let node_dir = cluster.dir().join("nodes/n1");
     cluster.sh(User::Root, &format!("mkdir -p {0:?} && mount -t tmpfs -o size={mib}m,mode=755 none {0:?}", node_dir));
     let toml = "[cluster]\nkill_wait_s = 2\n[[node]]\nname = \"n1\"\ncpus = 2\nmem = 2000\n";
-    fs::write(cluster.dir().join("gpunion.toml"), toml).unwrap();
+    fs::write(cluster.dir().join("gpunion.toml"), format!("{toml}[[node]]\nname = \"n2\"\ncpus = 2\nmem = 2000\n"))
+        .unwrap();
     cluster.start();
+    cluster.sh(User::Root, "gpun drain --node n2");
     cluster
+}
+
+/// Fills the disk of `n1` until only this much is free, and returns the file that does so.
+fn fill_node_disk(cluster: &Cluster, free_mib: u64) -> PathBuf {
+    let ballast = cluster.dir().join("nodes/n1/ballast");
+    let free = size_and_free(ballast.parent().unwrap()).1;
+    cluster.sh(User::Root, &format!("fallocate -l {} {ballast:?}", free - free_mib * MIB));
+    ballast
 }
 
 #[test]
@@ -185,17 +195,15 @@ fn a_file_without_a_name_counts_against_its_own_job() {
 fn a_full_disk_requeues_a_job_within_its_limit_and_the_owner_can_take_the_machine_back() {
     let cluster = up_with_node_disk(400);
     let hold = "[ -e ready ] || head -c 20M /dev/zero > /tmp/a; touch ready; sleep 1000";
-    let job = cluster.sbatch(BOB, &["--mem=300", "-o", "/dev/null", "--wrap", hold]);
+    let job = cluster.sbatch(BOB, &["--mem=300", "--requeue", "--checkpoint=none", "-o", "/dev/null", "--wrap", hold]);
     cluster.wait("the job has its files", || cluster.read_if("ready"));
-    let ballast = cluster.dir().join("nodes/n1/ballast");
-    let free = size_and_free(ballast.parent().unwrap()).1;
-    cluster.sh(User::Root, &format!("fallocate -l {} {ballast:?}", free - 10 * MIB));
+    let ballast = fill_node_disk(&cluster, 10);
     cluster.wait("the job has started again", || {
         (cluster.state(job) == "RUNNING" && cluster.shown(job, "Restarts") == "1").then_some(())
     });
 
     cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
-    let said = cluster.sh(User::Root, "gpun drain --now");
+    let said = cluster.sh(User::Root, "gpun drain --now --node n1");
     assert!(said.starts_with("n1 is yours"), "{said}");
     cluster.wait_state(job, "PENDING");
     cluster.sh(User::Root, &format!("truncate -s -1M {ballast:?}"));
@@ -205,12 +213,12 @@ fn a_full_disk_requeues_a_job_within_its_limit_and_the_owner_can_take_the_machin
         cluster.kill("nodes/n1/gpund.pid");
         cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
         cluster.start();
-        assert!(cluster.sh(User::Root, "gpun drain --kill").starts_with("n1 is yours"));
+        assert!(cluster.sh(User::Root, "gpun drain --kill --node n1").starts_with("n1 is yours"));
     }
 }
 
 #[test]
-fn a_full_disk_ends_only_the_largest_job_and_does_not_blame_its_restore() {
+fn a_full_disk_moves_only_the_largest_job_and_keeps_its_work() {
     let cluster = up_with_node_disk(400);
     let [large, small] = [("large", 30), ("small", 5)].map(|(name, mib)| {
         let script = format!(
@@ -220,7 +228,7 @@ fn a_full_disk_ends_only_the_largest_job_and_does_not_blame_its_restore() {
         cluster.wait("the job has its files", || cluster.read_if(&format!("{name}.ready")));
         job
     });
-    cluster.sh(User::Root, "gpun drain --now; gpun resume");
+    cluster.sh(User::Root, "gpun drain --now --node n1; gpun resume --node n1");
     for name in ["large", "small"] {
         cluster.wait_more_lines(name, 5);
     }
@@ -230,11 +238,27 @@ fn a_full_disk_ends_only_the_largest_job_and_does_not_blame_its_restore() {
     cluster
         .wait("the first attempts' files are gone", || ([count_in("jobs"), count_in("trash")] == [2, 0]).then_some(()));
 
-    let ballast = cluster.dir().join("nodes/n1/ballast");
-    let free = size_and_free(ballast.parent().unwrap()).1;
-    cluster.sh(User::Root, &format!("fallocate -l {} {ballast:?}", free - 10 * MIB));
+    cluster.sh(User::Root, "gpun resume --node n2");
+    fill_node_disk(&cluster, 15);
     let ended = cluster.wait("the large job is ended", || Some(history(large)).filter(|text| text.lines().count() > 2));
     assert!(ended.contains("disk is full") && !ended.contains("could not be restored"), "{ended}");
+    cluster.wait("it runs on the other node", || cluster.field(large, "%T %N").filter(|shown| shown == "RUNNING n2"));
+    cluster.wait_more_lines("large", 5);
+    let why = cluster.sh(BOB, &format!("gpun why {large}"));
+    assert!(why.contains("it had to leave its node: the node's disk is full") && why.contains("It continues"), "{why}");
     cluster.wait_more_lines("small", 10);
     assert_eq!(history(small), small_before);
+}
+
+#[test]
+fn a_sealed_job_does_not_start_at_the_cost_of_the_reserve() {
+    let cluster = up_with_node_disk(400);
+    let options = format!("--mem=100 --workspace=sync --container-image={}", small_image(&cluster));
+    // There is room for the image, but not for the job's copy of `gpun`.
+    let ballast = fill_node_disk(&cluster, 50);
+    let job = cluster.sh(BOB, &format!("mkdir p; cd p; sbatch --parsable {options} --wrap true"));
+    let job: u32 = job.trim().parse().unwrap();
+    cluster.wait("the job waits", || cluster.sh(BOB, &format!("gpun why {job}")).find("a copy of gpun needs about"));
+    fs::remove_file(ballast).unwrap();
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
 }

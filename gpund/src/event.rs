@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gpun_core::desired::Desired;
 use gpun_core::{Digest, JobId};
-use gpun_node::agent::Key;
+use gpun_node::agent::{Eviction, Key};
 use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::training::TrainingStatus;
 use gpun_proto::admission::ConnectionPermit;
@@ -30,6 +30,8 @@ pub enum Event {
     ImageFetched(JobId),
     /// A process of this attempt has PyTorch loaded.
     RunsPyTorch(Key),
+    /// This attempt has to leave, because the node's disk is full.
+    DiskFull(Key, Eviction),
     /// The daemon must exit. Its jobs continue to run.
     Stop,
 }

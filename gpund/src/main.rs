@@ -411,8 +411,13 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
     daemon.set_upkeep(&machine);
 
     let offer = daemon.offer();
-    scratch::start_capped(node_dir.join("jobs"), machine.tmp_percent, move || offer.borrow().0.disk)
-        .context("cannot monitor the jobs' disk use")?;
+    scratch::start_for_daemon(
+        node_dir.join("jobs"),
+        machine.tmp_percent,
+        move || offer.borrow().0.disk,
+        daemon.events(),
+    )
+    .context("cannot monitor the jobs' disk use")?;
     let outbox = Outbox {
         node_dir: node_dir.clone(),
         shim,

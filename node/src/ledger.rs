@@ -17,6 +17,7 @@ use gpun_core::desired::Desired;
 use gpun_core::gpu::{GpuUsage, SavedGpus};
 use gpun_core::id::JobId;
 use gpun_core::job::{ExitStatus, Usage};
+use gpun_core::moves::DISK_IS_FULL;
 use gpun_core::{Digest, MemoryMib, TimeMs};
 use serde::{Deserialize, Serialize};
 
@@ -140,8 +141,9 @@ impl Record {
         };
         let is_saved = matches!(exit.leaving, Some(Leaving::Saved { .. }));
         let has_lost_its_run = exit.started_ms > 0 && !is_saved && ended_how(exit, done) == EndKind::Released;
-        // A preemption that orders the end has written its message with the SIGTERM.
-        if !was_evicted || !has_lost_its_run || wish.returns || wish.is_preempted || notices.taken_back.is_empty() {
+        // A preemption that orders the end has written its message with the SIGTERM, and a full disk before that.
+        let was_told = wish.is_preempted || done.disk_eviction.is_some();
+        if !was_evicted || !has_lost_its_run || wish.returns || was_told || notices.taken_back.is_empty() {
             return None;
         }
         Some(if wish.leaves_s.is_some() { notices.preempted.as_str() } else { notices.taken_back.as_str() })
@@ -650,13 +652,20 @@ fn exit_status(exit: &ExitRecord, done: &Sent) -> ExitStatus {
     ExitStatus { code: exit.code, signal: exit.signal }
 }
 
+fn end_text(exit: &ExitRecord, done: &Sent) -> Option<String> {
+    if done.disk_eviction.is_none() || ended_how(exit, done) != EndKind::Released {
+        return exit.reason.clone();
+    }
+    Some(exit.reason.as_ref().map_or_else(|| DISK_IS_FULL.to_owned(), |reason| format!("{DISK_IS_FULL}; {reason}")))
+}
+
 /// Builds the report of an attempt's end.
 pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndReport {
     PartEndReport {
         at: TimeMs(exit.ended_ms),
         how: ended_how(exit, done),
         exit: exit_status(exit, done),
-        text: exit.reason.clone(),
+        text: end_text(exit, done),
         usage: Usage {
             max_rss_kib: exit.usage.max_rss_kib,
             user_ms: exit.usage.user_us / 1000,

@@ -461,6 +461,17 @@ impl<L> Node<L> {
         self.ledger.saved(key).map(|record| Act::Save(key, record))
     }
 
+    /// Evicts an attempt because the node's disk is full, and tells its user.
+    pub fn evict_for_disk(&mut self, key: Key, eviction: agent::Eviction) -> Vec<Act<L>> {
+        let Some(held) = self.ledger.view.held.get_mut(&key).filter(|held| held.is_live()) else { return Vec::new() };
+        let is_leaving = held.done.released_ms.is_some() || held.done.cause.is_some();
+        held.done.disk_eviction = Some(eviction);
+        let text =
+            format!("gpun: job {} has to leave its node at {{time}}: {}", key.job, gpun_core::moves::DISK_IS_FULL);
+        let notice = (!is_leaving).then_some(Act::Order(key, ShimCommand::Notice { text }));
+        self.store_record(key).into_iter().chain(notice).collect()
+    }
+
     /// Reports that fetching a job's image ahead is over. If the report is lost, the next document orders it again.
     pub fn report_fetch(&mut self, job: JobId) {
         self.queue_reports(vec![JobReport { job, attempt: ATTEMPT_AHEAD, event: JobEvent::ImageFetched }]);

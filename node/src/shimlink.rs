@@ -43,12 +43,6 @@ pub enum ShimCommand {
         /// The GPU and its fault, for the job's user.
         reason: String,
     },
-    /// As [`ShimCommand::Kill`], because the node lacks something although the job is within its limits. That counts as
-    /// a failure of the node, and the job returns to the queue.
-    Starve {
-        /// The explanation for the job's user.
-        reason: String,
-    },
     /// Pause or resume all processes of the job.
     Freeze {
         /// `true` pauses the processes, `false` resumes them.

@@ -294,7 +294,11 @@ impl Allocation {
             view.job.reason_text.as_ref().or(view.job.unsaved.as_ref()).map_or("the job ended", String::as_str);
         let nodes = view.nodes.join(",");
         let which = if view.nodes.len() > 1 { format!("one of {nodes}") } else { nodes };
-        complain(&format!("{}: the owner of {which} took the machine back: {reason}", self.program));
+        if view.job.met_shortage() {
+            complain(&format!("{}: job {} had to leave {which}: {reason}", self.program, self.job));
+        } else {
+            complain(&format!("{}: the owner of {which} took the machine back: {reason}", self.program));
+        }
     }
 
     /// Returns how long it is worth waiting for the job to end after its tasks were killed.

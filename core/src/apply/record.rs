@@ -17,6 +17,7 @@ pub(super) const WHY_REHEARSED: &str = "gpun try has moved it";
 pub(super) const WHY_SLEPT: &str = "it was idle, and slept";
 pub(super) const WHY_TAKEN_BACK: &str = "its machine was taken back by the owner";
 pub(super) const WHY_TIME_LIMIT: &str = "it reached its time limit";
+pub(super) const WHY_HAD_TO_LEAVE: &str = "it had to leave its node";
 pub(super) const WHY_NODE_LOST: &str = "its node was lost";
 
 impl Applier<'_> {

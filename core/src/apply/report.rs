@@ -7,7 +7,7 @@
 use super::{
     Applier,
     lifecycle::RequeueMode,
-    record::{WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_SLEPT, WHY_TAKEN_BACK, WHY_TIME_LIMIT},
+    record::{WHY_HAD_TO_LEAVE, WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_SLEPT, WHY_TAKEN_BACK, WHY_TIME_LIMIT},
 };
 use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
@@ -15,7 +15,7 @@ use crate::{
     command::{EndKind, JobEvent, JobReport, PartEndReport},
     grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::{MOVE_IS_LIKELY_CAUSE, NOT_BACK_ON_GPU, ProgressAtExit, RESTORE_INTERRUPTED},
+    moves::{DISK_IS_FULL, DUMP_WAITS, MOVE_IS_LIKELY_CAUSE, NOT_BACK_ON_GPU, ProgressAtExit, RESTORE_INTERRUPTED},
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
@@ -54,6 +54,8 @@ struct ReportingNode {
     is_lent: bool,
     /// Whether the part has ended because it could not be put on its GPUs, and not by an order of the owner.
     is_off_gpu: bool,
+    /// Whether the part was sent away for lack of disk space.
+    is_disk_full: bool,
     /// Whether a process of the part's restore was killed, which says nothing about the checkpoint.
     was_interrupted: bool,
 }
@@ -182,9 +184,10 @@ impl Applier<'_> {
     }
 
     fn apply_not_saved(&mut self, id: JobId, node: NodeId, why: &str) {
+        let runs_on = self.version < version::FULL_DISKS || why != DUMP_WAITS;
         self.change_job_unindexed(id, |job| {
             job.unsaved = Some(why.chars().take(WHY_MAX).collect());
-            job.sleep = None;
+            job.sleep.take_if(|_| runs_on);
         });
         // The job's checkpoint interval changes, and the leader sends new documents only to nodes that have changed.
         self.change_node(node, |_| {});
@@ -247,11 +250,33 @@ impl Applier<'_> {
         if let Some(saved) = &ended.checkpoint {
             self.reset_faults_on_progress(id, saved);
         }
+        self.leave_full_disk(id, node, &ended);
         // This comes before `requeue_by_exit_code`, because the exit code of a departing job must not count.
         self.attribute_end_to_departure(id, &mut ended);
         self.end_grace_time(id);
         self.requeue_by_exit_code(id, node, &ended);
         self.end_part(id, node, &ended);
+    }
+
+    fn is_for_full_disk(&self, ended: &PartEndReport) -> bool {
+        let names_disk = ended.text.as_ref().is_some_and(|text| text.starts_with(DISK_IS_FULL));
+        self.version >= version::FULL_DISKS && ended.how == EndKind::Released && names_disk
+    }
+
+    /// Makes a job try its other nodes first, if `node` has sent it away from a full disk.
+    fn leave_full_disk(&mut self, id: JobId, node: NodeId, ended: &PartEndReport) {
+        if !self.is_for_full_disk(ended) {
+            return;
+        }
+        let now = self.now;
+        self.change_job(id, |job| {
+            job.note_shortage(node, now);
+            // Another part has ended first, and did not know the cause.
+            if let Some(moved) = job.moved.as_mut().filter(|moved| moved.attempt == job.attempt) {
+                WHY_HAD_TO_LEAVE.clone_into(&mut moved.why);
+                DISK_IS_FULL.clone_into(&mut moved.detail);
+            }
+        });
     }
 
     /// Counts a departure against a node that has lost a job, or has sent away a savable job without saving it.
@@ -322,6 +347,7 @@ impl Applier<'_> {
         let ends_all_parts = !self.nodes_report_parts();
         let notes_moves = self.version >= version::MOVES;
         let repeats_broken_moves = self.version >= version::BROKEN_MOVES;
+        let holds_for_disks = self.version >= version::FULL_DISKS;
         let awaits_components = self.awaits_other_components(id);
         let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let is_off_gpu = self.version >= version::SHORTAGES
@@ -329,7 +355,8 @@ impl Applier<'_> {
         let was_interrupted = self.version >= version::FAST_MOVES
             && ended.text.as_ref().is_some_and(|text| text.starts_with(RESTORE_INTERRUPTED));
         let is_lent = self.state.machines.is_lent(&name);
-        let reporter = ReportingNode { id: node, name, is_lent, is_off_gpu, was_interrupted };
+        let is_disk_full = self.is_for_full_disk(ended);
+        let reporter = ReportingNode { id: node, name, is_lent, is_off_gpu, is_disk_full, was_interrupted };
         let undone = self.undone_checkpoint(id).cloned();
 
         let record = attempt.make_mut();
@@ -361,6 +388,9 @@ impl Applier<'_> {
                 job.decide_outcome(&reporter, now, ended, fault_limit);
             }
             if ends_all_parts || !job.awaits_reports(awaits_components) {
+                if holds_for_disks {
+                    job.count_run_lost_to_disk(fault_limit);
+                }
                 job.end_run(now);
             }
         });
@@ -504,7 +534,9 @@ impl Job {
             EndKind::Released if ran.sleep.is_some() && left == ProgressAtExit::Saved => (left, WHY_SLEPT.to_owned()),
             EndKind::Released if has_begun && ran.returns => (left, WHY_RETURNED.to_owned()),
             EndKind::Released if has_begun && ran.rehearsed_grace_s().is_some() => (left, WHY_REHEARSED.to_owned()),
-            EndKind::Released if node.is_off_gpu => (left, "it had to leave its node".to_owned()),
+            EndKind::Released if node.is_off_gpu || (node.is_disk_full && has_begun) => {
+                (left, WHY_HAD_TO_LEAVE.to_owned())
+            }
             EndKind::Released if has_begun => (left, WHY_TAKEN_BACK.to_owned()),
             EndKind::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
             EndKind::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
@@ -597,13 +629,27 @@ impl Job {
             return;
         }
         self.order_requeue_or_fail(now);
+        self.hold_at_limit(limit, "node failures");
+    }
+
+    /// Counts a run that has left a full disk without being saved. The job may fill every disk in the same way.
+    fn count_run_lost_to_disk(&mut self, limit: FaultLimit) {
+        let Some(moved) = self.moved.as_ref().filter(|moved| moved.attempt == self.attempt) else { return };
+        let is_saved = self.continues() || self.training.as_deref().is_some_and(JobTraining::is_saved_for_departure);
+        if moved.detail.starts_with(DISK_IS_FULL) && !is_saved {
+            self.launch_faults += 1;
+            self.hold_at_limit(limit, "lost runs");
+        }
+    }
+
+    fn hold_at_limit(&mut self, limit: FaultLimit, faults: &str) {
         if limit.holds(self) && !self.state.is_final() {
             if self.hold == Hold::None {
                 self.hold = Hold::User;
             }
             let count = self.launch_faults;
             let last = self.reason_text.take().map(|text| format!("; the last time: {text}")).unwrap_or_default();
-            self.reason_text = Some(format!("{HOLD_TEXT_START} {count} node failures without a new checkpoint{last}"));
+            self.reason_text = Some(format!("{HOLD_TEXT_START} {count} {faults} without a new checkpoint{last}"));
         }
     }
 

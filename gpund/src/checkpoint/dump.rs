@@ -10,7 +10,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_core::savable::WHY_OWN_NAMESPACES;
-use gpun_disk::Claim;
+use gpun_disk::{Claim, Need};
 use gpun_init::Order;
 use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
@@ -26,6 +26,7 @@ use super::{
     overlay_watches, page_server, room, sizes, swrk, timing, vault_room,
 };
 use crate::container::{bundle, direct, image};
+use crate::launch::attempts::read_record;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::away::{self, PausedSteps};
@@ -56,7 +57,8 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<PausedSte
     let purpose = if stays { DumpPurpose::Periodic } else { DumpPurpose::Leaving };
     let spec = dir.read_launch()?;
     let deadline = Instant::now() + dump_time(within);
-    let claim = room::dump_claim(dir, &spec, purpose.need());
+    let vacates = !stays && read_record(dir).is_some_and(|record| record.done.disk_eviction.is_some());
+    let claim = room::dump_claim(dir, &spec, if vacates { Need::Vacate } else { purpose.need() });
     let dump_and_claim = || -> io::Result<PausedSteps> {
         let paused_steps = dump_into(&claim, dir, dump_time(within), purpose)?;
         if !stays {
@@ -138,6 +140,8 @@ pub(super) fn dump_into(
     vault_room::check_before_dump(dir, &spec, purpose, memory_bytes)?;
     if is_periodic {
         in_depot::make_room(dir, &spec, total_bytes).map_err(cannot_save)?;
+    } else if in_depot::uses_depot(&spec) && may_stay(dir) {
+        in_depot::make_room(dir, &spec, memory_bytes.saturating_add(sizes::private_bytes(dir))).map_err(cannot_save)?;
     }
 
     obstacles.end_processes_in_other_namespaces()?;
@@ -150,6 +154,11 @@ pub(super) fn dump_into(
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
     timer.record(&spec, Stage::Dump, Volume { bytes: image_bytes(dir)?, transferred_bytes: written_bytes(dir)? });
     Ok(paused_steps)
+}
+
+/// Returns whether the job leaves only to sleep or to return to an earlier node, which is not worth a risk to its work.
+fn may_stay(dir: &JobDir) -> bool {
+    read_record(dir).is_some_and(|record| record.wish.returns && !record.done.stays)
 }
 
 /// Claims disk space for a dump, in place of an earlier one. One that is set aside must not take the room that this one

@@ -16,9 +16,6 @@ use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
 
-/// No stored chunk is larger.
-const CHUNK_BYTES_MAX: u64 = 2 << 20;
-
 pub(super) fn uses_depot(spec: &LaunchSpec) -> bool {
     spec.sealed.is_some() && spec.has_depot()
 }
@@ -32,7 +29,7 @@ pub(super) fn give_up_older(dir: &JobDir, spec: &LaunchSpec) -> io::Result<bool>
     Ok(true)
 }
 
-/// Makes room for a periodic checkpoint, if need be by giving up the older of the job's two.
+/// Makes room for a checkpoint that may be skipped, if need be by giving up the older of the job's two.
 pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, bytes: u64) -> Result<(), DepotError> {
     if !uses_depot(spec) {
         return Ok(());
@@ -61,11 +58,6 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, bytes: u64) -> Result<(
 /// Returns the room in the depot that is not reserved for results.
 pub(super) fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
     Ok(ask_room(spec, wanted)?.room_for_others)
-}
-
-/// Returns whether it is the depot's disk that has just kept an object out, and not the user's quota.
-pub(super) fn is_disk_short(spec: &LaunchSpec) -> io::Result<bool> {
-    Ok(ask_room(spec, CHUNK_BYTES_MAX)?.is_disk_short)
 }
 
 /// A depot too old to tell counts as unlimited.

@@ -130,19 +130,20 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
         let is_there = Vault::open(&spec.means.vault).and_then(|vault| vault.time());
         let stored = is_there.and_then(|_| store(dir, base, at_ms, DumpUse::Again, DumpPurpose::Leaving));
         let Err(error) = stored else { return Ok(()) };
-        let tries_again = match Obstacle::of(spec, &error) {
-            Some(Obstacle::Absent) => wait.pause(Obstacle::Absent),
-            Some(Obstacle::DiskFull) => {
+        let tries_again = match Obstacle::of(&error) {
+            // Each earlier checkpoint may keep its own version of a large file, and this one is worth more.
+            Some(Obstacle::NoRoom)
+                if std::mem::take(&mut may_give_up_older) && in_depot::give_up_older(dir, spec).unwrap_or(false) =>
+            {
+                true
+            }
+            Some(Obstacle::NoRoom) => {
                 // Others may need the room that this try has taken.
                 retention::prune(dir, spec, false);
-                wait.pause(Obstacle::DiskFull)
+                wait.pause(Obstacle::NoRoom)
             }
-            // Each earlier checkpoint may keep its own version of a large file, and this one is worth more.
-            None => {
-                error.kind() == io::ErrorKind::QuotaExceeded
-                    && std::mem::take(&mut may_give_up_older)
-                    && in_depot::give_up_older(dir, spec).unwrap_or(false)
-            }
+            Some(Obstacle::Absent) => wait.pause(Obstacle::Absent),
+            None => false,
         };
         if !tries_again {
             return waiting_dump::unmark(dir).and(Err(error));

@@ -50,7 +50,7 @@ fn check_depot(vault: Vault, dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64)
     let (sender, answer) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || sender.send(vault.time().map(drop)).is_ok())?;
     match answer.recv_timeout(DEPOT_WAIT) {
-        Ok(Err(error)) if Obstacle::of(spec, &error).is_none() => Err(error),
+        Ok(Err(error)) if Obstacle::of(&error).is_none() => Err(error),
         Ok(Ok(())) => Ok(()),
         _ if spec.limits.disk_max.is_none_or(is_within_cap) => Ok(()),
         Ok(refused) => refused,

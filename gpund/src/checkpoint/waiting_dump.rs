@@ -13,9 +13,9 @@ use gpun_node::phase::Leaving;
 use super::in_depot;
 use super::save::{last_saved, periodic_checkpoints};
 use super::vault::is_unreachable;
+use crate::launch::attempts::read_record;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_mode::ShimMode;
-use crate::launch::spec::LaunchSpec;
 use crate::sys::{Linux, ignore_not_found, raw};
 
 /// Contains the time of the dump, in Unix milliseconds. It is written at the first wait, and removed if the saver fails.
@@ -32,17 +32,17 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Absent,
-    DiskFull,
+    /// Its disk or the user's quota is full.
+    NoRoom,
 }
 
 impl Obstacle {
-    /// Returns `None` for an error that no waiting mends. A job whose user is over the quota does not wait either.
-    pub(super) fn of(spec: &LaunchSpec, error: &io::Error) -> Option<Self> {
+    /// Returns `None` for an error that no waiting mends.
+    pub(super) fn of(error: &io::Error) -> Option<Self> {
         if is_unreachable(error) {
             return Some(Self::Absent);
         }
-        let lacks_room = error.kind() == io::ErrorKind::QuotaExceeded;
-        (lacks_room && in_depot::is_disk_short(spec).unwrap_or(false)).then_some(Self::DiskFull)
+        (error.kind() == io::ErrorKind::QuotaExceeded).then_some(Self::NoRoom)
     }
 }
 
@@ -53,7 +53,7 @@ fn next_pause(obstacle: Obstacle, waited: Duration, unsaved: Duration) -> Option
         Obstacle::Absent => (waited < ABSENCE_WAIT).then_some(PAUSE_MIN),
         // The job could run meanwhile, so it waits no longer than it would need to do the work again. Each try fills the
         // depot's disk once more, so they become rarer.
-        Obstacle::DiskFull => {
+        Obstacle::NoRoom => {
             (waited < unsaved.clamp(ROOM_WAIT_MIN, ROOM_WAIT_MAX)).then_some((waited / 4).max(PAUSE_MIN))
         }
     }
@@ -98,6 +98,10 @@ impl<'a> DumpWait<'a> {
     }
 
     fn unsaved_time(&self) -> Duration {
+        // A training that saves itself loses little without the dump.
+        if self.dir.read_launch().is_ok_and(|spec| in_depot::training_save_count(self.dir, &spec) > 0) {
+            return Duration::ZERO;
+        }
         let started_ms = self.dir.read_running().ok().flatten().map(|running| running.started_ms);
         let saved_ms = periodic_checkpoints(self.dir).last().and_then(time_of);
         Duration::from_millis(self.at_ms.saturating_sub(saved_ms.or(started_ms).unwrap_or(0)))
@@ -120,8 +124,9 @@ pub(crate) fn forbid(dir: &JobDir) -> io::Result<()> {
     fs::write(dir.path().join(NO_WAIT_FILE), "")
 }
 
+/// A controller that has ordered the attempt's end would not use its checkpoint.
 fn may_wait(dir: &JobDir) -> bool {
-    !dir.path().join(NO_WAIT_FILE).exists()
+    !dir.path().join(NO_WAIT_FILE).exists() && read_record(dir).is_none_or(|record| record.wish.end.is_none())
 }
 
 /// Notes that the saver has given up.
@@ -163,12 +168,12 @@ mod tests {
         let rows = [
             (Obstacle::Absent, 86_400, 5, Some(1)),
             (Obstacle::Absent, 8 * 86_400, 5, None),
-            (Obstacle::DiskFull, 0, 5, Some(1)),
-            (Obstacle::DiskFull, 40, 5, Some(10)),
-            (Obstacle::DiskFull, 60, 5, None),
-            (Obstacle::DiskFull, 400, 600, Some(100)),
-            (Obstacle::DiskFull, 600, 600, None),
-            (Obstacle::DiskFull, 3600, 86_400, None),
+            (Obstacle::NoRoom, 0, 5, Some(1)),
+            (Obstacle::NoRoom, 40, 5, Some(10)),
+            (Obstacle::NoRoom, 60, 5, None),
+            (Obstacle::NoRoom, 400, 600, Some(100)),
+            (Obstacle::NoRoom, 600, 600, None),
+            (Obstacle::NoRoom, 3600, 86_400, None),
         ];
         for (obstacle, waited_s, unsaved_s, expected) in rows {
             let pause = next_pause(obstacle, Duration::from_secs(waited_s), Duration::from_secs(unsaved_s));

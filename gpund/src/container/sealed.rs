@@ -6,8 +6,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gpun_disk::{Need, is_same_disk};
 use gpun_proto::step::{SOCKET_FOLDER, socket_name};
 use gpun_proto::{CONTROLLER_SOCKET, SEALED_DIR};
+use gpund_store::room::{self, NodeStores};
 
 use super::hostroot::Bind;
 use super::{accounts, check_target, data, mount_refused, network};
@@ -110,8 +112,14 @@ fn fill_command_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, sealed: &
     for name in ["bin", "lib", SOCKET_FOLDER] {
         ensure_dirs(sys, &folder.join(name))?;
     }
+    let gpun = fs::canonicalize(&sealed.gpun)?;
+    let claim = NodeStores::of_job(spec).fetch_claim(Need::Start);
+    // From another disk, the link becomes a copy.
+    if !is_same_disk(&gpun, &folder) {
+        claim.reserve(fs::metadata(&gpun)?.len()).map_err(|error| room::explain("a copy of gpun", error))?;
+    }
     // Unlike a bind, a hard link survives an upgrade of the machine, and a checkpoint refers to this file.
-    sys.link(&fs::canonicalize(&sealed.gpun)?, &folder.join("lib/gpun"))?;
+    sys.link(&gpun, &folder.join("lib/gpun"))?;
     for command in COMMANDS {
         write_wrapper(sys, &folder.join("bin").join(command), command)?;
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use gpun_core::command::JobEvent;
 use gpun_core::{TimeMs, version};
 use gpun_node::Act;
-use gpun_node::agent::Key;
+use gpun_node::agent::{Eviction, Key};
 use gpun_node::ledger::{self, Record};
 use gpun_node::phase::{ExitKind, ExitRecord, Phase, Running};
 use gpun_node::shimlink::{ShimCommand, Target};
@@ -15,7 +15,7 @@ use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::{Daemon, NodeEvent, cleanup, now};
-use crate::checkpoint::{fallback, waiting_dump};
+use crate::checkpoint::{fallback, handover, waiting_dump};
 use crate::container::pids;
 use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;
@@ -81,6 +81,17 @@ impl Daemon {
                 self.send_to_supervisor(key, command);
             }
             Act::Forget(key, as_of) => self.forget(key, as_of),
+        }
+    }
+
+    pub(super) fn evict_for_disk(&mut self, key: Key, eviction: Eviction) {
+        // A job that is frozen for its dump writes no more.
+        if eviction == Eviction::Killed && handover::is_under_way(&self.disk.job_dir(key)) {
+            return;
+        }
+        tracing::warn!(job = %key, ?eviction, "the disk is full; sending a job away");
+        for action in self.node.evict_for_disk(key, eviction) {
+            self.carry_out(action);
         }
     }
 

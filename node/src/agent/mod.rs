@@ -9,8 +9,8 @@
 //!
 //! For each attempt that the node holds, the first rule that applies decides. Rules 1 and 2 skip unlisted attempts.
 //!
-//! 1. The machine's owner or a preempting job evicts it. It is saved and ended, or killed if saving is of no use. A job
-//!    that cannot be saved gets its warning, SIGTERM and SIGKILL instead.
+//! 1. The machine's owner, a full disk or a preempting job evicts it. It is saved and ended, or killed if saving is of no
+//!    use. A job that cannot be saved gets its warning, SIGTERM and SIGKILL instead.
 //! 2. Its job has to leave another node. This part ends together with the others.
 //! 3. The controller wants its job to return to an earlier node. It is saved and ended, and stays if saving fails.
 //! 4. It follows the document: signals, suspension, orders to end, checkpoints, the time limit and its warning. An
@@ -353,6 +353,9 @@ pub struct Sent {
     pub aborted_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "TrainingSent::is_unused")]
     pub training: TrainingSent,
+    /// Set once the attempt has to leave because the node's disk is full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_eviction: Option<Eviction>,
 }
 
 /// The agent's state for one attempt.
@@ -461,7 +464,7 @@ impl Held {
     }
 
     /// Returns true if the attempt may have processes.
-    fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         matches!(self.stage, Stage::Creating | Stage::Found | Stage::Running { .. })
     }
 }
@@ -517,15 +520,19 @@ impl View {
     }
 
     /// Returns the eviction that is asked of an attempt: by the owner's command, or else by the owner's policy, or else
-    /// by the controller.
+    /// by the controller, or else by a full disk. A kill for the disk precedes them all.
     fn eviction_of(&self, key: Key, wish: &Instructions) -> Option<Eviction> {
+        let for_disk = self.held.get(&key).and_then(|held| held.done.disk_eviction);
+        if for_disk == Some(Eviction::Killed) {
+            return for_disk;
+        }
         if self.is_ordered_to_leave(wish) {
             return self.leave;
         }
         if self.sent_away.contains(&key) {
             return Some(Eviction::Saved { within_s: self.policy_grace_s.unwrap_or(crate::policy::GRACE_S) });
         }
-        wish.leaves_s.map(|within_s| Eviction::Saved { within_s })
+        wish.leaves_s.map(|within_s| Eviction::Saved { within_s }).or(for_disk)
     }
 
     fn may_launch(&self, key: Key, held: &Held) -> bool {

@@ -626,6 +626,20 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
 }
 
 #[test]
+fn a_full_disk_evicts_a_job_and_never_lengthens_the_owners_grace() {
+    let saved = |within_s| Some(Eviction::Saved { within_s });
+    let rows = [
+        (saved(60), None, AgentAction::Release { key: KEY, within_s: 60 }),
+        (saved(60), saved(5), AgentAction::Release { key: KEY, within_s: 5 }),
+        (Some(Eviction::Killed), saved(5), AgentAction::Kill { key: KEY, cause: Cause::Released }),
+    ];
+    for (disk_eviction, leave, act) in rows {
+        let held = Held { done: Sent { disk_eviction, ..Sent::default() }, ..at(RUNNING) };
+        check("a full disk", Some(vec![job(KEY)]), &View { leave, ..view([(KEY, held)]) }, &[act], None);
+    }
+}
+
+#[test]
 fn a_job_keeps_time_for_its_warning_within_the_grace_of_the_policy() {
     let check_policy = |what, held: &Held, acts: &[AgentAction], wake_ms| {
         let view = View { sent_away: [KEY].into(), policy_grace_s: Some(90), ..view([(KEY, held.clone())]) };

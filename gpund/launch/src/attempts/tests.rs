@@ -149,6 +149,7 @@ fn what_was_asked_and_done_survives_a_restart() {
     );
     assert_eq!(held.warning, Some(Warning { signal: 10, before_s: 60, batch_only: true }));
     let done = Sent {
+        disk_eviction: None,
         term_ms: Some(300),
         kill_ms: Some(400),
         cause: Some(Cause::TimeLimit),

@@ -32,7 +32,6 @@ impl Supervisor<'_> {
                 self.order_init(Order::AwaitAll)?;
             }
             ShimCommand::Fail { reason } => self.kill_for_fault(reason)?,
-            ShimCommand::Starve { reason } => self.kill_for_shortage(reason)?,
             ShimCommand::Evict { reason } => self.evict_for_gpus(Leaving::GpuFailed, reason)?,
             ShimCommand::Freeze { on } => self.set_frozen(on)?,
             ShimCommand::Notice { text } => {
@@ -128,11 +127,6 @@ impl Supervisor<'_> {
         }
         self.fault = Some(reason);
         self.kill()
-    }
-
-    fn kill_for_shortage(&mut self, reason: String) -> Result<(), String> {
-        self.is_fault_the_nodes |= !self.is_killed;
-        self.kill_for_fault(reason)
     }
 
     /// Kills the job, and the child that works on it. The attempt ends when their exits are collected.

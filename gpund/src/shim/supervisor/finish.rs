@@ -106,9 +106,6 @@ impl Supervisor<'_> {
         // The job may have ended by itself just before it was killed for its fault.
         if record.signal == SIGKILL && self.fault.is_some() {
             record.reason.clone_from(&self.fault);
-            if self.is_fault_the_nodes {
-                record.kind = ExitKind::NodeFailed;
-            }
         }
         record
     }

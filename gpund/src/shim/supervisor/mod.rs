@@ -167,9 +167,8 @@ pub struct Supervisor<'a> {
     unsaved_reason: Option<String>,
 
     is_killed: bool,
-    /// The reason for which the job was killed, from `ShimCommand::Fail` or `ShimCommand::Starve`.
+    /// The reason for which the job was killed, from `ShimCommand::Fail`.
     fault: Option<String>,
-    is_fault_the_nodes: bool,
     gpu_eviction: Option<GpuEviction>,
     /// Set when the machine shuts down and ends all processes. The job's exit status then says nothing about the job.
     pub(super) is_shutting_down: bool,
@@ -221,7 +220,6 @@ impl<'a> Supervisor<'a> {
             unsaved_reason: None,
             is_killed: false,
             fault: None,
-            is_fault_the_nodes: false,
             gpu_eviction: None,
             is_shutting_down: false,
             drain_reason: None,

@@ -5,21 +5,28 @@
 //! that is polled. The folders are measured only when enough has been written for a job to have reached its limit.
 //!
 //! A job over its limit is ended by its supervisor. When the disk is nearly full although no job is over its limit,
-//! caches and older checkpoints give way, and then the job that takes most beyond what it requested returns to the
-//! queue. Files that a job holds open after it has removed their names count too. A job's dump is not the job's own writing, and counts neither
-//! against its limit nor as filling the disk. Nor does what the node prepares for its image count against its limit.
+//! caches and older checkpoints give way, and then jobs leave the node (`full_disk`). Files that a job holds open after
+//! it has removed their names count too. A job's dump is not the job's own writing, and counts neither against its limit
+//! nor as filling the disk. Nor does what the node prepares for its image count against its limit.
+
+mod full_disk;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 use gpun_core::MemoryMib;
+use gpun_core::moves::DISK_IS_FULL;
 use gpun_disk::Need;
+use gpun_node::agent::{Eviction, Key};
 use gpun_node::shimlink::{Event, ShimCommand};
 use gpund_store::room::NodeStores;
+use tokio::sync::mpsc::UnboundedSender;
 
+use self::full_disk::{FullDisk, Measurement};
 use crate::checkpoint::sizes;
+use crate::event::Event as DaemonEvent;
 use crate::launch::folder::{CHECKPOINT, DOORS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
@@ -27,7 +34,7 @@ use crate::notice;
 use crate::step::own_container;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::tree::{self, DiskUsage};
-use crate::sys::{Linux, OWNED_LAYERS, raw, unlinked};
+use crate::sys::{Linux, OWNED_LAYERS, clock, raw, unlinked};
 
 #[doc(hidden)]
 pub use crate::former::scratch::*;
@@ -40,9 +47,6 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How long a supervisor may take to end its job.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long the room of a job that was ended may take to come back. No other job is blamed for a full disk meanwhile.
-const ROOM_RETURN_TIME: Duration = Duration::from_secs(10);
 
 /// The capacity of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,31 +184,6 @@ fn size_text(bytes: u64) -> String {
     format!("{}.{} GiB", bytes >> 30, ((bytes % (1 << 30)) * 10) >> 30)
 }
 
-/// Returns the index of each job that has to be ended, with the reason.
-fn jobs_to_end(disk: &DiskSpace, jobs: &[JobUsage]) -> Vec<(usize, String)> {
-    let mut ending: Vec<(usize, String)> =
-        jobs.iter().enumerate().filter_map(|(index, job)| Some((index, job.violation()?))).collect();
-    if ending.is_empty() && disk.free.bytes < disk.reserve() {
-        ending.extend(blame_full_disk(disk, jobs));
-    }
-    ending
-}
-
-/// Picks the job that takes most beyond what it has requested.
-fn blame_full_disk(disk: &DiskSpace, jobs: &[JobUsage]) -> Option<(usize, String)> {
-    let (index, job) = jobs.iter().enumerate().max_by_key(|(_, job)| job.unrequested_bytes())?;
-    // Something other than a job may have filled the disk. Ending a job that has little there would not help.
-    if job.unrequested_bytes() < disk.reserve() / 8 {
-        return None;
-    }
-    let used = size_text(job.used.bytes);
-    let advice = job.advice();
-    Some((
-        index,
-        format!("the node's disk is full, and this job uses the most, {used} in its private folders: {advice}"),
-    ))
-}
-
 /// Returns how much can be written before one of these jobs, or a new one, may be over its limit, or the disk nearly
 /// full.
 fn slack(disk: &DiskSpace, percent: u32, jobs: &[JobUsage]) -> DiskUsage {
@@ -223,62 +202,93 @@ fn slack(disk: &DiskSpace, percent: u32, jobs: &[JobUsage]) -> DiskUsage {
 /// Watches the jobs' folders below `jobs`, and never returns. A job may take `percent` of the disk, or what it
 /// requested.
 pub fn watch(jobs: &Path, percent: u32) {
-    watch_capped(jobs, percent, &|| None);
+    Monitor::new(jobs.to_owned(), percent, None).run(&|| None);
 }
 
-fn watch_capped(jobs: &Path, percent: u32, cap: &dyn Fn() -> Option<MemoryMib>) {
-    let mut meter = WriteMeter::default();
-    let mut last_ended = None;
-    loop {
-        match enforce_limits(jobs, percent, &mut meter, &mut last_ended) {
-            // The daemon has not created the folder yet.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                tracing::warn!(path = %jobs.display(), %error, "cannot measure the jobs' use of the disk");
-                std::thread::sleep(POLL_INTERVAL_MAX);
-            }
-            Ok(()) => {}
-        }
-        if let Some(cap) = cap() {
-            meter.expect_cap(cap.0.saturating_mul(1 << 20));
-        }
-        std::thread::sleep(meter.pause());
-    }
-}
-
-/// Polls the disk. If a measurement is due, measures the jobs and ends those that take too much. `last_ended` is when
-/// it last did that.
-fn enforce_limits(
-    jobs: &Path,
+struct Monitor {
+    jobs: PathBuf,
     percent: u32,
-    meter: &mut WriteMeter,
-    last_ended: &mut Option<Instant>,
-) -> io::Result<()> {
-    let mut disk = DiskSpace::of(jobs)?;
-    if !meter.is_due(disk.free) {
-        return Ok(());
+    /// Without a daemon, a job that has to leave fails instead.
+    daemon: Option<UnboundedSender<DaemonEvent>>,
+    meter: WriteMeter,
+    full_disk: FullDisk,
+}
+
+impl Monitor {
+    fn new(jobs: PathBuf, percent: u32, daemon: Option<UnboundedSender<DaemonEvent>>) -> Self {
+        Self { jobs, percent, daemon, meter: WriteMeter::default(), full_disk: FullDisk::default() }
     }
-    let survey = measure_jobs(jobs, &disk, percent)?;
-    // A dump may have been removed meanwhile.
-    disk.free.bytes = disk.free.bytes.max(DiskSpace::of(jobs)?.free.bytes);
-    let is_anybody_over = survey.usages.iter().any(|job| job.violation().is_some());
-    if !is_anybody_over && disk.free.bytes.saturating_add(survey.temporary_bytes) < disk.reserve() {
-        make_room(jobs, disk.reserve());
-        disk.free = DiskSpace::of(jobs)?.free;
+
+    fn spawn(self, cap: impl Fn() -> Option<MemoryMib> + Send + 'static) -> io::Result<()> {
+        std::thread::Builder::new().name("gpun-scratch".into()).spawn(move || self.run(&cap)).map(drop)
     }
-    let free_soon = DiskUsage { bytes: disk.free.bytes.saturating_add(survey.temporary_bytes), ..disk.free };
-    let ending = jobs_to_end(&DiskSpace { free: free_soon, ..disk }, &survey.usages);
-    // Every poll measures until those jobs have ended, because nothing can be written to a full disk to trigger it.
-    meter.measured(if ending.is_empty() { slack(&disk, percent, &survey.usages) } else { DiskUsage::default() });
-    if !is_anybody_over && last_ended.is_some_and(|ended| ended.elapsed() < ROOM_RETURN_TIME) {
-        return Ok(());
+
+    fn run(mut self, cap: &dyn Fn() -> Option<MemoryMib>) {
+        loop {
+            match self.poll() {
+                // The daemon has not created the folder yet.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    tracing::warn!(path = %self.jobs.display(), %error, "cannot measure the jobs' use of the disk");
+                    std::thread::sleep(POLL_INTERVAL_MAX);
+                }
+                Ok(()) => {}
+            }
+            if let Some(cap) = cap() {
+                self.meter.expect_cap(cap.0.saturating_mul(1 << 20));
+            }
+            std::thread::sleep(self.meter.pause());
+        }
     }
-    for (index, reason) in ending {
-        *last_ended = Some(Instant::now());
-        let (dir, spec) = &survey.jobs[index];
-        end_job(dir, spec, reason, is_anybody_over);
+
+    /// Measures the jobs if that is due, and removes those that take too much.
+    fn poll(&mut self) -> io::Result<()> {
+        let mut disk = DiskSpace::of(&self.jobs)?;
+        if !self.meter.is_due(disk.free) && !self.full_disk.is_due(clock::boot_ms()) {
+            return Ok(());
+        }
+        let survey = measure_jobs(&self.jobs, &disk, self.percent)?;
+        if end_jobs_over_limit(&survey) {
+            // Every poll measures until those jobs have ended.
+            self.meter.measured(DiskUsage::default());
+            self.full_disk.await_room(clock::boot_ms());
+            return Ok(());
+        }
+        // A dump may have been removed meanwhile.
+        disk.free.bytes = disk.free.bytes.max(DiskSpace::of(&self.jobs)?.free.bytes);
+        let is_full = |disk: &DiskSpace| disk.free.bytes.saturating_add(survey.temporary_bytes) < disk.reserve();
+        if is_full(&disk) {
+            make_room(&self.jobs, disk.reserve());
+            disk = DiskSpace::of(&self.jobs)?;
+        }
+        self.meter.measured(slack(&disk, self.percent, &survey.usages));
+        let keys = survey.jobs.iter().map(|(_, spec)| Key::new(spec.job_id, spec.attempt));
+        let excess = keys.zip(survey.usages.iter().map(JobUsage::unrequested_bytes)).collect();
+        let measurement =
+            Measurement { is_full: is_full(&disk), reserve: disk.reserve(), excess, now_ms: clock::boot_ms() };
+        self.full_disk.decide(measurement).into_iter().try_for_each(|(key, eviction)| self.evict(key, eviction))
     }
-    Ok(())
+
+    fn evict(&self, key: Key, eviction: Eviction) -> io::Result<()> {
+        if let Some(daemon) = &self.daemon {
+            return daemon.send(DaemonEvent::DiskFull(key, eviction)).map_err(|_| io::ErrorKind::BrokenPipe.into());
+        }
+        let dir = JobDir::new(self.jobs.join(key.to_string()));
+        end_job(&dir, &dir.read_launch_outline()?, DISK_IS_FULL);
+        Ok(())
+    }
+}
+
+/// Returns false if all jobs are within their limits.
+fn end_jobs_over_limit(survey: &Survey) -> bool {
+    let mut is_any_over = false;
+    for ((dir, spec), usage) in survey.jobs.iter().zip(&survey.usages) {
+        if let Some(reason) = usage.violation() {
+            end_job(dir, spec, &reason);
+            is_any_over = true;
+        }
+    }
+    is_any_over
 }
 
 /// Removes what can give way until there is as much room again as the `reserve`, so that this is seldom needed.
@@ -373,12 +383,9 @@ fn order_end(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
     Err(io::ErrorKind::ConnectionReset.into())
 }
 
-/// Ends a job, and tells its user why. It fails if it `is_over_limit`, and otherwise returns to the queue.
-fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: String, is_over_limit: bool) {
-    let fail = || order_end(dir, ShimCommand::Fail { reason: reason.clone() });
-    // The supervisor of an earlier version can only let its job fail.
-    let starve = || order_end(dir, ShimCommand::Starve { reason: reason.clone() }).or_else(|_| fail());
-    if let Err(error) = if is_over_limit { fail() } else { starve() } {
+/// Makes a job fail, and tells its user why.
+fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: &str) {
+    if let Err(error) = order_end(dir, ShimCommand::Fail { reason: reason.to_owned() }) {
         // Usually the job has ended, and its files are being removed. If not, the next measurement finds it again.
         return tracing::debug!(job = spec.container_id(), %error, "a job over its share of the disk was not ended");
     }
@@ -399,8 +406,17 @@ pub fn start_capped(
     percent: u32,
     cap: impl Fn() -> Option<MemoryMib> + Send + 'static,
 ) -> io::Result<()> {
-    std::thread::Builder::new().name("gpun-scratch".into()).spawn(move || watch_capped(&jobs, percent, &cap))?;
-    Ok(())
+    Monitor::new(jobs, percent, None).spawn(cap)
+}
+
+/// Like [`start_capped`], but jobs leave a full disk through the `daemon`, which saves them.
+pub fn start_for_daemon(
+    jobs: PathBuf,
+    percent: u32,
+    cap: impl Fn() -> Option<MemoryMib> + Send + 'static,
+    daemon: UnboundedSender<DaemonEvent>,
+) -> io::Result<()> {
+    Monitor::new(jobs, percent, Some(daemon)).spawn(cap)
 }
 
 #[cfg(test)]
@@ -428,24 +444,22 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_over_the_limit_ends_and_on_a_full_disk_whoever_takes_most_unasked() {
+    fn a_job_is_measured_against_its_limit_and_its_request() {
         let many = JobUsage { used: DiskUsage { bytes: 0, files: 2_501 }, ..job(0, 0) };
         let deep = JobUsage { is_too_deep: true, ..job(0, 0) };
-        let rows: [(u64, Vec<JobUsage>, &[usize], &str); 9] = [
-            (50, vec![], &[], ""),
-            (50, vec![job(25, 0), job(1, 0)], &[], ""),
-            (50, vec![job(1, 0), job(26, 0)], &[1], "the allowed 25.0 GiB"),
-            (50, vec![job(40, 40), job(41, 40)], &[1], "the allowed 40.0 GiB"),
-            (50, vec![many, job(1, 0)], &[0], "2500 files"),
-            (50, vec![deep], &[0], "too deep"),
-            (1, vec![job(5, 0), job(20, 0), job(40, 40)], &[1], "disk is full"),
-            (1, vec![job(40, 40)], &[], ""),
-            (1, vec![job(0, 0)], &[], ""),
+        // The job, its GiB beyond its request, and words of its violation.
+        let rows = [
+            (job(25, 0), 25, None),
+            (job(26, 0), 26, Some("the allowed 25.0 GiB")),
+            (job(40, 40), 0, None),
+            (job(41, 40), 1, Some("the allowed 40.0 GiB")),
+            (many, 0, Some("2500 files")),
+            (deep, 0, Some("too deep")),
         ];
-        for (free, jobs, expected, words) in rows {
-            let found = jobs_to_end(&disk(free), &jobs);
-            assert_eq!(found.iter().map(|(at, _)| *at).collect::<Vec<_>>(), expected, "{jobs:?}");
-            assert!(found.iter().all(|(_, why)| why.contains(words)), "{found:?}");
+        for (job, excess_gib, words) in rows {
+            let found = job.violation();
+            assert_eq!((job.unrequested_bytes(), found.is_some()), (excess_gib * GIB, words.is_some()), "{job:?}");
+            assert!(found.unwrap_or_default().contains(words.unwrap_or_default()), "{job:?}");
         }
     }
 
