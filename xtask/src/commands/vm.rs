@@ -79,29 +79,31 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if !is_root() {
         bail!("making the machines' disk needs root: run this e.g. in `sudo -E bash`");
     }
+    // The disks come first, so that a missing tool is reported before the long build.
+    let debian_13 = disk::prepare(context, disk::DEBIAN_13)?;
+    let runs_mixed = options.only != Some(Scenario::Campus);
+    let debian_12 = runs_mixed.then(|| disk::prepare(context, disk::DEBIAN_12)).transpose()?;
     let packages = package::build(context, &options.profile)?;
-    if options.only != Some(Scenario::Campus) {
-        let [n1, n2] = boot(context, disk::DEBIAN_12)?;
+    if let Some(debian_12) = &debian_12 {
+        let [n1, n2] = boot(context, &debian_13, debian_12)?;
         mixed::run(&n1, &n2, &packages)?;
     }
     if options.only != Some(Scenario::Mixed) {
-        let [n1, n2] = boot(context, disk::DEBIAN_13)?;
+        let [n1, n2] = boot(context, &debian_13, &debian_13)?;
         run_campus(&n1, &n2, &packages.debian, &context.root.join("e2e/programs"))?;
     }
     println!("\nvm: every job was moved, and none lost a line");
     Ok(())
 }
 
-/// Boots two new machines: `n1` with Debian 13, and `n2` with this suite.
-fn boot(context: &Context, n2_suite: &str) -> Result<[Machine; 2]> {
-    let n1_disk = disk::prepare(context, disk::DEBIAN_13)?;
-    let n2_disk = disk::prepare(context, n2_suite)?;
+/// Boots two new machines.
+fn boot(context: &Context, n1_disk: &disk::Disk, n2_disk: &disk::Disk) -> Result<[Machine; 2]> {
     let folder = context.cache.join("vm");
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder)?;
     println!("\n==> two machines boot; their consoles are in {}", folder.display());
-    let n1 = Machine::start(&n1_disk, &folder, 1)?;
-    let n2 = Machine::start(&n2_disk, &folder, 2)?;
+    let n1 = Machine::start(n1_disk, &folder, 1)?;
+    let n2 = Machine::start(n2_disk, &folder, 2)?;
     n1.wait_for_boot(1)?;
     n2.wait_for_boot(1)?;
     Ok([n1, n2])
