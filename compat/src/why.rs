@@ -18,6 +18,7 @@ use gpun_core::{
     job::{Job, JobState, Reason},
     moves::{Course, Move},
     session::Obstacle,
+    shortage::{DISK_PAUSE_S, Stall},
     view::{Cause, WhyView},
 };
 use jiff::tz::TimeZone;
@@ -100,12 +101,8 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
     let run = job.run.as_ref();
     let started = run.map(|run| clock(run.launched.unwrap_or(run.placed), zone)).unwrap_or_default();
     let nodes = node_list(&answer.job.nodes);
-    if job.unsaved.as_deref() == Some(gpun_core::moves::DUMP_WAITS) {
-        return format!(
-            " had to leave {nodes}, and is saved there until the depot answers and has room.\n  \
-             `gpun workspace usage` shows your quota and the depot's disk. Without room, the save is given up after as \
-             long as its work took, within a minute to an hour."
-        );
+    if let Some(stall) = run.and_then(|run| run.stall) {
+        return describe_stall(stall, &nodes);
     }
     let mut out = if run.is_some_and(|run| run.launched.is_none()) {
         format!(" was placed on {nodes} at {started}, and has not started there yet.")
@@ -140,6 +137,21 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
         let _ = write!(out, "\n  If its machine is taken back, {subject} is unlikely to be saved: {slow}.");
     }
     out
+}
+
+fn describe_stall(stall: Stall, nodes: &str) -> String {
+    match stall {
+        Stall::PausedForDisk => format!(
+            " is paused on {nodes}, because a node's disk is full.\n  It runs on when there is room, and leaves after {} \
+             without.",
+            rounded_span(DISK_PAUSE_S)
+        ),
+        Stall::DumpWaits => format!(
+            " had to leave {nodes}, and is saved there until the depot answers and has room.\n  `gpun workspace usage` \
+             shows your quota and the depot's disk. Without room, the save is given up after as long as its work took, \
+             within a minute to an hour."
+        ),
+    }
 }
 
 /// Returns the lines about a job that could not be saved. The cause may have passed since.

@@ -202,6 +202,7 @@ impl JobReport {
             | JobEvent::Training(_)
             | JobEvent::SlowSave(_)
             | JobEvent::MoveExpected(_)
+            | JobEvent::Stalled(_)
             | JobEvent::RunsPyTorch => {}
         }
     }
@@ -270,6 +271,9 @@ pub enum JobEvent {
     /// The node saves the job so that it can move, or will soon. `false` withdraws that. See [`crate::arrival`].
     #[n(40)]
     MoveExpected(#[n(0)] bool),
+    /// The part makes no progress. `None` means that it runs again.
+    #[n(41)]
+    Stalled(#[n(0)] Option<crate::shortage::Stall>),
 }
 
 /// A node's report of the end of a step.

@@ -25,6 +25,7 @@ impl Command {
     /// [`version::CONTROLLERS`].
     pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
         if let Self::Report { reports, .. } = self {
+            reports.retain(|report| report.is_readable_at(version));
             for report in reports {
                 report.lower_departure(version);
                 report.lower_task_usage(version);
@@ -49,11 +50,11 @@ impl Command {
             self.lower_below_lasting_trainings()?;
         }
         if version < version::FAST_MOVES {
-            self.remove_save_forecasts(version);
+            self.remove_save_forecast();
             self.lower_expected_moves()?;
         }
         if version < version::TRAINING {
-            self.lower_below_training(version)?;
+            self.lower_below_training()?;
         }
         if version < version::PROJECTS {
             self.lower_below_projects()?;
@@ -93,11 +94,9 @@ impl Command {
         if version < version::CONTROLLERS { self.lower_to_unsaid(version) } else { Ok(()) }
     }
 
-    fn remove_save_forecasts(&mut self, version: u16) {
-        match self {
-            Self::RegisterNode { inventory, .. } => inventory.saves_max = None,
-            Self::Report { reports, .. } => reports.retain(|report| report.is_readable_at(version)),
-            _ => {}
+    fn remove_save_forecast(&mut self) {
+        if let Self::RegisterNode { inventory, .. } = self {
+            inventory.saves_max = None;
         }
     }
 
@@ -157,7 +156,7 @@ impl Command {
         if needs_later_version { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
-    fn lower_below_training(&mut self, version: u16) -> Result<(), Refusal> {
+    fn lower_below_training(&mut self) -> Result<(), Refusal> {
         match self {
             Self::Submit(submit) if specs(submit).any(JobSpec::saves_training) => return Err(Refusal::Upgrading),
             Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. }
@@ -172,7 +171,6 @@ impl Command {
             }
             Self::RegisterNode { inventory, .. } => inventory.saves_trainings = false,
             Self::Report { reports, .. } => {
-                reports.retain(|report| report.is_readable_at(version));
                 for report in reports {
                     report.remove_training_of_end();
                 }
@@ -446,6 +444,7 @@ impl JobReport {
         match self.event {
             JobEvent::Training(_) | JobEvent::RunsPyTorch => version >= version::TRAINING,
             JobEvent::MoveExpected(_) | JobEvent::SlowSave(_) => version >= version::FAST_MOVES,
+            JobEvent::Stalled(_) => version >= version::FULL_DISKS,
             _ => true,
         }
     }
@@ -568,6 +567,7 @@ impl JobReport {
             | JobEvent::RunsPyTorch
             | JobEvent::SlowSave(_)
             | JobEvent::MoveExpected(_)
+            | JobEvent::Stalled(_)
             | JobEvent::Leaving { .. } => {}
         }
     }

@@ -28,10 +28,10 @@ pub const NOT_BACK_ON_GPU: &str = "it could not return to its GPU";
 pub const RESTORE_INTERRUPTED: &str = "its restore was interrupted";
 
 /// The beginning of a node's explanation if it has sent a job away for lack of disk space.
-pub const DISK_IS_FULL: &str = "the node's disk is full, and this job's private folders take much of it";
+pub const DISK_IS_FULL: &str = "the node's disk is full";
 
-/// The [`Job::unsaved`] of a sealed job that has been dumped, and cannot be stored yet.
-pub const DUMP_WAITS: &str = "its dump waits on the node until the depot answers and has room";
+/// Words in a node's explanation if it has killed a job for what that wrote to its disk.
+pub const PRIVATE_FOLDERS: &str = "its private folders";
 
 /// For this many seconds after a restore, a job's failure is attributed to the move. A longer time would repeat more
 /// jobs that fail for reasons of their own.

@@ -70,6 +70,9 @@ pub struct Run {
     /// The GPU use of parts that have ended, in the order of their ends.
     #[cbor(n(32), default, skip_if = "Vec::is_empty")]
     pub gpu_histories: Vec<crate::gpu_history::GpuHistory>,
+    /// The latest [`crate::command::JobEvent::Stalled`] of any part.
+    #[n(33)]
+    pub stall: Option<crate::shortage::Stall>,
 }
 
 /// The state of a run on one of its nodes.

@@ -11,6 +11,21 @@ use crate::{Attempt, NodeId, TimeMs, job::Job};
 const PAUSE_MIN_S: u64 = 10;
 const PAUSE_MAX_S: u64 = 600;
 
+/// How long a job stays paused for room on its node's disk before it leaves.
+pub const DISK_PAUSE_S: u64 = 600;
+
+/// Why a job that holds its node makes no progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Stall {
+    /// Its writes to the node's disk would soon fail.
+    #[n(0)]
+    PausedForDisk,
+    /// It has been dumped to leave, and the depot is absent or has no room.
+    #[n(1)]
+    DumpWaits,
+}
+
 /// The shortages that have ended a job's last attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]

@@ -181,7 +181,8 @@ pub const LASTING_TRAININGS: u16 = 32;
 /// first one too.
 pub(crate) const BROKEN_MOVES: u16 = LASTING_TRAININGS;
 
-/// A job that leaves a full disk avoids that node for a while. A session whose dump waits still falls asleep.
+/// A job that leaves a full disk avoids that node for a while. One over its limit on the disk fails, on whichever
+/// node. A node reports stalls.
 pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -16,6 +16,7 @@ mod recurring;
 mod shares;
 mod shortages;
 mod sites;
+mod stalls;
 mod steps;
 mod trainings;
 
@@ -56,7 +57,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 35] = [
+const FILES: [&str; 36] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -92,6 +93,7 @@ const FILES: [&str; 35] = [
     "entries_v33",
     "entries_v34",
     "entries_v35",
+    "entries_v36",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -663,6 +665,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, arrivals::commands()),
         entry(5002, gpu_histories::commands()),
         entry(5002, lasting::commands(&act, &submit)),
+        entry(5002, stalls::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -76,7 +76,7 @@ impl Account {
 
 /// A request does not fit, although all that may give way to it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("about {} MiB, but the node's disk only has room for {} MiB", needed.div_ceil(1 << 20), room >> 20)]
+#[error("about {} MiB, but the node's disk only has room for {} MiB beside its reserve", needed.div_ceil(1 << 20), room >> 20)]
 pub struct NoRoom {
     pub needed: u64,
     pub room: u64,

@@ -189,13 +189,13 @@ fn a_drained_job_waits_for_room_in_the_depot_unless_it_is_cancelled() {
 fn a_drained_job_waits_for_room_in_its_users_quota_and_says_so() {
     let temp = tempfile::tempdir().unwrap();
     let disk = Disk::mount(&temp.path().join("disk"), 150);
-    let site = Site::with_quota(&disk, "0.03");
+    let site = Site::with_quota(&disk, "0.06");
     let cluster = &site.cluster;
-    let script = "head -c 12000000 /dev/urandom > /tmp/state; echo starts; while sleep 0.2; do echo runs; done";
+    let script = "head -c 40000000 /dev/urandom > /tmp/state; echo starts; while sleep 0.2; do echo runs; done";
     let job = site.submit(ALICE, "alice", "-o ../out", script);
     cluster.wait_more_lines("out", 2);
-    cluster.sh(ALICE, "mkdir data; head -c 20M /dev/urandom > data/set");
-    let filler = site.submit(ALICE, "alice", "-H --data=../data", "true");
+    cluster.sh(ALICE, "mkdir data; head -c 55M /dev/urandom > data/set");
+    let filler = site.submit(ALICE, "data", "-H", "true");
 
     let node = cluster.field(job, "%N").unwrap();
     cluster.sh(User::Root, &format!("gpun drain --now --node {node}"));

@@ -262,3 +262,58 @@ fn a_sealed_job_does_not_start_at_the_cost_of_the_reserve() {
     fs::remove_file(ballast).unwrap();
     assert_eq!(cluster.wait_over(job), "COMPLETED");
 }
+
+#[test]
+fn a_small_job_is_paused_while_others_fill_the_disk_and_loses_no_write() {
+    let cluster = up_with_node_disk(400);
+    let script = "set -e; until [ -e stop ]; do echo $((i += 1)) > /tmp/$((i % 9)); echo $i; sleep 0.1; done";
+    let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", script]);
+    cluster.wait_more_lines("out", 2);
+    let is_paused = || cluster.sh(BOB, &format!("gpun why {job}")).contains("is paused on n1");
+    let ballast = fill_node_disk(&cluster, 2);
+    cluster.wait("the job is paused", || is_paused().then_some(()));
+    cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
+
+    // The room comes back while no daemon runs.
+    cluster.kill("nodes/n1/gpund.pid");
+    fs::remove_file(ballast).unwrap();
+    cluster.start();
+    cluster.wait_more_lines("out", 2);
+    cluster.wait("the pause is no longer shown", || (!is_paused()).then_some(()));
+    cluster.touch("stop");
+    assert_eq!((cluster.wait_over(job), cluster.shown(job, "Restarts")), ("COMPLETED".into(), "0".into()));
+}
+
+#[test]
+fn a_job_whose_write_fails_on_a_full_disk_runs_elsewhere() {
+    let cluster = up_with_node_disk(400);
+    let script = "touch ready; until [ -e go ]; do sleep 0.05; done; head -c 1M /dev/zero > /tmp/a";
+    let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", script]);
+    cluster.wait("the job runs", || cluster.read_if("ready"));
+    cluster.sh(User::Root, "gpun resume --node n2");
+    // Without the daemon, nothing pauses the job in time.
+    cluster.kill("nodes/n1/gpund.pid");
+    let ballast = fill_node_disk(&cluster, 0);
+    cluster.touch("go");
+    let exit_file = cluster.dir().join(format!("nodes/n1/jobs/{job}.1/exit.json"));
+    cluster.wait("the script has ended", || exit_file.exists().then_some(()));
+    fs::remove_file(ballast).unwrap();
+    cluster.start();
+    assert_eq!((cluster.wait_over(job), cluster.shown(job, "Restarts")), ("COMPLETED".into(), "1".into()));
+}
+
+#[test]
+fn srun_says_why_the_disk_has_ended_its_job() {
+    let cluster = up_with_node_disk(400);
+    let check = |job: u32, mib: u32, state: &str, words: &str| {
+        let task = format!("head -c {mib}M /dev/zero > /tmp/a; sleep 1000");
+        let said = cluster.sh(BOB, &format!("! srun --mem=300 --checkpoint=none sh -c '{task}' 2>&1"));
+        let ended = cluster.wait_over(job);
+        let why = cluster.sh(BOB, &format!("gpun why {job}"));
+        assert!(said.contains(words) && why.contains(words) && ended == state, "{said}{why}");
+    };
+    let ballast = fill_node_disk(&cluster, 40);
+    check(1, 28, "PREEMPTED", "the node's disk is full");
+    fs::remove_file(ballast).unwrap();
+    check(2, 150, "FAILED", "it wrote more than the allowed 100 MiB");
+}

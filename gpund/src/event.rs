@@ -32,6 +32,8 @@ pub enum Event {
     RunsPyTorch(Key),
     /// This attempt has to leave, because the node's disk is full.
     DiskFull(Key, Eviction),
+    /// Whether writes to the node's disk are about to fail has changed.
+    DiskExhausted(bool),
     /// The daemon must exit. Its jobs continue to run.
     Stop,
 }

@@ -656,7 +656,8 @@ fn end_text(exit: &ExitRecord, done: &Sent) -> Option<String> {
     if done.disk_eviction.is_none() || ended_how(exit, done) != EndKind::Released {
         return exit.reason.clone();
     }
-    Some(exit.reason.as_ref().map_or_else(|| DISK_IS_FULL.to_owned(), |reason| format!("{DISK_IS_FULL}; {reason}")))
+    let reason = exit.reason.as_ref().filter(|reason| *reason != DISK_IS_FULL);
+    Some(reason.map_or_else(|| DISK_IS_FULL.to_owned(), |reason| format!("{DISK_IS_FULL}; {reason}")))
 }
 
 /// Builds the report of an attempt's end.

@@ -91,6 +91,7 @@ fn subject(report: &JobReport) -> Said {
         | JobEvent::RunsPyTorch
         | JobEvent::SlowSave(_)
         | JobEvent::MoveExpected(_)
+        | JobEvent::Stalled(_)
         | JobEvent::Idle => Said::Other(key),
     }
 }

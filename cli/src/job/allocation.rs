@@ -276,13 +276,21 @@ impl Allocation {
     ///
     /// The tasks may end before the controller knows why, so this waits a few seconds for the job's final state.
     pub fn say_taken_back(&mut self) {
+        self.explain_end(false);
+    }
+
+    /// Works like [`Self::say_taken_back`]. `is_ended_by_node` says that a node has announced the job's end.
+    pub(crate) fn explain_end(&mut self, is_ended_by_node: bool) {
         let started = Instant::now();
         self.apply_updates();
-        while started.elapsed() < self.final_state_timeout() {
+        while started.elapsed() < self.final_state_timeout(is_ended_by_node) {
             thread::sleep(RETRY_INTERVAL / 3);
             self.apply_updates();
         }
         let Some(view) = self.latest() else { return };
+        if let (JobState::Failed, Some(reason)) = (view.job.state, &view.job.reason_text) {
+            complain(&format!("{}: error: job {} was ended: {}", self.program, self.job, printable(reason)));
+        }
         if view.job.state != JobState::Preempted {
             return;
         }
@@ -302,10 +310,10 @@ impl Allocation {
     }
 
     /// Returns how long it is worth waiting for the job to end after its tasks were killed.
-    fn final_state_timeout(&self) -> Duration {
+    fn final_state_timeout(&self, is_ended_by_node: bool) -> Duration {
         if self.is_over() {
             Duration::ZERO
-        } else if self.is_unsaved() {
+        } else if is_ended_by_node || self.is_unsaved() {
             // A node that is taken back reports this first, so the job's end is about to follow.
             UNSAVED_END_TIMEOUT
         } else {

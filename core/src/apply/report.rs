@@ -15,11 +15,14 @@ use crate::{
     command::{EndKind, JobEvent, JobReport, PartEndReport},
     grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::{DISK_IS_FULL, DUMP_WAITS, MOVE_IS_LIKELY_CAUSE, NOT_BACK_ON_GPU, ProgressAtExit, RESTORE_INTERRUPTED},
+    moves::{
+        DISK_IS_FULL, MOVE_IS_LIKELY_CAUSE, NOT_BACK_ON_GPU, PRIVATE_FOLDERS, ProgressAtExit, RESTORE_INTERRUPTED,
+    },
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
     session::Sleep,
+    shortage::Stall,
     training::JobTraining,
     version,
 };
@@ -88,6 +91,7 @@ impl Applier<'_> {
                 JobEvent::Training(part) => self.apply_training(id, node, *part),
                 JobEvent::RunsPyTorch => self.apply_runs_pytorch(id),
                 JobEvent::SlowSave(slow) => self.apply_slow_save(id, slow),
+                JobEvent::Stalled(stall) => self.apply_stall(id, stall),
                 JobEvent::MoveExpected(is_expected) => self.expect_move(id, node, is_expected),
                 JobEvent::StepEnded(ended) => self.apply_step_ended(id, node, &ended),
             }
@@ -184,10 +188,9 @@ impl Applier<'_> {
     }
 
     fn apply_not_saved(&mut self, id: JobId, node: NodeId, why: &str) {
-        let runs_on = self.version < version::FULL_DISKS || why != DUMP_WAITS;
         self.change_job_unindexed(id, |job| {
             job.unsaved = Some(why.chars().take(WHY_MAX).collect());
-            job.sleep.take_if(|_| runs_on);
+            job.sleep = None;
         });
         // The job's checkpoint interval changes, and the leader sends new documents only to nodes that have changed.
         self.change_node(node, |_| {});
@@ -195,6 +198,14 @@ impl Applier<'_> {
 
     fn apply_slow_save(&mut self, id: JobId, slow: Option<SlowSave>) {
         self.change_job_unindexed(id, |job| job.slow_save = slow.map(Box::new));
+    }
+
+    fn apply_stall(&mut self, id: JobId, stall: Option<Stall>) {
+        self.change_job_unindexed(id, |job| {
+            if let Some(run) = &mut job.run {
+                run.stall = stall;
+            }
+        });
     }
 
     /// Orders an idle session to be saved, unless a step has started in it meanwhile.
@@ -347,7 +358,7 @@ impl Applier<'_> {
         let ends_all_parts = !self.nodes_report_parts();
         let notes_moves = self.version >= version::MOVES;
         let repeats_broken_moves = self.version >= version::BROKEN_MOVES;
-        let holds_for_disks = self.version >= version::FULL_DISKS;
+        let knows_disks = self.version >= version::FULL_DISKS;
         let awaits_components = self.awaits_other_components(id);
         let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let is_off_gpu = self.version >= version::SHORTAGES
@@ -370,6 +381,9 @@ impl Applier<'_> {
 
         self.change_job(id, |job| {
             job.store_part_end(node, now, ended);
+            if knows_disks {
+                job.note_end_for_disk(&reporter, ended, now);
+            }
             if repeats_broken_moves && job.end_order.is_none() {
                 job.requeue_if_broken_by_move(&attempt, &reporter, ended, now);
             }
@@ -388,7 +402,7 @@ impl Applier<'_> {
                 job.decide_outcome(&reporter, now, ended, fault_limit);
             }
             if ends_all_parts || !job.awaits_reports(awaits_components) {
-                if holds_for_disks {
+                if knows_disks {
                     job.count_run_lost_to_disk(fault_limit);
                 }
                 job.end_run(now);
@@ -439,6 +453,19 @@ impl Job {
         let node = Some(node);
         self.checkpoint =
             Some(Checkpoint { node, ran_s, failed: 0, before, took_ms, is_outdated: false, ..new.clone() });
+    }
+
+    /// Fails a job that a node has killed for its disk use. Keeps the node's reason even if `srun` has ended the job first.
+    fn note_end_for_disk(&mut self, node: &ReportingNode, ended: &PartEndReport, now: TimeMs) {
+        let was_killed = ended.how == EndKind::Exited && ended.exit.signal > 0;
+        let is_over_limit = was_killed && ended.text.as_ref().is_some_and(|text| text.contains(PRIVATE_FOLDERS));
+        if is_over_limit || node.is_disk_full {
+            self.reason_text.clone_from(&ended.text);
+        }
+        if is_over_limit && self.end_order.is_none() {
+            self.exit = ended.exit;
+            self.order_final_state(JobState::Failed, Reason::RaisedSignal(ended.exit.signal), node.id, now);
+        }
     }
 
     /// Orders a job to start again if its script has failed soon after a restore. See [`crate::moves`].
@@ -590,9 +617,14 @@ impl Job {
                 ExitStatus { signal, .. } => (JobState::Failed, Reason::RaisedSignal(signal)),
             },
         };
+        self.order_final_state(state, reason, node.id, now);
+    }
+
+    /// Gives the job its result as of the end of its part on `node`, and orders the other parts to end.
+    fn order_final_state(&mut self, state: JobState, reason: Reason, node: NodeId, now: TimeMs) {
         self.state = state;
         self.reason = reason;
-        self.ended = match self.run.as_ref().and_then(|run| run.part_on(node.id)) {
+        self.ended = match self.run.as_ref().and_then(|run| run.part_on(node)) {
             Some(PartState::Ended(end)) => Some(end.at),
             _ => Some(now),
         };

@@ -174,7 +174,7 @@ impl Depot {
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
         let folder = self.store.user(uid);
-        let mut lists = self.sweep_jobs(uid, jobs)?;
+        let mut lists = self.sweep_jobs(uid, jobs, sweep)?;
         for latest in entries(&folder.join("latest")) {
             if age(&latest) > sweep.keeps_latest_for() {
                 ignore_not_found(fs::remove_file(latest))?;
@@ -183,7 +183,9 @@ impl Depot {
             }
         }
         for pin in entries(&folder.join("pins")) {
-            if age(&pin) > sweep.keeps_pins_for() {
+            if age(&pin) > sweep.keeps_pins_for()
+                || (sweep.depth != SweepDepth::Routine && has_served(&pin, jobs, sweep))
+            {
                 ignore_not_found(fs::remove_file(pin))?;
             } else {
                 lists.extend(name_of(&pin));
@@ -245,13 +247,18 @@ impl Depot {
 
     /// Removes the folders of a user's jobs that hold nothing of use, and returns the user's lists that jobs still
     /// need.
-    fn sweep_jobs(&self, uid: u32, jobs: &[&Job]) -> Result<BTreeSet<Digest>, DepotError> {
+    fn sweep_jobs(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<BTreeSet<Digest>, DepotError> {
         let mut lists = BTreeSet::new();
         let mut stored: BTreeSet<JobKey> = self.jobs.keys_of(uid).into_iter().collect();
         for job in jobs {
             lists.extend(job.spec.image.as_ref().filter(|image| image.is_sent).map(|image| image.digest));
             let sent = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
-            if stored.remove(&JobKey::of(job)) {
+            let has_folder = stored.remove(&JobKey::of(job));
+            // A job that has ended without a run gets its workspace sent again if it is requeued.
+            if job.attempt.0 == 0 && job.state.is_final() && sweep.depth != SweepDepth::Routine {
+                continue;
+            }
+            if has_folder {
                 let base = self.jobs.with_job(job, |files| Ok(files.needed_base()))?;
                 if let Some(base) = base {
                     lists.insert(base);
@@ -308,15 +315,25 @@ pub(super) fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> 
         return false;
     }
     let Some(list) = record.list() else { return true };
-    let sent_ms = clock_now().0.saturating_sub((sent_ago + CLOCK_MARGIN).as_millis() as u64);
     let mut was_submitted = false;
     for job in jobs.iter().filter(|job| job.spec.data_folders().iter().any(|folder| folder.list == list)) {
         if may_read_data(job) {
             return false;
         }
-        was_submitted |= job.submitted.0 >= sent_ms;
+        was_submitted |= was_submitted_within(job, sent_ago);
     }
     was_submitted || sent_ago > SUBMISSION_WAIT
+}
+
+/// Returns true if the workspace that a pin has kept for a submission has been submitted, and its job has ended.
+fn has_served(pin: &Path, jobs: &[&Job], sweep: Sweep) -> bool {
+    let (list, pinned_ago) = (name_of(pin), age(pin));
+    let mut with_list = jobs.iter().filter(|job| job.spec.workspace.as_ref().is_some_and(|sent| sent.list == list));
+    pinned_ago > sweep.upload_age() && with_list.any(|job| !may_read_data(job) && was_submitted_within(job, pinned_ago))
+}
+
+fn was_submitted_within(job: &Job, time: Duration) -> bool {
+    job.submitted.0 >= clock_now().0.saturating_sub((time + CLOCK_MARGIN).as_millis() as u64)
 }
 
 /// Removes the folder of a job that is not in the state, unless it must be kept. Returns the user's list that the job

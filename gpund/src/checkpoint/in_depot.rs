@@ -11,10 +11,12 @@ use gpun_depot::size;
 use gpun_proto::pb::{DepotNeeds, depot_ask::Ask};
 
 use super::retention::{newest_manifests, prune};
+use super::sizes;
 use super::vault::Vault;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::tree::bytes_below;
 
 pub(super) fn uses_depot(spec: &LaunchSpec) -> bool {
     spec.sealed.is_some() && spec.has_depot()
@@ -58,6 +60,13 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, bytes: u64) -> Result<(
 /// Returns the room in the depot that is not reserved for results.
 pub(super) fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
     Ok(ask_room(spec, wanted)?.room_for_others)
+}
+
+/// Asks for the room of a whole dump, so that operators see the depot as full for as long as that does not fit.
+pub(super) fn announce_need(dir: &JobDir, spec: &LaunchSpec) {
+    if let Err(error) = ask_room(spec, bytes_below(&dir.checkpoint()).saturating_add(sizes::private_bytes(dir))) {
+        tracing::debug!(%error, "cannot ask the depot for room");
+    }
 }
 
 /// A depot too old to tell counts as unlimited.

@@ -140,6 +140,7 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
             Some(Obstacle::NoRoom) => {
                 // Others may need the room that this try has taken.
                 retention::prune(dir, spec, false);
+                in_depot::announce_need(dir, spec);
                 wait.pause(Obstacle::NoRoom)
             }
             Some(Obstacle::Absent) => wait.pause(Obstacle::Absent),

@@ -24,6 +24,12 @@ pub(crate) fn private_bytes(dir: &JobDir) -> u64 {
     bytes_of_folders(dir, &PRIVATE_FOLDERS)
 }
 
+/// Returns whether a job is likely to write to the node's disk: it is sealed, or has something in its `/tmp`.
+pub(crate) fn uses_node_disk(dir: &JobDir) -> bool {
+    let has_entries = |name| fs::read_dir(dir.path().join(name)).is_ok_and(|mut entries| entries.next().is_some());
+    dir.workspace().exists() || ["tmp", "vartmp"].into_iter().any(has_entries)
+}
+
 fn bytes_of_folders(dir: &JobDir, folders: &[&str]) -> u64 {
     folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add)
 }

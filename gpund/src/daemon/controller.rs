@@ -30,7 +30,7 @@ impl Daemon {
                 // Ends of steps that were sent on the last stream may have been lost with it.
                 self.steps.nothing_taken();
                 self.grace.forget_reports();
-                self.reported_dumps.clear();
+                self.stalls.reported.clear();
                 self.tell_node(NodeEvent::Linked);
                 self.repeat_moves();
             }

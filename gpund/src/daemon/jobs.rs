@@ -7,7 +7,7 @@ use std::time::Duration;
 use gpun_core::command::JobEvent;
 use gpun_core::{TimeMs, version};
 use gpun_node::Act;
-use gpun_node::agent::{Eviction, Key};
+use gpun_node::agent::Key;
 use gpun_node::ledger::{self, Record};
 use gpun_node::phase::{ExitKind, ExitRecord, Phase, Running};
 use gpun_node::shimlink::{ShimCommand, Target};
@@ -15,7 +15,7 @@ use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::{Daemon, NodeEvent, cleanup, now};
-use crate::checkpoint::{fallback, handover, waiting_dump};
+use crate::checkpoint::{fallback, waiting_dump};
 use crate::container::pids;
 use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;
@@ -81,17 +81,6 @@ impl Daemon {
                 self.send_to_supervisor(key, command);
             }
             Act::Forget(key, as_of) => self.forget(key, as_of),
-        }
-    }
-
-    pub(super) fn evict_for_disk(&mut self, key: Key, eviction: Eviction) {
-        // A job that is frozen for its dump writes no more.
-        if eviction == Eviction::Killed && handover::is_under_way(&self.disk.job_dir(key)) {
-            return;
-        }
-        tracing::warn!(job = %key, ?eviction, "the disk is full; sending a job away");
-        for action in self.node.evict_for_disk(key, eviction) {
-            self.carry_out(action);
         }
     }
 
@@ -201,6 +190,8 @@ impl Daemon {
             node: &self.site.node_name,
         };
         let (mut reports, wait) = self.steps.look(self.node.desired(), &context, &self.events);
+        // The end of srun's step would cancel its job, before the controller has heard why the node ends it.
+        reports.retain(|report| !self.ends_allocation_for_disk(Key { job: report.job, attempt: report.attempt }));
         for report in &mut reports {
             if let JobEvent::StepEnded(ended) = &mut report.event {
                 let key = Key { job: report.job, attempt: report.attempt };
@@ -214,6 +205,16 @@ impl Daemon {
             self.tell_node(NodeEvent::Reports(reports));
         }
         wait
+    }
+
+    /// Returns whether a container without a script is being ended for a full disk, or for its limit on the disk.
+    fn ends_allocation_for_disk(&self, key: Key) -> bool {
+        let Some(held) = self.node.ledger.view.held.get(&key) else { return false };
+        let dir = self.disk.job_dir(key);
+        // Without a signal from the agent, only a kill for the limit leaves this file.
+        let is_for_disk =
+            if held.done.cause.is_some() { held.done.disk_eviction.is_some() } else { dir.sent_away().exists() };
+        is_for_disk && dir.read_launch_outline().is_ok_and(|spec| spec.hold)
     }
 
     pub(super) fn on_shim_event(&mut self, key: Key, event: ShimEvent) {

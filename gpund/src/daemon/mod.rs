@@ -17,7 +17,7 @@
 //! | `policy` | the owner's standing policy |
 //! | `grace` | how long saving the jobs would take, and those for which that is too long |
 //! | `vault_room` | whether the vault has room for the jobs' checkpoints |
-//! | `waiting_dumps` | dumps that the depot does not take yet |
+//! | `stalls` | jobs that wait for room on the disk, or for the depot |
 //! | `stored_jobs` | the checkpoints of jobs that have left |
 //! | `gpu_claims` | the GPUs for which the owner waits |
 //! | `cache_cap` | the owner's cap on images and data that are here already |
@@ -41,12 +41,12 @@ mod owner;
 mod policy;
 mod pytorch;
 mod sessions;
+mod stalls;
 mod stored_jobs;
 mod upkeep;
 mod vault_room;
-mod waiting_dumps;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -122,8 +122,7 @@ pub struct Daemon {
     /// The version of reports that the controller reads.
     report_version: u16,
     reports_sent: Option<Instant>,
-    /// The attempts whose waiting dumps have been reported on this stream.
-    reported_dumps: BTreeSet<Key>,
+    stalls: stalls::Stalls,
     /// The users for whom a porter must run.
     porters: watch::Sender<Vec<Owner>>,
     fetches: images::RunningFetches,
@@ -188,7 +187,7 @@ impl Daemon {
             registered: watch::Sender::default(),
             report_version: gpun_core::version::ASSUMED_FOR_PEERS,
             reports_sent: None,
-            reported_dumps: BTreeSet::new(),
+            stalls: stalls::Stalls::default(),
             porters: watch::Sender::default(),
             fetches: BTreeMap::new(),
             departures: departures::Departures::default(),
@@ -271,6 +270,7 @@ impl Daemon {
                     Event::Owner(request) => self.on_owner_request(request),
                     Event::StepOver(key, step) => self.steps.over(key, step),
                     Event::ImageFetched(job) => self.on_image_fetched(job),
+                    Event::DiskExhausted(is_exhausted) => self.stalls.is_disk_exhausted = is_exhausted,
                     Event::DiskFull(key, eviction) => self.evict_for_disk(key, eviction),
                     Event::RunsPyTorch(key) => self.tell_node(NodeEvent::RunsPyTorch(key)),
                 }
@@ -297,13 +297,14 @@ impl Daemon {
         let waits = [
             self.apply_policy(),
             self.check_departures(),
+            self.pause_for_disk(),
             self.run_agent(),
             self.check_arrivals(),
             self.check_sessions(),
             self.check_pytorch(),
             self.check_grace(),
             self.check_steps(),
-            self.report_waiting_dumps(),
+            self.report_stalls(),
             self.send_reports(),
             self.update_sleep_lock(),
             self.check_health(),

@@ -1,6 +1,6 @@
 //! Warns the machine's owner if the vault is full or nearly so, because a job that does not fit into it is not saved.
 //!
-//! Only a folder's free space is known. The checkpoints of sealed jobs go to the depot, and do not count here.
+//! Only a folder's free space is known. The checkpoints of sealed jobs go to the depot, so only their dumps count here.
 
 use std::path::Path;
 
@@ -16,6 +16,8 @@ const FULL_BYTES: u64 = 16 << 20;
 /// A vault is nearly full if it would have less room after the jobs were saved.
 const SPARE_BYTES: u64 = 2 << 30;
 
+const CONSEQUENCE: &str = "A job that does not fit loses its work since its last checkpoint. Make room on that disk.";
+
 impl Daemon {
     /// Measures the vault's free space if that is due, and if the node saves jobs into a folder.
     pub(super) fn measure_vault(&mut self) {
@@ -27,6 +29,22 @@ impl Daemon {
 
     /// Returns the warning for the owner, if one is due. `guests` must have the forecast of their dumps.
     pub(super) fn vault_warning(&self, guests: &[Guest]) -> Option<String> {
+        self.checkpoint_warning(guests).or_else(|| self.dump_warning(guests))
+    }
+
+    /// Every dump is first written to the node's own disk.
+    fn dump_warning(&self, guests: &[Guest]) -> Option<String> {
+        let undumped = guests.iter().filter(|guest| guest.dumped_bytes == 0);
+        let needed_bytes = undumped.map(|guest| guest.save_bytes).fold(0, u64::saturating_add);
+        let room = free_bytes(&self.site.node_dir).filter(|room| *room < needed_bytes)?;
+        Some(format!(
+            "This machine's disk has room for {}, and saving the jobs here needs about {}. {CONSEQUENCE}",
+            size(room),
+            size(needed_bytes)
+        ))
+    }
+
+    fn checkpoint_warning(&self, guests: &[Guest]) -> Option<String> {
         let free_bytes = self.vault_room.bytes()?;
         let mut needed_bytes: u64 = 0;
         for guest in guests.iter().filter(|guest| self.has_yet_to_enter_vault(guest)) {
@@ -62,8 +80,7 @@ fn warning(folder: &str, free_bytes: u64, needed_bytes: u64) -> Option<String> {
     if needed_bytes > 0 {
         text.push_str(&format!(", and saving the jobs here needs about {}", size(needed_bytes)));
     }
-    text.push_str(". A job that does not fit loses its work since its last checkpoint. Make room on that disk.");
-    Some(text)
+    Some(format!("{text}. {CONSEQUENCE}"))
 }
 
 #[cfg(test)]

@@ -83,12 +83,19 @@ impl Finding {
     }
 
     fn failed(check: &'static str, found: impl Into<String>, advice: &str) -> Self {
-        Self { check, found: found.into(), advice: Some(advice.to_owned()), ..Self::default() }
+        let found = found.into();
+        let advice = if names_full_disk(&found) { "free some space on this machine's disk" } else { advice };
+        Self { check, found, advice: Some(advice.to_owned()), ..Self::default() }
     }
 
     fn lasted_since(self, started: Instant) -> Self {
         Self { duration_ms: Some(started.elapsed().as_millis() as u64), ..self }
     }
+}
+
+/// Returns whether a trial has failed for lack of disk space. Its error has passed through other programs as text.
+fn names_full_disk(error: &str) -> bool {
+    ["o space left on device", "disk only has room", "disk has no room"].iter().any(|words| error.contains(words))
 }
 
 /// The properties of the machine that the basic checks judge.

@@ -17,7 +17,7 @@ use gpun_proto::file::{ignore_not_found, replace_unsynced};
 use gpun_proto::step::SOCKET_FOLDER;
 use tokio::sync::watch;
 
-use super::{sealed_trial, trial};
+use super::{names_full_disk, sealed_trial, trial};
 use crate::config::MachineConfig;
 use crate::container::network;
 use crate::launch::attempts::boot_id;
@@ -43,6 +43,8 @@ fn proof_file(cluster_dir: &Path) -> PathBuf {
 struct SealingEvidence {
     conditions: String,
     proof: Option<String>,
+    /// A trial that has failed is repeated when the disk has room again.
+    has_room: bool,
 }
 
 impl SealingEvidence {
@@ -54,7 +56,8 @@ impl SealingEvidence {
                 conditions += &format!("{} {} {}.{}\n", path.display(), file.ino(), file.ctime(), file.ctime_nsec());
             }
         }
-        Self { conditions, proof: fs::read_to_string(proof_file(cluster_dir)).ok() }
+        let has_room = gpun_disk::account_of(cluster_dir).is_ok_and(|disk| disk.room(gpun_disk::Need::Start) > 0);
+        Self { conditions, has_room, proof: fs::read_to_string(proof_file(cluster_dir)).ok() }
     }
 
     fn is_proven(&self) -> bool {
@@ -80,8 +83,9 @@ pub(super) fn try_start(machine: &MachineConfig, cluster_dir: &Path, shim: &Path
         let started = sealed_trial::start(machine, dir, shim);
         let proof = proof_file(cluster_dir);
         // The proof's folder is missing on a machine without a node, which needs no proof.
-        ignore_not_found(match started {
+        ignore_not_found(match &started {
             Ok(()) => replace_unsynced(&proof, evidence.conditions.as_bytes(), 0o644),
+            Err(error) if names_full_disk(&format!("{error:#}")) => Ok(()),
             Err(_) => fs::remove_file(&proof),
         })?;
         started

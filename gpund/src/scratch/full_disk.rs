@@ -19,6 +19,11 @@ const ROOM_RETURN_MS: u64 = 10_000;
 
 const SAVED: Eviction = Eviction::Saved { within_s: EVICTION_GRACE_S };
 
+/// Returns whether jobs must be paused before their writes fail. They are resumed only with twice as much room.
+pub(super) fn is_exhausted(was_exhausted: bool, free: u64, reserve: u64) -> bool {
+    free < if was_exhausted { reserve / 2 } else { reserve / 4 }
+}
+
 /// One measurement of the disk.
 pub(super) struct Measurement {
     pub is_full: bool,

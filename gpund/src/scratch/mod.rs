@@ -17,7 +17,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use gpun_core::MemoryMib;
-use gpun_core::moves::DISK_IS_FULL;
+use gpun_core::moves::{DISK_IS_FULL, PRIVATE_FOLDERS};
 use gpun_disk::Need;
 use gpun_node::agent::{Eviction, Key};
 use gpun_node::shimlink::{Event, ShimCommand};
@@ -160,12 +160,9 @@ impl JobUsage {
         self.used.bytes.saturating_sub(self.requested_bytes)
     }
 
-    fn folders(&self) -> &'static str {
-        if self.is_sealed {
-            "its private folders (workspace, home, /tmp)"
-        } else {
-            "its private folders (/tmp, /var/tmp)"
-        }
+    fn folders(&self) -> String {
+        let names = if self.is_sealed { "workspace, home, /tmp" } else { "/tmp, /var/tmp" };
+        format!("{PRIVATE_FOLDERS} ({names})")
     }
 
     fn advice(&self) -> &'static str {
@@ -212,11 +209,19 @@ struct Monitor {
     daemon: Option<UnboundedSender<DaemonEvent>>,
     meter: WriteMeter,
     full_disk: FullDisk,
+    is_exhausted: bool,
 }
 
 impl Monitor {
     fn new(jobs: PathBuf, percent: u32, daemon: Option<UnboundedSender<DaemonEvent>>) -> Self {
-        Self { jobs, percent, daemon, meter: WriteMeter::default(), full_disk: FullDisk::default() }
+        Self {
+            jobs,
+            percent,
+            daemon,
+            meter: WriteMeter::default(),
+            full_disk: FullDisk::default(),
+            is_exhausted: false,
+        }
     }
 
     fn spawn(self, cap: impl Fn() -> Option<MemoryMib> + Send + 'static) -> io::Result<()> {
@@ -244,6 +249,10 @@ impl Monitor {
     /// Measures the jobs if that is due, and removes those that take too much.
     fn poll(&mut self) -> io::Result<()> {
         let mut disk = DiskSpace::of(&self.jobs)?;
+        if full_disk::is_exhausted(self.is_exhausted, disk.free.bytes, disk.reserve()) != self.is_exhausted {
+            self.is_exhausted = !self.is_exhausted;
+            self.tell_daemon(DaemonEvent::DiskExhausted(self.is_exhausted))?;
+        }
         if !self.meter.is_due(disk.free) && !self.full_disk.is_due(clock::boot_ms()) {
             return Ok(());
         }
@@ -269,9 +278,13 @@ impl Monitor {
         self.full_disk.decide(measurement).into_iter().try_for_each(|(key, eviction)| self.evict(key, eviction))
     }
 
+    fn tell_daemon(&self, event: DaemonEvent) -> io::Result<()> {
+        self.daemon.as_ref().map_or(Ok(()), |daemon| daemon.send(event).map_err(|_| io::ErrorKind::BrokenPipe.into()))
+    }
+
     fn evict(&self, key: Key, eviction: Eviction) -> io::Result<()> {
-        if let Some(daemon) = &self.daemon {
-            return daemon.send(DaemonEvent::DiskFull(key, eviction)).map_err(|_| io::ErrorKind::BrokenPipe.into());
+        if self.daemon.is_some() {
+            return self.tell_daemon(DaemonEvent::DiskFull(key, eviction));
         }
         let dir = JobDir::new(self.jobs.join(key.to_string()));
         end_job(&dir, &dir.read_launch_outline()?, DISK_IS_FULL);

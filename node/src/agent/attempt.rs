@@ -31,6 +31,8 @@ pub(super) struct AttemptFacts<'a> {
     pub eviction: Option<Eviction>,
     /// The attempt runs and its lease has expired, so the controller may have started the job elsewhere.
     pub is_cut_off: bool,
+    /// The attempt's writes to the node's disk would soon fail.
+    pub lacks_disk: bool,
     pub now_ms: u64,
 }
 
@@ -154,7 +156,7 @@ impl AttemptFacts<'_> {
 
     /// Returns false for an attempt that is unlisted or cut off. Its job may run elsewhere, so it must not run on while it is saved.
     fn should_return(&self) -> bool {
-        if self.is_cut_off || matches!(self.listing, Listing::Unlisted) {
+        if self.is_cut_off || self.lacks_disk || matches!(self.listing, Listing::Unlisted) {
             return false;
         }
         let Self { held, wish, .. } = *self;
@@ -267,12 +269,16 @@ impl AttemptFacts<'_> {
             return;
         }
         self.withdraw_leave(step);
+        let is_paused = is_cut_off || (self.lacks_disk && wish.end.is_none() && held.done.cause.is_none());
         // A suspended job that must end is resumed first, because a stopped process cannot handle SIGTERM.
-        let should_freeze = (wish.suspended && wish.end.is_none()) || is_cut_off;
+        let should_freeze = (wish.suspended && wish.end.is_none()) || is_paused;
         if held.done.frozen != should_freeze && held.done.kill_ms.is_none() {
             step.acts.push(AgentAction::Freeze { key, on: should_freeze });
         }
-        if is_cut_off {
+        // A pause extends the time limit only once its end is recorded.
+        if is_paused
+            || (held.done.frozen && held.done.cut_off_ms.is_some() && !should_freeze && held.done.kill_ms.is_none())
+        {
             return;
         }
         if let Some(term_ms) = held.done.term_ms {

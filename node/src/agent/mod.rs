@@ -317,7 +317,7 @@ pub struct Sent {
     /// No checkpoint will come of the release, so the attempt has to be ended by signals.
     #[serde(default)]
     pub unsaved: bool,
-    /// When the attempt was paused because no controller answered. `None` once it is resumed.
+    /// When the attempt was paused because no controller answered, or the disk was full. `None` once it is resumed.
     #[serde(default)]
     pub cut_off_ms: Option<u64>,
     /// The total length of earlier such pauses, in milliseconds. It is added to the time limit.
@@ -489,6 +489,8 @@ pub struct View {
     pub policy_grace_s: Option<u64>,
     /// When the node sent the latest message that a controller has answered. The lease counts from then.
     pub answered_ms: u64,
+    /// The attempts that wait for room on the node's disk.
+    pub paused_for_disk: BTreeSet<Key>,
 }
 
 impl View {
@@ -678,7 +680,8 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
         };
         let is_cut_off = wish.node_down_s > 0 && held.is_running() && step.due(view.lease_end_ms(&wish), now_ms);
         let eviction = view.eviction_of(key, &wish);
-        AttemptFacts { key, held, listing, wish: &wish, eviction, is_cut_off, now_ms }.decide(&mut step);
+        let lacks_disk = view.paused_for_disk.contains(&key);
+        AttemptFacts { key, held, listing, wish: &wish, eviction, is_cut_off, lacks_disk, now_ms }.decide(&mut step);
     }
     for (&key, job) in &listed {
         if !view.held.contains_key(&key) && !view.is_past(key) {

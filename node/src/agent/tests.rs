@@ -626,6 +626,21 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
 }
 
 #[test]
+fn a_pause_for_the_disk_takes_nothing_from_the_time_limit_and_ends_for_a_cancellation() {
+    let limited = || DesiredJob { time_limit: TimeLimit::Seconds(60), ..job(KEY) };
+    let freeze = |on| AgentAction::Freeze { key: KEY, on };
+    let lacking = |held: &Held| View { paused_for_disk: [KEY].into(), ..view([(KEY, held.clone())]) };
+    let mut held = at(Stage::Running { since_ms: 0 });
+    check("no room", Some(vec![job(KEY)]), &lacking(&held), &[freeze(true)], None);
+    held.record(&freeze(true), 10_000);
+    check("past the limit", Some(vec![limited()]), &lacking(&held), &[], None);
+    check("cancelled", Some(vec![cancel(job(KEY))]), &lacking(&held), &[freeze(false)], None);
+    check("room again", Some(vec![limited()]), &view([(KEY, held.clone())]), &[freeze(false)], None);
+    held.record(&freeze(false), NOW_MS);
+    check("resumed", Some(vec![limited()]), &view([(KEY, held)]), &[], Some(NOW_MS + 50_000));
+}
+
+#[test]
 fn a_full_disk_evicts_a_job_and_never_lengthens_the_owners_grace() {
     let saved = |within_s| Some(Eviction::Saved { within_s });
     let rows = [

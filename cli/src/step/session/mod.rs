@@ -239,7 +239,7 @@ impl Session {
         if let Some(allocation) = &mut self.allocation
             && (state.exits.any_signalled() || state.is_evicted || has_lost_node || allocation.is_unsaved())
         {
-            allocation.say_taken_back();
+            allocation.explain_end(state.is_evicted);
         }
     }
 

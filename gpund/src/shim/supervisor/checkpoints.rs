@@ -29,6 +29,7 @@ impl Supervisor<'_> {
     /// Starts a dump, after which the job is ended. A `within_s` of 0 means that the job must not be saved.
     pub(super) fn start_eviction(&mut self, within_s: u64) -> Result<(), String> {
         self.is_eviction_withdrawn = false;
+        self.frozen_ms = None;
         match self.phase {
             Phase::Ended(_) => return Err("the job has ended".into()),
             Phase::Creating => return Err("it has not started".into()),
@@ -118,6 +119,14 @@ impl Supervisor<'_> {
         match purpose {
             DumpPurpose::Checkpoint => self.complete_checkpoint(child),
             DumpPurpose::Eviction => self.complete_eviction(child),
+        }
+        // The dump has resumed a job that gpund paused meanwhile.
+        if self.frozen_ms.is_some()
+            && self.child.is_none()
+            && !self.is_killed
+            && let Err(error) = self.set_frozen(true)
+        {
+            log(&error);
         }
     }
 

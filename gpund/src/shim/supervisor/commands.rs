@@ -8,10 +8,11 @@ use gpun_node::phase::{Leaving, Phase, Usage};
 use gpun_node::shimlink::{ShimCommand, Target};
 
 use super::{ChildTask, KILL_PATIENCE, Supervisor};
-use crate::checkpoint::gpu;
+use crate::checkpoint::{gpu, handover};
 use crate::launch::folder::JobDir;
 use crate::step::own_container;
 use crate::step::record::StepFiles;
+use crate::sys::clock::boot_ms;
 use crate::sys::process::hold_init;
 
 impl Supervisor<'_> {
@@ -75,13 +76,18 @@ impl Supervisor<'_> {
         })
     }
 
-    fn set_frozen(&mut self, is_frozen: bool) -> Result<(), String> {
+    pub(super) fn set_frozen(&mut self, is_frozen: bool) -> Result<(), String> {
+        self.frozen_ms = is_frozen.then(|| self.frozen_ms.unwrap_or_else(boot_ms));
         // The job would run without its GPU memory.
         if !is_frozen && gpu::is_off(&self.dir) {
             return Ok(());
         }
         self.lease.on_freeze_command(is_frozen);
         self.note_pause(is_frozen);
+        // The job's files must not change before they are copied. The end of the dump resumes it.
+        if !is_frozen && matches!(self.child_task(), Some(ChildTask::Dump(_))) && handover::is_under_way(&self.dir) {
+            return Ok(());
+        }
         self.cgroups
             .freeze(self.sys, &self.spec.cgroup(), is_frozen)
             .map_err(|error| format!("cannot pause or resume the job: {error}"))
@@ -126,6 +132,10 @@ impl Supervisor<'_> {
             return Err("the job has already ended or been killed".into());
         }
         self.fault = Some(reason);
+        // srun then waits for the reason.
+        if self.spec.hold {
+            self.mark_sent_away();
+        }
         self.kill()
     }
 

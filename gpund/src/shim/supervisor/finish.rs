@@ -4,11 +4,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_core::moves::NOT_BACK_ON_GPU;
+use gpun_core::moves::{DISK_IS_FULL, NOT_BACK_ON_GPU};
 use gpun_init::ScriptExit;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase, Usage};
 
 use super::{KILL_PATIENCE, Supervisor, log};
+use crate::launch::attempts::end_cause;
 use crate::launch::error::PrepareError;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -161,7 +162,21 @@ impl Supervisor<'_> {
             record.leaving = Some(Leaving::Lost);
         } else if self.is_restore() && record.kind == ExitKind::NodeFailed && record.started_ms == 0 {
             record.leaving = self.restore_failure.take();
+        } else if self.may_have_lost_writes(record) {
+            record.reason = Some(DISK_IS_FULL.to_owned());
+            record.leaving = Some(Leaving::Lost);
         }
+    }
+
+    /// Returns whether the script has ended on a disk that filled too fast for a pause. A sealed job's results are on
+    /// that disk, so its success does not count either.
+    fn may_have_lost_writes(&self, record: &ExitRecord) -> bool {
+        let has_exited = record.kind == ExitKind::Exited && record.started_ms > 0 && record.signal == 0 && !record.oom;
+        has_exited
+            && (record.code != 0 || self.spec.sealed.is_some())
+            && gpun_disk::start_room::is_full(self.dir.path())
+            && checkpoint::sizes::uses_node_disk(&self.dir)
+            && end_cause(&self.dir).is_none()
     }
 
     /// Removes the job's private files. That can take minutes, so the job's end is reported first.

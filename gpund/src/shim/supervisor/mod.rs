@@ -166,6 +166,8 @@ pub struct Supervisor<'a> {
     /// The reason why the job could not be saved for an eviction.
     unsaved_reason: Option<String>,
 
+    /// When gpund paused the job, by the boot clock.
+    frozen_ms: Option<u64>,
     is_killed: bool,
     /// The reason for which the job was killed, from `ShimCommand::Fail`.
     fault: Option<String>,
@@ -218,6 +220,7 @@ impl<'a> Supervisor<'a> {
             is_eviction_withdrawn: false,
             dumped_ms: None,
             unsaved_reason: None,
+            frozen_ms: None,
             is_killed: false,
             fault: None,
             gpu_eviction: None,
@@ -259,6 +262,8 @@ impl<'a> Supervisor<'a> {
     /// may have been away at the time, or have died before it reported them.
     pub(super) fn greeting(&self) -> Vec<Event> {
         let mut events = self.state_events();
+        // On a full disk, gpund could not store that it has paused the job.
+        events.extend(self.frozen_ms.map(|since_ms| Event::Paused { since_ms }));
         events.extend(self.checkpoints.back().cloned().map(Event::Saved));
         events.extend(self.checkpoint_failure.clone().map(|why| Event::NotSaved { why, is_past: true }));
         events
