@@ -7,6 +7,7 @@
 mod arrivals;
 mod changes;
 mod departures;
+mod files;
 mod gpu_histories;
 mod graces;
 mod hooks;
@@ -20,10 +21,11 @@ mod stalls;
 mod steps;
 mod trainings;
 
-use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf};
+use std::{collections::BTreeMap, fmt::Write as _, fs};
 
 use crate::build::*;
 use changes::{accounting, control, less_accounting};
+use files::{FILES, golden};
 use gpun_core::{
     Attempt, Command, Digest, Entry, IndexSet, JobId, MemoryMib, NodeId, RequestId, State, TimeLimit, TimeMs,
     accounting::{
@@ -55,50 +57,6 @@ use gpun_core::{
     step::{NewStep, StepSpec},
     version::ASSUMED_FOR_PEERS,
 };
-
-/// All recorded logs, the newest last.
-const FILES: [&str; 36] = [
-    "entries_v1",
-    "entries_v2",
-    "entries_v3",
-    "entries_v4",
-    "entries_v5",
-    "entries_v6",
-    "entries_v7",
-    "entries_v8",
-    "entries_v9",
-    "entries_v10",
-    "entries_v11",
-    "entries_v12",
-    "entries_v13",
-    "entries_v14",
-    "entries_v15",
-    "entries_v16",
-    "entries_v17",
-    "entries_v18",
-    "entries_v19",
-    "entries_v20",
-    "entries_v21",
-    "entries_v22",
-    "entries_v23",
-    "entries_v24",
-    "entries_v25",
-    "entries_v26",
-    "entries_v27",
-    "entries_v28",
-    "entries_v29",
-    "entries_v30",
-    "entries_v31",
-    "entries_v32",
-    "entries_v33",
-    "entries_v34",
-    "entries_v35",
-    "entries_v36",
-];
-
-fn golden(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
-}
 
 /// Every command, with every field set somewhere.
 fn entries() -> Vec<Entry> {
