@@ -285,6 +285,17 @@ fn a_small_job_is_paused_while_others_fill_the_disk_and_loses_no_write() {
 }
 
 #[test]
+fn a_job_is_warned_of_a_disk_that_filled_before_its_pause() {
+    let cluster = up_with_node_disk(400);
+    let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", "touch /tmp/a ready; sleep 1000"]);
+    cluster.wait("the job runs", || cluster.read_if("ready"));
+    let ballast = fill_node_disk(&cluster, 0);
+    cluster.wait("the job is paused", || cluster.sh(BOB, &format!("gpun why {job}")).find("is paused on n1"));
+    fs::remove_file(ballast).unwrap();
+    cluster.wait("the warning is written", || cluster.read_if("out")?.find("some of its writes may have failed"));
+}
+
+#[test]
 fn a_job_whose_write_fails_on_a_full_disk_runs_elsewhere() {
     let cluster = up_with_node_disk(400);
     let script = "touch ready; until [ -e go ]; do sleep 0.05; done; head -c 1M /dev/zero > /tmp/a";

@@ -27,7 +27,7 @@ use crate::{
         daemon::{self, Daemon},
         eviction,
         folder::Folder,
-        nodefile, service, stop,
+        nodefile, outbox, service, stop,
     },
     out::{Out, complain},
 };
@@ -92,6 +92,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             )?,
         };
     }
+    warn_of_unsent_work(&dir);
     let stopped = stop::stop(&dir)?;
 
     if args.json {
@@ -107,6 +108,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("gpunion in {} is down{note}", dir.display()));
     }
     Ok(0)
+}
+
+/// Names the jobs whose only copy of a save or of results is on this machine.
+fn warn_of_unsent_work(dir: &Path) {
+    for node in cluster::local_nodes(dir).unwrap_or_default() {
+        for job in outbox::jobs_with_unsent_work(dir, &node) {
+            complain(&format!("gpun down: work of job {job} has not reached the depot; it is sent after `gpun up`"));
+        }
+    }
 }
 
 /// The nodes whose jobs have to leave before the daemons stop.

@@ -1,6 +1,7 @@
 //! Keeps a machine from leaving or shutting down while it has the only copy of a sealed job's files.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     thread,
@@ -8,7 +9,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use gpun_depot::attempt::{OUTBOX_FOLDER, WAITS_MARK};
+use gpun_depot::attempt::{DUMP_WAITS_MARK, OUTBOX_FOLDER, WAITS_MARK};
 
 use super::eviction::POLL_INTERVAL;
 use crate::out::Out;
@@ -45,14 +46,23 @@ pub(crate) fn wait(cluster_dir: &Path, node: &str, out: &mut Out) {
     }
 }
 
+/// Returns the sorted ids of the jobs whose results or dump have yet to go from a node to the depot.
+pub(crate) fn jobs_with_unsent_work(cluster_dir: &Path, node: &str) -> Vec<String> {
+    let attempts = fs::read_dir(cluster_dir.join("nodes").join(node).join("jobs")).into_iter().flatten().flatten();
+    let mut unsent = unsent_folders(cluster_dir, node);
+    unsent.extend(attempts.map(|attempt| attempt.path()).filter(|attempt| attempt.join(DUMP_WAITS_MARK).exists()));
+    job_ids(&unsent)
+}
+
+fn job_ids(folders: &[PathBuf]) -> Vec<String> {
+    // A folder's name begins with the job's id and a dot.
+    let ids = folders.iter().filter_map(|folder| folder.file_name()?.to_str()?.split('.').next());
+    ids.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+}
+
 /// Fails if a node has files of ended jobs that exist nowhere else.
 pub(crate) fn check_empty(cluster_dir: &Path, node: &str) -> anyhow::Result<()> {
-    let unsent = unsent_folders(cluster_dir, node);
-    // A folder's name begins with the job's id and a dot.
-    let mut jobs: Vec<&str> =
-        unsent.iter().filter_map(|folder| folder.file_name()?.to_str()?.split('.').next()).collect();
-    jobs.sort_unstable();
-    jobs.dedup();
+    let jobs = job_ids(&unsent_folders(cluster_dir, node));
     ensure!(
         jobs.is_empty(),
         "this machine has the only copy of files of job {}, because the depot is full or not responding",

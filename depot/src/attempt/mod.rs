@@ -53,6 +53,10 @@ pub const OUTBOX_FOLDER: &str = "outbox";
 /// not wait for such a folder.
 pub const WAITS_MARK: &str = "waits";
 
+/// Exists in an attempt's folder from its dump's first wait for the depot, and is removed if the saver fails. It
+/// contains the time of the dump, in Unix milliseconds.
+pub const DUMP_WAITS_MARK: &str = "dump.waits";
+
 /// The most output in one request, in bytes.
 const OUTPUT_PIECE_BYTES: u64 = 1 << 20;
 

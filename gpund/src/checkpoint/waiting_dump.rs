@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use gpun_depot::attempt::DUMP_WAITS_MARK;
 use gpun_node::phase::Leaving;
 
 use super::in_depot;
@@ -18,8 +19,6 @@ use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Linux, ignore_not_found, raw};
 
-/// Contains the time of the dump, in Unix milliseconds. It is written at the first wait, and removed if the saver fails.
-const MARK_FILE: &str = "dump.waits";
 /// Exists if the dump must not wait on this machine.
 const NO_WAIT_FILE: &str = "dump.nowait";
 
@@ -116,7 +115,7 @@ fn time_of(checkpoint: &Leaving) -> Option<u64> {
 }
 
 fn mark_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(MARK_FILE)
+    dir.path().join(DUMP_WAITS_MARK)
 }
 
 /// Tells the job's saver, now or later, to give up instead of waiting.

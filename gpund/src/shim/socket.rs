@@ -80,7 +80,7 @@ pub fn run(
         }
         let timeout = lease.wait.min(supervisor.check_sidecars()).min(supervisor.check_memory());
         let timeout = timeout.min(supervisor.check_last_processes()).min(supervisor.check_trainings());
-        let timeout = timeout.min(supervisor.check_replication());
+        let timeout = timeout.min(supervisor.check_replication()).min(supervisor.check_disk());
         if let Some(news) = supervisor.take_training_news() {
             clients.retain_mut(|client| client.send(&news).is_ok());
         }

@@ -143,7 +143,7 @@ fn fate_on_node(guest: &Guest, node_state: &OwnerAnswer) -> Option<String> {
 /// A node knows only of the saves that it has made itself, and not whether the cluster runs the job again.
 fn fate_of_former(former: &FormerGuest) -> String {
     if former.is_saved {
-        return "was saved, and can continue elsewhere".to_owned();
+        return "was saved, and can continue once the cluster has its checkpoint".to_owned();
     }
     let (fate, start) = match former.training_step {
         Some(step) if former.is_training_complete => {
@@ -254,7 +254,10 @@ mod tests {
                 "has stopped here, and was not saved: it uses NCCL. If it may run again, it starts from an earlier \
                  save or its beginning",
             ),
-            (FormerGuest { is_saved: true, ..saved.clone() }, "was saved, and can continue elsewhere"),
+            (
+                FormerGuest { is_saved: true, ..saved.clone() },
+                "was saved, and can continue once the cluster has its checkpoint",
+            ),
             (saved, "can start again elsewhere, and its training was saved at step 12"),
             (
                 FormerGuest { training_step: Some(7), ..late.clone() },

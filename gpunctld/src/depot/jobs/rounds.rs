@@ -159,7 +159,7 @@ impl JobFiles {
         let destination =
             if interval.comes_home && self.delivery_problem().is_none() { "home" } else { "to the depot" };
         let last = match self.record.whole_round_ms {
-            0 => "that has not succeeded yet".to_owned(),
+            0 => "no whole copy has been sent yet".to_owned(),
             whole_ms => format!("that last succeeded {} ago", age_text(whole_ms)),
         };
         let mut lines = vec![format!("its files are sent {destination} every {every}; {last}")];

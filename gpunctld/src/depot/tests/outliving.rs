@@ -103,7 +103,7 @@ fn a_round_brings_home_what_is_whole_and_what_only_grows() {
     let job = world.submit(JobSpec::default());
     let attempt = world.start();
     let workspace = &attempt.files.workspace;
-    assert_eq!(status(&world, job), "its files are sent home every 60 s; that has not succeeded yet");
+    assert_eq!(status(&world, job), "its files are sent home every 60 s; no whole copy has been sent yet");
     for (name, text) in [("config", "job"), ("e1", "1"), ("last", "1")] {
         write(workspace, name, text);
     }

@@ -77,6 +77,7 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn set_frozen(&mut self, is_frozen: bool) -> Result<(), String> {
+        self.note_full_disk();
         self.frozen_ms = is_frozen.then(|| self.frozen_ms.unwrap_or_else(boot_ms));
         // The job would run without its GPU memory.
         if !is_frozen && gpu::is_off(&self.dir) {

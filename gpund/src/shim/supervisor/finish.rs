@@ -9,7 +9,6 @@ use gpun_init::ScriptExit;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase, Usage};
 
 use super::{KILL_PATIENCE, Supervisor, log};
-use crate::launch::attempts::end_cause;
 use crate::launch::error::PrepareError;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -56,6 +55,7 @@ impl Supervisor<'_> {
         // This is read first, because `record_leaving` clears `dumped_ms`.
         let is_unsaved = self.dumped_ms.is_none() && !self.is_eviction_withdrawn;
         let is_off_gpus = record.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_BACK_ON_GPU));
+        self.note_full_disk();
         self.record_leaving(&mut record);
         self.save_fallback(&record);
         self.remove_leftover_chunks(&record);
@@ -166,17 +166,6 @@ impl Supervisor<'_> {
             record.reason = Some(DISK_IS_FULL.to_owned());
             record.leaving = Some(Leaving::Lost);
         }
-    }
-
-    /// Returns whether the script has ended on a disk that filled too fast for a pause. A sealed job's results are on
-    /// that disk, so its success does not count either.
-    fn may_have_lost_writes(&self, record: &ExitRecord) -> bool {
-        let has_exited = record.kind == ExitKind::Exited && record.started_ms > 0 && record.signal == 0 && !record.oom;
-        has_exited
-            && (record.code != 0 || self.spec.sealed.is_some())
-            && gpun_disk::start_room::is_full(self.dir.path())
-            && checkpoint::sizes::uses_node_disk(&self.dir)
-            && end_cause(&self.dir).is_none()
     }
 
     /// Removes the job's private files. That can take minutes, so the job's end is reported first.

@@ -37,6 +37,7 @@ mod checkpoints;
 mod commands;
 mod epilog;
 mod finish;
+mod full_disk;
 mod gpus;
 mod lease;
 mod memory;
@@ -168,6 +169,7 @@ pub struct Supervisor<'a> {
 
     /// When gpund paused the job, by the boot clock.
     frozen_ms: Option<u64>,
+    ran_on_full_disk: full_disk::RanOnFullDisk,
     is_killed: bool,
     /// The reason for which the job was killed, from `ShimCommand::Fail`.
     fault: Option<String>,
@@ -225,6 +227,7 @@ impl<'a> Supervisor<'a> {
             fault: None,
             gpu_eviction: None,
             is_shutting_down: false,
+            ran_on_full_disk: full_disk::RanOnFullDisk::No,
             drain_reason: None,
         }
     }
