@@ -11,7 +11,7 @@ use std::{
 use gpun_proto::{
     core::{
         accounting::book::BookView,
-        authz::ASK_ELSEWHERE,
+        authz::{ASK_ELSEWHERE, BARRED},
         command::{Act, JobRef},
         history::AttemptRecord,
         outcome::Outcome,
@@ -79,7 +79,7 @@ pub fn error_message(error: &CallError) -> String {
         CallError::Connect { .. } | CallError::Io(_) => UNREACHABLE.to_owned(),
         CallError::Status { message, .. } => match error.code() {
             // The caller may be allowed to do this on another machine, which Slurm's words alone would not say.
-            Some(Code::PermissionDenied) if message.ends_with(ASK_ELSEWHERE) => {
+            Some(Code::PermissionDenied) if message.ends_with(ASK_ELSEWHERE) || message == BARRED => {
                 format!("Access/permission denied ({message})")
             }
             Some(Code::PermissionDenied) => "Access/permission denied".to_owned(),

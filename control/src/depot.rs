@@ -18,6 +18,25 @@ pub struct KeeperFacts<'a> {
     pub node_down_s: u64,
 }
 
+/// Adds up the time for which a leader has heard its majority, but not the keeper.
+#[derive(Debug, Default)]
+pub struct KeeperSilence {
+    term: u64,
+    silent_ms: u64,
+}
+
+impl KeeperSilence {
+    /// Returns [`KeeperFacts::keeper_silent_ms`] after `passed_ms` more. `led_term` is `None` without a majority.
+    ///
+    /// A gap only pauses the count: if the term is the same afterwards, no other leader has renewed the keeper's lease.
+    pub fn count(&mut self, led_term: Option<u64>, passed_ms: u64, since_answer_ms: u64) -> u64 {
+        let Some(term) = led_term else { return 0 };
+        let counted_ms = if term == self.term { self.silent_ms.saturating_add(passed_ms) } else { 0 };
+        *self = Self { term, silent_ms: counted_ms.min(since_answer_ms) };
+        self.silent_ms
+    }
+}
+
 /// Returns the number of the member that keeps the depot.
 pub fn keeper_among(members: &[u64], recorded: Option<DepotKeeper>) -> Option<u64> {
     match recorded {
@@ -86,6 +105,16 @@ mod tests {
         for (now, term) in [(100, 100), (20, 51)] {
             let claim = facts(2, &[1, 2], Some(1), 10, 10).claim(TimeMs(now), 1);
             assert_eq!(claim, Some(DepotKeeper { controller: 2, term, previous_term: 50, cluster: 7 }));
+        }
+    }
+
+    #[test]
+    fn a_silent_majority_pauses_the_wait_for_the_keeper_and_a_new_term_restarts_it() {
+        let mut silence = KeeperSilence::default();
+        let rows =
+            [(Some(1), 99, 0), (Some(1), 99, 10), (None, 99, 0), (Some(1), 99, 20), (Some(1), 3, 3), (Some(3), 99, 0)];
+        for (term, since_answer_ms, expected) in rows {
+            assert_eq!(silence.count(term, 10, since_answer_ms), expected);
         }
     }
 

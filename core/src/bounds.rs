@@ -271,7 +271,7 @@ pub fn shorten(report: &mut JobReport) {
 }
 
 /// Refuses the first of the named texts that is longer than `max` bytes.
-fn check_texts(max: usize, texts: &[(&str, Option<&String>)]) -> Result<(), Refusal> {
+pub(crate) fn check_texts(max: usize, texts: &[(&str, Option<&String>)]) -> Result<(), Refusal> {
     for (what, text) in texts {
         check_length(max, text.map_or(0, String::len), what, "bytes")?;
     }

@@ -1,4 +1,4 @@
-//! Checks all invariants of the state. Tests do so after each entry, and daemons after loading.
+//! Checks all invariants of the state. Tests do so after each entry, and the leader at intervals.
 
 use std::collections::BTreeMap;
 
@@ -50,8 +50,8 @@ pub enum BrokenInvariant {
 impl State {
     /// Checks every invariant, and returns the first that does not hold.
     pub fn check(&self) -> Result<(), BrokenInvariant> {
-        for (id, job) in &self.jobs {
-            check_job(self, *id, job)?;
+        if let Some((job, what)) = self.broken_jobs().next() {
+            return Err(BrokenInvariant::Job { job: job.id, what });
         }
         self.check_nodes()?;
         self.check_steps()?;
@@ -68,6 +68,11 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Returns each job that contradicts itself, and what is wrong with it.
+    pub(crate) fn broken_jobs(&self) -> impl Iterator<Item = (&Job, &'static str)> {
+        self.jobs.iter().filter_map(|(id, job)| Some((&**job, job_fault(self, *id, job)?)))
     }
 
     /// Checks that nothing is allocated twice, and that each node counts as taken exactly what its jobs hold.
@@ -158,30 +163,36 @@ impl State {
 
     /// Returns all records as bytes, in a fixed order. Two replicas are equal if their fingerprints are.
     ///
-    /// The simulator compares replicas by it. Indexes are left out, because they follow from the records.
+    /// Indexes are left out, because they follow from the records.
     pub fn fingerprint(&self) -> Vec<u8> {
-        let mut bytes = encode(&self.meta);
-        bytes.extend(encode(&*self.settings));
-        append_encoded(&mut bytes, self.jobs.values());
-        append_encoded(&mut bytes, self.nodes.values());
-        append_encoded(&mut bytes, self.partitions.values());
-        append_encoded(&mut bytes, self.requests.values());
-        append_encoded(&mut bytes, self.array_tallies.values());
-        append_encoded(&mut bytes, self.reservations.values());
-        append_encoded(&mut bytes, self.spent.iter());
-        append_encoded(&mut bytes, self.ledgers.iter());
-        append_encoded(&mut bytes, self.crontabs.iter());
-        bytes.extend(encode(&*self.machines));
-        bytes.extend(encode(&self.book.view("")));
-        append_encoded(&mut bytes, self.steps.values());
-        append_encoded(&mut bytes, self.step_counts.values());
+        let mut bytes = Vec::new();
+        self.write_fingerprint(&mut |record| bytes.extend(record));
         bytes
+    }
+
+    /// Passes [`State::fingerprint`] to `write`, one record at a time.
+    pub fn write_fingerprint(&self, write: &mut dyn FnMut(&[u8])) {
+        write(&encode(&self.meta));
+        write(&encode(&*self.settings));
+        write_encoded(write, self.jobs.values());
+        write_encoded(write, self.nodes.values());
+        write_encoded(write, self.partitions.values());
+        write_encoded(write, self.requests.values());
+        write_encoded(write, self.array_tallies.values());
+        write_encoded(write, self.reservations.values());
+        write_encoded(write, self.spent.iter());
+        write_encoded(write, self.ledgers.iter());
+        write_encoded(write, self.crontabs.iter());
+        write(&encode(&*self.machines));
+        write(&encode(&self.book.view("")));
+        write_encoded(write, self.steps.values());
+        write_encoded(write, self.step_counts.values());
     }
 }
 
-fn append_encoded(bytes: &mut Vec<u8>, records: impl Iterator<Item = impl minicbor::Encode<()>>) {
+fn write_encoded(write: &mut dyn FnMut(&[u8]), records: impl Iterator<Item = impl minicbor::Encode<()>>) {
     for record in records {
-        bytes.extend(encode(&record));
+        write(&encode(&record));
     }
 }
 
@@ -231,7 +242,7 @@ fn awaits_a_node(state: &State, job: &Job) -> bool {
     job.state.is_final() && state.components_of(het.leader).any(|component| component.has_parts_left())
 }
 
-fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), BrokenInvariant> {
+fn job_fault(state: &State, id: JobId, job: &Job) -> Option<&'static str> {
     let held = job.hold != Hold::None;
     let pending = job.state == JobState::Pending;
     let rules = [
@@ -277,8 +288,5 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), BrokenInvariant>
             !matches!(&job.array, Some(ArrayRole::Waiting { .. })) || !job.holds_resources(),
         ),
     ];
-    match first_broken(rules) {
-        Some(what) => Err(BrokenInvariant::Job { job: id, what }),
-        None => Ok(()),
-    }
+    first_broken(rules)
 }

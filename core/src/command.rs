@@ -31,7 +31,7 @@ pub use crate::former::command::*;
 /// The leader writes it once all members can read it, and uses [`Command::lower_to`] until then. Anything that an older
 /// build could not decode, or would apply differently, needs a new version: that is how the older build knows that it
 /// must stop.
-pub const ENTRY_VERSION: u16 = crate::version::LASTING_TRAININGS;
+pub const ENTRY_VERSION: u16 = crate::version::SOUND_REPLICAS;
 
 /// An entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -586,6 +586,20 @@ pub enum Act {
     /// Changes accounts, users, associations and qualities of service. Either all changes are made, or none.
     #[n(40)]
     Account(#[n(0)] Vec<accounting::Change>),
+    /// Denies a user every call, suspends her running jobs, and keeps the others from starting.
+    #[n(61)]
+    Bar {
+        #[n(0)]
+        name: String,
+        /// The controller fills this in.
+        #[n(1)]
+        uid: Option<u32>,
+    },
+    #[n(62)]
+    LiftBar {
+        #[n(0)]
+        name: String,
+    },
 }
 
 impl Act {
@@ -617,6 +631,8 @@ impl Act {
             | Self::Admit { .. }
             | Self::Dismiss { .. }
             | Self::Depot(_)
+            | Self::Bar { .. }
+            | Self::LiftBar { .. }
             | Self::Account(_) => None,
         }
     }
@@ -766,5 +782,33 @@ pub enum Command {
         job: JobId,
         #[n(1)]
         node: NodeId,
+    },
+    /// Has each controller compare its state after this entry with that of the others. It changes nothing.
+    #[n(91)]
+    CompareReplicas,
+    /// Holds a job that has met a bug of the controller.
+    #[n(92)]
+    HoldBrokenJob {
+        #[n(0)]
+        job: JobId,
+        /// The reason, which is shown to the job's user.
+        #[n(1)]
+        fault: String,
+    },
+    /// Records the id that the directory of users now has for a name.
+    #[n(93)]
+    SetUserId {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        uid: Option<u32>,
+    },
+    /// Refuses a token of the REST interface from now on.
+    #[n(94)]
+    RevokeToken {
+        #[n(0)]
+        user: String,
+        #[n(1)]
+        token: LoginId,
     },
 }

@@ -49,6 +49,7 @@
 //! | [`view`], [`stats`] | the records and counters that clients receive |
 //! | [`history`] | the records of ended jobs |
 //! | [`mirror`] | how records are kept on disk |
+mod access;
 pub mod accounting;
 pub mod advice;
 pub mod apply;

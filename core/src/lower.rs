@@ -46,6 +46,9 @@ impl Command {
         if version < version::REQUEST_RULES && self.uses_new_user_commands() {
             return Err(Refusal::Upgrading);
         }
+        if version < version::SOUND_REPLICAS && self.needs_sound_replicas() {
+            return Err(Refusal::Upgrading);
+        }
         if version < version::LASTING_TRAININGS {
             self.lower_below_lasting_trainings()?;
         }
@@ -92,6 +95,17 @@ impl Command {
             self.lower_below_sealed()?;
         }
         if version < version::CONTROLLERS { self.lower_to_unsaid(version) } else { Ok(()) }
+    }
+
+    fn needs_sound_replicas(&self) -> bool {
+        matches!(
+            self,
+            Self::CompareReplicas
+                | Self::HoldBrokenJob { .. }
+                | Self::SetUserId { .. }
+                | Self::RevokeToken { .. }
+                | Self::Act { act: Act::Bar { .. } | Act::LiftBar { .. }, .. }
+        )
     }
 
     fn remove_save_forecast(&mut self) {
@@ -359,6 +373,9 @@ impl Command {
             }
             Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
             Self::SetCrontab(_) | Self::RefreshCrontab { .. } => true,
+            Self::CompareReplicas | Self::HoldBrokenJob { .. } | Self::SetUserId { .. } | Self::RevokeToken { .. } => {
+                true
+            }
             Self::Place(_)
             | Self::PlaceTogether(_)
             | Self::NodeLost { .. }

@@ -1,6 +1,6 @@
 //! The machines that belong to the cluster besides those of its controllers, and the open invitations to join it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 
@@ -96,6 +96,12 @@ pub struct Machines {
     pub(crate) other_users: BTreeMap<u32, Vec<NodeId>>,
     #[cbor(n(3), default, skip_if = "Logouts::is_empty")]
     pub(crate) logouts: Logouts,
+    /// The bars, by their user's name.
+    #[cbor(n(4), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) bars: BTreeMap<String, crate::access::Bar>,
+    /// The revoked tokens that have not expired, by their user's name.
+    #[cbor(n(5), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) revoked_tokens: BTreeMap<String, BTreeSet<LoginId>>,
 }
 
 impl Machines {

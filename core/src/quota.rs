@@ -23,7 +23,7 @@ impl Job {
 impl State {
     /// Returns the bytes that a user's checkpoints take. Data that several of them share counts for each.
     pub fn saved_of(&self, uid: u32) -> u64 {
-        self.derived.saved_of.get(&uid).copied().unwrap_or(0)
+        self.derived.saved_of.get(&uid).map_or(0, |sum| u64::try_from(*sum).unwrap_or(u64::MAX))
     }
 
     /// Returns true if a user's checkpoints have reached their limit.
@@ -56,15 +56,14 @@ impl State {
     pub(crate) fn add_saved(&mut self, job: &Job) {
         let bytes = job.saved_bytes();
         if bytes > 0 {
-            let sum = self.derived.saved_of.entry(job.owner.uid).or_insert(0);
-            *sum = sum.saturating_add(bytes);
+            *self.derived.saved_of.entry(job.owner.uid).or_insert(0) += u128::from(bytes);
         }
     }
 
     /// Subtracts a job's checkpoints from its user's total.
     pub(crate) fn remove_saved(&mut self, job: &Job) {
         let uid = job.owner.uid;
-        match self.saved_of(uid).saturating_sub(job.saved_bytes()) {
+        match self.derived.saved_of.get(&uid).map_or(0, |sum| sum.saturating_sub(job.saved_bytes().into())) {
             0 => self.derived.saved_of.remove(&uid),
             left => self.derived.saved_of.insert(uid, left),
         };

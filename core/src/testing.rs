@@ -1,7 +1,7 @@
 //! Samples for the tests of other crates, which override the fields that matter to them.
 
 use crate::{
-    Attempt, Digest, JobId, Shared, TimeLimit, TimeMs,
+    Attempt, Digest, JobId, Shared, State, TimeLimit, TimeMs,
     checkpoint::Checkpoint,
     job::{ExitStatus, Hold, Job, JobState, Reason},
 };
@@ -82,5 +82,13 @@ pub fn checkpoint() -> Checkpoint {
         gpus: None,
         took_ms: None,
         is_outdated: false,
+    }
+}
+
+/// Plants a bug of version 31, whose index had only the name that was written last for each user id.
+pub fn forget_other_names_of_new_users(before: &State, state: &mut State) {
+    for user in state.book.users.values().filter(|user| before.book.user(&user.name).is_none()) {
+        let kept = state.book.uids.iter().filter(|(uid, name)| Some(*uid) != user.uid || *name == user.name);
+        state.book.uids = kept.cloned().collect();
     }
 }

@@ -4,6 +4,7 @@
 //! When commands get new fields or variants, add a file of the next number: change [`entries`], add the name to
 //! [`FILES`], delete nothing, and run the tests with `GPUN_WRITE_GOLDEN=1`.
 
+mod access;
 mod arrivals;
 mod changes;
 mod departures;
@@ -624,6 +625,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, gpu_histories::commands()),
         entry(5002, lasting::commands(&act, &submit)),
         entry(5002, stalls::commands()),
+        entry(5002, access::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -787,7 +789,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 22];
+    let mut seen = [false; 26];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -813,10 +815,14 @@ fn every_command_is_in_it() {
             Command::SetCrontab(_) => 19,
             Command::RefreshCrontab { .. } => 20,
             Command::ExpectJobs { .. } => 21,
+            Command::CompareReplicas => 22,
+            Command::HoldBrokenJob { .. } => 23,
+            Command::SetUserId { .. } => 24,
+            Command::RevokeToken { .. } => 25,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 22]);
+    assert_eq!(seen, [true; 26]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

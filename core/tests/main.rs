@@ -6,6 +6,7 @@ mod accounting;
 mod allocations;
 mod arrays;
 mod authz;
+mod broken;
 mod build;
 mod clock;
 mod control;

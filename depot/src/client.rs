@@ -14,6 +14,7 @@ use gpun_core::Digest;
 use gpun_proto::{
     background::{TrafficClass, background_socket},
     pb::{DepotAnswer, DepotAsk, DepotContent, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
+    sockets::HangWatch,
     step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
 use prost::Message;
@@ -22,6 +23,7 @@ use crate::{error::DepotError, list};
 
 /// How long the depot may be silent. It may be flushing a disk or asking a registry.
 const ANSWER_WAIT: Duration = Duration::from_secs(300);
+const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The size of the buffers at both ends.
 pub const BUFFER: usize = 256 << 10;
@@ -52,7 +54,24 @@ pub struct Depot {
 
 /// A socket that reports each failure, and its end, as [`DepotError::Unavailable`].
 #[derive(Debug)]
-struct DepotSocket(UnixStream);
+struct DepotSocket {
+    stream: UnixStream,
+    watch: HangWatch,
+}
+
+impl DepotSocket {
+    /// Repeats a transfer that has timed out, for [`ANSWER_WAIT`] or until the controller is known to hang.
+    fn wait_for(&mut self, mut transfer: impl FnMut(&mut UnixStream) -> io::Result<usize>) -> io::Result<usize> {
+        let started = Instant::now();
+        loop {
+            let result = transfer(&mut self.stream);
+            let is_silent = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            if !is_silent || started.elapsed() >= ANSWER_WAIT || self.watch.is_set_aside() {
+                return result;
+            }
+        }
+    }
+}
 
 fn broken(error: io::Error) -> io::Error {
     match error.kind() {
@@ -63,7 +82,7 @@ fn broken(error: io::Error) -> io::Error {
 
 impl Read for DepotSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.read(buffer) {
+        match self.wait_for(|stream| stream.read(buffer)) {
             Ok(0) if !buffer.is_empty() => Err(broken(ErrorKind::UnexpectedEof.into())),
             read => read.map_err(broken),
         }
@@ -72,7 +91,7 @@ impl Read for DepotSocket {
 
 impl Write for DepotSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).map_err(broken)
+        self.wait_for(|stream| stream.write(bytes)).map_err(broken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -136,13 +155,15 @@ pub fn names(bytes: &[u8]) -> impl Iterator<Item = Digest> {
 impl Depot {
     /// Connects to a cluster's [`gpun_proto::DEPOT_SOCKET`].
     pub fn connect(socket: &Path) -> io::Result<Self> {
+        let watch = HangWatch::of(socket);
         let stream = with_short_path(socket, UnixStream::connect).map_err(|error| {
             DepotError::Unavailable(format!("cannot reach the depot at {}: {error}", socket.display()))
         })?;
-        stream.set_read_timeout(Some(ANSWER_WAIT))?;
-        stream.set_write_timeout(Some(ANSWER_WAIT))?;
-        let writer = BufWriter::with_capacity(BUFFER, DepotSocket(stream.try_clone()?));
-        Ok(Self { reader: BufReader::with_capacity(BUFFER, DepotSocket(stream)), writer })
+        stream.set_read_timeout(Some(HANG_CHECK_INTERVAL))?;
+        stream.set_write_timeout(Some(HANG_CHECK_INTERVAL))?;
+        let writer =
+            BufWriter::with_capacity(BUFFER, DepotSocket { stream: stream.try_clone()?, watch: watch.clone() });
+        Ok(Self { reader: BufReader::with_capacity(BUFFER, DepotSocket { stream, watch }), writer })
     }
 
     /// Connects as the node that runs this attempt of a job, or with attempt 0 as the job's user.

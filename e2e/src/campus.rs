@@ -1,7 +1,12 @@
 //! Simulates a cluster of four machines: three with a controller each, and a login node. Each machine has its own
 //! network namespace, cluster folder and node.
 
-use std::{fs, ops::Deref, path::Path};
+use std::{
+    fs,
+    ops::Deref,
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
 
 use crate::{Cluster, Machine, Network, Ran, User, clock::build_preload_library, cluster, machines, program};
 
@@ -15,6 +20,7 @@ pub struct Site {
     pub name: String,
     /// The machine's network namespace.
     pub machine: Machine,
+    gpun: Mutex<PathBuf>,
 }
 
 impl Deref for Site {
@@ -26,11 +32,16 @@ impl Deref for Site {
 }
 
 impl Site {
+    /// Makes [`Site::gpun`] run this program, and so start the daemons beside it.
+    pub fn install(&self, gpun: PathBuf) {
+        *self.gpun.lock().expect("no thread has panicked") = gpun;
+    }
+
     /// Runs `gpun` as root in the machine's network. `line` is split into arguments at spaces.
     pub fn try_gpun(&self, line: &str) -> Ran {
         let enter = self.machine.command();
         let mut command = self.command_of(User::Root, Path::new("nsenter"));
-        command.args(enter.get_args()).arg(program("gpun")).args(line.split(' '));
+        command.args(enter.get_args()).arg(&*self.gpun.lock().expect("no thread has panicked")).args(line.split(' '));
         // The daemons that `gpun` starts inherit the library, through which `slow_disk` delays their syncs.
         command
             .env("LD_PRELOAD", build_preload_library(self.work(), "slow"))
@@ -105,19 +116,25 @@ impl Campus {
             cluster: Cluster::empty(),
             name: format!("m{number}"),
             machine: network.plug(number),
+            gpun: program("gpun").into(),
         }))
     }
 
     /// Starts a cluster with these settings on all four machines, following the manual.
     pub fn up(toml: &str) -> Self {
         let campus = Self::empty();
-        let [first, second, third, login] = &campus.0;
+        campus.start(toml);
+        campus
+    }
+
+    /// Does what [`Campus::up`] does on existing machines.
+    pub fn start(&self, toml: &str) {
+        let [first, second, third, login] = &self.0;
         first.begin(toml);
         login.join(first, "--submit");
         second.join(first, "--controller");
         let printed = third.join(second, "--controller");
         assert!(printed.contains("controller 3 is running; there are now 3"), "{printed}");
-        campus
     }
 
     /// Waits until `asked` reports a leading controller, and returns that controller's machine.

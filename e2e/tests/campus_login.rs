@@ -93,6 +93,14 @@ fn the_login_header_counts_only_on_the_proxys_socket() {
     cluster.sh(User::Root, &format!("chmod 666 {SOCKET}"));
     assert_safe_eq!(alice.run(&line).out, "");
 
+    cluster.sh(User::Root, "gpun bar alice; echo 'bob:!:::::::' >> /etc/shadow");
+    assert_eq!(ask_through_proxy("bob").status, 200);
+    cluster.sh(User::Root, "sed -i '/^bob:/s/:$/1:/' /etc/shadow");
+    for (name, word) in [("alice", "barred"), ("bob", "expired")] {
+        let refused = ask_through_proxy(name);
+        assert_safe!(refused.status == 403 && refused.text.contains(word), "{refused:?}");
+    }
+
     // Without `create`, an unknown person is told what to do.
     let refused = ask_through_proxy("newcomer");
     assert_safe!(refused.status == 403 && refused.text.contains("Ask an operator"), "{refused:?}");

@@ -78,7 +78,7 @@ fn depot_status(site: &Site) -> Value {
     status["depot"].clone()
 }
 
-fn wait_until_copied(site: &Site) {
+pub fn wait_until_copied(site: &Site) {
     let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     site.wait("the copy is complete", || depot_status(site)["complete_ms"].as_u64().filter(|ms| *ms > now_ms));
 }

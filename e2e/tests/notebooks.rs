@@ -197,7 +197,7 @@ fn a_notebook_that_was_never_opened_sleeps_and_is_woken() {
 }
 
 #[test]
-fn a_notebook_has_the_gpu_of_its_preset() {
+fn a_notebook_has_the_gpu_of_its_preset_and_closes_at_a_logout() {
     let world = World::up(&[("n1", "", String::new()), ("n2", "", gpu("A100", 128, 0, 1))], &dashboard_toml(1), "");
     let cluster = &world.cluster;
     build_images(cluster);
@@ -207,8 +207,12 @@ fn a_notebook_has_the_gpu_of_its_preset() {
     let id = start_notebook(&client, "lab", "thesis");
     wait_for_stage(cluster, &client, id, "ready");
     let opened = client.post(&format!("jobs/{id}/notebook"), &json!({}));
-    let page = alice.sh(&format!("curl -sL -b jar {}", opened.json["link"].as_str().expect(&opened.text)));
-    assert!(page.starts_with("jupyter-lab in "), "{page}");
+    let visit = || alice.sh(&format!("curl -sL -b jar -c jar {}", opened.json["link"].as_str().expect(&opened.text)));
+    for page in [visit(), visit()] {
+        assert!(page.starts_with("jupyter-lab in "), "{page}");
+    }
+    assert_eq!(client.post("logout", &json!({})).status, 200);
+    assert_safe_eq!(visit().find("This browser is not authorised"), Some(0));
     assert_eq!(alice.sh(&format!("gpun ssh {id} 'echo /dev/nvidia[0-9]'")), "/dev/nvidia0\n");
     alice.sh("scancel --me");
     cluster.wait_clean();

@@ -13,7 +13,7 @@ use std::{
 use gpun_e2e::{Campus, History, Site, Stop, User, assert_safe, assert_safe_eq, rounds};
 use gpun_proto::{folders::CLUSTER_KEY_FILE, pb, peers, quick::CallError};
 
-const TOML: &str = "[cluster]\nname = \"three\"\nnode_down_s = 10\nmin_job_age_s = 3600\ndef_mem_per_cpu = 100\n";
+pub const TOML: &str = "[cluster]\nname = \"three\"\nnode_down_s = 10\nmin_job_age_s = 3600\ndef_mem_per_cpu = 100\n";
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
 
@@ -50,7 +50,7 @@ fn assert_rest_is_passed_on(site: &Site, user: User) {
 }
 
 /// Submits and lists jobs on one machine until `stop` is set.
-fn run_client(site: &Site, history: &History, stop: &AtomicBool) {
+pub fn run_client(site: &Site, history: &History, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         // Submissions fail while the machine is cut off.
         let _ = history.submit(site);
@@ -61,7 +61,7 @@ fn run_client(site: &Site, history: &History, stop: &AtomicBool) {
 
 /// Waits until the clients have had five more jobs accepted. `when` describes the situation for the failure message.
 #[track_caller]
-fn wait_for_more_jobs(login: &Site, history: &History, when: &str) {
+pub fn wait_for_more_jobs(login: &Site, history: &History, when: &str) {
     let before = history.jobs().len();
     login.wait(&format!("jobs are accepted {when}"), || (history.jobs().len() >= before + 5).then_some(()));
 }
@@ -161,6 +161,17 @@ fn distinct_values(jobs: &str, column: usize) -> BTreeSet<&str> {
     jobs.lines().map(|line| line.split('|').nth(column).unwrap()).collect()
 }
 
+/// Returns [`list_jobs`] once nothing runs. Each submission has used a different name.
+pub fn assert_each_job_exists_once(login: &Site, history: &History) -> String {
+    login.wait("nothing runs", || run_as_root(login, "squeue", "-h -t R,CG").is_empty().then_some(()));
+    let jobs = list_jobs(login);
+    let ids = distinct_values(&jobs, 0);
+    let names = distinct_values(&jobs, 1);
+    assert_safe!(history.jobs().iter().all(|job| ids.contains(job.to_string().as_str())), "a job is lost");
+    assert_safe_eq!(names.len(), ids.len(), "a job exists twice");
+    jobs
+}
+
 #[test]
 fn soak_three_machines_survive_what_happens_to_one() {
     let campus = Campus::up(TOML);
@@ -185,13 +196,7 @@ fn soak_three_machines_survive_what_happens_to_one() {
         cut_off_leader_with_a_job(&campus);
     });
 
-    // Every accepted job exists exactly once. Each submission has used a different name.
-    login.wait("nothing runs", || run_as_root(login, "squeue", "-h -t R,CG").is_empty().then_some(()));
-    let jobs = list_jobs(login);
-    let ids = distinct_values(&jobs, 0);
-    let names = distinct_values(&jobs, 1);
-    assert_safe!(history.jobs().iter().all(|job| ids.contains(job.to_string().as_str())), "a job is lost");
-    assert_safe_eq!(names.len(), ids.len(), "a job exists twice");
+    let jobs = assert_each_job_exists_once(login, &history);
     history.assert_linear();
 
     // The leader is removed twice, so that each controller has shown its own replica.

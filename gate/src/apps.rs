@@ -136,6 +136,20 @@ impl Apps {
         self.0.extract_if(.., |_, app| app.endpoint.uid == uid && app.endpoint.job == job).count() > 0
     }
 
+    /// Shuts all browsers out of a user's notebooks. Other apps may have guests, who stay. Returns `false` if the user
+    /// has no notebook.
+    pub fn log_out(&mut self, uid: u32) -> bool {
+        let mut has_notebook = false;
+        for (label, app) in self.0.iter_mut().filter(|(_, app)| app.endpoint.uid == uid) {
+            if label.split('-').next() == Some(&gpun_proto::gate::notebook_name(app.endpoint.job)) {
+                app.links.clear();
+                app.cookies.clear();
+                has_notebook = true;
+            }
+        }
+        has_notebook
+    }
+
     /// Consumes a link, and admits the browser that gets `cookie`. Returns `false` if the link is unknown or has
     /// expired.
     pub fn redeem(&mut self, label: &str, link: &str, cookie: &str, now_s: u64) -> bool {

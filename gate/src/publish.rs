@@ -86,6 +86,10 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
         if caller.uid() != 0 {
             return Err("only root may ask for the app of another user".to_owned());
         }
+        if again.logs_out {
+            gate.apps.change(|apps| apps.log_out(again.uid));
+            return Ok(Published::default());
+        }
         return look_up(gate, &request, again);
     }
     let label = label_of(&request.name, caller.uid())?;

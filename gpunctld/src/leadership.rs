@@ -62,7 +62,7 @@ use crate::{
     filter::pool::FilterPool,
     keys::Keys,
     leader::{
-        crontabs,
+        audit, crontabs,
         event::LoopEvent,
         mail::Mailer,
         retention,
@@ -168,6 +168,7 @@ impl Leadership {
             term.tasks.spawn(metrics::serve(address, self.store.clone(), volatile.clone(), depot_socket));
         }
         term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()));
+        term.tasks.spawn(audit::run(self.store.clone(), proposer.clone()));
         term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()));
 
         let services = self.start_servers(&mut term, proposer, volatile, events);
@@ -220,7 +221,7 @@ impl Leadership {
         term.tasks.spawn(http::serve(service.0.clone(), http_connections, self.limits));
 
         let (users, user_connections) = mpsc::channel(1);
-        let router = user_router(service, volatile.clone());
+        let router = user_router(service.clone(), volatile.clone());
         term.servers.spawn(router.serve_with_incoming_shutdown(ReceiverStream::new(user_connections), term.stopped()));
 
         let (nodes, node_connections) = mpsc::channel(1);
@@ -229,7 +230,7 @@ impl Leadership {
 
         let checkpoints = CheckpointRelays::default();
         let relays = Arc::new(RelayService { store: store.clone(), events, volatile, checkpoints });
-        LeaderServices { users, nodes, http, relays, admission }
+        LeaderServices { users, nodes, http, relays, admission, service: service.0 }
     }
 
     /// Tells the Raft group this controller's address, if it knows another.
@@ -292,12 +293,8 @@ impl Leadership {
         if current.mail == config.settings.mail {
             return None;
         }
-        let mut settings = Box::new(Settings { mail: config.settings.mail, ..current });
-        // The log takes settings only with the next revision, so this cannot undo a change that was made meanwhile.
-        if let Some(source) = &mut settings.source {
-            source.revision = source.revision.saturating_add(1);
-        }
-        Some(ConfigurationChange { command: Command::Configure { settings, partitions: Vec::new() }, new_base: None })
+        let command = offer::amendment(Settings { mail: config.settings.mail, ..current });
+        Some(ConfigurationChange { command, new_base: None })
     }
 }
 

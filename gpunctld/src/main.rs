@@ -14,6 +14,7 @@ mod leader;
 mod leadership;
 mod log;
 mod network;
+mod person;
 mod serve;
 mod standing;
 mod users;

@@ -19,7 +19,7 @@ use gpun_proto::{
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
     http::TlsAcceptor,
-    sockets::SocketsLock,
+    sockets::{SocketsLock, show_liveness},
     step::RELAY_SOCKET,
     trust::Tls,
 };
@@ -134,6 +134,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     if let Some(login) = &leadership.config.rest.login {
         tasks.spawn(login_socket::serve(listeners.clone(), login.clone()));
     }
+    tasks.spawn(show_liveness(dir).with_context(|| format!("cannot listen in {}", dir.display()))?);
     for (socket, name) in USER_SOCKETS {
         tasks.spawn(listeners.clone().accept_users(listen_local(dir, name)?, socket));
     }

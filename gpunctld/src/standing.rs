@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{partition::Partition, settings::Settings, version};
+use gpun_core::{Command, partition::Partition, settings::Settings, version};
 use gpun_proto::{
     encode, folders, pb, peers,
     quick::{BlockingClient, CallError},
@@ -111,6 +111,9 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
         _ if lacks_source => (&current, &[]),
         FileStatus::NothingNew | FileStatus::Touched => return Ok(()),
     };
+    // An older leader would skip the fields that it does not know, and record the file as if it were in effect.
+    let mut command = Command::Configure { settings: Box::new(settings.clone()), partitions: partitions.to_vec() };
+    command.lower_to(version_to_write(store))?;
     let source = config.source_after(&current);
     let request = pb::ConfigureRequest {
         settings: encode(&Settings { source: Some(source.clone()), ..settings.clone() }),

@@ -5,11 +5,12 @@
 use std::{
     collections::HashMap,
     ffi::CString,
+    mem::MaybeUninit,
     sync::Mutex,
     time::{Duration, Instant},
 };
 
-use gpun_core::job::Owner;
+use gpun_core::{TimeMs, job::Owner};
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
 /// How long a cached owner is used. The time is short, because group memberships change.
@@ -56,6 +57,10 @@ impl UserDirectory {
         owner
     }
 
+    pub fn name_of(&self, uid: u32) -> Option<String> {
+        User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name)
+    }
+
     /// Returns the gid of a user's primary group.
     pub fn primary_gid(&self, uid: u32) -> Option<u32> {
         User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.gid.as_raw())
@@ -76,6 +81,23 @@ impl UserDirectory {
     pub fn uid_of_user(&self, name: &str) -> Option<u32> {
         self.uid_of_name(name).or_else(|| name.parse().ok())
     }
+}
+
+/// Returns whether an account has reached the date of `usermod --expiredate`.
+///
+/// A locked password says nothing, because an account that only uses keys or the campus login has one too.
+#[allow(unsafe_code, reason = "nix has no interface to the shadow database")]
+pub fn has_expired(name: &str, now: TimeMs) -> bool {
+    let Ok(name) = CString::new(name) else { return false };
+    let mut entry = MaybeUninit::uninit();
+    let mut texts = [0; 4096];
+    let mut found = std::ptr::null_mut();
+    // SAFETY: all pointers are valid for the call, which leaves `found` null or points it to the filled `entry`.
+    let expiry_day = unsafe {
+        nix::libc::getspnam_r(name.as_ptr(), entry.as_mut_ptr(), texts.as_mut_ptr(), texts.len(), &raw mut found);
+        found.as_ref().map(|entry| entry.sp_expire)
+    };
+    expiry_day.and_then(|day| u64::try_from(day).ok()).is_some_and(|day| day <= now.as_s() / 86_400)
 }
 
 fn look_up_owner(uid: u32, gid: u32) -> Owner {

@@ -1,8 +1,11 @@
-//! Sets up the daemons' log, and changes its level while they run.
+//! Sets up the daemons' log, rotates it, and changes its level while they run.
 
 use std::{
     error::Error,
-    io::{IsTerminal, stderr},
+    fs::{self, File},
+    io::{self, IsTerminal, Stderr, stderr},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
     sync::OnceLock,
 };
 
@@ -10,7 +13,10 @@ use tracing_subscriber::{
     EnvFilter, Registry, filter::LevelFilter, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
 
-use crate::pb::LogLevel;
+use crate::{file::ignore_not_found, pb::LogLevel};
+
+/// The size at which a log file is rotated.
+const FILE_BYTES_MAX: i64 = 16 << 20;
 
 /// Replaces the filter of the log, of which a process has only one.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
@@ -32,11 +38,40 @@ pub fn start(json: bool) {
     let (filter, handle) = reload::Layer::new(filter);
     let log = tracing_subscriber::registry().with(filter);
     if json {
-        log.with(fmt::layer().json().with_writer(stderr)).init();
+        log.with(fmt::layer().json().with_writer(rotated_stderr)).init();
     } else {
-        log.with(fmt::layer().with_ansi(stderr().is_terminal()).with_writer(stderr)).init();
+        log.with(fmt::layer().with_ansi(stderr().is_terminal()).with_writer(rotated_stderr)).init();
     }
     FILTER.get_or_init(|| handle);
+}
+
+/// Returns standard error, after giving it a new file if it is one that has reached [`FILE_BYTES_MAX`].
+///
+/// The descriptor itself is replaced, so that panics and the output of child processes follow.
+fn rotated_stderr() -> Stderr {
+    let locked = stderr().lock();
+    if nix::sys::stat::fstat(&locked).is_ok_and(|file| file.st_size >= FILE_BYTES_MAX)
+        && let Ok(path) = fs::read_link("/proc/self/fd/2")
+        && let Ok(file) = rotate(&path)
+    {
+        // After a failure, which cannot be logged from here, the log continues in the old file.
+        if fs::read_link("/proc/self/fd/1").ok() == fs::read_link("/proc/self/fd/2").ok() {
+            let _ = nix::unistd::dup2_stdout(&file);
+        }
+        let _ = nix::unistd::dup2_stderr(&file);
+    }
+    stderr()
+}
+
+/// Renames a file to `FILE.1`, and an earlier one to `FILE.2`. Returns the new, empty file.
+fn rotate(path: &Path) -> io::Result<File> {
+    fs::metadata(path)?;
+    let [new, first, second] = ["new", "1", "2"].map(|suffix| path.with_added_extension(suffix));
+    let file = File::options().create(true).append(true).mode(0o640).open(&new)?;
+    ignore_not_found(fs::rename(&first, second))?;
+    fs::rename(path, first)?;
+    fs::rename(new, path)?;
+    Ok(file)
 }
 
 /// Logs at `level` from now on, whatever `GPUN_LOG` has selected.

@@ -3,23 +3,41 @@
 //!
 //! A controller always replaces what it finds, and a node's daemon replaces only a socket on which nobody listens. Both
 //! hold a [`SocketsLock`], so a controller cannot come between the daemon's check and its replacement.
+//!
+//! A controller that hangs keeps listening. The daemon then *sets its sockets aside* under other names, which also tells
+//! the clients that are connected to them. The controller takes them back when it runs again.
 
 use std::{
     fs::{self, File, OpenOptions, Permissions, TryLockError},
     io,
     os::unix::{
-        fs::{OpenOptionsExt, PermissionsExt},
+        fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
         net::UnixDatagram,
     },
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use tokio::net::UnixListener;
+use tokio::{
+    io::AsyncReadExt,
+    net::{UnixListener, UnixStream},
+    time::{sleep, timeout},
+};
 
-use crate::{file::ignore_not_found, step::with_short_path};
+use crate::{
+    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET,
+    file::ignore_not_found,
+    step::{RELAY_SOCKET, with_short_path},
+};
 
 /// Users cannot open this file, and so cannot hold the lock.
 const LOCK_FILE: &str = "sockets.lock";
+
+/// A controller that runs closes each connection to this socket at once.
+const ALIVE_SOCKET: &str = "alive.sock";
+const USER_SOCKETS: [&str; 4] = [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET];
+const HANG_TIMEOUT: Duration = Duration::from_secs(3);
+const TAKE_BACK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The right to replace the sockets of a folder. Hold it only for that moment.
 #[derive(Debug)]
@@ -76,6 +94,73 @@ pub fn is_abandoned(socket: &Path) -> bool {
     // with EPROTOTYPE.
     let tried = with_short_path(socket, |path| UnixDatagram::unbound()?.connect(path));
     tried.is_err_and(|error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused))
+}
+
+fn aside(socket: &Path) -> PathBuf {
+    socket.with_extension("hung")
+}
+
+/// Returns the task with which a controller shows that it runs, and takes back the sockets that were set aside.
+///
+/// Call this before the controller listens for users.
+pub fn show_liveness(folder: &Path) -> io::Result<impl Future<Output = ()> + use<>> {
+    let listener = SocketsLock::take(folder)?.listen(ALIVE_SOCKET)?;
+    fs::set_permissions(folder.join(ALIVE_SOCKET), Permissions::from_mode(0o600))?;
+    for name in USER_SOCKETS {
+        ignore_not_found(fs::remove_file(aside(&folder.join(name))))?;
+    }
+    let folder = folder.to_owned();
+    Ok(async move {
+        loop {
+            let answered = timeout(TAKE_BACK_INTERVAL, listener.accept()).await.map_or(Ok(()), |probe| probe.map(drop));
+            if let Err(error) = answered.and_then(|()| take_back(&folder)) {
+                tracing::debug!(%error, "cannot show that the controller runs; retrying");
+                sleep(TAKE_BACK_INTERVAL).await;
+            }
+        }
+    })
+}
+
+fn take_back(folder: &Path) -> io::Result<()> {
+    for socket in USER_SOCKETS.map(|name| folder.join(name)) {
+        if aside(&socket).exists()
+            && let Some(_lock) = SocketsLock::try_take(folder)?
+        {
+            fs::rename(aside(&socket), socket)?;
+        }
+    }
+    Ok(())
+}
+
+/// Sets the sockets of the folder's controller aside if it hangs, so that they count as abandoned.
+pub async fn set_aside_if_hung(folder: &Path) -> io::Result<()> {
+    let sockets = USER_SOCKETS.map(|name| folder.join(name));
+    let in_place = || sockets.iter().filter(|socket| !aside(socket).exists());
+    let probe = async { UnixStream::connect(folder.join(ALIVE_SOCKET)).await?.read_u8().await };
+    if in_place().next().is_none() || timeout(HANG_TIMEOUT, probe).await.is_ok() {
+        return Ok(());
+    }
+    let Some(_lock) = SocketsLock::try_take(folder)? else { return Ok(()) };
+    tracing::warn!("this machine's controller hangs; its users go to the other controllers");
+    in_place().try_for_each(|socket| ignore_not_found(fs::rename(socket, aside(socket))))
+}
+
+/// Tells a client that the controller to which it has connected hangs.
+#[derive(Debug, Clone)]
+pub struct HangWatch {
+    aside: PathBuf,
+    inode: Option<u64>,
+}
+
+impl HangWatch {
+    /// Call this before connecting to `socket`.
+    pub fn of(socket: &Path) -> Self {
+        Self { aside: aside(socket), inode: fs::metadata(socket).ok().map(|found| found.ino()) }
+    }
+
+    pub fn is_set_aside(&self) -> bool {
+        fs::metadata(&self.aside).is_ok_and(|found| Some(found.ino()) == self.inode)
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::error::BoxError;
@@ -46,9 +47,22 @@ pub trait Apply: Send + Sync + 'static {
         0
     }
 
+    /// Returns a task if the last entry asks the members to compare their states. It is called after each entry.
+    ///
+    /// Members of one [`Apply::version`] must get equal digests. One that does not is rebuilt from the others.
+    fn take_digest_task(&mut self) -> Option<DigestTask> {
+        None
+    }
+
     /// Returns a view of the current state.
     fn view(&self) -> Self::View;
 }
+
+/// Computes the digest of the state after one entry, while later ones are applied.
+pub type DigestTask = Box<dyn FnOnce() -> Vec<u8> + Send>;
+
+/// The latest [`DigestTask`] with its entry's index, until it is run.
+pub(crate) type DueDigest = Arc<Mutex<Option<(u64, DigestTask)>>>;
 
 /// A view of the state, with its position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,16 +87,22 @@ pub(crate) struct Publisher<A: Apply> {
     pub app: A,
     pub published: Arc<ArcSwap<Published<A::View>>>,
     pub applied: watch::Sender<u64>,
+    pub due_digest: DueDigest,
 }
 
 impl<A: Apply> ErasedApply for Publisher<A> {
     fn load(&mut self, mirror: &dyn MirrorRead) -> Result<(), BoxError> {
+        *self.due_digest.lock() = None;
         self.app.load(mirror)
     }
 
     fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Result<Response, BoxError> {
         self.app.understands(index, entry)?;
-        Ok(Box::new(self.app.apply(index, entry, mirror)))
+        let response = self.app.apply(index, entry, mirror);
+        if let Some(task) = self.app.take_digest_task() {
+            *self.due_digest.lock() = Some((index, task));
+        }
+        Ok(Box::new(response))
     }
 
     fn publish(&mut self, applied_index: u64) {

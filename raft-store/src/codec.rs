@@ -37,6 +37,10 @@ pub(crate) enum Kind {
     SnapshotRecords = 24,
     SnapshotEnd = 25,
     SnapshotResponse = 26,
+    StatusRequest = 27,
+    StatusResponse = 28,
+    CopyRequest = 29,
+    Copy = 30,
 }
 
 impl Kind {

@@ -22,6 +22,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, ErrorKind, IteratorMode, Options,
     Range, ReadOptions, WriteBatch, WriteOptions,
@@ -104,6 +105,8 @@ pub(crate) struct Db {
     next_mark: AtomicU64,
     /// Set after a start on a full disk, where a compaction would use up the space that the reserve freed for the log.
     compactions_paused: AtomicBool,
+    /// When the synced write began that is in progress.
+    syncing_since: Mutex<Option<Instant>>,
     pub space: DiskSpace,
 }
 
@@ -161,6 +164,7 @@ impl Db {
             slot: AtomicU8::new(1),
             next_mark: AtomicU64::new(0),
             compactions_paused: AtomicBool::new(space.began_full),
+            syncing_since: Mutex::default(),
             space,
         };
         db.check_identity(config, &path)?;
@@ -271,7 +275,18 @@ impl Db {
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         options.set_no_slowdown(true);
-        self.db.write_opt(batch, &options).map_err(io_error)
+        if durability == Durability::Unsynced {
+            return self.db.write_opt(batch, &options).map_err(io_error);
+        }
+        self.syncing_since.lock().get_or_insert_with(Instant::now);
+        let written = self.db.write_opt(batch, &options);
+        *self.syncing_since.lock() = None;
+        written.map_err(io_error)
+    }
+
+    /// Returns for how long the synced write that is in progress has waited for the disk.
+    pub(crate) fn sync_wait(&self) -> Duration {
+        self.syncing_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the pause before the next try of a write that has failed with `error`, or the error if it is final.

@@ -3,11 +3,11 @@
 //! The handle's other methods are in [`crate::propose`], [`crate::members`] and [`crate::serve`].
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use std::{fs, io};
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
@@ -19,16 +19,18 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::adopt::adopt;
-use crate::apply::{Apply, Published, Publisher};
+use crate::apply::{Apply, DueDigest, Published, Publisher};
+use crate::compare::compare_states;
 use crate::config::Config;
 use crate::db::{Db, damaged};
 use crate::election::{Contact, run_election_timer};
 use crate::error::{MemberError, OpenError, ReadError};
-use crate::log::LogStore;
+use crate::log::{LogStore, LogTail};
 use crate::machine::{StateMachine, blocking};
 use crate::members::stopped;
 use crate::mirror::{MirrorRead, Table};
 use crate::network::{Member, Network, Transport};
+use crate::peers::{Peers, watch_peers};
 use crate::propose::leader_of;
 use crate::snapshot::SnapshotReceiver;
 use crate::space::Room;
@@ -61,6 +63,9 @@ pub(crate) struct Inner<A: Apply> {
     /// The application's [`Apply::version`].
     pub version: u32,
     pub db: Arc<Db>,
+    pub tail: Weak<LogTail>,
+    pub transport: Arc<dyn Transport>,
+    pub peers: watch::Sender<Peers>,
     /// Set at the shutdown, to end writes that wait for disk space.
     stop: Arc<AtomicBool>,
     published: Arc<ArcSwap<Published<A::View>>>,
@@ -135,7 +140,9 @@ impl<A: Apply> Store<A> {
         let published = Arc::new(ArcSwap::from_pointee(Published { applied_index: 0, view: app.view() }));
         let (applied_sender, applied) = watch::channel(0);
         let version = app.version();
-        let app = Publisher { app, published: published.clone(), applied: applied_sender };
+        let due_digest = DueDigest::default();
+        let app =
+            Publisher { app, published: published.clone(), applied: applied_sender, due_digest: due_digest.clone() };
         let machine = blocking(|| StateMachine::open(db.clone(), Box::new(app), receiver.clone(), stop.clone()))
             .map_err(OpenError::Load)?;
         let log =
@@ -144,7 +151,7 @@ impl<A: Apply> Store<A> {
 
         let contact = Contact::default();
         let network = Network {
-            transport,
+            transport: transport.clone(),
             cluster: config.cluster.clone(),
             node_id: config.node_id,
             max_message_bytes: config.max_message_bytes,
@@ -158,15 +165,35 @@ impl<A: Apply> Store<A> {
 
         let (role_sender, role) = watch::channel(Role::default());
         let (majority_sender, has_majority) = watch::channel(false);
+        let peers = watch::Sender::default();
         let election_timer = run_election_timer(raft.clone(), config.clone(), contact.clone(), majority_sender);
         let tasks = Mutex::new(vec![
             tokio::spawn(election_timer.map(drop)),
-            tokio::spawn(publish_role(raft.clone(), has_majority, role_sender)),
-            tokio::spawn(run_housekeeping(raft.clone(), Arc::downgrade(&db), tail, config.keep_log_mib << 20)),
+            tokio::spawn(publish_role(raft.clone(), has_majority, peers.subscribe(), role_sender)),
+            tokio::spawn(run_housekeeping(raft.clone(), Arc::downgrade(&db), tail.clone(), config.keep_log_mib << 20)),
         ]);
 
-        let inner = Inner { raft, config, receiver, contact, version, db, stop, published, applied, role, tasks };
+        let inner = Inner {
+            raft,
+            config,
+            receiver,
+            contact,
+            version,
+            db,
+            tail,
+            transport,
+            peers,
+            stop,
+            published,
+            applied,
+            role,
+            tasks,
+        };
         let store = Self { inner: Arc::new(inner) };
+        store.inner.tasks.lock().extend([
+            tokio::spawn(watch_peers(Arc::downgrade(&store.inner))),
+            tokio::spawn(compare_states(Arc::downgrade(&store.inner), due_digest)),
+        ]);
         match store.lead_if_alone().await {
             Ok(()) => Ok(store),
             Err(error) => Err(store.abandon_open(path, error).await),
@@ -291,6 +318,19 @@ impl<A: Apply> Store<A> {
     /// Copies the database into the folder `to`, which must not exist. The store keeps running meanwhile.
     pub fn backup(&self, to: &Path) -> io::Result<()> {
         self.inner.db.copy_to(to)
+    }
+
+    /// Works like [`Store::backup`], and then opens the copy and loads `app` from it, as a restore would.
+    pub fn checked_backup(&self, to: &Path, mut app: A) -> io::Result<()> {
+        let config = Config { dir: to.with_extension("unchecked"), reserve_mib: 0, ..self.inner.config.clone() };
+        let copy = config.dir.join("db");
+        fs::create_dir(&config.dir)?;
+        let checked = self.backup(&copy).and_then(|()| {
+            let loaded = Db::open(&config).and_then(|db| app.load(&db).map_err(OpenError::Load));
+            loaded.map_err(|error| io::Error::other(format!("the copy of the state does not load: {error}")))?;
+            fs::rename(&copy, to)
+        });
+        checked.and(fs::remove_dir_all(&config.dir))
     }
 
     /// Checks that the disk still accepts writes, without writing.

@@ -13,6 +13,8 @@
 //! | `apply`, `mirror` | the trait that the application implements, and its access to the mirror |
 //! | `network`, `serve` | the sending and the receiving side of a [`Transport`] |
 //! | `election` | when a member starts an election, and when a leader has lost its majority |
+//! | `peers` | what members tell each other about themselves, and when a leader hands over |
+//! | `compare` | finding a member whose state differs, and rebuilding it |
 //! | `tasks` | background tasks that publish the role and limit the log's size |
 //! | `log`, `writer` | openraft's log storage, and the thread that syncs it |
 //! | `machine`, `snapshot` | openraft's state machine, and the transfer of snapshots |
@@ -55,6 +57,7 @@
 mod adopt;
 mod apply;
 mod codec;
+mod compare;
 mod config;
 mod db;
 mod election;
@@ -66,6 +69,7 @@ mod marks;
 mod members;
 mod mirror;
 mod network;
+mod peers;
 mod propose;
 mod recovery;
 mod reserve;
@@ -81,11 +85,12 @@ mod types;
 mod wal;
 mod writer;
 
-pub use apply::{Apply, Published};
+pub use apply::{Apply, DigestTask, Published};
 pub use bytes::Bytes;
 pub use config::{Config, OnDamage};
 pub use error::{BoxError, MemberError, MirrorError, OpenError, ProposeError, ReadError, ServeError};
 pub use handle::{LastAnswer, MemberStatus, Role, Status, Store, is_damage};
 pub use mirror::{Change, MemMirror, MirrorBatch, MirrorRead, Table};
 pub use network::{Lane, Member, NoTransport, Transport, TransportError, TransportFuture};
+pub use peers::Impairment;
 pub use snapshot::{SnapshotSender, SnapshotStream};

@@ -247,7 +247,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> LogReader {
-        LogReader { db: self.db.clone(), tail: self.tail.clone() }
+        LogReader::new(self.db.clone(), self.tail.clone())
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
@@ -338,8 +338,12 @@ impl RaftLogReader<TypeConfig> for LogReader {
 }
 
 impl LogReader {
+    pub(crate) fn new(db: Arc<Db>, tail: Arc<LogTail>) -> Self {
+        Self { db, tail }
+    }
+
     /// Returns the entries with indexes in `from..to`, as far as the log has them.
-    fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    pub(crate) fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let state = self.tail.state.lock();
         let from = from.max(state.first_index());
         let to = to.min(state.next_index());

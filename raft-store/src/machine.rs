@@ -8,15 +8,16 @@ use std::time::Instant;
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
+use openraft::{EntryPayload, LogIdOptionExt, OptionalSend};
 use rocksdb::WriteBatch;
 
 use crate::apply::ErasedApply;
 use crate::codec::{self, Kind};
 use crate::db::{APPLIED, Db, Durability, MEMBERSHIP, OnFullDisk, SNAPSHOT};
+use crate::log::LogReader;
 use crate::mirror::MirrorBatch;
-use crate::snapshot::{SnapshotData, SnapshotReceiver, stream_mirror};
-use crate::types::{LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::snapshot::{SnapshotData, SnapshotReceiver, StagedSnapshot, stream_mirror};
+use crate::types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// A batch with at least this many entries takes long enough to be applied through [`blocking`].
 const LARGE_BATCH_ENTRIES: usize = 64;
@@ -100,6 +101,41 @@ impl StateMachine {
         }
         self.db.space.note_successful_write();
         Ok(())
+    }
+
+    /// Replaces the state by another member's, and applies the entries again that this member is ahead of that one.
+    ///
+    /// Raft's view of this member does not change: its vote, its log and its applied index stay.
+    pub(crate) fn rebuild(&mut self, staged: StagedSnapshot, log: &LogReader) -> io::Result<()> {
+        let (from, to) = (staged.meta.last_log_id.next_index(), self.applied.next_index());
+        let later = log.read(from, to)?;
+        if from + later.len() as u64 != to {
+            return Err(io::Error::other(format!("the log does not lead from the copy's entry {from} to entry {to}")));
+        }
+        let own_slot = self.db.slot();
+        let replaced = self.replay_on(staged, later);
+        if replaced.is_err() {
+            self.db.set_slot(own_slot);
+            self.app.load(&*self.db).map_err(io::Error::other)?;
+        }
+        self.publish_view();
+        replaced
+    }
+
+    fn replay_on(&mut self, staged: StagedSnapshot, entries: Vec<Entry>) -> io::Result<()> {
+        staged.use_slot();
+        self.app.load(&*self.db).map_err(io::Error::other)?;
+        let mut changes = MirrorBatch::new();
+        for entry in entries {
+            if let EntryPayload::Normal(payload) = entry.payload {
+                self.app.apply(entry.log_id.index, &payload.0, &mut changes).map_err(io::Error::other)?;
+            }
+        }
+        let mut batch = WriteBatch::default();
+        self.db.add_changes(&mut batch, &changes)?;
+        self.db.write(batch, Durability::Unsynced, OnFullDisk::Fail)?;
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+        staged.install(&meta, OnFullDisk::WaitUntil(&self.stop))
     }
 
     fn publish_view(&mut self) {

@@ -146,11 +146,11 @@ impl<A: Apply> Store<A> {
         !role.is_leader && self.inner.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Completes when this member has led, no longer leads, and knows of no other leader.
+    /// Completes when this member has led, no longer leads, and Raft has not heard from another leader.
     pub(crate) async fn wait_for_lost_majority(&self) {
         let mut role = self.watch_role();
         let has_led = role.wait_for(|role| role.is_leader).await.is_ok();
-        if has_led && role.wait_for(|role| role.leader.is_none()).await.is_ok() {
+        if has_led && role.wait_for(|role| role.leader.is_none() || self.is_cut_off(role)).await.is_ok() {
             return;
         }
         // The channel is closed because Raft has stopped. The request itself reports why.

@@ -38,6 +38,12 @@ impl<A: Apply> Store<A> {
             self.serve_vote(request).await
         } else if Kind::TransferRequest.matches(&request) {
             self.serve_transfer(request).await
+        } else if Kind::StatusRequest.matches(&request) {
+            self.open_envelope(Kind::StatusRequest, request)?;
+            Ok(codec::encode(Kind::StatusResponse, &self.own_status()).into())
+        } else if Kind::CopyRequest.matches(&request) {
+            let sender = self.open_envelope(Kind::CopyRequest, request)?;
+            self.send_copy(sender).await.map_err(snapshot_error)
         } else {
             let kind = request.get(1).copied().unwrap_or(0);
             Err(ServeError::Misdirected(format!("a message of kind {kind} is unknown")))
@@ -47,14 +53,15 @@ impl<A: Apply> Store<A> {
     /// Receives and installs a snapshot that a peer has sent with [`crate::Transport::send_snapshot`].
     pub async fn serve_snapshot(&self, mut chunks: SnapshotStream) -> Result<Bytes, ServeError> {
         let first = chunks.next().await.ok_or_else(|| ServeError::Snapshot("it is empty".into()))?;
-        let first = first.map_err(|error| ServeError::Snapshot(error.to_string()))?;
+        let first = first.map_err(snapshot_error)?;
+        if Kind::Copy.matches(&first) {
+            self.open_envelope(Kind::Copy, first)?;
+            return self.rebuild_from(chunks).await.map(|()| Bytes::new()).map_err(snapshot_error);
+        }
         let message: SnapshotMessage = codec::decode(Kind::SnapshotRequest, first).map_err(misdirected)?;
         self.check_recipient(&message.envelope)?;
         let vote = required_vote(&message.vote).map_err(misdirected)?;
-        let staged = self.inner.receiver.clone().receive(chunks).await.map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => ServeError::Busy,
-            _ => ServeError::Snapshot(error.to_string()),
-        })?;
+        let staged = self.inner.receiver.clone().receive(chunks).await.map_err(snapshot_error)?;
         let snapshot = SnapshotOf::<TypeConfig, SnapshotData> {
             meta: staged.meta.clone(),
             snapshot: SnapshotData::Staged(staged),
@@ -134,6 +141,13 @@ impl<A: Apply> Store<A> {
         Ok(codec::encode(Kind::TransferResponse, &TransferAnswer::from(&answer)).into())
     }
 
+    /// Checks a message that consists of its envelope, and returns its sender.
+    fn open_envelope(&self, kind: Kind, message: Bytes) -> Result<u64, ServeError> {
+        let envelope: Envelope = codec::decode(kind, message).map_err(misdirected)?;
+        let sender = envelope.from;
+        self.check_recipient(&Some(envelope)).map(|()| sender)
+    }
+
     /// Refuses a message that is meant for another member or cluster.
     ///
     /// Such a message arrives when an address leads to another member than before, or is given to another machine. The
@@ -148,6 +162,13 @@ impl<A: Apply> Store<A> {
             )));
         }
         Ok(())
+    }
+}
+
+fn snapshot_error(error: io::Error) -> ServeError {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => ServeError::Busy,
+        _ => ServeError::Snapshot(error.to_string()),
     }
 }
 

@@ -293,6 +293,11 @@ fn write_records(db: &Db, slot: u8, records: RecordChunk) -> io::Result<()> {
 }
 
 impl StagedSnapshot {
+    /// Directs reads and changes of the mirror to the snapshot. A restart undoes that until it is installed.
+    pub(crate) fn use_slot(&self) {
+        self.db.set_slot(self.slot);
+    }
+
     /// Makes the snapshot the live mirror in one synced write, so a crash leaves either the old mirror or the new one.
     pub(crate) fn install(self, meta: &SnapshotMeta, on_full_disk: OnFullDisk<'_>) -> io::Result<()> {
         let old = other_slot(self.slot);
@@ -307,7 +312,7 @@ impl StagedSnapshot {
             batch.put_cf(state, SNAPSHOT, &last);
         }
         // Readers of the mirror switch first: the new slot is complete, and the old one is about to be deleted.
-        self.db.set_slot(self.slot);
+        self.use_slot();
         if let Err(error) = self.db.write(batch, Durability::Synced, on_full_disk) {
             self.db.set_slot(old);
             return Err(error);

@@ -57,7 +57,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
         self.opened.send(db.clone()).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let published = Arc::new(ArcSwap::from_pointee(Published { applied_index: 0, view: 0 }));
-        let app = Publisher { app: Count::default(), published, applied: watch::Sender::new(0) };
+        let app =
+            Publisher { app: Count::default(), published, applied: watch::Sender::new(0), due_digest: Arc::default() };
         let receiver = SnapshotReceiver::new(db.clone());
         let machine = StateMachine::open(db.clone(), Box::new(app), receiver, stop.clone()).unwrap();
         Ok((dir, LogStore::open(db, self.cache_bytes, stop).unwrap(), machine))

@@ -12,16 +12,22 @@ use crate::db::Db;
 use crate::handle::Role;
 use crate::log::LogTail;
 use crate::network::Member;
+use crate::peers::Peers;
 use crate::types::{Raft, TypeConfig};
 
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes the member's role whenever it changes, until Raft stops.
-pub(crate) async fn publish_role(raft: Raft, mut has_majority: watch::Receiver<bool>, role: watch::Sender<Role>) {
+pub(crate) async fn publish_role(
+    raft: Raft,
+    mut has_majority: watch::Receiver<bool>,
+    mut peers: watch::Receiver<Peers>,
+    role: watch::Sender<Role>,
+) {
     let mut metrics = raft.server_metrics();
     loop {
         // The borrow of the metrics blocks Raft's core, so it must not last across an await.
-        let current = role_of(&metrics.borrow_watched(), &has_majority);
+        let current = role_of(&metrics.borrow_watched(), &has_majority, &peers.borrow());
         role.send_if_modified(|published| {
             let has_changed = *published != current;
             *published = current;
@@ -30,21 +36,23 @@ pub(crate) async fn publish_role(raft: Raft, mut has_majority: watch::Receiver<b
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { return },
             Ok(()) = has_majority.changed() => {}
+            Ok(()) = peers.changed() => {}
         }
     }
 }
 
-/// Returns the member's role. An elected leader without a majority neither leads nor names a leader.
-fn role_of(metrics: &RaftServerMetrics<TypeConfig>, has_majority: &watch::Receiver<bool>) -> Role {
+/// Returns the member's role. An elected leader does not lead without a majority, or with a state that differs.
+fn role_of(metrics: &RaftServerMetrics<TypeConfig>, has_majority: &watch::Receiver<bool>, peers: &Peers) -> Role {
     let membership = &metrics.membership_config;
     let term = metrics.vote.leader_id.term;
-    let is_elected = metrics.state == ServerState::Leader;
     // A sole voter is its own majority, and need not wait for the election timer to say so.
-    if is_elected && !*has_majority.borrow() && !membership.voter_ids().eq([metrics.id]) {
-        return Role { is_leader: false, leader: None, term };
-    }
-    let leader = metrics.current_leader.map(|node_id| Member::look_up(node_id, membership));
-    Role { is_leader: is_elected, leader, term }
+    let may_lead = (*has_majority.borrow() && !peers.differs) || membership.voter_ids().eq([metrics.id]);
+    let is_leader = metrics.state == ServerState::Leader && may_lead;
+    let known = metrics.current_leader.filter(|leader| is_leader || *leader != metrics.id);
+    // Raft does not learn of a leader that cannot reach this member, or whose vote cannot be written here.
+    let reported = peers.leader().filter(|(its_term, _)| *its_term > term || (*its_term == term && known.is_none()));
+    let leader = reported.map(|(_, leader)| leader).or(known).map(|node_id| Member::look_up(node_id, membership));
+    Role { is_leader: is_leader && reported.is_none(), leader, term }
 }
 
 /// Refills the disk's reserve, resumes paused compactions, and purges the log when it exceeds `max_log_bytes`.

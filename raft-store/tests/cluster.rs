@@ -508,3 +508,34 @@ async fn messages_for_others_are_refused() {
     drop(store);
     cluster.shut_down().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_or_a_follower_that_differs_is_rebuilt_under_load() {
+    let cluster = Cluster::with_three_members().await;
+    for (id, bug) in [(1, "bug=1"), (3, "bug=3")] {
+        assert!(!cluster.store(id).was_rebuilt(id));
+        cluster.put_on_new_leader(0, bug).await;
+        cluster.put_on_new_leader(0, "compare=").await;
+        retry_until_some("the member is rebuilt", async || {
+            cluster.put_on_new_leader(0, "load=").await;
+            let store = cluster.store(id);
+            (store.was_rebuilt(id) && store.impairment_of(id).is_none()).then_some(())
+        })
+        .await;
+        cluster.assert_members_agree().await;
+
+        cluster.stop(id).await;
+        cluster.start(id).await;
+        cluster.put_on_new_leader(0, "restarted=").await;
+        cluster.assert_members_agree().await;
+    }
+    assert!(!cluster.store(2).was_rebuilt(2));
+
+    // The old database is a whole store, which lacks the entry that its member has skipped.
+    let kept = tempfile::tempdir().unwrap();
+    std::fs::rename(cluster.dirs[&1].path().join("diverged-1"), kept.path().join("db")).unwrap();
+    let old = crate::common::open_alone(test_config(kept.path(), 1)).await.unwrap();
+    assert_eq!(["bug", "compare"].map(|key| old.view().view.values.contains_key(key)), [false, true]);
+    old.shutdown().await;
+    cluster.shut_down().await;
+}

@@ -16,6 +16,9 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
         let reason = if job.reason == Reason::None { by } else { job.reason };
         return Some(Verdict::of(reason));
     }
+    if state.is_barred(job.owner.uid) {
+        return Some(Verdict::of(Reason::HeldAdmin));
+    }
     if let Some(dependency) = &job.dependency {
         let reason = if dependency.is_lost() { Reason::DependencyNeverSatisfied } else { Reason::Dependency };
         return Some(Verdict::of(reason));

@@ -7,7 +7,7 @@ use gpun_core::{
         AssociationChange, Change, ExceededLimit, Limit, QosChange, QosFlag, Rule, Tres, UsageGroup,
         change::AssociationKey, limit::LimitEdit,
     },
-    command::{Act, Blob, Identity, JobChange, Submit},
+    command::{Act, Blob, Identity, JobChange, JobRef, Submit},
     job::{JobState, Owner, Reason},
     mirror::Discard,
     partition::Partition,
@@ -519,4 +519,22 @@ fn a_budget_that_was_stored_before_it_had_an_effect_counts_from_the_upgrade() {
     cluster.add_account("lab", 1, None, &[(1000, 1)]);
     let job = cluster.submit(gpu_job(1, 1));
     assert_eq!(holding_rule(&cluster, job), Some(Rule::GrpTresMin));
+}
+
+#[test]
+fn a_job_is_charged_until_it_has_left_its_nodes() {
+    // The order to end, the seconds until the node reports the end, and the seconds that are charged.
+    let requeue: fn(JobRef) -> Act = |jobs| Act::Requeue { jobs, hold: false };
+    for (order, seconds, charged_s) in
+        [(Some(requeue), 25, 25), (Some(Act::Cancel), 25, 25), (None, 80, 80), (None, DAY, 90)]
+    {
+        let mut cluster = site_with_budget(Mode::Safe, 100);
+        let job = start(&mut cluster, gpu_job(2, 1));
+        if let Some(order) = order {
+            cluster.act(order(JobRef { job, tasks: None, component: None }));
+        }
+        cluster.now = cluster.now.plus_s(seconds);
+        cluster.end(job);
+        assert_eq!(lab_gpu_s(&cluster), 2 * charged_s);
+    }
 }

@@ -11,6 +11,7 @@
 //! | [`leave`] | simulated checkpoints |
 //! | `fits` | simulated trainings that save themselves on request |
 //! | [`load`] | the cluster's shape, the submissions and the users' requests, all derived from the seed |
+//! | [`commands`] | random commands of every kind, with odd texts and shared user ids |
 //! | [`message`] | the messages, faults and events |
 //! | [`campus`] | weeks of a campus with a given load, without faults of the network or the controller |
 //! | [`invariant`] | the invariants, one in each file |
@@ -19,6 +20,7 @@
 //! [`RunReport`]. Adding, removing or reordering a random draw therefore changes the run that each seed produces.
 
 pub mod campus;
+pub mod commands;
 pub mod controller;
 pub mod dice;
 mod fits;

@@ -5,4 +5,5 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
 
 mod campus;
+mod commands;
 mod seeds;

@@ -19,7 +19,7 @@ use crate::{
         daemon::{self, Daemon},
         settings, start,
     },
-    out::Out,
+    out::{Out, complain},
 };
 
 /// How long nodes may take to receive a new key. This covers two of their heartbeats.
@@ -31,7 +31,8 @@ const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(12);
 /// VERSION is the latest version of entries that it can read. The cluster works while a majority is running: three
 /// controllers survive one failure, and five survive two. `gpun invite --controller` adds a controller on another
 /// machine, and `add` adds one on this machine. `remove N` removes any controller. If one has lost its state, run
-/// `replace N` on its machine to give it a new number and a copy of the others' state.
+/// `replace N` on its machine to give it a new number and a copy of the others' state. `lead N` makes
+/// N the leader, for example before the leader's machine is rebooted.
 ///
 /// `backup FILE` writes the jobs, history, accounts, configuration and key to one file while the cluster runs. `restore
 /// FILE` unpacks them into a folder that has no state; then start the cluster with `gpun up`. `rekey` replaces the
@@ -47,9 +48,9 @@ const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(12);
     ("gpun controller rekey", "after a backup got into the wrong hands"),
 ]))]
 pub struct Options {
-    /// list, add, remove, replace, backup, restore, rekey or settings
+    /// list, add, remove, replace, lead, backup, restore, rekey or settings
     action: String,
-    /// The controller's number for remove and replace, the file for backup and restore
+    /// The controller's number for remove, replace and lead, the file for backup and restore
     #[arg(value_name = "N_OR_FILE")]
     operand: Option<String>,
     /// With settings: replace the cluster's settings with those of this machine's file
@@ -73,18 +74,19 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         ("add", None) => controllers::add(out),
         ("remove", Some(number)) => controllers::remove(number, out),
         ("replace", Some(number)) => replace(number, out),
+        ("lead", Some(number)) => controllers::lead(number, out),
         ("rekey", None) => rekey(out),
         ("settings", None) if args.force => settings::force(out),
         ("settings", None) => settings::compare(out),
         ("backup", Some(file)) => backup::save(Path::new(file), out),
         ("restore", Some(file)) => backup::restore(Path::new(file), out),
         ("backup" | "restore", None) => bail!("`gpun controller {action}` needs a file name"),
-        ("remove" | "replace", None) => {
+        ("remove" | "replace" | "lead", None) => {
             bail!("`gpun controller {action}` needs a controller's number: see `gpun controller list`")
         }
         _ => bail!(
-            "unknown action `{action}`: use list, add, remove N, replace N, backup FILE, restore FILE, rekey or \
-             settings"
+            "unknown action `{action}`: use list, add, remove N, replace N, lead N, backup FILE, restore FILE, \
+             rekey or settings"
         ),
     }
 }
@@ -96,6 +98,7 @@ struct ControllerRow {
     lag: u64,
     /// The leader's view of the member. `None` if the leader is of an earlier version, which does not report it.
     contact: Option<pb::ControllerContact>,
+    problem: Option<String>,
 }
 
 impl ControllerRow {
@@ -123,6 +126,7 @@ impl ControllerRow {
         if let Some(contact) = self.contact {
             fields["answers"] = json!(contact.answers);
             fields["version"] = json!(self.version());
+            fields["problem"] = json!(self.problem);
         }
         fields
     }
@@ -150,13 +154,18 @@ fn list(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     for row in &rows {
         out.line(&row.to_line());
     }
+    for row in &rows {
+        if let Some(problem) = &row.problem {
+            complain(&format!("controller {}: {problem}", row.member.id));
+        }
+    }
     Ok(0)
 }
 
 fn fetch_rows() -> anyhow::Result<Vec<ControllerRow>> {
     let mut client = controller::connect()?;
     let members = client.show_members(&pb::ShowMembersRequest {})?.members;
-    let contacts = client.show_contact(&pb::ShowContactRequest {}).ok().map(|reply| reply.controllers);
+    let contacts = client.show_contact(&pb::ShowContactRequest {}).ok();
     let dir = cluster::dir();
     let local_ids = folders::controllers(&dir);
     let last_log_index = members.iter().map(|member| member.last_log_index).max().unwrap_or(0);
@@ -171,8 +180,10 @@ fn fetch_rows() -> anyhow::Result<Vec<ControllerRow>> {
             member.pid = u32::try_from(pid.as_raw()).unwrap_or(0);
         }
         let lag = last_log_index.saturating_sub(member.applied_index);
-        let contact = contacts.as_ref().map(|contacts| contacts.get(&member.id).copied().unwrap_or_default());
-        rows.push(ControllerRow { member, lag, contact });
+        let contact =
+            contacts.as_ref().map(|contacts| contacts.controllers.get(&member.id).copied().unwrap_or_default());
+        let problem = contacts.as_ref().and_then(|contacts| contacts.problems.get(&member.id).cloned());
+        rows.push(ControllerRow { member, lag, contact, problem });
     }
     Ok(rows)
 }

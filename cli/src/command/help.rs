@@ -71,6 +71,7 @@ const AUDIENCES: [Audience; 3] = [
             "import",
             "invite",
             "machines",
+            "bar",
             "controller",
             "report",
             "sim",

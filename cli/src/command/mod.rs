@@ -1,6 +1,7 @@
 //! Chooses the command from the program's name and arguments. Each command has its own file.
 
 mod as_user;
+mod bar;
 pub mod checkpoint;
 mod checkpoints;
 pub mod completion;
@@ -138,6 +139,7 @@ enum OwnCommand {
     Invite(invite::Options),
     Join(join::Options),
     Leave(leave::Options),
+    Bar(bar::Options),
     Machines(machines::Options),
     InstallLinks(install_links::Options),
     Completion(completion::Options),
@@ -179,6 +181,7 @@ impl OwnCommand {
             Self::Invite(options) => invite::run(options, out),
             Self::Join(options) => join::run(options, out),
             Self::Leave(options) => leave::run(options, out),
+            Self::Bar(options) => bar::run(options, out),
             Self::Machines(options) => machines::run(options, out),
             Self::InstallLinks(options) => install_links::run(options, out),
             Self::Completion(options) => completion::run(options, out),

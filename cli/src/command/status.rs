@@ -98,6 +98,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
 
     out.text(&format_overview(&cluster, &nodes, now_ms));
+    // A leader of an earlier version does not know this request.
+    let problems = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().problems;
+    for (id, problem) in std::collections::BTreeMap::from_iter(problems) {
+        out.line(&format!("Controller {id}: {problem}"));
+    }
     for line in gpus::fault_lines(&nodes) {
         out.line(&line);
     }

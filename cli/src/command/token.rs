@@ -1,8 +1,10 @@
 //! `gpun token` and `scontrol token` print tokens for the REST interface.
 
-use anyhow::Context;
+use std::io::{IsTerminal, Read, read_to_string, stdin};
+
+use anyhow::{Context, ensure};
 use clap::Args;
-use gpun_compat::text::time;
+use gpun_compat::text::{printable::printable, time};
 use gpun_proto::{pb, quick::CallError};
 
 use crate::{
@@ -17,12 +19,15 @@ const DEFAULT_LIFESPAN_S: u64 = 1800;
 /// The lifespan that Slurm uses for `infinite`.
 const INFINITE_LIFESPAN_S: u64 = i32::MAX as u64 - 1;
 
+const INPUT_BYTES_MAX: u64 = 64 << 10;
+
 /// Print a token for Slurm's REST interface, or the key that signs tokens.
 ///
 /// A client sends the token in the header X-SLURM-USER-TOKEN. `scontrol token` prints the same, as SLURM_JWT=TOKEN.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun token --for=8h", "a token of your own"),
+    ("echo $SLURM_JWT | gpun token --revoke", "the token has leaked"),
     ("sudo gpun token --key > jwt.key", "the key, for a service that signs its own tokens"),
 ]))]
 pub struct Options {
@@ -35,10 +40,16 @@ pub struct Options {
     /// Print the key instead; for root. Whoever has the key can act as any user, root included
     #[arg(long, conflicts_with_all = ["span", "user"])]
     key: bool,
+    /// Revoke the token on standard input; anybody who has a token can do that
+    #[arg(long, conflicts_with_all = ["span", "user", "key"])]
+    revoke: bool,
 }
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    if args.revoke {
+        return revoke(out);
+    }
     if args.key {
         let mut client = controller::connect().inspect_err(controller::hint)?;
         out.document(&client.show_token_key(&pb::ShowTokenKeyRequest {})?.key);
@@ -49,6 +60,20 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         .with_context(|| format!("--for={}: expected a time such as 30m, 8h or 90d", args.span))?;
     let request = pb::MakeTokenRequest { user: args.user.clone().unwrap_or_default(), lifespan_s };
     out.line(&fetch_token(&request)?);
+    Ok(0)
+}
+
+/// The token is not an argument, because other users can read those.
+fn revoke(out: &mut Out) -> anyhow::Result<u8> {
+    if stdin().is_terminal() {
+        complain("Paste the token, then press Enter and Ctrl-D.");
+    }
+    let text = read_to_string(stdin().take(INPUT_BYTES_MAX)).context("cannot read the token")?;
+    let token = text.trim_start_matches('\u{feff}').trim().trim_start_matches("SLURM_JWT=").to_owned();
+    ensure!(token.split_whitespace().count() == 1, "--revoke reads exactly one token from standard input");
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    let user = client.revoke_token(&pb::RevokeTokenRequest { token })?.user;
+    out.line(&format!("This token of {} is revoked.", printable(&user)));
     Ok(0)
 }
 

@@ -198,6 +198,14 @@ pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
+/// Makes a controller the leader, and returns the exit status.
+pub(crate) fn lead(number: &str, out: &mut Out) -> anyhow::Result<u8> {
+    let id = parse_number(number)?;
+    call_any_controller(&cluster::dir(), |client| client.hand_over(&pb::HandOverRequest { id }))?;
+    out.line(&format!("controller {id} is the leader"));
+    Ok(0)
+}
+
 /// Replaces a controller on this machine with a new one, and returns the new one's number. A majority of the other
 /// controllers must answer.
 pub(crate) fn replace(dir: &Path, number: &str) -> anyhow::Result<u64> {

@@ -40,8 +40,8 @@ pub struct Book {
     children: OrdSet<(String, String)>,
     /// Pairs of a user's name and one of the user's associations.
     of_user: OrdSet<(String, AssocId)>,
-    /// User names by user id.
-    uids: OrdMap<u32, String>,
+    /// Pairs of a user id and a name. A renamed user has two names until the old one is corrected or removed.
+    pub(crate) uids: OrdSet<(u32, String)>,
 }
 
 /// All records of accounting as they are sent to a client, with what else `sacctmgr` needs.
@@ -99,9 +99,14 @@ impl Book {
         self.users.get(name)
     }
 
-    /// Returns the user with this user id.
+    /// Returns the user with this user id. Of several, it is the one with the last name in the alphabet.
     pub fn user_of(&self, uid: u32) -> Option<&Shared<User>> {
-        self.users.get(self.uids.get(&uid)?)
+        self.users_of(uid).last()
+    }
+
+    pub(crate) fn users_of(&self, uid: u32) -> impl Iterator<Item = &Shared<User>> {
+        let names = self.uids.range((uid, String::new())..).take_while(move |(other, _)| *other == uid);
+        names.filter_map(|(_, name)| self.users.get(name))
     }
 
     /// Returns all users in the order of their names.
@@ -308,19 +313,23 @@ impl Book {
         }
     }
 
-    pub(super) fn put_user(&mut self, user: User) {
-        if let Some(uid) = self.users.get(&user.name).and_then(|old| old.uid) {
-            self.uids.remove(&uid);
+    pub(crate) fn set_uid(&mut self, name: &str, uid: Option<u32>) {
+        if let Some(user) = self.user(name) {
+            self.put_user(User { uid, ..User::clone(user) });
         }
+    }
+
+    pub(super) fn put_user(&mut self, user: User) {
+        self.drop_user(&user.name);
         if let Some(uid) = user.uid {
-            self.uids.insert(uid, user.name.clone());
+            self.uids.insert((uid, user.name.clone()));
         }
         self.users.insert(user.name.clone(), Shared::new(user));
     }
 
     pub(super) fn drop_user(&mut self, name: &str) {
         if let Some(uid) = self.users.remove(name).and_then(|user| user.uid) {
-            self.uids.remove(&uid);
+            self.uids.remove(&(uid, name.to_owned()));
         }
     }
 

@@ -8,6 +8,9 @@
 //!
 //! Whenever a draw changes, and at every full hour, the run's [`Meter`] is *read*: what the run has taken is added to
 //! the `Ledger` of each of its associations and qualities of service. Only from then on does it decay.
+//!
+//! A run still holds its resources for a while after its time limit or the order to end. That time is part of no sum
+//! of draws, and is charged at the reading when the run leaves its nodes.
 
 use std::collections::BTreeMap;
 
@@ -101,26 +104,36 @@ impl Job {
         self.run.as_mut()?.bill.as_mut()?.meter.as_mut()
     }
 
-    /// Returns the time that the run may still be charged, or `None` if it is no longer charged.
-    fn chargeable_ms(&self) -> Option<u64> {
-        let meter = self.meter()?;
-        if self.state.is_final() || self.end_order.is_some() {
-            return None;
-        }
+    /// Returns the part of the time limit that has not been charged.
+    fn uncharged_ms(&self) -> Option<u64> {
         let before_restore_ms = self.run.as_ref()?.resumed_s.unwrap_or(0).saturating_mul(1000);
-        let left_ms = time_left_ms(self.time_limit, before_restore_ms.saturating_add(meter.charged_ms));
-        if left_ms > 0 { Some(left_ms) } else { None }
+        Some(time_left_ms(self.time_limit, before_restore_ms.saturating_add(self.meter()?.charged_ms)))
     }
 
-    /// Returns what the run takes from budgets, or `None` if it takes nothing more.
+    /// Returns the time that the run is expected to take, or `None` if it is ending.
+    fn chargeable_ms(&self) -> Option<u64> {
+        self.uncharged_ms().filter(|left_ms| *left_ms > 0 && !self.state.is_final() && self.end_order.is_none())
+    }
+
+    /// Returns what the run is expected to take from budgets, or `None` if it is ending.
     pub(crate) fn draw(&self) -> Option<Draw> {
-        let left_ms = self.chargeable_ms()?;
+        self.draw_for(self.chargeable_ms()?)
+    }
+
+    /// Returns what the run is charged while it holds resources. A late report of its end costs at most `kill_wait_s`
+    /// beyond its time limit.
+    pub(crate) fn draw_until_release(&self, kill_wait_s: u64) -> Option<Draw> {
+        let left_ms = self.uncharged_ms().filter(|_| self.holds_resources())?;
+        self.draw_for(left_ms.saturating_add(kill_wait_s.saturating_mul(1000)))
+    }
+
+    fn draw_for(&self, left_ms: u64) -> Option<Draw> {
         let meter = self.meter()?;
         Some(Draw {
             tres: tres_of_run(self),
             factor_millionths: meter.factor_millionths,
             left_ms,
-            running_since: (self.state == JobState::Running).then_some(meter.since),
+            running_since: (self.state != JobState::Suspended).then_some(meter.since),
         })
     }
 

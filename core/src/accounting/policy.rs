@@ -415,6 +415,10 @@ impl State {
             Some(name) if !name.is_empty() => Some(name.to_lowercase()),
             _ => user.and_then(|user| user.default_account.clone()),
         };
+        // Some letters take more bytes in lower case.
+        if self.entry_version() >= crate::version::SOUND_REPLICAS {
+            crate::bounds::check_texts(crate::bounds::NAME_MAX, &[("the account", account.as_ref())])?;
+        }
         let partition = spec.partitions.first().or_else(|| self.default_partition().map(|partition| &partition.name));
         let association = match (&account, user) {
             (Some(account), Some(user)) => self.book.charged(account, &user.name, partition.map(String::as_str)),

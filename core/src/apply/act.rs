@@ -50,6 +50,8 @@ impl Applier<'_> {
                 decide(self.state, who, act, None)?;
                 Ok(self.apply_depot_news(news))
             }
+            Act::Bar { name, uid } => decide(self.state, who, act, None).and_then(|()| self.bar(name, *uid)),
+            Act::LiftBar { name } => decide(self.state, who, act, None).and_then(|()| self.lift_bar(name)),
             Act::Account(changes) => self.change_accounting(who, changes),
             Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. } => self.change_machines(who, act),
             _ => Ok(0),
@@ -125,6 +127,8 @@ impl Applier<'_> {
             | Act::Invite { .. }
             | Act::Admit { .. }
             | Act::Dismiss { .. }
+            | Act::Bar { .. }
+            | Act::LiftBar { .. }
             | Act::Depot(_) => Ok(()),
         }
     }
@@ -300,8 +304,8 @@ impl Applier<'_> {
         let now = self.now;
         let limit = self.fault_limit();
         self.change_job(id, |job| {
-            // The text explains the hold that `count_fault` has set.
-            if limit.holds(job) {
+            // The text explains the hold that `count_fault` or a bug has caused.
+            if limit.holds(job) || job.is_held_as_broken() {
                 job.reason_text = None;
             }
             job.hold = Hold::None;

@@ -11,6 +11,7 @@ use crate::{
     },
     job::{EndCause, EndOrder, Job, JobState, Reason, SignalOrder, SignalScope},
     share::Payer,
+    version,
 };
 
 /// The most meters that one tick reads. The next tick reads the rest.
@@ -33,8 +34,8 @@ impl Applier<'_> {
             return;
         }
         self.update_billing_after_shrinking(ran, job);
-        let before = ran.draw();
-        if before == job.draw() && ran.charge == job.charge {
+        let before = self.charged_draw(ran);
+        if before == self.charged_draw(job) && ran.draw() == job.draw() && ran.charge == job.charge {
             return;
         }
         let now = self.now;
@@ -45,6 +46,13 @@ impl Applier<'_> {
             meter.since = now;
             meter.charged_ms = meter.charged_ms.saturating_add(before.map_or(0, |draw| draw.unread_ms(now)));
         }
+    }
+
+    fn charged_draw(&self, job: &Job) -> Option<Draw> {
+        if self.version >= version::SOUND_REPLICAS {
+            return job.draw_until_release(self.state.settings.kill_wait_s);
+        }
+        job.draw()
     }
 
     fn update_billing_after_shrinking(&self, ran: &Job, job: &mut Job) {

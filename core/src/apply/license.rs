@@ -41,7 +41,7 @@ impl State {
     }
 
     pub(crate) fn take_licenses(&mut self, job: &Job) {
-        for (name, count) in job.spec.licenses_needed() {
+        for (name, count) in job.spec.licenses_needed().into_iter().filter(|(_, count)| *count > 0) {
             *self.derived.licenses_taken.entry(name.to_owned()).or_insert(0) += count;
         }
     }

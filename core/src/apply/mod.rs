@@ -16,10 +16,12 @@
 //! - Jobs are changed through `Applier::change_job`, which updates the indexes and the nodes' resources and marks the
 //!   record for the mirror. Only fields that none of these depend on may be changed through `change_job_unindexed`.
 
+mod access;
 mod accounting;
 mod act;
 mod admit;
 mod arrival;
+mod broken;
 mod budget;
 mod clock;
 mod configure;
@@ -176,6 +178,13 @@ impl Applier<'_> {
             Command::SetCrontab(table) => Ok(self.set_crontab(&table)),
             Command::RefreshCrontab { user, zone } => Ok(done(self.refresh_crontab(*user, zone))),
             Command::SkipJobNumbers { count } => Ok(done(self.skip_job_numbers(count))),
+            Command::CompareReplicas => Ok(done(0)),
+            Command::HoldBrokenJob { job, fault } => Ok(done(self.hold_broken_job(job, &fault))),
+            Command::SetUserId { name, uid } => {
+                self.set_user_id(&name, uid);
+                Ok(done(1))
+            }
+            Command::RevokeToken { user, token } => self.revoke_token(user, token).map(|()| done(1)),
         };
         self.propagate_changes();
         result.unwrap_or_else(Outcome::Refused)

@@ -243,7 +243,7 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
 
 /// Checks that the job is still as the planner saw it, and waits for nothing but nodes.
 fn check_job_may_start(state: &State, job: &Job, placement: &Placement) -> Result<(), Refusal> {
-    if job.state != JobState::Pending || job.hold != Hold::None {
+    if job.state != JobState::Pending || job.hold != Hold::None || state.is_barred(job.owner.uid) {
         return Err(Refusal::NotPending);
     }
     if job.dependency.is_some() {

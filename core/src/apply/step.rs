@@ -86,7 +86,6 @@ impl Applier<'_> {
         }
         let outcome = step_made(&step);
         self.touch_step_nodes(&step);
-        self.state.add_bytes(job.owner.uid, step.footprint());
         self.put_step(new.job, step);
         Ok(outcome)
     }
@@ -335,7 +334,6 @@ impl Applier<'_> {
             step.record.started = self.now;
             step.record.nodes.clone_from(&nodes);
             next = next.max(step.number.saturating_add(1));
-            self.state.add_bytes(job.owner.uid, step.footprint());
             self.put_step(id, step);
         }
         if next > 0 {
@@ -397,7 +395,12 @@ impl Applier<'_> {
 
     pub(super) fn put_step(&mut self, job: JobId, step: Step) {
         self.dirty.steps.insert((job, step.number));
-        self.state.steps.insert((job, step.number), Shared::new(step));
+        let added_bytes = step.footprint();
+        let replaced = self.state.steps.insert((job, step.number), Shared::new(step));
+        if let Some(uid) = self.state.job(job).map(|job| job.owner.uid) {
+            self.state.add_bytes(uid, added_bytes);
+            self.state.remove_bytes(uid, replaced.map_or(0, |step| step.footprint()));
+        }
     }
 
     fn touch_step_nodes(&mut self, step: &Step) {

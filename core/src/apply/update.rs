@@ -64,8 +64,10 @@ impl Applier<'_> {
         if shrinks {
             shrink(self.state, changed.make_mut(), change)?;
         }
-        // A job that was accepted before there were size limits can still be changed.
-        if self.version >= version::LIMITS_AND_PARTS && check_spec(&job.spec).is_ok() {
+        // In earlier entries, a job that exceeds any limit is exempt from all checks.
+        if self.version >= version::SOUND_REPLICAS
+            || (self.version >= version::LIMITS_AND_PARTS && check_spec(&job.spec).is_ok())
+        {
             check_spec(&changed.spec)?;
         }
         if let Some(end) = change.end_time {

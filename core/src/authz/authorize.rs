@@ -40,7 +40,12 @@ pub enum Denial {
     WrongSubject,
     /// A lent machine or a sealed job may change this job, but not in this way.
     WrongChange,
+    /// An operator has barred the user.
+    Barred,
 }
+
+/// The message for a barred user. Commands show it beside Slurm's words.
+pub const BARRED: &str = "an operator has barred you from this cluster";
 
 /// Ends each message that denies something because of where it is asked. Commands show such a message beside Slurm's
 /// words.
@@ -53,6 +58,7 @@ impl Denial {
         let machine = caller.machine().unwrap_or_default();
         match (self, caller) {
             (Self::RemovedMachine, _) => format!("{machine} no longer belongs to the cluster"),
+            (Self::Barred, _) => BARRED.to_owned(),
             (Self::NotRoot, _) => format!("only root may {what}"),
             (Self::NotOperator, _) => format!("only operators may {what}"),
             (Self::WrongChange, _) => format!(
@@ -86,6 +92,9 @@ pub fn authorize(state: &State, caller: &Caller, call: Call, subject: Subject<'_
     // A connection or a login can outlast the machine's membership.
     if caller.machine().is_some_and(|machine| !state.machines().members.contains_key(machine)) {
         return Err(Denial::RemovedMachine);
+    }
+    if state.is_barred(caller.uid()) {
+        return Err(Denial::Barred);
     }
     let grant = call.rights().of(caller);
     match grant {

@@ -10,7 +10,7 @@ mod private;
 mod table;
 
 pub use self::{
-    authorize::{ASK_ELSEWHERE, Denial, Subject, authorize, authorize_act},
+    authorize::{ASK_ELSEWHERE, BARRED, Denial, Subject, authorize, authorize_act},
     caller::Caller,
     private::Viewer,
     table::{Call, Grant, Rights},

@@ -129,7 +129,7 @@ rights_table! {
     ManageCluster   Root          No            No            No            No         No      "admit machines, or change controllers and settings"
     RemoveMachine   Root          No            No            MachineRoot   No         No      "remove a machine"
     ReadSecrets     Root          No            No            No            No         No      "copy the state, or read the key of tokens"
-    MakeToken       Yes           No            No            No            No         No      "make a token"
+    MakeToken       Yes           No            No            No            No         No      "make or revoke a token"
     UseRest         Yes           Yes           No            No            No         No      "use the REST interface"
     MakeLoginLink   Yes           No            No            Yes           No         No      "get a link to the dashboard"
     UseDashboard    No            No            Yes           No            Yes        No      "see the campus in the dashboard"
@@ -138,6 +138,7 @@ rights_table! {
     UseOwnFiles     Yes           No            No            No            No         No      "send and fetch their own files, or log in to a registry"
     PinImage        Yes           No            No            PlainJobHere  No         No      "have the depot fetch an image"
     MoveJobFiles    Root          No            No            MachineRoot   No         No      "fetch and deposit the files of a node's jobs"
+    BarUsers        Operator      No            No            No            No         No      "bar users, or see who is barred"
 }
 
 impl Call {
@@ -166,6 +167,7 @@ impl Call {
             | Act::DeleteReservation { .. } => Self::ChangeCluster,
             Act::Account(_) => Self::ChangeAccounts,
             Act::Invite { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,
+            Act::Bar { .. } | Act::LiftBar { .. } => Self::BarUsers,
             Act::Dismiss { .. } => Self::RemoveMachine,
         }
     }

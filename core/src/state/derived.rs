@@ -60,8 +60,9 @@ pub(crate) struct Derived {
     pub(crate) unsent: OrdSet<JobId>,
     /// Jobs by the time of their next letter about a share of their time limit.
     pub(crate) letters_due: OrdSet<(TimeMs, JobId)>,
-    /// The bytes in the checkpoints of each user's jobs.
-    pub(crate) saved_of: OrdMap<u32, u64>,
+    /// The bytes in the checkpoints of each user's jobs. Nodes can report any size, and a sum that has saturated
+    /// could not be undone.
+    pub(crate) saved_of: OrdMap<u32, u128>,
     /// Waiting jobs with their records, so that the planner's pass needs no look-ups.
     pub(crate) queue: OrdMap<QueueKey, WaitingJob>,
     /// The number of waiting jobs of each kind.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use gpun_core::{
-    Command, Refusal, TimeMs,
+    Command, Outcome, Refusal, TimeMs,
     authz::{Call, Caller, Subject, authorize, is_operator},
     command::Identity,
     logins::{LoginId, LoginOwner},
@@ -23,7 +23,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Error, campus_login::CampusLogin, service::Service};
-use crate::{config::rest::RestSettings, log::propose::clock_now, users::UserDirectory};
+use crate::{
+    config::rest::RestSettings,
+    log::propose::clock_now,
+    users::{UserDirectory, has_expired},
+};
 
 /// How long a link can be used, in seconds.
 const LINK_LIFETIME_S: u64 = 300;
@@ -68,9 +72,7 @@ impl Login {
     }
 
     fn id(&self) -> LoginId {
-        let digest = blake3::hash(self.proof.as_bytes());
-        let number = u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default());
-        LoginId { expires: TimeMs(self.exp.saturating_mul(1000)), number }
+        id_of(&self.proof, self.exp)
     }
 
     fn identity(&self) -> Identity {
@@ -164,6 +166,25 @@ fn lifespan_s(claims: &serde_json::Value, now_s: u64) -> u64 {
     expires_s.saturating_sub(issued_s)
 }
 
+/// Returns the id under which the end of a login or of a token is recorded.
+fn id_of(secret: &str, expires_s: u64) -> LoginId {
+    let digest = blake3::hash(secret.as_bytes());
+    let number = u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default());
+    LoginId { expires: TimeMs(expires_s.saturating_mul(1000)), number }
+}
+
+pub(super) async fn refuse_if_expired(name: String) -> Result<(), Error> {
+    let refusal = Error::Denied(format!("The account {name} has expired. Ask an operator."));
+    if super::blocking(move || has_expired(&name, clock_now())).await? { Err(refusal) } else { Ok(()) }
+}
+
+/// A token that has the cluster's signature, and has not expired.
+struct VerifiedToken {
+    user: String,
+    id: LoginId,
+    lifespan_s: u64,
+}
+
 fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
     let uid = users.uid_of_name(name)?;
     Some(Identity { uid, gid: users.primary_gid(uid)? })
@@ -189,8 +210,31 @@ impl Service {
         }
         self.access.check_lifespan(request.lifespan_s).map_err(Error::Invalid)?;
         let now_s = clock_now().as_s();
-        let claims = json!({"exp": now_s + request.lifespan_s.min(u32::MAX.into()), "iat": now_s, "sun": name});
+        let expires_s = now_s + request.lifespan_s.min(u32::MAX.into());
+        // Without `jti`, two tokens of the same second would be equal, and be revoked together.
+        let claims = json!({"exp": expires_s, "iat": now_s, "jti": token::random_secret(), "sun": name});
         Ok(token::sign(&self.token_key().await?, &claims))
+    }
+
+    async fn verify_token(&self, text: &str) -> Result<VerifiedToken, Error> {
+        let now_s = clock_now().as_s();
+        let claims = token::verify(&self.token_key().await?, text, now_s);
+        let claims =
+            claims.map_err(|why| Error::Unauthenticated(format!("{why}: get a new one with `scontrol token`")))?;
+        let name = claims["sun"].as_str().or(claims["username"].as_str());
+        let name =
+            name.ok_or_else(|| Error::Unauthenticated("the token has no user name in the claim `sun`".to_owned()))?;
+        let id = id_of(text, claims["exp"].as_f64().map_or(u64::MAX, |seconds| seconds.ceil() as u64));
+        Ok(VerifiedToken { user: name.to_owned(), id, lifespan_s: lifespan_s(&claims, now_s) })
+    }
+
+    /// Revokes a token, which anybody who has it may do. Returns the name of its user.
+    pub async fn revoke_token(&self, text: &str) -> Result<String, Error> {
+        let VerifiedToken { user, id, .. } = self.verify_token(text).await.map_err(|error| Error::Invalid(error.to_string()))?;
+        match self.proposer.propose(Command::RevokeToken { user: user.clone(), token: id }).await? {
+            Outcome::Refused(refusal) => Err(refusal.into()),
+            _ => Ok(user),
+        }
     }
 
     fn may_act_as_another(&self, caller: &Caller) -> bool {
@@ -211,6 +255,7 @@ impl Service {
         if self.access.settings.slurm_user.as_deref() == Some(name) {
             return Ok(Identity::ROOT);
         }
+        refuse_if_expired(name.to_owned()).await?;
         let found = self.look_up_user(name).await?;
         found.ok_or_else(|| Error::Unauthenticated(format!("the controller does not know the user {name:.80}")))
     }
@@ -273,15 +318,15 @@ impl<'a> Authenticator<'a> {
 
     /// Returns the caller that a valid token names.
     pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
-        let claims = token::verify(&self.0.token_key().await?, text, clock_now().as_s());
-        let claims =
-            claims.map_err(|why| Error::Unauthenticated(format!("{why}: get a new one with `scontrol token`")))?;
+        let VerifiedToken { user, id, lifespan_s } = self.0.verify_token(text).await?;
         // The limit also holds for tokens that a service has signed, or that were made before it was set.
-        self.0.access.check_lifespan(lifespan_s(&claims, clock_now().as_s())).map_err(Error::Unauthenticated)?;
-        let name = claims["sun"].as_str().or(claims["username"].as_str());
-        let name =
-            name.ok_or_else(|| Error::Unauthenticated("the token has no user name in the claim `sun`".to_owned()))?;
-        Ok(Caller::Token(self.0.user_of_token(name).await?))
+        self.0.access.check_lifespan(lifespan_s).map_err(Error::Unauthenticated)?;
+        if self.0.view().is_token_revoked(&user, id) {
+            return Err(Error::Unauthenticated(
+                "the token was revoked: get a new one with `scontrol token`".to_owned(),
+            ));
+        }
+        Ok(Caller::Token(self.0.user_of_token(&user).await?))
     }
 
     /// Returns the caller for a request that also names a user. Root may name anyone, and others only themselves.
@@ -318,6 +363,9 @@ impl<'a> Authenticator<'a> {
     pub async fn log_in_person(self, person: &str) -> Result<Credentials, Error> {
         let campus = self.campus().ok_or_else(|| Error::internal("a campus login without a table [login]"))?;
         let user = campus.account_of(person, &self.0.about.cluster_dir).await?;
+        let caller = Caller::DashboardLogin { user: user.clone(), lent_machine: None };
+        self.0.identify(&caller).await?;
+        super::guard::require(&self.0.view(), &caller, Call::UseDashboard, Subject::Any)?;
         if is_operator(&self.0.view(), &user) {
             return Err(Error::Denied(format!(
                 "{person} is an operator of this cluster, and operators cannot use the campus login. Run `gpun web`."
@@ -360,7 +408,7 @@ impl<'a> Authenticator<'a> {
         Some(login)
     }
 
-    /// Returns whether a login is still valid. It ends when it expires, at a logout, and when its lent machine leaves.
+    /// Returns whether a login is still valid. It ends when it expires, at a logout or a bar, and when its lent machine leaves.
     /// A campus login also ends when its user becomes an operator.
     pub fn is_valid(self, login: &Login) -> bool {
         if login.person.is_some() && is_operator(&self.0.view(), &login.identity()) {
@@ -372,7 +420,10 @@ impl<'a> Authenticator<'a> {
                 return false;
             }
         }
-        login.exp > clock_now().as_s() && !self.0.view().machines().is_logged_out(&login.owner(), login.id())
+        let state = self.0.view();
+        login.exp > clock_now().as_s()
+            && !state.is_barred(login.uid)
+            && !state.machines().is_logged_out(&login.owner(), login.id())
     }
 }
 

@@ -22,7 +22,7 @@ use crate::log::app::StateMachine;
 /// Age at which a copy counts as abandoned. No client takes this long to read one.
 const COPY_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
-/// Copies the store into a new folder below `folder`, and returns its path.
+/// Copies the store into a new folder below `folder`, checks that it loads, and returns its path.
 pub(super) fn copy_state(store: &Store<StateMachine>, folder: &Path) -> io::Result<String> {
     static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
     fs::create_dir_all(folder)?;
@@ -31,7 +31,7 @@ pub(super) fn copy_state(store: &Store<StateMachine>, folder: &Path) -> io::Resu
     let copy = folder.join(name);
     // An earlier process with the same pid may have left a folder of this name.
     let _ = fs::remove_dir_all(&copy);
-    store.backup(&copy)?;
+    store.checked_backup(&copy, StateMachine::default())?;
     Ok(copy.to_string_lossy().into_owned())
 }
 

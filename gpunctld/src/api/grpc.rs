@@ -276,6 +276,12 @@ impl Members for GrpcService {
         Ok(Response::new(pb::ConfigureReply {}))
     }
 
+    async fn hand_over(&self, request: Request<pb::HandOverRequest>) -> GrpcResult<pb::HandOverReply> {
+        let (service, _) = self.permit(&request, Call::ManageCluster)?;
+        service.hand_over(request.get_ref().id).await?;
+        Ok(Response::new(pb::HandOverReply {}))
+    }
+
     async fn rekey(&self, request: Request<pb::RekeyRequest>) -> GrpcResult<pb::RekeyReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         service.rekey().await?;
@@ -344,6 +350,17 @@ impl Web for GrpcService {
     async fn make_token(&self, request: Request<pb::MakeTokenRequest>) -> GrpcResult<pb::MakeTokenReply> {
         let (service, caller) = self.permit(&request, Call::MakeToken)?;
         Ok(Response::new(pb::MakeTokenReply { token: service.make_token(&caller, request.into_inner()).await? }))
+    }
+
+    async fn revoke_token(&self, request: Request<pb::RevokeTokenRequest>) -> GrpcResult<pb::RevokeTokenReply> {
+        let (service, _) = self.permit(&request, Call::MakeToken)?;
+        Ok(Response::new(pb::RevokeTokenReply { user: service.revoke_token(&request.get_ref().token).await? }))
+    }
+
+    async fn list_barred(&self, request: Request<pb::ListBarredRequest>) -> GrpcResult<pb::ListBarredReply> {
+        let (service, _) = self.permit(&request, Call::BarUsers)?;
+        let users = service.fresh_view().await?.barred_users().map(str::to_owned).collect();
+        Ok(Response::new(pb::ListBarredReply { users }))
     }
 
     async fn show_token_key(&self, request: Request<pb::ShowTokenKeyRequest>) -> GrpcResult<pb::ShowTokenKeyReply> {

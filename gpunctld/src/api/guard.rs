@@ -9,7 +9,8 @@ use gpun_core::{
     command::Act,
 };
 
-use super::{Error, access::Authenticator, service::Service};
+use super::{Error, access::Authenticator, blocking, service::Service};
+use crate::person;
 
 /// A handle that hands out the service only after the caller's rights have been checked.
 #[derive(Clone)]
@@ -18,6 +19,11 @@ pub struct GuardedService(Arc<Service>);
 impl GuardedService {
     pub fn new(service: Service) -> Self {
         Self(Arc::new(service))
+    }
+
+    /// Brings the state's records about a caller up to date. This comes before her rights are checked.
+    pub async fn identify(&self, caller: &Caller) -> Result<(), Error> {
+        self.0.identify(caller).await
     }
 
     /// Returns the service if the caller may make this call about at least some subjects. The service itself checks
@@ -35,6 +41,41 @@ impl GuardedService {
     /// Returns the part of the service that an HTTP request may use before its caller is known.
     pub fn authenticator(&self) -> Authenticator<'_> {
         Authenticator::new(&self.0)
+    }
+}
+
+impl Service {
+    pub(super) async fn identify(&self, caller: &Caller) -> Result<(), Error> {
+        let state = self.view();
+        let who = caller.identity().clone();
+        if who.uid == 0 {
+            return Ok(());
+        }
+        if !person::is_special(&state, &who) {
+            let name = self.owner(who.clone()).await?.user;
+            if !person::may_need_corrections(&state, &name, who.uid) {
+                return Ok(());
+            }
+        }
+        let corrections = blocking(move || person::look_up_corrections(&state, &who)).await?;
+        for command in corrections.commands {
+            let uid = caller.uid();
+            let why = match self.proposer.propose(command).await {
+                Ok(Outcome::Refused(refusal)) => refusal.to_string(),
+                Err(error) => error.to_string(),
+                Ok(_) => {
+                    tracing::info!(uid, "a user id has another name than was recorded; rights follow the name");
+                    continue;
+                }
+            };
+            if corrections.has_others_rights {
+                return Err(Error::Unavailable(format!(
+                    "user id {uid} has a former user's rights, which cannot be withdrawn now: {why}"
+                )));
+            }
+            tracing::debug!(uid, why, "cannot record a user's id; retrying at her next call");
+        }
+        Ok(())
     }
 }
 

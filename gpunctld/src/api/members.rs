@@ -88,6 +88,7 @@ impl Service {
             let Some(answer) = self.store.last_answer(id) else { continue };
             let version = version::from_announced(answer.version).into();
             reply.controllers.insert(id, pb::ControllerContact { answers: self.is_reachable(id), version });
+            reply.problems.extend(self.problem_of(id).map(|problem| (id, problem)));
         }
         let state = self.view();
         let key = self.keys.authority().public();
@@ -98,6 +99,32 @@ impl Service {
             reply.nodes.insert(node.name.clone(), contact);
         }
         reply
+    }
+
+    fn problem_of(&self, id: u64) -> Option<String> {
+        let rebuilt = "its state differed from the others', and was rebuilt. Please report this bug, then remove \
+            state/diverged-* in its folder";
+        let impairment = self.store.impairment_of(id).map(|impairment| impairment.to_string());
+        impairment.or_else(|| self.store.was_rebuilt(id).then(|| rebuilt.to_owned()))
+    }
+
+    /// Succeeds if controller `id` is this leader.
+    ///
+    /// # Errors
+    /// Otherwise it hands over and returns [`Error::Unavailable`]. Ask the new leader again.
+    pub async fn hand_over(&self, id: u64) -> Result<(), Error> {
+        if id == self.store.status().node_id {
+            return Ok(());
+        }
+        if !self.voters().any(|voter| voter == id) {
+            return Err(Error::NotFound(format!("there is no controller {id}: see `gpun controller list`")));
+        }
+        let silence = (!self.is_reachable(id)).then(|| "it is not responding".to_owned());
+        if let Some(why) = self.store.impairment_of(id).map(|impairment| impairment.to_string()).or(silence) {
+            return Err(Error::Invalid(format!("controller {id} cannot lead: {why}")));
+        }
+        self.store.transfer_leadership(id).await?;
+        Err(Error::Unavailable(format!("controller {id} has not taken over yet: try again")))
     }
 
     fn is_reachable(&self, id: u64) -> bool {

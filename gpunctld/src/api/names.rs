@@ -9,14 +9,14 @@ use crate::users::UserDirectory;
 /// Returns whether the act may contain names, which need a slow lookup in the user directory.
 pub fn need_lookup(act: &Act) -> bool {
     match act {
-        Act::CreateReservation(_) | Act::Account(_) => true,
+        Act::CreateReservation(_) | Act::Account(_) | Act::Bar { .. } => true,
         Act::UpdateReservation { change, .. } => change.users.is_some(),
         Act::CreatePartition { change, .. } | Act::UpdatePartition { change, .. } => change.allow_groups.is_some(),
         _ => false,
     }
 }
 
-/// Fills in the number of each name. An unknown user is an error only in a reservation.
+/// Fills in the number of each name. An unknown user is an error only in a reservation and in a bar.
 pub fn resolve(mut act: Act, users: &UserDirectory) -> Result<Act, Refusal> {
     match &mut act {
         Act::CreateReservation(reservation) => {
@@ -40,6 +40,10 @@ pub fn resolve(mut act: Act, users: &UserDirectory) -> Result<Act, Refusal> {
                     *uid = users.uid_of_name(name);
                 }
             }
+        }
+        Act::Bar { name, uid } => {
+            let unknown = || Refusal::UnknownRecord { what: format!("user {name:.80}") };
+            *uid = Some(users.uid_of_user(name).ok_or_else(unknown)?);
         }
         _ => {}
     }

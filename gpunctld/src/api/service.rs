@@ -113,7 +113,7 @@ impl Service {
     ) -> Result<Outcome, Error> {
         if let Err(denial) = authorize_act(&self.store.view().view, caller, &act) {
             // The same act may be allowed where the user submits jobs, which Slurm's message would not tell them.
-            if caller.confined_to().is_some() {
+            if caller.confined_to().is_some() || denial == Denial::Barred {
                 return Err(Error::Denied(denial.explain(caller, Call::of_act(&act))));
             }
             return Ok(Outcome::Refused(Refusal::AccessDenied));

@@ -8,7 +8,10 @@
 use std::{fs, path::Path};
 
 use gpun_compat::cluster_keys::{ClusterKeys, Difference};
-use gpun_core::settings::{Settings, SettingsSource};
+use gpun_core::{
+    Command,
+    settings::{Settings, SettingsSource},
+};
 use gpun_proto::folders;
 
 use super::{Config, read_text};
@@ -84,6 +87,15 @@ impl Config {
             self.take_as_base(dir);
         }
     }
+}
+
+/// Returns the command that records a change of the cluster's settings which comes from no file.
+pub fn amendment(mut settings: Settings) -> Command {
+    // The log takes settings only with the next revision, so this cannot undo a change that was made meanwhile.
+    if let Some(source) = &mut settings.source {
+        source.revision = source.revision.saturating_add(1);
+    }
+    Command::Configure { settings: Box::new(settings), partitions: Vec::new() }
 }
 
 /// Moves the base forward if the file on disk agrees with the cluster, as after a copy from another machine.

@@ -2,6 +2,7 @@
 //!
 //! [`shell`] is the loop, and the place to start reading. The other modules are its parts.
 
+pub mod audit;
 mod chunk_names;
 pub mod crontabs;
 pub mod event;

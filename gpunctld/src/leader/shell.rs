@@ -312,11 +312,11 @@ impl Shell {
         let (plan_sender, plan_receiver) = oneshot::channel();
         let progress = self.plan_progress.clone();
         let volatile = self.volatile.clone();
-        let queued = self.planner.run(move || {
+        let queued = self.planner.run(plan_sender, move || {
             let started = Instant::now();
             let plan = make_plan(&volatile.plan.load_full(), &state, &aside, &progress);
             volatile.stats.count_plan(&plan, state.queue_len(), started.elapsed());
-            let _ = plan_sender.send(plan);
+            plan
         });
         if let Err(error) = queued {
             // The task was dropped with its sender, so `propose_plan` reports the plan as failed.
@@ -671,7 +671,8 @@ async fn propose_plan(
 ) {
     let Ok(mut plan) = plan.await else {
         let job = progress.current_job();
-        tracing::error!(job = job.0, "the planner failed on a job; skipping it for a while");
+        let fault = "the scheduler has failed on it".to_owned();
+        super::audit::hold_job(&proposer, Command::HoldBrokenJob { job, fault }).await;
         let _ = events.send(LoopEvent::Leader(ControlEvent::PlanFailed { number, job })).await;
         return;
     };

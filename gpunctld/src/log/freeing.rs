@@ -20,6 +20,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Requeue { .. }
             | Act::RequeueWith { .. }
             | Act::Suspend(_)
+            | Act::Bar { .. }
             // Nodes of `gpun up` are admitted again at each start.
             | Act::Admit { .. }
             | Act::Depot(_)
@@ -40,6 +41,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::UpdateReservation { .. }
             | Act::DeleteReservation { .. }
             | Act::Account(_)
+            | Act::LiftBar { .. }
             | Act::Invite { .. } => false,
         },
         Command::SetCrontab(table) => table.text.is_empty() && table.entries.is_empty(),
@@ -50,8 +52,12 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::NodeLost { .. }
         | Command::ForgetHistory(_)
         | Command::EndLogin { .. }
+        | Command::HoldBrokenJob { .. }
+        | Command::SetUserId { .. }
+        | Command::RevokeToken { .. }
         | Command::Tick => true,
         Command::Submit(_)
+        | Command::CompareReplicas
         | Command::Join { .. }
         | Command::UseControllerNumber { .. }
         | Command::SkipJobNumbers { .. }

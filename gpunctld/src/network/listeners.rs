@@ -33,7 +33,7 @@ use gpun_proto::{
     quick,
     trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
 };
-use gpun_raft_store::Store;
+use gpun_raft_store::{Impairment, Store};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
@@ -49,7 +49,10 @@ use super::{
     peers, relay,
 };
 use crate::{
-    api::http::{self, HttpConnection},
+    api::{
+        guard::GuardedService,
+        http::{self, HttpConnection},
+    },
     depot::Depot,
     keys::Keys,
     log::app::StateMachine,
@@ -76,6 +79,7 @@ pub struct LeaderServices {
     pub http: mpsc::Sender<HttpConnection>,
     pub relays: Arc<relay::RelayService>,
     pub admission: Arc<Admission>,
+    pub service: GuardedService,
 }
 
 /// The state that the accept loops of this member share.
@@ -356,6 +360,10 @@ impl Listeners {
 
     async fn route_to_depot(&self, mut connection: UserConnection, caller: Caller) {
         let Some(address) = self.depot.keeper_elsewhere() else {
+            if let Some(why @ Impairment::StateDiffers) = self.store.impairment_of(self.own_number) {
+                let why = format!("the depot's controller serves nobody for now: {why}");
+                return refuse(connection.stream, &connection.destination, &why).await;
+            }
             if let Err(error) = self.depot.clone().serve(connection.stream, caller, connection.pass) {
                 tracing::warn!(%error, "the depot cannot accept a connection");
             }
@@ -444,6 +452,10 @@ impl LeaderServices {
                 }
             }
             Destination::Socket(UserSocket::Calls, caller) => {
+                if let Err(error) = self.service.identify(caller).await {
+                    refuse(connection.stream, &connection.destination, &error.to_string()).await;
+                    return ControlFlow::Break(());
+                }
                 let Ok(permit) = self.users.reserve().await else { return ControlFlow::Continue(connection) };
                 let stream = IdentifiedStream::new(connection.stream, caller.clone());
                 permit.send(Ok(Connection::new(stream, connection.pass, PATIENCE)));

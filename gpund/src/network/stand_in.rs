@@ -1,4 +1,4 @@
-//! Serves the users of a controller's machine while that controller is down, by passing them on to the others.
+//! Serves the users of a controller's machine while that controller is down or hangs, by passing them on to the others.
 //!
 //! The users must keep their rights, so the daemon does not speak for them as a node. It signs itself a controller's
 //! certificate with the cluster's key, which this machine has, as [`gpun_proto::peers`] does. A controller that is
@@ -16,7 +16,7 @@ use gpun_core::command::Identity;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
 use gpun_proto::folders::{self, CLUSTER_KEY_FILE, has_several_controllers};
 use gpun_proto::known::User;
-use gpun_proto::sockets::{SocketsLock, is_abandoned};
+use gpun_proto::sockets::{SocketsLock, is_abandoned, set_aside_if_hung};
 use gpun_proto::trust::Authority;
 use gpun_proto::{CONTROLLER_SOCKET, pb, peers};
 use tokio::io::AsyncWriteExt;
@@ -40,7 +40,7 @@ pub(super) async fn run(dir: &Path, gate: &ConnectionLimiter, route: &Controller
     let mut listeners = Listeners::default();
     let mut has_failed = false;
     while dir.join(CLUSTER_KEY_FILE).exists() {
-        let checked = listeners.take_abandoned(&stand_in);
+        let checked = listeners.take_abandoned(&stand_in).await;
         if let Err(error) = &checked
             && !has_failed
         {
@@ -59,13 +59,14 @@ struct Listeners {
 }
 
 impl Listeners {
-    fn take_abandoned(&mut self, stand_in: &StandIn) -> io::Result<()> {
+    async fn take_abandoned(&mut self, stand_in: &StandIn) -> io::Result<()> {
         while self.tasks.try_join_next().is_some() {}
         if !has_several_controllers(&stand_in.dir) {
             // A refused connection tells the user at once that the only controller is down.
             self.tasks.abort_all();
             return Ok(());
         }
+        set_aside_if_hung(&stand_in.dir).await?;
         for socket in users::SOCKETS {
             let Some((listener, inode)) = take_over(&stand_in.dir, socket.name)? else { continue };
             tracing::info!(

@@ -21,7 +21,7 @@ use std::{
 use futures_util::{StreamExt, stream};
 use prost::Message;
 
-use crate::{folders, pb};
+use crate::{folders, pb, sockets::HangWatch};
 use call::{Call, encode_message};
 use connection::{Connection, WaitLimits, first_readable};
 
@@ -262,6 +262,7 @@ fn should_retry(error: &CallError, repetition: Repetition, socket: &Path) -> boo
 /// but says nothing. Fails at once if none listens, so that a caller can retry while a controller restarts.
 fn connect_to_any(socket: &Path, others: &[PathBuf], has_others: bool) -> io::Result<UnixStream> {
     let mut silent = Vec::new();
+    let mut watch = has_others.then(|| HangWatch::of(socket));
     match UnixStream::connect(socket) {
         Ok(stream) if !has_others || first_readable(&[&stream], GREETING_WAIT).is_some() => return Ok(stream),
         Ok(stream) => silent.push(stream),
@@ -276,9 +277,20 @@ fn connect_to_any(socket: &Path, others: &[PathBuf], has_others: bool) -> io::Re
     if silent.is_empty() {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
-    // The socket of a controller that has just exited is readable too. The call then finds that out.
-    let first = first_readable(&Vec::from_iter(&silent), LEADER_WAIT).unwrap_or(0);
-    Ok(silent.swap_remove(first))
+    let started = Instant::now();
+    while started.elapsed() < LEADER_WAIT {
+        // The socket of a controller that has just exited is readable too. The call then finds that out.
+        if let Some(first) = first_readable(&Vec::from_iter(&silent), GREETING_WAIT) {
+            return Ok(silent.swap_remove(first));
+        }
+        if watch.as_ref().is_some_and(HangWatch::is_set_aside)
+            && let Ok(stand_in) = UnixStream::connect(socket)
+        {
+            watch = None;
+            silent.insert(0, stand_in);
+        }
+    }
+    Ok(silent.swap_remove(0))
 }
 
 fn has_others(socket: &Path) -> bool {
@@ -395,6 +407,10 @@ impl BlockingClient {
         configure, "Members/Configure", ConfigureRequest, ConfigureReply
     );
     unary!(
+        /// Makes a controller the leader.
+        hand_over, "Members/HandOver", HandOverRequest, HandOverReply
+    );
+    unary!(
         /// Replaces the cluster's key.
         rekey, "Members/Rekey", RekeyRequest, RekeyReply
     );
@@ -434,6 +450,14 @@ impl BlockingClient {
     unary!(
         /// Returns a new token for the REST interface.
         make_token, "Web/MakeToken", MakeTokenRequest, MakeTokenReply
+    );
+    unary!(
+        /// Has a token refused from now on.
+        revoke_token, "Web/RevokeToken", RevokeTokenRequest, RevokeTokenReply
+    );
+    unary!(
+        /// Returns the names of the barred users.
+        list_barred, "Web/ListBarred", ListBarredRequest, ListBarredReply
     );
     unary!(
         /// Returns the key that signs tokens.

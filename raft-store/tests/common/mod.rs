@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gpun_raft_store::{
-    Apply, BoxError, Bytes, Config, MirrorBatch, MirrorRead, NoTransport, OpenError, Store, Transport,
+    Apply, BoxError, Bytes, Config, DigestTask, MirrorBatch, MirrorRead, NoTransport, OpenError, Store, Transport,
 };
 
 pub use crash::HANG_TIMEOUT;
@@ -23,9 +23,13 @@ pub const COUNTER: u8 = 2;
 /// A map of texts. The entry `key=value` sets a key, `-key` deletes one, and any other entry is refused.
 ///
 /// The response to an accepted entry is the number of entries so far, which shows the order in which they were applied.
+///
+/// The key `compare` asks for a digest. The entry `bug=N` is skipped by member N alone.
 #[derive(Debug, Clone, Default)]
 pub struct KeyValueApp {
     pub state: KeyValueView,
+    node_id: u64,
+    is_digest_due: bool,
 }
 
 /// The test application's state in memory.
@@ -58,6 +62,10 @@ impl Apply for KeyValueApp {
         self.state.count += 1;
         mirror.put(COUNTER, b"", self.state.count.to_be_bytes().to_vec());
         let text = std::str::from_utf8(entry).map_err(|error| error.to_string())?;
+        self.is_digest_due = text.starts_with("compare=");
+        if text == format!("bug={}", self.node_id) {
+            return Ok(self.state.count);
+        }
         if let Some(key) = text.strip_prefix('-') {
             Arc::make_mut(&mut self.state.values).remove(key);
             mirror.delete(VALUES, key.as_bytes());
@@ -67,6 +75,11 @@ impl Apply for KeyValueApp {
             mirror.put(VALUES, key.as_bytes(), value.as_bytes().to_vec());
         }
         Ok(self.state.count)
+    }
+
+    fn take_digest_task(&mut self) -> Option<DigestTask> {
+        let state = std::mem::take(&mut self.is_digest_due).then(|| self.view())?;
+        Some(Box::new(move || format!("{state:?}").into_bytes()))
     }
 
     fn view(&self) -> KeyValueView {
@@ -89,7 +102,8 @@ pub fn test_config(dir: &Path, node_id: u64) -> Config {
 pub async fn open_when_free(config: Config, transport: Arc<dyn Transport>) -> Result<Store<KeyValueApp>, OpenError> {
     let start = Instant::now();
     loop {
-        match Store::open(config.clone(), KeyValueApp::default(), transport.clone()).await {
+        let app = KeyValueApp { node_id: config.node_id, ..KeyValueApp::default() };
+        match Store::open(config.clone(), app, transport.clone()).await {
             Err(OpenError::InUse { .. }) if start.elapsed() < HANG_TIMEOUT => sleep_between_polls().await,
             opened => return opened,
         }

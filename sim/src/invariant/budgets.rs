@@ -42,7 +42,7 @@ pub(crate) fn hold(world: &mut World, stamp: TimeMs) -> Result<(), Violation> {
     let used = witness.time.of(load::LAB);
     let budget = load::BUDGET_CPU_MINUTES * 60_000;
     let is_safe = state.settings().enforce.safe;
-    check_stops(state, load::LAB, is_safe, used, budget)?;
+    check_stops(state, load::LAB, is_safe, witness.time.held_by(load::LAB), budget)?;
     if used <= budget || used == before {
         witness.overdrawn_since = None;
         return Ok(());
@@ -77,6 +77,8 @@ pub(crate) struct UsedTime {
     ran: BTreeMap<(JobId, Attempt), Ms>,
     /// Units of the resource multiplied by milliseconds, by lab.
     used: BTreeMap<String, u64>,
+    /// The same with the time that jobs took to end, by which a budget can be overdrawn.
+    held: BTreeMap<String, u64>,
 }
 
 impl UsedTime {
@@ -84,17 +86,24 @@ impl UsedTime {
     pub(crate) fn count(&mut self, state: &State, now: Ms, units_of: fn(&NodeAlloc) -> u64) {
         let passed = now - self.counted_until;
         self.counted_until = now;
-        for job in state.jobs().filter(|job| job.state == JobState::Running && job.end_order.is_none()) {
+        for job in state.jobs().filter(|job| job.holds_resources() && job.state != JobState::Suspended) {
             let Some(run) = &job.run else { continue };
             let Some(lab) = &job.spec.account else { continue };
-            // The time that a node needs to start and to end a job, beyond its limit, is not the lab's.
+            let units: u64 = run.allocs.iter().map(units_of).sum();
+            *self.held.entry(lab.clone()).or_default() += passed * units;
+            if job.state != JobState::Running || job.end_order.is_some() {
+                continue;
+            }
             let allowed_s = job.time_limit.seconds().map(|limit_s| limit_s.saturating_sub(run.resumed_s.unwrap_or(0)));
             let ran = self.ran.entry((job.id, job.attempt)).or_default();
             let counted = allowed_s.map_or(passed, |allowed_s| passed.min((allowed_s * 1000).saturating_sub(*ran)));
             *ran += counted;
-            let units: u64 = run.allocs.iter().map(units_of).sum();
             *self.used.entry(lab.clone()).or_default() += counted * units;
         }
+    }
+
+    fn held_by(&self, lab: &str) -> u64 {
+        self.held.get(lab).copied().unwrap_or(0)
     }
 
     fn of(&self, lab: &str) -> u64 {
@@ -111,7 +120,7 @@ impl UsedTime {
             if used > budget + tolerance {
                 return Err(overdrawn(lab, used, budget));
             }
-            check_stops(state, lab, budgets.is_safe, used, budget)?;
+            check_stops(state, lab, budgets.is_safe, self.held_by(lab), budget)?;
         }
         Ok(())
     }

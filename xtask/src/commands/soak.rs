@@ -30,7 +30,12 @@ struct UpgradeTest {
     variable: &'static str,
 }
 
-const UPGRADE_TESTS: [UpgradeTest; 3] = [
+const UPGRADE_TESTS: [UpgradeTest; 4] = [
+    UpgradeTest {
+        name: "soak_a_rolling_upgrade_under_load_survives_a_hang_and_a_partition",
+        commit: "69059f5",
+        variable: "GPUN_LAST_RELEASE",
+    },
     UpgradeTest { name: "soak_daemons_are_upgraded_one_after_the_other", commit: "04f654c", variable: "GPUN_RELEASED" },
     UpgradeTest {
         name: "soak_the_depot_and_checkpoints_of_an_earlier_release_open_whole",

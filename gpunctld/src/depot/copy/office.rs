@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_control::depot::{KeeperFacts, keeper_among};
+use gpun_control::depot::{KeeperFacts, KeeperSilence, keeper_among};
 use gpun_core::depot::DepotEvent;
 use gpun_proto::{pb, peers};
 
@@ -32,22 +32,21 @@ const UNCONTESTED_LEASE_MS: u64 = 10_000;
 
 /// Claims the depot when that is due, and holds a lease while this controller keeps it. This never returns.
 pub(in crate::depot) fn run(link: &RaftLink, copier: &Copier) {
-    let mut leads_since = None;
+    let mut silence = KeeperSilence::default();
+    let mut counted = Instant::now();
     let mut renewed: Option<Instant> = None;
     loop {
         let state = link.state();
         let members = link.member_numbers();
         let recorded = state.depot_keeper();
-        leads_since = leads_majority(link).then(|| leads_since.unwrap_or_else(Instant::now));
-        let keeper_silence = leads_since.zip(keeper_among(&members, recorded)).map(|(since, keeper)| {
-            let answered = link.store.last_answer(keeper).map_or(Duration::MAX, |answer| answer.age);
-            answered.min(since.elapsed())
-        });
+        let answer = keeper_among(&members, recorded).and_then(|keeper| link.store.last_answer(keeper));
+        let since_answer_ms = answer.map_or(u64::MAX, |answer| answer.age.as_millis() as u64);
+        let passed_ms = std::mem::replace(&mut counted, Instant::now()).elapsed().as_millis() as u64;
         let facts = KeeperFacts {
             own: link.own.node_id,
             members: &members,
             recorded,
-            keeper_silent_ms: keeper_silence.unwrap_or_default().as_millis() as u64,
+            keeper_silent_ms: silence.count(led_term(link), passed_ms, since_answer_ms),
             node_down_s: state.settings().node_down_s,
         };
         if let Some(claim) = facts.claim(clock_now(), rand::random()) {
@@ -61,9 +60,10 @@ pub(in crate::depot) fn run(link: &RaftLink, copier: &Copier) {
     }
 }
 
-fn leads_majority(link: &RaftLink) -> bool {
-    link.store.status().role.is_leader
-        && link.store.majority_silence().is_some_and(|silence| silence < MAJORITY_SILENCE_MAX)
+/// Returns the term while this controller leads a majority.
+fn led_term(link: &RaftLink) -> Option<u64> {
+    let role = link.store.status().role;
+    (role.is_leader && link.store.majority_silence()? < MAJORITY_SILENCE_MAX).then_some(role.term)
 }
 
 /// Renews the lease if this controller is the recorded keeper, and returns the time from which it counts.

@@ -63,7 +63,14 @@ impl Session<'_> {
     pub(super) fn permit(&self, ask: &Ask) -> Result<(), DepotError> {
         self.check_open(ask)?;
         let call = call_of(ask, self.scope, self.caller.uid());
-        match authorize(&self.depot.cluster.state(), &self.caller, call, Subject::Any) {
+        let state = self.depot.cluster.state();
+        // Only the leader corrects the records, when the user calls it.
+        let is_former_operator =
+            || crate::person::look_up_corrections(&state, self.caller.identity()).has_others_rights;
+        match authorize(&state, &self.caller, call, Subject::Any) {
+            Ok(()) if call == Call::ChangeCluster && is_former_operator() => {
+                Err(DepotError::Denied(Denial::NotOperator.explain(&self.caller, call)))
+            }
             Ok(()) => Ok(()),
             // This member may not have heard of a new machine yet, and a node that is denied would stop trying to send
             // its files.

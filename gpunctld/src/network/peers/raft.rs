@@ -150,7 +150,7 @@ impl RaftTransport {
             Ok(answer) => {
                 connection.idle_since = Instant::now();
                 self.pool.put(connection);
-                decode_answer(answer)
+                Ok(answer)
             }
             Err(error) => {
                 // The other connections to this peer are most likely broken too.
@@ -175,7 +175,7 @@ impl Transport for RaftTransport {
             let answer = timeout(longest, self.send_request(peer, lane, &request)).await;
             let answer = answer.unwrap_or(Err(TransportError::Timeout));
             self.log_reachability(peer, &answer);
-            answer
+            decode_answer(answer?)
         })
     }
 

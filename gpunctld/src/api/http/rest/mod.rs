@@ -224,6 +224,7 @@ async fn admit(
     caller: Result<Caller, Error>,
 ) -> Result<(Slot, Caller, RenderContext), Error> {
     let caller = caller?;
+    http.service.identify(&caller).await?;
     let render = http.render_context(http.service.permit(&caller, Call::UseRest)?, &caller);
     Ok((http.admit(client, &caller).await?, caller, render))
 }

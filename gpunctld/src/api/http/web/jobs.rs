@@ -1,5 +1,7 @@
 //! The dashboard's answers about one job: its row in a table, its details and output, and actions on it.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, RawQuery};
 use gpun_compat::{
     format::job::JobRow,
@@ -92,12 +94,33 @@ impl Browser {
         Ok(())
     }
 
+    /// Shuts all browsers out of the user's notebooks, at each web proxy where [`Self::find_notebook`] looks.
+    pub(super) async fn log_out_of_notebooks(&self) -> Result<(), Error> {
+        let uid = self.caller.uid();
+        let again = Some(pb::PublishAgain { uid, wants_link: false, logs_out: true });
+        let request = pb::Publish { again, ..Default::default() };
+        let state = self.service.view();
+        let started = state.jobs().filter(|job| job.owner.uid == uid && job.attempt.0 > 0 && !job.is_over());
+        let nodes: BTreeMap<_, _> =
+            started.filter_map(|job| submitted_on(&state, job)).map(|node| (node.id, node)).collect();
+        for node in nodes.into_values() {
+            if let Err(error) = self.service.ask_node(node, Ask::App(request.clone())).await {
+                tracing::debug!(%error, "no web proxy on a node has taken a logout");
+            }
+        }
+        let cluster_dir = self.service.about.cluster_dir.clone();
+        if let Err(error) = blocking(move || gate::ask(cluster_dir.as_ref(), &request)).await? {
+            tracing::warn!(%error, "the web proxy has not taken a logout; the user's notebooks stay open");
+        }
+        Ok(())
+    }
+
     /// Looks up a job's notebook at the web proxy of this machine, or else at that of the machine where the job was
     /// submitted. With `wants_link`, the answer has a new one-time link.
     async fn find_notebook(&self, job: &Job, wants_link: bool) -> Result<Option<pb::Published>, Error> {
         self.require_output_of(job)?;
         let service = &self.service;
-        let again = Some(pb::PublishAgain { uid: job.owner.uid, wants_link });
+        let again = Some(pb::PublishAgain { uid: job.owner.uid, wants_link, logs_out: false });
         let request =
             pb::Publish { name: gate::notebook_name(job.id.0), job_id: job.id.0, again, ..Default::default() };
         let cluster_dir = service.about.cluster_dir.clone();

@@ -1,0 +1,19 @@
+//! The commands of version 33.
+
+use gpun_core::{
+    Command, JobId, TimeMs,
+    command::{Act, Identity},
+    logins::LoginId,
+};
+
+pub fn commands() -> Vec<Command> {
+    let name = || "carol".to_owned();
+    vec![
+        Command::Act { who: Identity::ROOT, act: Act::Bar { name: name(), uid: Some(1003) } },
+        Command::SetUserId { name: name(), uid: Some(1004) },
+        Command::Act { who: Identity::ROOT, act: Act::LiftBar { name: name() } },
+        Command::RevokeToken { user: name(), token: LoginId { expires: TimeMs(u64::MAX), number: 7 } },
+        Command::HoldBrokenJob { job: JobId(2), fault: "the planner failed on it".to_owned() },
+        Command::CompareReplicas,
+    ]
+}

@@ -1,0 +1,71 @@
+//! Tests that rights belong to a person while accounts come and go, and that an operator can shut a person out.
+
+use gpun_e2e::{
+    Account, Cluster, User, assert_safe, assert_safe_eq,
+    dashboard::{Client, ORIGIN, REST_TOML},
+    http::request,
+};
+
+fn start_cluster(toml: &str) -> Cluster {
+    Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "1000"], &format!("{toml}{REST_TOML}"))
+}
+
+fn is_token_accepted(token: &str) -> bool {
+    let header = format!("X-SLURM-USER-TOKEN: {}", token.trim());
+    request(&format!("GET {ORIGIN}/slurm/v0.0.44/ping"), &["--header", &header], None).status == 200
+}
+
+#[test]
+fn an_operators_rights_begin_and_end_with_her_account() {
+    let cluster = start_cluster("[cluster]\noperators = ['games']\n");
+    let is_operator = |uid| cluster.run(User::Guest(uid), "scontrol", &["update", "node=n1", "weight=2"]).code == 0;
+    cluster.sh(User::Root, "sacctmgr -i add account lab; sacctmgr -i add user prof account=lab adminlevel=operator");
+    Account::new(&cluster, "prof", 61001);
+    let games = cluster.sh(User::Root, "id -u games").trim().parse().unwrap();
+    for (name, uid) in [("prof", 61001), ("games", games)] {
+        assert!(is_operator(uid), "{name}");
+        cluster.sh(User::Root, &format!("sed -i s/^{name}:/new{uid}:/ /etc/passwd"));
+        assert_safe!(!is_operator(uid), "{name}");
+    }
+}
+
+#[test]
+fn a_bar_closes_every_way_in_and_loses_no_job() {
+    let cluster = start_cluster("");
+    let alice = Account::new(&cluster, "alice", 61001);
+    let bob = Account::new(&cluster, "bob", 61002);
+    let token = alice.sh("gpun token");
+    let browser = Client::log_in(&alice.sh("gpun web"));
+    let submit = || alice.sh("sbatch --parsable --wrap 'sleep 1000'").trim().parse::<u32>().unwrap();
+    let (running, waiting) = (submit(), submit());
+    cluster.wait_state(running, "RUNNING");
+    let ways_in = || {
+        let [sinfo, sbatch, depot] =
+            ["sinfo", "sbatch -H --wrap true", "gpun workspace list"].map(|line| alice.run(line).code == 0);
+        [sinfo, sbatch, depot, is_token_accepted(&token), browser.get("me").status == 200]
+    };
+
+    assert_safe!(bob.run("gpun bar alice").err.contains("only operators"));
+    cluster.sh(User::Root, "! gpun bar root && ! gpun bar alicia && ! gpun bar --lift alice");
+    assert!(cluster.sh(User::Root, "gpun bar alice").contains("1 job was suspended"));
+    assert_eq!(cluster.sh(User::Root, "gpun bar"), "alice\n");
+    assert_safe_eq!(ways_in(), [false; 5]);
+    assert!(alice.run("squeue").err.contains("barred"));
+    assert_safe_eq!(cluster.state(running), "SUSPENDED");
+    cluster.wait("the other job is held", || cluster.field(waiting, "%r").filter(|reason| reason == "JobHeldAdmin"));
+
+    assert!(cluster.sh(User::Root, "gpun bar --lift alice").contains("1 job was resumed"));
+    assert_eq!(ways_in(), [true; 5]);
+    alice.sh(&format!("scancel {running}"));
+    cluster.wait_state(waiting, "RUNNING");
+
+    let other_token = alice.sh("gpun token");
+    assert_eq!(
+        bob.sh(&format!("echo SLURM_JWT={} | gpun token --revoke", token.trim())),
+        "This token of alice is revoked.\n"
+    );
+    cluster.kill("ctl.pid");
+    cluster.start();
+    cluster.wait("the other token is accepted", || is_token_accepted(&other_token).then_some(()));
+    assert_safe!(!is_token_accepted(&token));
+}
