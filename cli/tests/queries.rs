@@ -104,7 +104,7 @@ fn what_queries_refuse() {
             exited(
                 1,
                 "",
-                "gpun controller: unknown action `grow`: use list, add, remove N, replace N, backup FILE, restore \
+                "gpun controller: unknown action `grow`: use list, add, remove N, replace N, lead N, backup FILE, restore \
                  FILE, rekey or settings\n",
             ),
         ),

@@ -186,15 +186,7 @@ impl Leadership {
         events: mpsc::Sender<LoopEvent>,
     ) -> LeaderServices {
         let Self { store, config, keys, about, .. } = self;
-        let node_service = NodeService {
-            events: events.clone(),
-            store: store.clone(),
-            proposer: proposer.clone(),
-            cluster_name: config.settings.cluster_name.clone(),
-            heartbeat_interval: config.heartbeat_interval,
-            keys: keys.clone(),
-            last_stream_id: AtomicU64::new(0),
-        };
+        let node_service = self.node_service(proposer.clone(), events.clone());
         let admission = Arc::new(Admission {
             store: store.clone(),
             proposer: proposer.clone(),
@@ -231,6 +223,18 @@ impl Leadership {
         let checkpoints = CheckpointRelays::default();
         let relays = Arc::new(RelayService { store: store.clone(), events, volatile, checkpoints });
         LeaderServices { users, nodes, http, relays, admission, service: service.0 }
+    }
+
+    pub(crate) fn node_service(&self, proposer: Proposer, events: mpsc::Sender<LoopEvent>) -> NodeService {
+        NodeService {
+            events,
+            store: self.store.clone(),
+            proposer,
+            cluster_name: self.config.settings.cluster_name.clone(),
+            heartbeat_interval: self.config.heartbeat_interval,
+            keys: self.keys.clone(),
+            last_stream_id: AtomicU64::new(0),
+        }
     }
 
     /// Tells the Raft group this controller's address, if it knows another.

@@ -16,6 +16,8 @@ mod log;
 mod network;
 mod person;
 mod serve;
+#[cfg(test)]
+mod simulation;
 mod standing;
 mod users;
 

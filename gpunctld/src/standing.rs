@@ -9,7 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{Command, partition::Partition, settings::Settings, version};
+use gpun_core::{
+    Command,
+    partition::Partition,
+    settings::{Settings, SettingsSource},
+    version,
+};
 use gpun_proto::{
     encode, folders, pb, peers,
     quick::{BlockingClient, CallError},
@@ -87,17 +92,31 @@ pub async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> Infa
 
 /// Compares the file with the cluster's settings once, and sends it to the leader if it should replace them.
 async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<()> {
+    let store = &leadership.store;
+    let Some((request, source)) = settings_offer(leadership, cluster, version_to_write(store))? else { return Ok(()) };
+    let addresses = members(store).into_iter().map(|member| member.addr).collect();
+    ask_leader(cluster, addresses, move |client| client.configure(&request)).await?;
+    offer::set_base(cluster, &source);
+    Ok(())
+}
+
+/// Returns the request that records the file if that is due, and the file's base afterwards. All members read `version`.
+pub fn settings_offer(
+    leadership: &Leadership,
+    cluster: &Path,
+    version: u16,
+) -> anyhow::Result<Option<(pb::ConfigureRequest, SettingsSource)>> {
     let Leadership { store, config, .. } = leadership;
     let current = store.view().view.settings().clone();
     if current.config_digest.is_none() {
         // This member has not applied the first settings yet.
-        return Ok(());
+        return Ok(None);
     }
     offer::follow_cluster(cluster, &current);
     // An earlier version recorded this very file, but not its text. The other machines need that to compare theirs.
     let lacks_source = current.source.is_none()
         && current.config_digest == config.settings.config_digest
-        && version_to_write(store) >= version::SETTINGS_SOURCE;
+        && version >= version::SETTINGS_SOURCE;
     let (settings, partitions): (&Settings, &[Partition]) = match config.status(cluster, &current) {
         FileStatus::Changed => (&config.settings, &config.partitions),
         FileStatus::Outdated(undone) => {
@@ -109,20 +128,17 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
             );
         }
         _ if lacks_source => (&current, &[]),
-        FileStatus::NothingNew | FileStatus::Touched => return Ok(()),
+        FileStatus::NothingNew | FileStatus::Touched => return Ok(None),
     };
     // An older leader would skip the fields that it does not know, and record the file as if it were in effect.
     let mut command = Command::Configure { settings: Box::new(settings.clone()), partitions: partitions.to_vec() };
-    command.lower_to(version_to_write(store))?;
+    command.lower_to(version)?;
     let source = config.source_after(&current);
     let request = pb::ConfigureRequest {
         settings: encode(&Settings { source: Some(source.clone()), ..settings.clone() }),
         partitions: partitions.iter().map(encode).collect(),
     };
-    let addresses = members(store).into_iter().map(|member| member.addr).collect();
-    ask_leader(cluster, addresses, move |client| client.configure(&request)).await?;
-    offer::set_base(cluster, &source);
-    Ok(())
+    Ok(Some((request, source)))
 }
 
 /// Returns once the leader says that this controller is not a member.

@@ -20,13 +20,14 @@ use std::io;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, ErrorKind, IteratorMode, Options,
     Range, ReadOptions, WriteBatch, WriteOptions,
 };
+use tokio::time::Instant;
 
 use crate::codec::{self, FORMAT, Kind};
 use crate::config::Config;
@@ -105,8 +106,8 @@ pub(crate) struct Db {
     next_mark: AtomicU64,
     /// Set after a start on a full disk, where a compaction would use up the space that the reserve freed for the log.
     compactions_paused: AtomicBool,
-    /// When the synced write began that is in progress.
-    syncing_since: Mutex<Option<Instant>>,
+    /// When the write of the log began that is in progress.
+    pub syncing_since: Mutex<Option<Instant>>,
     pub space: DiskSpace,
 }
 
@@ -275,18 +276,11 @@ impl Db {
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         options.set_no_slowdown(true);
-        if durability == Durability::Unsynced {
-            return self.db.write_opt(batch, &options).map_err(io_error);
+        self.db.write_opt(batch, &options).map_err(io_error)?;
+        if let (Some(disk), Durability::Synced) = (&self.space.simulated, durability) {
+            disk.note_sync();
         }
-        self.syncing_since.lock().get_or_insert_with(Instant::now);
-        let written = self.db.write_opt(batch, &options);
-        *self.syncing_since.lock() = None;
-        written.map_err(io_error)
-    }
-
-    /// Returns for how long the synced write that is in progress has waited for the disk.
-    pub(crate) fn sync_wait(&self) -> Duration {
-        self.syncing_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
+        Ok(())
     }
 
     /// Returns the pause before the next try of a write that has failed with `error`, or the error if it is final.

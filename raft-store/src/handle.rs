@@ -32,6 +32,7 @@ use crate::mirror::{MirrorRead, Table};
 use crate::network::{Member, Network, Transport};
 use crate::peers::{Peers, watch_peers};
 use crate::propose::leader_of;
+use crate::simulated::SimulatedDisk;
 use crate::snapshot::SnapshotReceiver;
 use crate::space::Room;
 use crate::tasks::{publish_role, run_housekeeping};
@@ -128,10 +129,31 @@ impl<A: Apply> Store<A> {
     /// If the member is the only voter, it leads and has replayed its log when this returns, unless the disk is full.
     /// This must be called within a tokio runtime.
     pub async fn open(config: Config, app: A, transport: Arc<dyn Transport>) -> Result<Self, OpenError> {
+        Self::open_on(config, app, transport, None).await
+    }
+
+    /// Works like [`Store::open`], but starts no thread, so that a runtime with a paused clock can repeat a run.
+    pub async fn open_simulated(
+        config: Config,
+        app: A,
+        transport: Arc<dyn Transport>,
+        disk: Arc<dyn SimulatedDisk>,
+    ) -> Result<Self, OpenError> {
+        Self::open_on(config, app, transport, Some(disk)).await
+    }
+
+    async fn open_on(
+        config: Config,
+        app: A,
+        transport: Arc<dyn Transport>,
+        disk: Option<Arc<dyn SimulatedDisk>>,
+    ) -> Result<Self, OpenError> {
         let raft_config = Arc::new(config.raft()?);
         let path = config.dir.join("db");
         let stop = Arc::new(AtomicBool::new(false));
-        let db = Arc::new(blocking(|| Db::open(&config))?);
+        let mut db = blocking(|| Db::open(&config))?;
+        db.space.simulated = disk;
+        let db = Arc::new(db);
         if let Some(addr) = &config.adopt_at {
             blocking(|| adopt(&db, &config, addr)).map_err(|error| damaged(&path, error))?;
         }

@@ -22,6 +22,7 @@
 //! | `recovery`, `wal`, `marks` | the checks for damaged and missing files at a start |
 //! | `adopt` | making a new cluster from a backup |
 //! | `space`, `reserve` | the handling of a full disk |
+//! | `simulated` | the disk of a store that runs in a simulator |
 //! | `codec`, `types` | the encoding on disk and on the wire, and aliases of openraft's generic types |
 //!
 //! # Pitfalls of openraft
@@ -74,6 +75,7 @@ mod propose;
 mod recovery;
 mod reserve;
 mod serve;
+mod simulated;
 mod snapshot;
 mod space;
 #[cfg(test)]
@@ -93,4 +95,5 @@ pub use handle::{LastAnswer, MemberStatus, Role, Status, Store, is_damage};
 pub use mirror::{Change, MemMirror, MirrorBatch, MirrorRead, Table};
 pub use network::{Lane, Member, NoTransport, Transport, TransportError, TransportFuture};
 pub use peers::Impairment;
+pub use simulated::SimulatedDisk;
 pub use snapshot::{SnapshotSender, SnapshotStream};

@@ -9,13 +9,13 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Weak};
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use rocksdb::{IteratorMode, ReadOptions};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::codec::{self, Kind};
 use crate::db::{Db, VOTE, index_of, io_error};
@@ -168,7 +168,7 @@ fn entry_size(entry: &Entry) -> usize {
 pub(crate) struct LogStore {
     db: Arc<Db>,
     tail: Arc<LogTail>,
-    queue: mpsc::Sender<WriteRequest>,
+    queue: mpsc::UnboundedSender<WriteRequest>,
 }
 
 /// The reading side of the log.

@@ -4,12 +4,12 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, LogIdOptionExt, OptionalSend};
 use rocksdb::WriteBatch;
+use tokio::time::Instant;
 
 use crate::apply::ErasedApply;
 use crate::codec::{self, Kind};

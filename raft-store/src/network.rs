@@ -7,7 +7,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -18,6 +18,7 @@ use openraft::raft::{
 };
 use openraft::{BasicNode, OptionalSend};
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::codec::{self, Kind, invalid_data};
 use crate::election::{Contact, PeerResponse, SLOW_DISK_TIMEOUT};

@@ -68,8 +68,8 @@ impl PeerStatus {
     fn impairment(&self) -> Option<Impairment> {
         let flags = [
             (self.differs, Impairment::StateDiffers),
-            (self.disk_hangs, Impairment::DiskHangs),
             (self.is_disk_full, Impairment::DiskFull),
+            (self.disk_hangs, Impairment::DiskHangs),
         ];
         flags.into_iter().find_map(|(is_set, impairment)| is_set.then_some(impairment))
     }
@@ -155,7 +155,12 @@ impl<A: Apply> Store<A> {
             digest: peers.own_digest.clone(),
             differs: peers.differs,
             is_disk_full,
-            disk_hangs: self.inner.db.sync_wait() > SLOW_DISK_TIMEOUT.start,
+            disk_hangs: self
+                .inner
+                .db
+                .syncing_since
+                .lock()
+                .is_some_and(|since| since.elapsed() > SLOW_DISK_TIMEOUT.start),
             was_rebuilt: peers.was_rebuilt,
         }
     }

@@ -4,7 +4,7 @@
 //! both cases, with an error that says whether the entry may still be applied.
 
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -12,6 +12,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
 use openraft::raft::WriteResponse;
+use tokio::time::Instant;
 
 use crate::apply::Apply;
 use crate::config::Config;

@@ -47,7 +47,11 @@ pub struct SnapshotSender {
 impl SnapshotStream {
     /// Creates a stream and its sender. The receiving side of a transport sends the chunks into it as they arrive.
     pub fn channel() -> (SnapshotSender, Self) {
-        let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        Self::with_capacity(QUEUED_CHUNKS_MAX)
+    }
+
+    fn with_capacity(count: usize) -> (SnapshotSender, Self) {
+        let (sender, chunks) = mpsc::channel(count);
         (SnapshotSender { chunks: sender }, Self { chunks, before: None })
     }
 
@@ -74,7 +78,10 @@ impl SnapshotSender {
     }
 
     fn send_blocking(&self, chunk: io::Result<Bytes>) -> bool {
-        self.chunks.blocking_send(chunk).is_ok()
+        match self.chunks.try_send(chunk) {
+            Err(mpsc::error::TrySendError::Full(chunk)) => self.chunks.blocking_send(chunk).is_ok(),
+            sent => sent.is_ok(),
+        }
     }
 }
 
@@ -142,9 +149,16 @@ pub(crate) enum SnapshotData {
 /// Takes a RocksDB snapshot, and streams the mirror in it from a new thread. The thread ends when the stream is
 /// dropped.
 pub(crate) async fn stream_mirror(db: Arc<Db>) -> io::Result<(SnapshotMeta, SnapshotStream)> {
-    let (sender, stream) = SnapshotStream::channel();
+    // A simulator has no other thread, so its queue holds the whole snapshot.
+    let is_simulated = db.space.simulated.is_some();
+    let (sender, stream) = SnapshotStream::with_capacity(if is_simulated { 1 << 20 } else { QUEUED_CHUNKS_MAX });
     let (meta_sender, meta) = oneshot::channel();
-    std::thread::Builder::new().name("gpun-snapshot".into()).spawn(move || run_reader(&db, meta_sender, &sender))?;
+    let read = move || run_reader(&db, meta_sender, &sender);
+    if is_simulated {
+        read();
+    } else {
+        std::thread::Builder::new().name("gpun-snapshot".into()).spawn(read)?;
+    }
     let meta = meta.await.map_err(|_| io::Error::other("the thread that reads the snapshot has ended"))??;
     Ok((meta, stream))
 }

@@ -5,13 +5,16 @@
 //! space is released from the [`Reserve`]. Only when that does not help are all proposals refused.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::reserve::Reserve;
+use crate::simulated::SimulatedDisk;
 
 /// The time for which a measurement of the free space is reused. Otherwise each proposal would cost a system call.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(20);
@@ -46,6 +49,7 @@ pub(crate) struct DiskSpace {
     room: watch::Sender<Room>,
     /// Whether the disk had too little space for a start without using the reserve.
     pub began_full: bool,
+    pub simulated: Option<Arc<dyn SimulatedDisk>>,
 }
 
 /// Thresholds of free space, in bytes.
@@ -103,6 +107,7 @@ impl DiskSpace {
             stuck_since_ms: AtomicU64::new(0),
             room: watch::Sender::new(Room::Enough),
             began_full: false,
+            simulated: None,
         };
         space.measure();
         space.refill();
@@ -135,7 +140,7 @@ impl DiskSpace {
     /// Measures the free space, and updates the decision.
     fn measure(&self) {
         // If the file system does not answer, it does not count as full. A failing write would show that.
-        if let Some(free) = free_bytes(&self.dir) {
+        if let Some(free) = self.simulated.as_ref().map(|disk| disk.free_bytes()).or_else(|| free_bytes(&self.dir)) {
             self.free.store(free, Ordering::Relaxed);
         }
         self.update_room();

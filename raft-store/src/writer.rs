@@ -8,17 +8,18 @@
 
 use std::io;
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc;
 use std::sync::{Arc, Weak};
 
 use openraft::storage::IOFlushed;
 use rocksdb::WriteBatch;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::codec::{self, Kind};
 use crate::db::{Db, Durability, OnFullDisk, PURGED, VOTE};
 use crate::log::LogTail;
 use crate::marks;
+use crate::simulated::SimulatedDisk;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// No further request is added to a write once it has this size.
@@ -56,16 +57,47 @@ enum Waiter {
 }
 
 /// Starts the thread, which ends when the last sender is dropped. Setting `stop` ends a wait for disk space.
-pub(crate) fn start(db: Arc<Db>, tail: &Arc<LogTail>, stop: Arc<AtomicBool>) -> io::Result<mpsc::Sender<WriteRequest>> {
-    let (sender, queue) = mpsc::channel();
-    let tail = Arc::downgrade(tail);
-    std::thread::Builder::new().name("gpun-log".into()).spawn(move || run(&db, &tail, &stop, &queue))?;
+pub(crate) fn start(
+    db: Arc<Db>,
+    tail: &Arc<LogTail>,
+    stop: Arc<AtomicBool>,
+) -> io::Result<mpsc::UnboundedSender<WriteRequest>> {
+    let (sender, queue) = mpsc::unbounded_channel();
+    let writer = Writer { db, tail: Arc::downgrade(tail), stop, queue, bytes_since_mark: 0 };
+    match writer.db.space.simulated.clone() {
+        Some(disk) => drop(tokio::spawn(writer.run_simulated(disk))),
+        None => drop(std::thread::Builder::new().name("gpun-log".into()).spawn(|| writer.run())?),
+    }
     Ok(sender)
 }
 
-fn run(db: &Db, tail: &Weak<LogTail>, stop: &AtomicBool, queue: &mpsc::Receiver<WriteRequest>) {
-    let mut bytes_since_mark = 0;
-    while let Ok(first) = queue.recv() {
+struct Writer {
+    db: Arc<Db>,
+    tail: Weak<LogTail>,
+    stop: Arc<AtomicBool>,
+    queue: mpsc::UnboundedReceiver<WriteRequest>,
+    bytes_since_mark: usize,
+}
+
+impl Writer {
+    fn run(mut self) {
+        while let Some(first) = self.queue.blocking_recv() {
+            *self.db.syncing_since.lock() = Some(Instant::now());
+            self.write(first);
+        }
+    }
+
+    async fn run_simulated(mut self, disk: Arc<dyn SimulatedDisk>) {
+        while let Some(first) = self.queue.recv().await {
+            *self.db.syncing_since.lock() = Some(Instant::now());
+            disk.wait().await;
+            self.write(first);
+        }
+    }
+
+    /// Writes a request together with those that wait behind it.
+    fn write(&mut self, first: WriteRequest) {
+        let Self { db, tail, stop, queue, bytes_since_mark } = self;
         let mut batch = WriteBatch::default();
         let mut waiters = Vec::new();
         let mut result = add_request(db, &mut batch, first, &mut waiters);
@@ -73,12 +105,13 @@ fn run(db: &Db, tail: &Weak<LogTail>, stop: &AtomicBool, queue: &mpsc::Receiver<
             let Ok(request) = queue.try_recv() else { break };
             result = add_request(db, &mut batch, request, &mut waiters);
         }
-        bytes_since_mark += batch.size_in_bytes();
-        if bytes_since_mark >= marks::INTERVAL_BYTES {
-            bytes_since_mark = 0;
+        *bytes_since_mark += batch.size_in_bytes();
+        if *bytes_since_mark >= marks::INTERVAL_BYTES {
+            *bytes_since_mark = 0;
             result = result.and_then(|()| db.add_mark(&mut batch));
         }
         let result = result.and_then(|()| db.write(batch, Durability::Synced, OnFullDisk::WaitUntil(stop)));
+        *db.syncing_since.lock() = None;
         if let Err(error) = &result {
             tracing::error!(%error, "cannot write the log");
         }

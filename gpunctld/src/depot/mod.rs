@@ -44,6 +44,8 @@ mod store;
 mod tests;
 pub mod traffic;
 
+pub(crate) use self::copy::office;
+
 use std::{
     io,
     path::{Path, PathBuf},
@@ -155,7 +157,7 @@ impl ClusterLink for RaftLink {
     }
 
     fn hold_office(&self, copier: &Copier) {
-        copy::office::run(self, copier);
+        office::run(self, copier);
     }
 }
 

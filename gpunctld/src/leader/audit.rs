@@ -33,8 +33,7 @@ async fn audit(
     reported: &mut Option<BrokenInvariant>,
 ) -> anyhow::Result<()> {
     let state = store.linearizable_view().await?.view.clone();
-    let (broken, holds) =
-        tokio::task::spawn_blocking(move || (state.check().err(), state.holds_for_broken_jobs())).await?;
+    let (broken, holds) = super::in_background(move || (state.check().err(), state.holds_for_broken_jobs())).await?;
     if let Some(fault) = broken.as_ref().filter(|_| broken != *reported) {
         tracing::error!(%fault, "the state is inconsistent; the cluster keeps working, please report this bug");
     }

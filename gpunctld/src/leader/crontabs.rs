@@ -22,7 +22,7 @@ pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
     loop {
         let state = store.view().view.clone();
         let now = proposer.log_time();
-        let commands = tokio::task::spawn_blocking(move || find_changes(&state, now)).await;
+        let commands = super::in_background(move || find_changes(&state, now)).await;
         for command in commands.unwrap_or_default() {
             if let Err(error) = proposer.propose(command).await {
                 tracing::warn!(%error, "cannot update a table of recurring jobs; retrying later");

@@ -22,3 +22,14 @@ mod stored_jobs;
 #[cfg(test)]
 mod tests;
 pub mod volatile;
+
+/// Runs slow work on another thread, except in the simulator, which could not repeat a run with several.
+async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, tokio::task::JoinError> {
+    #[cfg(test)]
+    if turmoil::in_simulation() {
+        return Ok(work());
+    }
+    tokio::task::spawn_blocking(work).await
+}

@@ -43,6 +43,10 @@ impl PlannerThread {
         result: oneshot::Sender<Plan>,
         task: impl FnOnce() -> Plan + Send + 'static,
     ) -> io::Result<()> {
+        #[cfg(test)]
+        if turmoil::in_simulation() {
+            return result.send(task()).map_err(|_| io::ErrorKind::BrokenPipe.into());
+        }
         let queue = match &self.queue {
             Some(queue) => queue,
             None => self.queue.insert(spawn_thread()?),

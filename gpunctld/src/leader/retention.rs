@@ -57,7 +57,7 @@ async fn forget_old(store: &Store<StateMachine>, proposer: &Proposer) {
 async fn next_batch(store: &Store<StateMachine>, from_key: Vec<u8>) -> Option<Vec<RecordDeletion>> {
     let cutoff = store.view().view.history_cutoff()?;
     let mirror = store.mirror();
-    match tokio::task::spawn_blocking(move || find_old(&*mirror, &from_key, cutoff, FORGET_RECORDS_MAX)).await {
+    match super::in_background(move || find_old(&*mirror, &from_key, cutoff, FORGET_RECORDS_MAX)).await {
         Ok(Ok(batch)) if !batch.is_empty() => Some(batch),
         Ok(Err(error)) => {
             tracing::warn!(%error, "cannot read the history of jobs");

@@ -12,7 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use gpun_control::{Act, Event as ControlEvent, Leader, Now, StreamId};
@@ -27,7 +27,10 @@ use gpun_proto::{
 };
 use gpun_raft_store::Store;
 use gpun_sched::Plan;
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use super::{
     chunk_names,
@@ -155,7 +158,7 @@ impl Shell {
                     Some(event) => self.handle(event),
                     None => return,
                 },
-                () = tokio::time::sleep_until(wake_at.into()), if self.wake_at.is_some() => {
+                () = tokio::time::sleep_until(wake_at), if self.wake_at.is_some() => {
                     self.step_leader(ControlEvent::Wake);
                 }
             }

@@ -18,6 +18,15 @@ pub struct StateMachine {
     /// The message for the operator, set when an entry of a later version stops the applying. Raft itself would report
     /// that as a fault of the storage.
     pub too_old: Arc<OnceLock<String>>,
+    #[cfg(test)]
+    replica: Option<crate::simulation::Replica>,
+}
+
+#[cfg(test)]
+impl StateMachine {
+    pub(crate) fn simulated(replica: crate::simulation::Replica) -> Self {
+        Self { replica: Some(replica), ..Self::default() }
+    }
 }
 
 /// Returns the version of entries that this member writes while it leads: the latest that all members read.
@@ -79,6 +88,10 @@ impl Apply for StateMachine {
         match gpun_core::mirror::decode::<Entry>(entry) {
             Ok(entry) => {
                 self.is_digest_due = entry.commands.contains(&Command::CompareReplicas);
+                #[cfg(test)]
+                if let Some(replica) = &self.replica {
+                    return replica.apply(index, entry, &mut self.state, &mut BatchSink(mirror));
+                }
                 self.state.apply(entry, &mut BatchSink(mirror))
             }
             Err(error) => {
@@ -103,6 +116,10 @@ impl Apply for StateMachine {
     }
 
     fn version(&self) -> u32 {
+        #[cfg(test)]
+        if let Some(replica) = &self.replica {
+            return replica.version.into();
+        }
         ENTRY_VERSION.into()
     }
 

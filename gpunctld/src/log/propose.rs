@@ -5,14 +5,17 @@
 
 use std::{
     sync::Arc,
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use gpun_control::{LogClock, Now};
 use gpun_core::{Command, Entry, Outcome, TimeMs, mirror::encode};
 use gpun_raft_store::{ProposeError, Store};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::{
+    sync::{Semaphore, mpsc, oneshot},
+    time::Instant,
+};
 
 use super::{
     app::{StateMachine, version_to_write},
@@ -29,6 +32,10 @@ const QUEUE_MAX: usize = 16_384;
 
 /// Returns the machine's wall clock. The rest of the controller reads it through this function.
 pub fn clock_now() -> TimeMs {
+    #[cfg(test)]
+    if let Some(now) = crate::simulation::wall_clock() {
+        return now;
+    }
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     TimeMs(since_epoch.as_millis() as u64)
 }

@@ -57,7 +57,8 @@ pub struct NodeService {
     pub last_stream_id: AtomicU64,
 }
 
-type ToNodeStream = Pin<Box<dyn Stream<Item = Result<pb::ToNode, Status>> + Send>>;
+pub type ToNodeStream = Pin<Box<dyn Stream<Item = Result<pb::ToNode, Status>> + Send>>;
+type FromNodeStream = Pin<Box<dyn Stream<Item = Result<pb::FromNode, Status>> + Send>>;
 type RelayStream = ReceiverStream<Result<pb::Relayed, Status>>;
 
 #[tonic::async_trait]
@@ -77,6 +78,14 @@ impl NodeLink for NodeService {
     }
 
     async fn attach(&self, request: Request<Streaming<pb::FromNode>>) -> Result<Response<ToNodeStream>, Status> {
+        let sync_format = if is_paced(&request) { SyncFormat::Paced } else { SyncFormat::Whole };
+        Ok(Response::new(self.start_session(calling_node(&request)?, sync_format, Box::pin(request.into_inner()))))
+    }
+}
+
+impl NodeService {
+    /// Serves a node's messages in a task, and returns those for the node.
+    pub fn start_session(&self, machine: Node, sync_format: SyncFormat, from_node: FromNodeStream) -> ToNodeStream {
         let (to_node, messages) = mpsc::channel(TO_NODE_QUEUE_MAX);
         let (error_sender, final_error) = mpsc::channel(1);
         let session = NodeSession {
@@ -84,8 +93,8 @@ impl NodeLink for NodeService {
             proposer: self.proposer.clone(),
             store: self.store.clone(),
             keys: self.keys.clone(),
-            machine: calling_node(&request)?,
-            sync_format: if is_paced(&request) { SyncFormat::Paced } else { SyncFormat::Whole },
+            machine,
+            sync_format,
             welcome: pb::Welcome {
                 cluster_name: self.cluster_name.clone(),
                 beat_ms: self.heartbeat_interval.as_millis() as u32,
@@ -94,7 +103,6 @@ impl NodeLink for NodeService {
             },
             stream: StreamId(self.last_stream_id.fetch_add(1, Ordering::Relaxed) + 1),
         };
-        let from_node = request.into_inner();
         tokio::spawn(async move {
             if let Err(status) = session.run(from_node, to_node).await {
                 tracing::warn!(reason = status.message(), "a node's stream ended");
@@ -102,7 +110,7 @@ impl NodeLink for NodeService {
             }
         });
         let messages = ReceiverStream::new(messages).map(Ok).chain(ReceiverStream::new(final_error).map(Err));
-        Ok(Response::new(Box::pin(messages)))
+        Box::pin(messages)
     }
 }
 
@@ -128,11 +136,7 @@ struct Registration {
 
 impl NodeSession {
     /// Registers the node, and passes its messages to the loop until the stream ends or must be ended.
-    async fn run(
-        self,
-        mut from_node: Streaming<pb::FromNode>,
-        to_node: mpsc::Sender<pb::ToNode>,
-    ) -> Result<(), Status> {
+    async fn run(self, mut from_node: FromNodeStream, to_node: mpsc::Sender<pb::ToNode>) -> Result<(), Status> {
         let version_at_start = version_to_write(&self.store);
         let key_at_start = self.keys.authority().public();
         let Registration { node, steps_at, greeting } = self.register(&mut from_node, &to_node).await?;
@@ -141,7 +145,7 @@ impl NodeSession {
         let weak_to_node = to_node.downgrade();
         send_event(&self.events, LoopEvent::Attached { stream, node, to_node, steps_at, greeting }).await?;
         let result = loop {
-            let received = from_node.message().await;
+            let received = from_node.try_next().await;
             // A machine may be dismissed while its stream is open, and its certificate stays valid.
             if let Err(status) = self.check_admitted() {
                 break Err(status);
@@ -177,7 +181,7 @@ impl NodeSession {
     /// Reads the node's hello, records its inventory in the log, and welcomes it.
     async fn register(
         &self,
-        from_node: &mut Streaming<pb::FromNode>,
+        from_node: &mut FromNodeStream,
         to_node: &mpsc::Sender<pb::ToNode>,
     ) -> Result<Registration, Status> {
         self.check_admitted()?;
@@ -230,7 +234,7 @@ impl NodeSession {
 }
 
 /// Reads the first message of a stream, which must be a hello with a compatible version.
-async fn read_hello(from_node: &mut Streaming<pb::FromNode>) -> Result<pb::Hello, Status> {
+async fn read_hello(from_node: &mut FromNodeStream) -> Result<pb::Hello, Status> {
     const NO_HELLO: &str = "the node did not introduce itself";
     let Some(from_node::Message::Hello(hello)) = first_message(from_node, NO_HELLO).await?.message else {
         return Err(Status::invalid_argument(NO_HELLO));
@@ -246,8 +250,11 @@ async fn read_hello(from_node: &mut Streaming<pb::FromNode>) -> Result<pb::Hello
     Ok(hello)
 }
 
-async fn first_message<T>(from_node: &mut Streaming<T>, timeout_text: &str) -> Result<T, Status> {
-    match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, from_node.message()).await {
+async fn first_message<T>(
+    from_node: &mut (impl Stream<Item = Result<T, Status>> + Unpin),
+    timeout_text: &str,
+) -> Result<T, Status> {
+    match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, from_node.try_next()).await {
         Ok(received) => received?.ok_or_else(node_left),
         Err(_) => Err(Status::deadline_exceeded(timeout_text)),
     }

@@ -6,13 +6,14 @@ use std::{
 };
 
 use gpun_control::depot::{KeeperFacts, KeeperSilence, keeper_among};
-use gpun_core::depot::DepotEvent;
+use gpun_core::depot::{DepotEvent, DepotKeeper};
 use gpun_proto::{pb, peers};
+use gpun_raft_store::Store;
 
 use super::{Copier, POLL_INTERVAL};
 use crate::{
     depot::{ClusterLink, RaftLink},
-    log::propose::clock_now,
+    log::{app::StateMachine, propose::clock_now},
 };
 
 /// How often the keeper is determined.
@@ -30,55 +31,90 @@ const MAJORITY_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The length of a lease that nobody has to confirm.
 const UNCONTESTED_LEASE_MS: u64 = 10_000;
 
-/// Claims the depot when that is due, and holds a lease while this controller keeps it. This never returns.
-pub(in crate::depot) fn run(link: &RaftLink, copier: &Copier) {
-    let mut silence = KeeperSilence::default();
-    let mut counted = Instant::now();
-    let mut renewed: Option<Instant> = None;
-    loop {
-        let state = link.state();
-        let members = link.member_numbers();
+/// The next step of a controller whose depot has a copy.
+pub(crate) enum Duty {
+    Claim(DepotKeeper),
+    /// A lease without a length needs no confirmation.
+    Renew {
+        term: u64,
+        lease_ms: Option<u64>,
+    },
+}
+
+/// Gathers a controller's [`KeeperFacts`].
+#[derive(Default)]
+pub(crate) struct Office {
+    silence: KeeperSilence,
+    counted: Option<tokio::time::Instant>,
+}
+
+impl Office {
+    pub(crate) fn duty(&mut self, store: &Store<StateMachine>) -> Option<Duty> {
+        let state = &store.view().view;
+        let status = store.status();
+        let members: Vec<u64> = status.members.iter().map(|status| status.member.node_id).collect();
         let recorded = state.depot_keeper();
-        let answer = keeper_among(&members, recorded).and_then(|keeper| link.store.last_answer(keeper));
+        let has_majority = store.majority_silence().is_some_and(|silence| silence < MAJORITY_SILENCE_MAX);
+        let led_term = (status.role.is_leader && has_majority).then_some(status.role.term);
+        let answer = keeper_among(&members, recorded).and_then(|keeper| store.last_answer(keeper));
         let since_answer_ms = answer.map_or(u64::MAX, |answer| answer.age.as_millis() as u64);
-        let passed_ms = std::mem::replace(&mut counted, Instant::now()).elapsed().as_millis() as u64;
+        let passed_ms =
+            self.counted.replace(tokio::time::Instant::now()).map_or(0, |at| at.elapsed().as_millis() as u64);
         let facts = KeeperFacts {
-            own: link.own.node_id,
+            own: status.node_id,
             members: &members,
             recorded,
-            keeper_silent_ms: silence.count(led_term(link), passed_ms, since_answer_ms),
+            keeper_silent_ms: self.silence.count(led_term, passed_ms, since_answer_ms),
             node_down_s: state.settings().node_down_s,
         };
         if let Some(claim) = facts.claim(clock_now(), rand::random()) {
-            if let Err(error) = link.tell(&DepotEvent::Keeper(claim)) {
-                tracing::debug!(%error, "cannot claim the depot; retrying");
+            return Some(Duty::Claim(claim));
+        }
+        let keeper = recorded.filter(|keeper| keeper.controller == facts.own && members.contains(&facts.own))?;
+        Some(Duty::Renew { term: keeper.term, lease_ms: facts.lease_ms() })
+    }
+}
+
+/// Claims the depot when that is due, and holds a lease while this controller keeps it. This never returns.
+pub(in crate::depot) fn run(link: &RaftLink, copier: &Copier) {
+    let mut office = Office::default();
+    let mut renewed: Option<Instant> = None;
+    loop {
+        match office.duty(&link.store) {
+            Some(Duty::Claim(claim)) => {
+                if let Err(error) = link.tell(&DepotEvent::Keeper(claim)) {
+                    tracing::debug!(%error, "cannot claim the depot; retrying");
+                }
             }
-        } else if renewed.is_none_or(|renewed| renewed.elapsed() > RENEW_INTERVAL) {
-            renewed = renew_lease(link, copier, &facts);
+            Some(Duty::Renew { term, lease_ms })
+                if renewed.is_none_or(|renewed| renewed.elapsed() > RENEW_INTERVAL) =>
+            {
+                renewed = renew_lease(link, copier, term, lease_ms);
+            }
+            _ => {}
         }
         thread::sleep(CHECK_INTERVAL);
     }
 }
 
-/// Returns the term while this controller leads a majority.
-fn led_term(link: &RaftLink) -> Option<u64> {
-    let role = link.store.status().role;
-    (role.is_leader && link.store.majority_silence()? < MAJORITY_SILENCE_MAX).then_some(role.term)
-}
-
-/// Renews the lease if this controller is the recorded keeper, and returns the time from which it counts.
-fn renew_lease(link: &RaftLink, copier: &Copier, facts: &KeeperFacts<'_>) -> Option<Instant> {
-    let keeper =
-        facts.recorded.filter(|keeper| keeper.controller == facts.own && facts.members.contains(&facts.own))?;
+/// Renews the lease, and returns the time from which it counts.
+fn renew_lease(link: &RaftLink, copier: &Copier, term: u64, lease_ms: Option<u64>) -> Option<Instant> {
     let asked = Instant::now();
-    let lease_ms = facts.lease_ms();
     if lease_ms.is_some() && !catch_up_with_leader(link) {
         return None;
     }
     // The lease is for one term, so it is void if the entries that have just been applied name another keeper.
     let length = Duration::from_millis(lease_ms.unwrap_or(UNCONTESTED_LEASE_MS));
-    copier.grant_lease(keeper.term, asked.checked_add(length)?);
+    copier.grant_lease(term, asked.checked_add(length)?);
     Some(asked)
+}
+
+/// Returns the leader's applied index, if its answers show that controller `own` is a member that it hears.
+pub(crate) fn confirmed_index(own: u64, members: &[pb::Member], contact: &pb::ShowContactReply) -> Option<u64> {
+    let leader = members.iter().find(|member| member.leader)?;
+    // The leader counts the keeper's silence on its own connections, which a firewall may cut while this one works.
+    let is_heard = leader.id == own || contact.controllers.get(&own).is_some_and(|controller| controller.answers);
+    (is_heard && members.iter().any(|member| member.id == own)).then_some(leader.applied_index)
 }
 
 /// Returns true if this controller is a member that the leader hears, and has applied all entries that were committed
@@ -92,18 +128,13 @@ fn catch_up_with_leader(link: &RaftLink) -> bool {
         Ok((client.show_members(&pb::ShowMembersRequest {})?, contact))
     });
     let Ok((reply, contact)) = asked else { return false };
-    let Some(leader) = reply.members.iter().find(|member| member.leader) else { return false };
-    // The leader counts the keeper's silence on its own connections, which a firewall may cut while this one works.
-    let own = link.own.node_id;
-    if leader.id != own && !contact.controllers.get(&own).is_some_and(|controller| controller.answers) {
-        return false;
-    }
+    let Some(index) = confirmed_index(link.own.node_id, &reply.members, &contact) else { return false };
     let answered = Instant::now();
-    while link.version() < leader.applied_index {
+    while link.version() < index {
         if answered.elapsed() > CONFIRM_TIMEOUT {
             return false;
         }
         thread::sleep(POLL_INTERVAL);
     }
-    reply.members.iter().any(|member| member.id == own)
+    true
 }
