@@ -60,12 +60,9 @@ impl Period {
         Ok(Self { client, machines, from, until })
     }
 
-    /// Calls `visit` for every attempt since the start of the period.
-    ///
-    /// Attempts after the period's end are included, because they show what became of a job that moved within it.
+    /// Calls `visit` for every attempt that a report about the period needs.
     pub fn for_each_record(&mut self, mut visit: impl FnMut(&AttemptRecord)) -> anyhow::Result<()> {
-        let request =
-            pb::ListRecordsRequest { from_ms: self.from.0, until_ms: u64::MAX, duplicates: true, ..Default::default() };
+        let request = pb::ListRecordsRequest::for_report(self.from..self.until);
         controller::each_records(&mut self.client, &request, |chunk| {
             for record in &chunk.records {
                 visit(record);

@@ -83,6 +83,7 @@ fn find_attempts<'a>(selector: &Selector, records: &'a [AttemptRecord]) -> Vec<S
     let ids: Vec<JobId> = found.iter().map(|line| line.record.view.job.id).collect();
     let meant = ids.iter().find(|id| **id == JobId(selector.job)).or(ids.first());
     found.retain(|line| Some(&line.record.view.job.id) == meant);
+    gpun_core::history::keep_last_round(&mut found, |line| &line.record.view.job);
     found
 }
 

@@ -247,7 +247,7 @@ fn job_fault(state: &State, id: JobId, job: &Job) -> Option<&'static str> {
     let pending = job.state == JobState::Pending;
     let rules = [
         ("is stored under another id", job.id == id),
-        ("has an id that was not assigned", id < state.meta.next_job),
+        ("has an id that was not assigned", (job.id_round, id) < (state.meta.id_round, state.meta.next_job)),
         (
             "is running without resources",
             !matches!(job.state, JobState::Running | JobState::Suspended) || job.holds_resources(),

@@ -146,6 +146,16 @@ pub fn step_key(job: JobId, restarts: u32, step: u32) -> [u8; 12] {
     key
 }
 
+/// Returns a [`step_key`] that also has the job's [`Job::id_round`], in two bytes that no step's number uses.
+pub fn step_key_in_round(round: Option<u16>, job: JobId, restarts: u32, step: u32) -> [u8; 12] {
+    let mut key = step_key(job, restarts, step);
+    key[8..10].copy_from_slice(&round.unwrap_or(0).to_be_bytes());
+    key
+}
+
+/// A query about a period reads the index by end time this far beyond it, and [`Table::RecordLongStay`] from there on.
+pub const LONG_STAY_S: u64 = 7 * 86_400;
+
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
@@ -309,6 +319,7 @@ pub struct IndexEntry {
     /// The job's state at the end of the attempt.
     #[n(1)]
     pub state: JobState,
+    /// When the job arrived. Each run of a recurring job arrives when it is due.
     #[n(2)]
     pub submitted: TimeMs,
     /// `None` if the attempt never started.
@@ -358,6 +369,8 @@ pub struct RecordDeletion {
     /// See [`AttemptRecord::step_places`].
     #[cbor(n(5), default)]
     pub step_places: u32,
+    #[n(6)]
+    pub id_round: Option<u16>,
 }
 
 /// Writes the record of an attempt that ended, and its entries in the indexes.
@@ -370,15 +383,21 @@ pub(crate) fn write(
     mirror: &mut dyn MirrorSink,
 ) {
     let key = RecordKey { job: job.id, ended, restarts: job.restarts };
+    let has_long_stays = state.meta.long_stays_since.is_some();
+    let is_new_run = has_long_stays && job.spec.cron.is_some() && job.moved.is_none();
+    let submitted = job.eligible.filter(|_| is_new_run).map_or(job.submitted, |due| due.min(ended));
     let entry = encode(&IndexEntry {
         uid: job.owner.uid,
         state: job.state,
-        submitted: job.submitted,
+        submitted,
         started: job.run.as_ref().map(|run| run.launched.unwrap_or(run.placed)),
     });
     let record = AttemptRecord { view: view(state, job), end, steps: Vec::new(), step_places };
     mirror.put(Table::Record, &key.key(), encode(&record));
     mirror.put(Table::RecordByTime, &key.time_key(), entry.clone());
+    if has_long_stays && submitted.plus_s(LONG_STAY_S) < ended {
+        mirror.put(Table::RecordLongStay, &key.time_key(), entry.clone());
+    }
     mirror.put(Table::RecordByUser, &key.user_key(job.owner.uid), entry);
     if let Some(array) = job.array_id() {
         mirror.put(Table::RecordByArray, &key.array_key(array), Vec::new());
@@ -401,6 +420,11 @@ pub(crate) fn write_late_failure(state: &State, job: &Job, mirror: &mut dyn Mirr
 }
 
 impl State {
+    /// Returns the end time after which [`Table::RecordLongStay`] has every record of a job that arrived by `arrived`.
+    pub fn only_long_stays_after(&self, arrived: TimeMs) -> TimeMs {
+        self.meta.long_stays_since.unwrap_or(TimeMs(u64::MAX)).max(arrived.plus_s(LONG_STAY_S))
+    }
+
     /// Returns the time before which a job must have ended for its records to be deleted, or `None` if they are kept
     /// for ever.
     pub fn history_cutoff(&self) -> Option<TimeMs> {
@@ -417,12 +441,13 @@ pub(crate) fn forget(state: &State, forget: &RecordDeletion, mirror: &mut dyn Mi
     mirror.delete(Table::Record, &key.key());
     mirror.delete(Table::RecordFailure, &key.key());
     mirror.delete(Table::RecordByTime, &key.time_key());
+    mirror.delete(Table::RecordLongStay, &key.time_key());
     mirror.delete(Table::RecordByUser, &key.user_key(forget.uid));
     if let Some(array) = forget.array {
         mirror.delete(Table::RecordByArray, &key.array_key(array));
     }
     for step in 0..forget.step_places {
-        mirror.delete(Table::StepRecord, &step_key(key.job, key.restarts, step));
+        mirror.delete(Table::StepRecord, &step_key_in_round(forget.id_round, key.job, key.restarts, step));
     }
     for digest in &forget.uses {
         mirror.delete(Table::RecordBlob, &key.blob_key(digest));
@@ -430,6 +455,12 @@ pub(crate) fn forget(state: &State, forget: &RecordDeletion, mirror: &mut dyn Mi
     for digest in forget.last_uses.iter().filter(|digest| !state.has_blob(digest)) {
         mirror.delete(Table::Blob, &digest.0);
     }
+}
+
+/// Of the attempts with one id, keeps those of the job that had it last.
+pub fn keep_last_round<T>(attempts: &mut Vec<T>, job_of: fn(&T) -> &Job) {
+    let last = attempts.iter().filter_map(|attempt| job_of(attempt).id_round).max();
+    attempts.retain(|attempt| job_of(attempt).id_round == last);
 }
 
 /// Returns the view of a job that the history stores, with the names of its nodes and partitions.

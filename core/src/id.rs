@@ -20,7 +20,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A job's id. Ids count up from [`crate::settings::Settings::first_job_id`] and are never reused.
+    /// A job's id. Ids count up from [`crate::settings::Settings::first_job_id`], and begin there again after the last.
     JobId(u32)
 );
 id!(

@@ -543,6 +543,9 @@ pub struct Job {
     /// the next attempt begins.
     #[n(81)]
     pub delivered: Option<crate::delivery::Delivered>,
+    /// How often the ids had begun again when the job got its own. This tells it from other jobs with the same id.
+    #[n(93)]
+    pub id_round: Option<u16>,
 }
 
 /// The time that a run has spent suspended.

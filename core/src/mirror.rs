@@ -66,6 +66,9 @@ pub enum Table {
     RecordFailure = 32,
     /// Tables of recurring jobs, by their user's id.
     Crontab = 33,
+    /// The entries of [`Self::RecordByTime`] for attempts that ended more than [`crate::history::LONG_STAY_S`] after
+    /// their job arrived.
+    RecordLongStay = 34,
 }
 
 impl Table {
@@ -139,6 +142,12 @@ pub struct Meta {
     pub usage_period_start: Option<TimeMs>,
     #[n(9)]
     pub depot_keeper: Option<crate::depot::DepotKeeper>,
+    /// The [`crate::job::Job::id_round`] of `next_job`.
+    #[n(10)]
+    pub id_round: Option<u16>,
+    /// [`Table::RecordLongStay`] covers the records that ended after this time.
+    #[n(11)]
+    pub long_stays_since: Option<TimeMs>,
 }
 
 /// The job that a request id created, so that a repeated submission returns the same one.

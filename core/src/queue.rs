@@ -36,6 +36,7 @@ pub struct WaitingJob {
     pub eligible: TimeMs,
     pub time_limit: TimeLimit,
     pub nice: i32,
+    pub id_round: Option<u16>,
 }
 
 impl WaitingJob {
@@ -103,6 +104,7 @@ impl State {
     /// Adds a pending job to the index.
     pub(crate) fn enqueue(&mut self, job: &Shared<Job>) {
         let waiting = WaitingJob {
+            id_round: job.id_round,
             job: job.clone(),
             kind: kind_of(job).map(|kind| self.intern_kind(kind)),
             eligible: job.eligible.unwrap_or(job.submitted),

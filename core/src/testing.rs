@@ -10,6 +10,7 @@ use crate::{
 pub fn job() -> Job {
     Job {
         id: JobId(1),
+        id_round: None,
         spec: Shared::default(),
         owner: Shared::default(),
         script: Digest([0; 32]),

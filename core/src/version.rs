@@ -187,7 +187,8 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 
 /// Replicas are compared, and jobs with a broken record are held. Every update of a job is checked against the limits
 /// on size, and so is an account's name in lower case. A run is charged to budgets until it has left its nodes. Users
-/// can be barred, tokens revoked, and the user ids of names corrected.
+/// can be barred, tokens revoked, and the user ids of names corrected. Job ids wrap, and the history has an index of
+/// long stays.
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

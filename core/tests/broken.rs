@@ -29,14 +29,17 @@ fn a_training_that_may_not_start_again_is_mended_and_held() {
             settings: Box::new(settings()),
             partitions: vec![gpun_core::partition::Partition::all_nodes("batch")],
         },
-        Command::RegisterNode { name: "n1".into(), inventory: Box::new(cpus(4)) },
+        Command::RegisterNode {
+            name: "n1".into(),
+            inventory: Box::new(gpun_core::node::Inventory { saves_trainings: true, ..cpus(4) }),
+        },
         accounting(vec![Change::Found]),
         Command::Submit(Box::new(world.submission(&ALICE, spec.clone()))),
         forbid_requeue.clone(),
     ];
-    world.state.apply(Entry { version: version::BROWSER, stamp: START, commands }, &mut world.mirror);
+    let outcomes = world.state.apply(Entry { version: version::BROWSER, stamp: START, commands }, &mut world.mirror);
     world.replica = world.mirror.load();
-    assert!(world.state.check().is_err());
+    assert!(world.state.check().is_err(), "{outcomes:?}");
 
     world.apply_entry(START, world.state.holds_for_broken_jobs());
     assert_eq!(world.job(job).hold, Hold::Admin);

@@ -432,6 +432,7 @@ fn entries() -> Vec<Entry> {
         last_uses: vec![digest(2)],
         array: Some(JobId(2)),
         step_places: 1,
+        id_round: None,
     };
     let configure_more = Command::Configure { settings: Box::new(licensed), partitions: Vec::new() };
     let request = |count, bare| GresRequest { name: "gpu".into(), kind: text("a100"), count, bare };

@@ -132,6 +132,7 @@ fn what_is_forgotten_leaves_nothing() {
         last_uses: digests,
         array: None,
         step_places: 0,
+        id_round: None,
     };
     let command = Command::ForgetHistory(vec![deletion]);
     assert_eq!(world.apply(command.clone()), Outcome::Done { count: 1 });
@@ -199,8 +200,15 @@ fn a_failure_after_the_record_is_kept_as_long_as_the_record() {
     let stored: LateFailure = decode(&world.mirror.0[&(Table::RecordFailure, record.key().to_vec())]).unwrap();
     assert_eq!(stored, LateFailure { exit: exit_code(1), reason_text: Some("they have not come home".into()) });
 
-    let deletion =
-        RecordDeletion { record, uid: ALICE.uid, uses: Vec::new(), last_uses: Vec::new(), array: None, step_places: 0 };
+    let deletion = RecordDeletion {
+        record,
+        uid: ALICE.uid,
+        uses: Vec::new(),
+        last_uses: Vec::new(),
+        array: None,
+        step_places: 0,
+        id_round: None,
+    };
     world.apply_ok(Command::ForgetHistory(vec![deletion]));
     assert_eq!(world.mirror.count(Table::RecordFailure), 0);
 }

@@ -55,8 +55,15 @@ fn stored_attempts(mirror: &Mirror) -> Vec<AttemptRecord> {
 
 /// Returns the command that deletes an attempt of Alice's from the history, with its first `step_places` steps.
 fn forget_history(record: RecordKey, step_places: u32) -> Command {
-    let deletion =
-        RecordDeletion { record, uid: ALICE.uid, uses: Vec::new(), last_uses: Vec::new(), array: None, step_places };
+    let deletion = RecordDeletion {
+        record,
+        uid: ALICE.uid,
+        uses: Vec::new(),
+        last_uses: Vec::new(),
+        array: None,
+        step_places,
+        id_round: None,
+    };
     Command::ForgetHistory(vec![deletion])
 }
 

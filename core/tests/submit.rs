@@ -161,7 +161,7 @@ fn time_limits_are_resolved() {
 }
 
 #[test]
-fn jobs_are_numbered_from_the_first_and_never_twice() {
+fn jobs_are_numbered_from_the_first_and_again_after_the_last() {
     let mut world = World::new();
     world.configure(Settings { first_job_id: 70_001, max_job_id: 70_004, ..settings() }, Vec::new());
     let ids: Vec<u32> = (0..3).map(|_| world.submit(tasks(1)).0).collect();
@@ -170,7 +170,27 @@ fn jobs_are_numbered_from_the_first_and_never_twice() {
     world.cancel(JobId(70_001));
     world.advance(10_000);
     assert_eq!(world.state.job_count(), 2);
-    assert_eq!(world.try_submit(&ALICE, tasks(1)), Err(Refusal::NoJobIds), "the id of a purged job is not used again");
+    let again = world.submit(tasks(1));
+    assert_eq!((again, world.job(again).id_round), (JobId(70_001), Some(1)));
+    assert_eq!(world.try_submit(&ALICE, tasks(1)), Err(Refusal::NoJobIds));
+}
+
+#[test]
+fn an_id_is_skipped_while_another_job_names_it_and_a_new_round_comes_later() {
+    use gpun_core::dependency::{Condition, Dependency, DependencyKind};
+    let after = |kind, job| {
+        let conditions = vec![Condition::new(kind, JobId(job))];
+        JobSpec { dependency: Some(Dependency { conditions, ..Dependency::default() }), ..tasks(1) }
+    };
+    let mut world = World::new();
+    world.configure(Settings { max_job_id: 4, ..settings() }, Vec::new());
+    let [awaited, unnamed, _] = [tasks(1), tasks(1), after(DependencyKind::AfterOk, 1)].map(|spec| world.submit(spec));
+    world.cancel(awaited);
+    world.cancel(unnamed);
+    world.advance(10_000);
+    let singleton = world.submit(after(DependencyKind::Singleton, 0));
+    assert_eq!(singleton, unnamed);
+    assert!(!world.job(singleton).is_ready(), "job 3 has the same name, and came first");
 }
 
 #[test]

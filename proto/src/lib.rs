@@ -108,3 +108,11 @@ pub const SEALED_DIR: &str = "/opt/gpunion";
 /// Begins the comment that marks the lines which `gpun up` writes to `/etc/hosts` for nodes on its own machine.
 /// Containers replace those lines.
 pub const HOSTS_MARK: &str = "# gpunion in ";
+
+impl pb::ListRecordsRequest {
+    /// Asks for the attempts in a period, and for the later ones of the same jobs, which show what became of a move.
+    pub fn for_report(period: std::ops::Range<gpun_core::TimeMs>) -> Self {
+        let arrived_by_ms = Some(period.end.0);
+        Self { from_ms: period.start.0, until_ms: u64::MAX, arrived_by_ms, duplicates: true, ..Self::default() }
+    }
+}

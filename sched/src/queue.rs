@@ -23,8 +23,8 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueEntry<'a> {
     pub job: &'a Job,
-    /// A copy of the job's id, so that sorting does not read the job.
-    id: JobId,
+    /// A copy of the job's id with its round, so that sorting does not read the job.
+    id: (Option<u16>, JobId),
     /// The partition that this entry is for. `None` means all of the job's partitions.
     pub only: Option<&'a Partition>,
     pub priority: PriorityParts,
@@ -43,13 +43,13 @@ struct Similarity {
 struct SortKey {
     class: PriorityClass,
     priority: i64,
-    id: Reverse<JobId>,
+    id: Reverse<(Option<u16>, JobId)>,
 }
 
 impl<'a> QueueEntry<'a> {
     fn new(state: &State, ranking: &Ranking, job: &'a Job, partition: &'a Partition) -> Self {
         let priority = ranking.parts(state, job, partition);
-        Self { job, id: job.id, only: Some(partition), priority, similarity: None }
+        Self { job, id: (job.id_round, job.id), only: Some(partition), priority, similarity: None }
     }
 
     /// Calls `visit` with each entry of a job.
@@ -139,7 +139,7 @@ impl<'a> JobQueue<'a> {
             for template in templates {
                 let priority = template.priority.plus(personal);
                 let similarity = template.similarity.map(|similarity| Similarity { limit_s, ..similarity });
-                queue.push(QueueEntry { job, id, only: template.only, priority, similarity });
+                queue.push(QueueEntry { job, id: (waiting.id_round, id), only: template.only, priority, similarity });
             }
         }
         // The sort is stable, so equal entries of one job stay in the order of its partitions.

@@ -274,14 +274,14 @@ fn a_job_takes_other_nodes_if_the_first_choice_exceeds_a_limit() {
 }
 
 #[test]
-fn with_safe_a_job_outlives_a_lowered_budget_and_is_charged_its_limit_at_most() {
+fn with_safe_a_job_outlives_a_lowered_budget_and_is_charged_its_limit_and_kill_wait_at_most() {
     let mut cluster = site_with_budget(Mode::Safe, 10);
     let job = start(&mut cluster, gpu_job(1, 10));
     limit_account(&mut cluster, "lab", edit(Rule::GrpTresMin, Some(gpu()), 1));
     cluster.advance(11 * MINUTE);
     assert_eq!(cluster.job(job).state, JobState::Running);
     cluster.end(job);
-    assert_eq!(lab_gpu_s(&cluster), 10 * MINUTE);
+    assert_eq!(lab_gpu_s(&cluster), 10 * MINUTE + cluster.state.settings().kill_wait_s);
 }
 
 #[test]

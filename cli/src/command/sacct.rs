@@ -219,6 +219,8 @@ fn list_request(options: &Options, window: Option<Window>) -> pb::ListRecordsReq
         until_ms: window.map_or(0, |window| seconds_to_ms(window.until_s)),
         duplicates: options.duplicates,
         only_eligible: true,
+        arrived_by_ms: None,
+        latest_max: None,
         nodes_min,
         nodes_max,
         cpus_min,

@@ -14,7 +14,12 @@ pub(super) type Key = (&'static str, &'static str, &'static str, &'static str);
 
 const CLUSTER: &[Key] = &[
     ("name", "text", "gpunion", "The cluster's name, as used by `--clusters` and `SLURM_CLUSTER_NAME`."),
-    ("first_job_id", "number", "1", "The number of the first job. Job numbers are never reused."),
+    (
+        "first_job_id",
+        "number",
+        "1",
+        "The number of the first job. After 67,043,327 the numbers begin here again, and skip those that are still in use.",
+    ),
     (
         "max_job_count",
         "number",

@@ -34,6 +34,7 @@ mod dirty;
 mod het;
 mod home;
 mod idle_fit;
+mod job_ids;
 mod license;
 mod lifecycle;
 mod liveness;
@@ -95,6 +96,9 @@ impl State {
         let previous_now = self.meta.now;
         self.meta.now = self.meta.now.max(entry.stamp);
         self.meta.steady = clock::advance_steady(self.meta.steady, previous_now, self.meta.now);
+        if entry.version >= version::SOUND_REPLICAS {
+            self.meta.long_stays_since.get_or_insert(self.meta.now);
+        }
 
         let mut applier = Applier::new(self, mirror, entry.version);
         if entry.version >= version::CLOCK_JUMPS {
@@ -300,24 +304,6 @@ impl Applier<'_> {
         }
         self.dirty.jobs.insert(id);
         self.state.release_blobs(&job);
-    }
-
-    fn allocate_job_id(&mut self) -> Result<JobId, Refusal> {
-        let id = self.state.meta.next_job.0.max(self.state.settings.first_job_id).max(1);
-        if id >= self.state.settings.max_job_id {
-            return Err(Refusal::NoJobIds);
-        }
-        self.state.meta.next_job = JobId(id + 1);
-        Ok(JobId(id))
-    }
-
-    /// Skips `count` job ids, but at most a quarter of those that are left. Returns how many were skipped.
-    fn skip_job_numbers(&mut self, count: u32) -> u32 {
-        let next = self.state.meta.next_job.0.max(self.state.settings.first_job_id);
-        // Ids are never reused, so a cluster that skipped all of them could accept no more jobs.
-        let count = count.min(self.state.settings.max_job_id.saturating_sub(next) / 4);
-        self.state.meta.next_job = JobId(next + count);
-        count
     }
 }
 

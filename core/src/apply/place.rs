@@ -107,7 +107,7 @@ impl Applier<'_> {
         }
         let mut task_job = waiting.clone();
         // This can fail, so it comes before the first change.
-        let id = self.allocate_job_id()?;
+        let id = self.allocate_job_ids(1)?;
         let needs_new_copy = self.version >= version::DEPARTURES && task_job.is_chained_array();
         self.change_job(array, |job| {
             if let Some(ArrayRole::Waiting { tasks }) = &mut job.array {
@@ -120,6 +120,7 @@ impl Applier<'_> {
         });
         let record = task_job.make_mut();
         record.id = id;
+        record.id_round = self.state.meta.id_round;
         record.array = Some(role);
         // The array's record keeps its letters, which would otherwise be sent twice.
         record.post = MailOutbox::default();

@@ -9,7 +9,7 @@ use crate::{
     checkpoint::{Checkpoint, STEPS_MAX},
     client::Client,
     command::{Identity, StepEnded},
-    history::{STEPS_KEPT, StepRecord, step_key},
+    history::{STEPS_KEPT, StepRecord, step_key_in_round},
     job::{ExitStatus, Job, JobState, SignalScope, Usage},
     mirror::{Table, encode},
     run::{Run, span},
@@ -387,7 +387,7 @@ impl Applier<'_> {
                 self.dirty.step_counts.insert(job.id);
             }
         }
-        self.mirror.put(Table::StepRecord, &step_key(job.id, job.restarts, step.number), record);
+        self.mirror.put(Table::StepRecord, &step_key_in_round(job.id_round, job.id, job.restarts, step.number), record);
         self.state.remove_bytes(job.owner.uid, step.footprint());
         self.state.steps.remove(&(job.id, step.number));
         self.dirty.steps.insert((job.id, step.number));

@@ -37,7 +37,8 @@ impl Applier<'_> {
             return Ok(job);
         }
         let components = self.admit_submission(&mut submit)?;
-        let leader = self.allocate_job_id()?;
+        let size = components.len() as u32;
+        let leader = self.allocate_job_ids(size)?;
         for blob in &submit.blobs {
             if !self.state.has_blob_for(submit.owner.uid, &blob.digest) {
                 self.mirror.put(Table::Blob, &blob.digest.0, blob.bytes.clone());
@@ -46,13 +47,11 @@ impl Applier<'_> {
         let forget = self.now.plus_s(self.state.settings.request_memory_s);
         self.put_request(submit.request, RequestRecord { job: leader, forget });
 
-        let size = components.len() as u32;
         let holds = self.version >= version::HET_CONTAINERS;
         for (component, offset) in components.into_iter().zip(0..) {
             let het = (size > 1).then_some(HetRole { leader, offset, size, holds });
             self.create_job(JobId(leader.0 + offset), component, het, &submit);
         }
-        self.state.meta.next_job = JobId(leader.0 + size);
         for offset in 0..size {
             self.review_new_dependency(JobId(leader.0 + offset));
         }
@@ -116,6 +115,7 @@ impl Applier<'_> {
         self.state.meta.jobs.submitted += tasks;
         let mut job = Job {
             id,
+            id_round: self.state.meta.id_round,
             spec: Shared::new(spec),
             owner: Shared::new(submit.owner.clone()),
             script: submit.script,
@@ -199,10 +199,7 @@ impl Applier<'_> {
         if is_het && has_array {
             return Err(Refusal::Array);
         }
-        let first_id = self.state.meta.next_job.0.max(self.state.settings.first_job_id);
-        if first_id.saturating_add(submit.components.len() as u32) >= self.state.settings.max_job_id {
-            return Err(Refusal::NoJobIds);
-        }
+        self.find_job_ids(submit.components.len() as u32 + 1)?;
         submit.components.iter_mut().map(|spec| self.admit_component(&submit.owner, spec)).collect()
     }
 

@@ -84,9 +84,11 @@ pub(crate) struct Derived {
     /// Jobs by [`Job::gpu_wait_due`].
     pub(crate) gpu_waits: OrdSet<(TimeMs, JobId)>,
     /// Jobs that are not over, by user and name.
-    named: OrdSet<(NameKey, Placed, JobId)>,
+    named: OrdSet<(NameKey, Placed, IdOrder)>,
     /// Jobs with a `singleton` dependency, by user and name.
-    singletons: OrdSet<(NameKey, JobId)>,
+    singletons: OrdSet<(NameKey, IdOrder)>,
+    /// The ids of components and of resumed jobs, each with a job that names it.
+    relatives: OrdSet<(JobId, JobId)>,
     /// The number of each licence that is in use.
     pub(crate) licenses_taken: OrdMap<String, u64>,
     /// The usage that counts against the limits of accounting.
@@ -234,35 +236,47 @@ impl State {
     /// Tasks of the same array do not count.
     pub(crate) fn name_is_free_for(&self, job: &Job) -> bool {
         let key = NameKey::of(job);
-        let running = self.derived.named.range((key, Placed::Yes, JobId(0))..=(key, Placed::Yes, JobId(u32::MAX)));
-        let earlier = self.derived.named.range((key, Placed::No, JobId(0))..(key, Placed::No, job.id));
-        let mut others = running.chain(earlier).filter_map(|(_, _, id)| self.jobs.get(id));
+        let running = self.derived.named.range((key, Placed::Yes, FIRST_ID)..=(key, Placed::Yes, LAST_ID));
+        let earlier = self.derived.named.range((key, Placed::No, FIRST_ID)..(key, Placed::No, (job.id_round, job.id)));
+        let mut others = running.chain(earlier).filter_map(|(_, _, (_, id))| self.jobs.get(id));
         !others.any(|other| other.id != job.id && other.spec.name == job.spec.name && !in_same_array(other, job))
     }
 
     /// Returns the `singleton` jobs that may be waiting for this job's name, in the order of their ids.
     pub(crate) fn singletons_named(&self, job: &Job) -> impl Iterator<Item = JobId> {
         let key = NameKey::of(job);
-        self.derived.singletons.range((key, JobId(0))..=(key, JobId(u32::MAX))).map(|(_, id)| *id)
+        self.derived.singletons.range((key, FIRST_ID)..=(key, LAST_ID)).map(|(_, (_, id))| *id)
+    }
+
+    /// Returns whether a job waits for this id, continues its training, or is one of its tasks or components.
+    pub(crate) fn is_named_by_other_job(&self, id: JobId) -> bool {
+        let Derived { dependents, relatives, array_tasks, .. } = &self.derived;
+        [dependents, relatives].iter().any(|index| index.get_next(&(id, JobId(0))).is_some_and(|key| key.0 == id))
+            || array_tasks.get_next(&(id, 0, JobId(0))).is_some_and(|key| key.0 == id)
     }
 
     /// Returns the jobs of a user that hold resources.
     pub(crate) fn running_jobs_of_user(&self, uid: u32) -> impl Iterator<Item = &Shared<Job>> {
         let running = self.names_of_user(uid).filter(|(_, placed, _)| *placed == Placed::Yes);
-        running.filter_map(|(_, _, id)| self.job(*id))
+        running.filter_map(|(_, _, (_, id))| self.job(*id))
     }
 
     /// Returns the jobs of a user that wait or hold resources.
     pub(crate) fn open_jobs_of_user(&self, uid: u32) -> impl Iterator<Item = &Shared<Job>> {
-        self.names_of_user(uid).filter_map(|(_, _, id)| self.job(*id))
+        self.names_of_user(uid).filter_map(|(_, _, (_, id))| self.job(*id))
     }
 
-    fn names_of_user(&self, uid: u32) -> impl Iterator<Item = &(NameKey, Placed, JobId)> {
-        let first = (NameKey { uid, hash: 0 }, Placed::Yes, JobId(0));
-        let last = (NameKey { uid, hash: u64::MAX }, Placed::No, JobId(u32::MAX));
+    fn names_of_user(&self, uid: u32) -> impl Iterator<Item = &(NameKey, Placed, IdOrder)> {
+        let first = (NameKey { uid, hash: 0 }, Placed::Yes, FIRST_ID);
+        let last = (NameKey { uid, hash: u64::MAX }, Placed::No, LAST_ID);
         self.derived.named.range(first..=last)
     }
 }
+
+/// Sorts job ids in the order in which they were assigned.
+type IdOrder = (Option<u16>, JobId);
+const FIRST_ID: IdOrder = (None, JobId(0));
+const LAST_ID: IdOrder = (Some(u16::MAX), JobId(u32::MAX));
 
 /// Whether a job is added to the indexes or removed from them.
 #[derive(Clone, Copy)]
@@ -291,9 +305,13 @@ impl Derived {
     /// Adds or removes a job's keys and counts. One function does both, so that the two cannot disagree.
     fn update(&mut self, job: &Job, op: IndexOp, version: u16) {
         let id = job.id;
+        let components = job.het.iter().flat_map(|het| (0..het.size).map(|offset| JobId(het.leader.0 + offset)));
+        for relative in components.chain(job.spec.resume.iter().flat_map(|resumed| [resumed.job, resumed.origin])) {
+            op.on_key(&mut self.relatives, (relative, id));
+        }
         if !job.is_over() {
             let placed = if job.holds_resources() { Placed::Yes } else { Placed::No };
-            op.on_key(&mut self.named, (NameKey::of(job), placed, id));
+            op.on_key(&mut self.named, (NameKey::of(job), placed, (job.id_round, id)));
             if let Some(home) = job.home {
                 op.on_key(&mut self.homebound, (home, id));
             }
@@ -368,7 +386,7 @@ impl Derived {
             op.on_key(&mut self.delays, (due, job.id));
         }
         if dependency.has_singleton() {
-            op.on_key(&mut self.singletons, (NameKey::of(job), job.id));
+            op.on_key(&mut self.singletons, (NameKey::of(job), (job.id_round, job.id)));
         }
     }
 

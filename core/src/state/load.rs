@@ -100,6 +100,7 @@ impl State {
             | Table::Record
             | Table::RecordByArray
             | Table::RecordByTime
+            | Table::RecordLongStay
             | Table::RecordByUser
             | Table::RecordFailure
             | Table::RecordBlob => {}

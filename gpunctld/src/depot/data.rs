@@ -189,7 +189,9 @@ impl BlobStore {
                 fs::remove_file(partial_path)?;
                 return Err(damaged());
             }
-            return Ok(in_folder(&path, || fs::rename(&partial_path, &path))?);
+            in_folder(&path, || fs::rename(&partial_path, &path))?;
+            self.note_write(&path);
+            return Ok(());
         }
         // The file is small, or another connection is sending it too.
         if content.offset > 0 {
@@ -199,7 +201,9 @@ impl BlobStore {
         if received != expected {
             return Err(damaged());
         }
-        Ok(new.keep(&path)?)
+        new.keep(&path)?;
+        self.note_write(&path);
+        Ok(())
     }
 }
 

@@ -98,7 +98,9 @@ pub fn remember(
     }
     // The depot's copy notices a change by the size.
     new.resize(new.len().max(old.len() + 1), 0);
-    file::replace(&file, &new, 0o600)
+    file::replace(&file, &new, 0o600)?;
+    store.note_write(&file);
+    Ok(())
 }
 
 /// Returns the paths in a folder that jobs have returned, and the folders above them. The entries have only paths.

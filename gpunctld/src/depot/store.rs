@@ -68,6 +68,8 @@ pub struct BlobStore {
     /// A file with an earlier time may have been through a power cut.
     opened: SystemTime,
     user_locks: Mutex<BTreeMap<u32, Arc<Mutex<()>>>>,
+    /// The number of calls of [`Self::note_write`], by user.
+    writes: Mutex<BTreeMap<u32, u64>>,
 }
 
 /// A file that is being written. It is removed unless it is [kept](NewFile::keep).
@@ -168,6 +170,7 @@ impl BlobStore {
             recall: Recall::default(),
             opened: SystemTime::now(),
             user_locks: Mutex::default(),
+            writes: Mutex::default(),
         }
     }
 
@@ -191,6 +194,18 @@ impl BlobStore {
 
     pub fn user(&self, uid: u32) -> PathBuf {
         self.root.join(format!("users/{uid}"))
+    }
+
+    /// Has the depot's copy look at the folders of the user whose file this is. Call it after the file is written.
+    pub(super) fn note_write(&self, path: &Path) {
+        let user = path.strip_prefix(self.root.join("users")).ok().and_then(|below| below.iter().next());
+        if let Some(uid) = user.and_then(|name| name.to_str()?.parse().ok()) {
+            *self.writes.lock().entry(uid).or_default() += 1;
+        }
+    }
+
+    pub(super) fn write_count(&self, uid: u32) -> u64 {
+        self.writes.lock().get(&uid).copied().unwrap_or(0)
     }
 
     /// Returns the path of a file that a user has sent, after fetching it if only the depot's copy has it.

@@ -93,6 +93,7 @@ fn find_old(
             last_uses: Vec::new(),
             array: job.array_id(),
             step_places,
+            id_round: job.id_round,
         });
         total_step_places += step_places;
         if total_step_places >= FORGET_STEPS_MAX {
@@ -136,7 +137,7 @@ fn is_used_outside(mirror: &dyn MirrorRead, digest: &Digest, batch: &BTreeSet<Re
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::{sync::Arc, time::Instant};
 
     use gpun_core::{
@@ -168,7 +169,7 @@ mod tests {
     }
 
     /// Returns the commands that give a cluster one node and make it move ended jobs into the history at once.
-    fn setup_commands(history_days: Option<u32>) -> Vec<Command> {
+    pub fn setup_commands(history_days: Option<u32>) -> Vec<Command> {
         let settings = Settings { min_job_age_s: 0, history_days, ..Settings::default() };
         let inventory = Inventory { cpus: 4, memory: MemoryMib(1000), ..Inventory::default() };
         vec![
@@ -178,7 +179,7 @@ mod tests {
     }
 
     /// Returns the commands that submit a held job and cancel it. All such jobs share their three blobs.
-    fn submit_and_cancel(number: u32) -> [Command; 2] {
+    pub fn submit_and_cancel(number: u32) -> [Command; 2] {
         let blob = |byte: u8| Blob { digest: Digest([byte; 32]), bytes: vec![byte] };
         let submit = Submit {
             request: gpun_core::RequestId(u128::from(number).to_be_bytes()),

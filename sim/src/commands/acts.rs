@@ -40,12 +40,12 @@ impl Draw<'_> {
             3 UpdatePartition => Act::UpdatePartition { name: self.name(PARTITIONS), change: partition_change() },
             1 CreatePartition => Act::CreatePartition { name: self.name(PARTITIONS), change: partition_change() },
             1 DeletePartition => Act::DeletePartition { name: self.name(["side"]) },
-            2 CreateReservation => Act::CreateReservation(Box::new(self.reservation())),
-            1 UpdateReservation => Act::UpdateReservation {
+            4 CreateReservation => Act::CreateReservation(Box::new(self.reservation())),
+            4 UpdateReservation => Act::UpdateReservation {
                 name: self.name(RESERVATIONS),
                 change: Box::new(self.reservation_change()),
             },
-            1 DeleteReservation => Act::DeleteReservation { name: self.name(RESERVATIONS) },
+            2 DeleteReservation => Act::DeleteReservation { name: self.name(RESERVATIONS) },
             1 Invite => Act::Invite { secret: self.digest(), role: role(), valid_s: self.below(9000) },
             1 Admit => Act::Admit { name: self.name(NODES), role: role(), key: self.digest() },
             1 Dismiss => Act::Dismiss { name: self.name(NODES) },

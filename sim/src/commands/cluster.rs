@@ -26,6 +26,7 @@ impl Draw<'_> {
             def_mem_per_cpu: Some(MemoryMib(100)),
             operators: self.list(10, || self.uid()),
             launch_faults_max: 2,
+            max_job_id: if self.percent(30) { 25 } else { Settings::default().max_job_id },
             licenses: self.maybe(80, || License { name: "matlab".to_owned(), total: 3 }).into_iter().collect(),
             enforce: Enforce {
                 associations: self.percent(20),
@@ -126,18 +127,19 @@ impl Draw<'_> {
     }
 
     pub(super) fn reservation(&self) -> Reservation {
-        let (users, uids) = self.list(80, || (self.user(), self.uid())).into_iter().unzip();
+        let (users, uids) = self.list(95, || (self.user(), self.uid())).into_iter().unzip();
+        let start = self.moment();
         Reservation {
             name: self.name(RESERVATIONS),
-            start: self.moment(),
-            end: self.moment(),
+            start,
+            end: if self.percent(80) { start.plus_s(3600) } else { self.moment() },
             nodes: self.list(80, || self.name(NODES)),
             users,
             uids,
             accounts: self.list(20, || self.name(ACCOUNTS)),
             flags: self
                 .list(70, || self.one_of([ReservationFlag::Maint, ReservationFlag::Daily, ReservationFlag::Flex])),
-            node_count: self.maybe(30, || self.count()),
+            node_count: self.maybe(10, || self.count()),
             ..Reservation::default()
         }
     }

@@ -220,5 +220,6 @@ fn deletion_of(job: &Job) -> RecordDeletion {
         last_uses: vec![job.script],
         array: job.array_id(),
         step_places: 1,
+        id_round: job.id_round,
     }
 }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use super::{Copier, POLL_INTERVAL, mark::Mark, pass::UserMemory, remote::Remote};
 use crate::{depot::Depot, log::propose::clock_now};
 
-/// The time between two passes over a user's files.
+/// The time between two passes over the files of a user who writes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many users' files are copied at once.
@@ -37,6 +37,8 @@ struct QueuedUser {
     memory: UserMemory,
     due: Instant,
     pruned: Option<Instant>,
+    /// The store's count of the user's writes before the last whole pass.
+    copied_writes: Option<u64>,
 }
 
 #[derive(Default)]
@@ -151,7 +153,8 @@ impl<'a> CopySession<'a> {
         let mut progress = self.progress.lock();
         for uid in self.depot.store.users() {
             progress.entry(uid).or_insert_with(|| {
-                let user = QueuedUser { memory: UserMemory::new(uid), due: Instant::now(), pruned: None };
+                let user =
+                    QueuedUser { memory: UserMemory::new(uid), due: Instant::now(), pruned: None, copied_writes: None };
                 self.queue.lock().push_front(user);
                 UserProgress { complete: listed, problem: None }
             });
@@ -190,12 +193,16 @@ impl<'a> CopySession<'a> {
     /// Copies what is new of a user, and prunes if that is due.
     fn visit(&self, user: &mut QueuedUser) -> io::Result<()> {
         let begun = clock_now();
+        let writes = Some(self.depot.store.write_count(user.memory.uid));
+        let is_pruning_due = user.pruned.is_none_or(|pruned| pruned.elapsed() > PRUNE_INTERVAL);
+        let needs_pass = writes != user.copied_writes || is_pruning_due;
         // After a pass that has left a record out, the copy's older record still needs its files.
-        if !self.copy_user(&mut user.memory)? {
+        if needs_pass && !self.copy_user(&mut user.memory)? {
             return Ok(());
         }
+        user.copied_writes = writes;
         self.progress.lock().entry(user.memory.uid).or_default().complete = Some(begun);
-        if user.pruned.is_none_or(|pruned| pruned.elapsed() > PRUNE_INTERVAL) {
+        if is_pruning_due {
             user.pruned = Some(Instant::now());
             self.prune_user(&mut user.memory)?;
         }

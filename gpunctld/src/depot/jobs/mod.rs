@@ -209,7 +209,9 @@ impl JobFiles {
     /// Writes the record, and returns when it is on disk.
     fn save(&self) -> io::Result<()> {
         let path = self.folder.join(RECORD_FILE);
-        in_folder(&path, || file::replace(&path, &self.record.encode_to_vec(), 0o600))
+        in_folder(&path, || file::replace(&path, &self.record.encode_to_vec(), 0o600))?;
+        self.store.note_write(&path);
+        Ok(())
     }
 
     /// Writes the record, and flushes it only if its loss would do harm. A power cut may leave an unflushed record
@@ -221,7 +223,9 @@ impl JobFiles {
             return self.save();
         }
         let path = self.folder.join(RECORD_FILE);
-        in_folder(&path, || file::replace_unsynced(&path, &record.encode_to_vec(), 0o600))
+        in_folder(&path, || file::replace_unsynced(&path, &record.encode_to_vec(), 0o600))?;
+        self.store.note_write(&path);
+        Ok(())
     }
 
     fn is_busy(&self) -> bool {

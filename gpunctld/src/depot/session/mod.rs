@@ -211,6 +211,7 @@ fn store_upload(
         Upload::File | Upload::List => folder.join(format!("files/{name}")),
     };
     new.keep(&path)?;
+    store.note_write(&path);
     Ok(StoredFile { name, path })
 }
 

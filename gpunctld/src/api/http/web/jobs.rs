@@ -36,6 +36,8 @@ use crate::{
 
 /// The explanation of a waiting job costs several plans, so it is reused for this many refreshes of a page.
 const WHY_CACHE_REFRESHES: u32 = 12;
+/// A recurring job can have 500,000 attempts in a year.
+const ATTEMPTS_READ_MAX: u32 = 1000;
 
 pub fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
     let job = &*view.job;
@@ -67,17 +69,19 @@ pub fn started_s(run: &Run) -> u64 {
 }
 
 impl Browser {
-    /// Returns the records of a job's attempts, oldest first, and the view of the last.
+    /// Returns the records of a job's latest attempts, oldest first, and the view of the last.
     pub(super) async fn find_attempts(&self, id: u32) -> Result<(Vec<AttemptRecord>, JobView), Error> {
         let request = pb::ListRecordsRequest {
             jobs: vec![encode(&JobRef { job: JobId(id), tasks: None, component: None })],
             duplicates: true,
+            latest_max: Some(ATTEMPTS_READ_MAX),
             ..Default::default()
         };
         let (_slot, records) = self.service.records(&self.caller, request).await?.records();
         // An array's id also selects its tasks, which are left out here.
         let own = records.filter(move |record| record.as_ref().ok().is_none_or(|record| record.view.job.id.0 == id));
         let mut all = blocking(move || own.collect::<Result<Vec<_>, _>>()).await??;
+        gpun_core::history::keep_last_round(&mut all, |record| &record.view.job);
         all.sort_by_key(|record| (record.end == AttemptEnd::WithJob, record.view.job.attempt));
         let view = all.last().ok_or_else(|| Error::NotFound(format!("There is no job {id}.")))?.view.clone();
         Ok((all, view))

@@ -171,9 +171,7 @@ async fn add_up_last(browser: &Browser, days: u64) -> Result<PeriodUsage, Error>
 }
 
 async fn add_up(browser: &Browser, period: Range<TimeMs>) -> Result<PeriodUsage, Error> {
-    // Later records show what became of a job that moved within the period.
-    let request =
-        pb::ListRecordsRequest { from_ms: period.start.0, until_ms: u64::MAX, duplicates: true, ..Default::default() };
+    let request = pb::ListRecordsRequest::for_report(period.clone());
     let caller = browser.caller.clone();
     let (_slot, records) = browser.service.open_records(&caller, request, Visibility::Of(caller.clone())).await?;
     let state = browser.service.view();

@@ -65,19 +65,28 @@ impl RecordFilter {
 
     /// Returns the keys of the records on disk that may match. Uses the narrowest index that the request allows: by
     /// job, by user or by time.
-    pub(super) fn stored_candidates(&self, mirror: &dyn MirrorRead) -> Result<BTreeSet<RecordKey>, Error> {
-        let since = TimeMs(self.window.as_ref().map_or(0, |window| window.from_s.saturating_mul(1000)));
+    pub(super) fn stored_candidates(
+        &self,
+        state: &State,
+        mirror: &dyn MirrorRead,
+    ) -> Result<BTreeSet<RecordKey>, Error> {
+        let (from_s, until_s) = self.window.as_ref().map_or((0, u64::MAX), |window| (window.from_s, window.until_s));
+        let end_ms = self.request.arrived_by_ms.unwrap_or(until_s.saturating_add(1).saturating_mul(1000));
+        let period = history::Period { start: TimeMs(0).plus_s(from_s), end: TimeMs(end_ms) };
         let mut keys = BTreeSet::new();
         if !self.selection.jobs.is_empty() {
             for wanted in &self.selection.jobs {
-                history::add_keys_of_job(mirror, wanted.job, &mut keys)?;
+                match self.request.latest_max {
+                    Some(most) => keys.extend(history::latest_keys(mirror, wanted.job, most)?),
+                    None => history::add_keys_of_job(mirror, wanted.job, &mut keys)?,
+                }
             }
         } else if let Some(uids) = &self.selection.uids {
             for uid in uids {
-                history::add_keys_of_user(mirror, *uid, since, &mut keys)?;
+                period.add_keys_of_user(mirror, *uid, &mut keys)?;
             }
         } else {
-            history::add_keys_since(mirror, since, &mut keys)?;
+            period.add_keys(state, mirror, &mut keys)?;
         }
         Ok(keys)
     }

@@ -9,8 +9,8 @@ use std::{
 };
 
 use gpun_core::{
-    JobId, Shared, TimeMs,
-    history::{AttemptRecord, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key},
+    JobId, Shared, State, TimeMs,
+    history::{AttemptRecord, IndexEntry, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key_in_round},
     job::Job,
     mirror::Table,
 };
@@ -80,17 +80,23 @@ pub(super) fn read_record(mirror: &dyn MirrorRead, key: RecordKey) -> Result<Opt
     Ok(mirror.get(Table::Record as u8, &key.key())?)
 }
 
+/// Returns the keys of a job's latest records, the newest first.
+pub(super) fn latest_keys(mirror: &dyn MirrorRead, job: JobId, most: u32) -> Result<Vec<RecordKey>, Error> {
+    let range = KeyRange::of_jobs(job, job);
+    let mut keys = Vec::new();
+    let take = &mut |key: &[u8], _: &[u8]| {
+        keys.extend(RecordKey::from_key(key));
+        keys.len() < most as usize
+    };
+    mirror.scan_back(Table::Record as u8, Bound::Included(&range.first), Bound::Included(&range.last), take)?;
+    Ok(keys)
+}
+
 /// Returns a job as its most recent record shows it.
 pub fn last_recorded_job(mirror: &dyn MirrorRead, job: JobId) -> Result<Option<Shared<Job>>, Error> {
-    let range = KeyRange::of_jobs(job, job);
-    let mut found = None;
-    let take_first = &mut |_: &[u8], value: &[u8]| {
-        found = Some(decode::<AttemptRecord>(value));
-        false
-    };
-    mirror.scan_back(Table::Record as u8, Bound::Included(&range.first), Bound::Included(&range.last), take_first)?;
-    let record = found.transpose().map_err(damaged_record)?;
-    Ok(record.map(|record| record.view.job))
+    let Some(key) = latest_keys(mirror, job, 1)?.pop() else { return Ok(None) };
+    let record = read_record(mirror, key)?.map(|bytes| decode::<AttemptRecord>(&bytes));
+    Ok(record.transpose().map_err(damaged_record)?.map(|record| record.view.job))
 }
 
 /// Adds the stored steps of a job's attempt to `steps`. They replace entries with the same id.
@@ -100,8 +106,8 @@ pub(super) fn add_steps(
     steps: &mut BTreeMap<StepId, StepRecord>,
 ) -> Result<(), Error> {
     let range = KeyRange {
-        first: step_key(job.id, job.restarts, 0).to_vec(),
-        last: step_key(job.id, job.restarts, STEPS_KEPT - 1).to_vec(),
+        first: step_key_in_round(job.id_round, job.id, job.restarts, 0).to_vec(),
+        last: step_key_in_round(job.id_round, job.id, job.restarts, STEPS_KEPT - 1).to_vec(),
     };
     let mut result = Ok(());
     range.scan(mirror, Table::StepRecord, |_, value| match decode::<StepRecord>(value) {
@@ -124,44 +130,50 @@ pub(super) fn add_keys_of_job(
     job: JobId,
     keys: &mut BTreeSet<RecordKey>,
 ) -> Result<(), Error> {
-    let mut components = 0;
-    KeyRange::of_jobs(job, job).scan(mirror, Table::Record, |key, value| {
-        keys.extend(RecordKey::from_key(key));
-        if let Ok(record) = decode::<AttemptRecord>(value)
-            && let Some(het) = record.view.job.het
-            && het.leader == job
-        {
-            components = het.size.max(components);
-        }
-        ControlFlow::Continue(())
-    })?;
+    let het = last_recorded_job(mirror, job)?.and_then(|recorded| recorded.het).filter(|het| het.leader == job);
     // The components have the ids that follow their leader's.
-    if components > 1 {
-        let first = JobId(job.0.saturating_add(1));
-        let last = JobId(job.0.saturating_add(components - 1));
-        KeyRange::of_jobs(first, last).collect_keys(mirror, Table::Record, RecordKey::from_key, keys)?;
-    }
+    let last = JobId(job.0.saturating_add(het.map_or(0, |het| het.size - 1)));
+    KeyRange::of_jobs(job, last).collect_keys(mirror, Table::Record, RecordKey::from_key, keys)?;
     let tasks = KeyRange::in_index(&job.key(), &[0; KEY_BYTES]);
     tasks.collect_keys(mirror, Table::RecordByArray, |key| RecordKey::from_key(key.get(ID_BYTES..)?), keys)
 }
 
-/// Adds the keys of a user's records that ended at `since` or later.
-pub(super) fn add_keys_of_user(
-    mirror: &dyn MirrorRead,
-    uid: u32,
-    since: TimeMs,
-    keys: &mut BTreeSet<RecordKey>,
-) -> Result<(), Error> {
-    let range = KeyRange::in_index(&uid.to_be_bytes(), &since.key());
-    range.collect_keys(mirror, Table::RecordByUser, |key| RecordKey::from_time_key(key.get(ID_BYTES..)?), keys)
+/// Selects the records that ended at `start` or later, of jobs that arrived by `end`.
+pub(super) struct Period {
+    pub start: TimeMs,
+    pub end: TimeMs,
 }
 
-/// Adds the keys of all records that ended at `since` or later.
-pub(super) fn add_keys_since(
-    mirror: &dyn MirrorRead,
-    since: TimeMs,
-    keys: &mut BTreeSet<RecordKey>,
-) -> Result<(), Error> {
-    let range = KeyRange { first: since.key().to_vec(), last: vec![0xff; KEY_BYTES] };
-    range.collect_keys(mirror, Table::RecordByTime, RecordKey::from_time_key, keys)
+impl Period {
+    pub(super) fn add_keys_of_user(
+        &self,
+        mirror: &dyn MirrorRead,
+        uid: u32,
+        keys: &mut BTreeSet<RecordKey>,
+    ) -> Result<(), Error> {
+        let range = KeyRange::in_index(&uid.to_be_bytes(), &self.start.key());
+        range.scan(mirror, Table::RecordByUser, |key, entry| self.add_key(&key[ID_BYTES..], entry, keys))
+    }
+
+    pub(super) fn add_keys(
+        &self,
+        state: &State,
+        mirror: &dyn MirrorRead,
+        keys: &mut BTreeSet<RecordKey>,
+    ) -> Result<(), Error> {
+        let border = state.only_long_stays_after(self.end).max(self.start);
+        for (table, first, last) in
+            [(Table::RecordByTime, self.start, border), (Table::RecordLongStay, border, TimeMs(u64::MAX))]
+        {
+            let range = KeyRange { first: first.key().to_vec(), last: [last.key(), [0xff; 8]].concat() };
+            range.scan(mirror, table, |key, entry| self.add_key(key, entry, keys))?;
+        }
+        Ok(())
+    }
+
+    fn add_key(&self, time_key: &[u8], entry: &[u8], keys: &mut BTreeSet<RecordKey>) -> ControlFlow<()> {
+        let came_later = || decode::<IndexEntry>(entry).is_ok_and(|entry| entry.submitted > self.end);
+        keys.extend(RecordKey::from_time_key(time_key).filter(|key| key.ended <= self.end || !came_later()));
+        ControlFlow::Continue(())
+    }
 }

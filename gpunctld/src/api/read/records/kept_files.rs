@@ -34,7 +34,8 @@ pub(super) fn update_kept_files(
         decode::<LateFailure>(&bytes).map_err(damaged_record)?.correct(recorded.make_mut());
     } else {
         // A job stays in the state while it has such files.
-        let current = state.job(recorded.id).filter(|job| job.attempt == recorded.attempt);
+        let current =
+            state.job(recorded.id).filter(|job| job.id_round == recorded.id_round && job.attempt == recorded.attempt);
         recorded.make_mut().undelivered = current.and_then(|job| job.undelivered.clone());
     }
     Ok(())

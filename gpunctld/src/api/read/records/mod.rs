@@ -7,6 +7,8 @@
 mod filter;
 mod history;
 mod kept_files;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, sync::Arc, vec};
 
@@ -162,7 +164,7 @@ impl RecordListing {
         filter: &RecordFilter,
         mut visit: impl FnMut(&AttemptRecord, RecordLocation),
     ) -> Result<(), Error> {
-        for key in filter.stored_candidates(&*self.mirror)? {
+        for key in filter.stored_candidates(&self.state, &*self.mirror)? {
             let Some(bytes) = history::read_record(&*self.mirror, key)? else { continue };
             let mut record: AttemptRecord = decode(&bytes).map_err(damaged_record)?;
             let job = &record.view.job;
