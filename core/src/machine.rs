@@ -102,9 +102,19 @@ pub struct Machines {
     /// The revoked tokens that have not expired, by their user's name.
     #[cbor(n(5), default, skip_if = "BTreeMap::is_empty")]
     pub(crate) revoked_tokens: BTreeMap<String, BTreeSet<LoginId>>,
+    /// Replaces `other_users` from [`crate::version::SOUND_REPLICAS`] on. It also has the name that was refused, so
+    /// that a former user's jobs close no node to the person who has the uid now.
+    #[cbor(n(6), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) refused_names: BTreeMap<u32, BTreeMap<String, Vec<NodeId>>>,
 }
 
 impl Machines {
+    /// Returns the nodes on which the owner's uid has another name, in ascending order.
+    pub fn closed_to_owner(&self, owner: &crate::job::Owner) -> &[NodeId] {
+        let by_name = self.refused_names.get(&owner.uid).and_then(|names| names.get(&owner.user));
+        by_name.map_or(self.closed_to(owner.uid), Vec::as_slice)
+    }
+
     /// Returns the nodes that take no job of `uid` because it belongs to another person there, in ascending order.
     pub fn closed_to(&self, uid: u32) -> &[NodeId] {
         self.other_users.get(&uid).map_or(&[], Vec::as_slice)

@@ -53,6 +53,7 @@ fn a_bar_closes_every_way_in_and_loses_no_job() {
     assert!(alice.run("squeue").err.contains("barred"));
     assert_safe_eq!(cluster.state(running), "SUSPENDED");
     cluster.wait("the other job is held", || cluster.field(waiting, "%r").filter(|reason| reason == "JobHeldAdmin"));
+    assert!(cluster.sh(User::Root, &format!("gpun why {running}")).contains("gpun bar --lift alice"));
 
     assert!(cluster.sh(User::Root, "gpun bar --lift alice").contains("1 job was resumed"));
     assert_eq!(ways_in(), [true; 5]);
@@ -68,4 +69,32 @@ fn a_bar_closes_every_way_in_and_loses_no_job() {
     cluster.start();
     cluster.wait("the other token is accepted", || is_token_accepted(&other_token).then_some(()));
     assert_safe!(!is_token_accepted(&token));
+}
+
+#[test]
+fn a_former_users_job_closes_no_node_to_a_newcomer_with_her_id() {
+    let cluster = start_cluster("");
+    let account = Account::new(&cluster, "olga", 61001);
+    let submit = || account.sh("sbatch --parsable -H --wrap true").trim().parse::<u32>().unwrap();
+    let left_behind = submit();
+    cluster.sh(User::Root, &format!("sed -i s/^olga:/newt:/ /etc/passwd && scontrol release {left_behind}"));
+    cluster.wait("the node refuses olga", || cluster.field(left_behind, "%r").filter(|why| why == "BadConstraints"));
+    let job =
+        cluster.wait("newt is known", || Some(submit()).filter(|job| cluster.field(*job, "%u").unwrap() == "newt"));
+    account.sh(&format!("scontrol release {job}"));
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+}
+
+#[test]
+fn an_srun_waits_out_a_bar_and_a_restart_of_the_controller() {
+    let cluster = start_cluster("");
+    let alice = Account::new(&cluster, "alice", 61001);
+    alice.sh("srun -H echo hello >out 2>&1 </dev/null &");
+    cluster.wait("srun waits", || alice.run("cat out").out.contains("queued").then_some(()));
+    cluster.sh(User::Root, "gpun bar alice && scontrol release 1");
+    cluster.kill("ctl.pid");
+    cluster.start();
+    cluster.wait("the job is held", || cluster.field(1, "%r").filter(|reason| reason == "JobHeldAdmin"));
+    cluster.sh(User::Root, "gpun bar --lift alice");
+    assert_eq!(cluster.wait_over(1), "COMPLETED", "{}", alice.sh("cat out"));
 }

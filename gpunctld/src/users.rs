@@ -13,8 +13,8 @@ use std::{
 use gpun_core::{TimeMs, job::Owner};
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
-/// How long a cached owner is used. The time is short, because group memberships change.
-const CACHE_LIFETIME: Duration = Duration::from_secs(30);
+/// How long a cached owner is used. The time is short, because a job keeps the name and the groups that it gets.
+const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// The home of users whom the directory does not know.
 const FALLBACK_HOME: &str = "/";
 

@@ -78,7 +78,7 @@ impl<'a> ResourceRequest<'a> {
             node_list,
             choice,
             exclude: &spec.exclude,
-            other_user: state.machines().closed_to(job.owner.uid),
+            other_user: state.machines().closed_to_owner(&job.owner),
             failed_on: &[],
             short_on: job.short_nodes(now),
             closed: 0,

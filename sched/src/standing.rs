@@ -16,9 +16,6 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
         let reason = if job.reason == Reason::None { by } else { job.reason };
         return Some(Verdict::of(reason));
     }
-    if state.is_barred(job.owner.uid) {
-        return Some(Verdict::of(Reason::HeldAdmin));
-    }
     if let Some(dependency) = &job.dependency {
         let reason = if dependency.is_lost() { Reason::DependencyNeverSatisfied } else { Reason::Dependency };
         return Some(Verdict::of(reason));
@@ -36,8 +33,11 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
     Some(Verdict::of(first.unwrap_or(Reason::PartitionDown)))
 }
 
-/// Returns the reasons of [`of_job`] that are checked after the partition: the deadline and the limits.
+/// Returns the reasons of [`of_job`] that are checked after the partition: a bar, the deadline and the limits.
 pub(crate) fn of_job_itself(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
+    if state.is_barred(job.owner.uid) {
+        return Some(Verdict::of(Reason::HeldAdmin));
+    }
     if job.deadline_due_under(state.entry_version()).is_some_and(|due| due < now) {
         return Some(Verdict::of(Reason::DeadLine));
     }

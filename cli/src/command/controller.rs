@@ -154,7 +154,8 @@ fn list(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     for row in &rows {
         out.line(&row.to_line());
     }
-    for row in &rows {
+    // The table already shows who does not answer.
+    for row in rows.iter().filter(|row| row.contact.is_some_and(|contact| contact.answers)) {
         if let Some(problem) = &row.problem {
             complain(&format!("controller {}: {problem}", row.member.id));
         }

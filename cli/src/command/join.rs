@@ -208,7 +208,10 @@ fn parse_invitation(text: &str) -> anyhow::Result<(InvitationKind, Invitation)> 
 /// Checks that `dir` has no cluster of its own, and that a machine that is configured to be apart stays so.
 fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
     if dir.join(CLUSTER_KEY_FILE).exists() || dir.join(cluster::CONFIG_FILE).exists() {
-        bail!("{} already holds a cluster: choose another folder with --dir", dir.display());
+        bail!(
+            "{} already holds a cluster: choose another folder with --dir. If that cluster was restored elsewhere, run `gpun up` here first",
+            dir.display()
+        );
     }
     if folder::is_apart(dir) && kind != InvitationKind::Apart {
         bail!("{} has `apart = true`: ask for an invitation from `gpun invite --apart`", folder::MACHINE_FILE);

@@ -57,6 +57,7 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
     let (database_copy, copied) = if is_leader_local {
         (PathBuf::from(client.backup(&pb::BackupRequest {})?.folder), Ok(()))
     } else {
+        ensure!(nix::unistd::geteuid().is_root(), "only root can make a backup: run the same command with `sudo`");
         ensure!(
             dir.join(CLUSTER_KEY_FILE).exists(),
             "a backup needs the cluster's key: make it on a controller's machine"
@@ -180,6 +181,7 @@ pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     out.line(&format!(
         "It has one controller, number {number}. Stop all of the cluster's other controllers before you start it."
     ));
+    out.line("Rights are as they were at the backup: repeat later bars, revocations and removals of machines.");
     out.line(&format!(
         "The backup has none of the depot's files. Workspaces, data and images are sent again. Unless the depot still \
          has its folder, or its `copy` in [depot] of gpunion.toml, it lacks {ONLY_IN_DEPOT}."

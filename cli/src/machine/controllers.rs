@@ -201,6 +201,7 @@ pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
 /// Makes a controller the leader, and returns the exit status.
 pub(crate) fn lead(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     let id = parse_number(number)?;
+    ensure!(nix::unistd::geteuid().is_root(), "only root can choose the leader: run the same command with `sudo`");
     call_any_controller(&cluster::dir(), |client| client.hand_over(&pb::HandOverRequest { id }))?;
     out.line(&format!("controller {id} is the leader"));
     Ok(0)

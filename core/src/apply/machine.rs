@@ -72,19 +72,31 @@ impl Applier<'_> {
     }
 
     /// Keeps a user's jobs off a node on which the user's id belongs to another person.
-    pub(super) fn close_node_to_user(&mut self, node: NodeId, uid: u32) {
-        if let Err(index) = self.state.machines.closed_to(uid).binary_search(&node) {
-            self.state.machines.make_mut().other_users.entry(uid).or_default().insert(index, node);
+    pub(super) fn close_node_to_user(&mut self, node: NodeId, owner: &crate::job::Owner) {
+        let machines = self.state.machines.make_mut();
+        let nodes = if self.version >= crate::version::SOUND_REPLICAS {
+            machines.refused_names.entry(owner.uid).or_default().entry(owner.user.clone()).or_default()
+        } else {
+            machines.other_users.entry(owner.uid).or_default()
+        };
+        if let Err(index) = nodes.binary_search(&node) {
+            nodes.insert(index, node);
             self.dirty.machines = true;
         }
     }
 
     /// Forgets to whom a node was closed. This is done when it registers, since its user accounts may have changed.
     pub(super) fn open_node_to_all_users(&mut self, node: NodeId) {
-        if self.state.machines.other_users.values().any(|nodes| nodes.contains(&node)) {
-            self.state.machines.make_mut().other_users.retain(|_, nodes| {
+        if !self.state.machines.other_users.is_empty() || !self.state.machines.refused_names.is_empty() {
+            let has_others = |nodes: &mut Vec<NodeId>| {
                 nodes.retain(|closed| *closed != node);
                 !nodes.is_empty()
+            };
+            let machines = self.state.machines.make_mut();
+            machines.other_users.retain(|_, nodes| has_others(nodes));
+            machines.refused_names.retain(|_, names| {
+                names.retain(|_, nodes| has_others(nodes));
+                !names.is_empty()
             });
             self.dirty.machines = true;
         }

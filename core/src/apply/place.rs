@@ -227,7 +227,7 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
     for (index, alloc) in placement.allocs.iter().enumerate() {
         let node = state.node(alloc.node).ok_or(Refusal::UnknownNode)?;
         let is_repeated = placement.allocs[..index].iter().any(|other| other.node == alloc.node);
-        let is_closed = state.machines().closed_to(job.owner.uid).contains(&node.id)
+        let is_closed = state.machines().closed_to_owner(&job.owner).contains(&node.id)
             || state.bar(&node.inventory, job, state.now()).is_some();
         if is_repeated || !partition.has_node(&node.name) || is_closed || !is_free_on(job, node, alloc) {
             return stale("a node changed");

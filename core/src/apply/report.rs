@@ -328,7 +328,7 @@ impl Applier<'_> {
         let ends_all_parts = !self.nodes_report_parts();
         let Some(job) = self.state.jobs.get(&id).cloned() else { return };
         if ended.how == EndKind::OtherUser {
-            self.close_node_to_user(node, job.owner.uid);
+            self.close_node_to_user(node, &job.owner);
         }
         for alloc in job.run.iter().flat_map(|run| &run.allocs) {
             if ends_all_parts || alloc.node == node {

@@ -93,7 +93,8 @@ pub fn authorize(state: &State, caller: &Caller, call: Call, subject: Subject<'_
     if caller.machine().is_some_and(|machine| !state.machines().members.contains_key(machine)) {
         return Err(Denial::RemovedMachine);
     }
-    if state.is_barred(caller.uid()) {
+    // An `srun` that waits out the bar must be able to follow a change of leader.
+    if state.is_barred(caller.uid()) && call != Call::HoldAllocation {
         return Err(Denial::Barred);
     }
     let grant = call.rights().of(caller);

@@ -256,7 +256,7 @@ impl Service {
         if self.access.settings.slurm_user.as_deref() == Some(name) {
             return Ok(Identity::ROOT);
         }
-        refuse_if_expired(name.to_owned()).await?;
+        refuse_if_expired(name.to_owned()).await.map_err(|error| Error::Unauthenticated(error.to_string()))?;
         let found = self.look_up_user(name).await?;
         found.ok_or_else(|| Error::Unauthenticated(format!("the controller does not know the user {name:.80}")))
     }

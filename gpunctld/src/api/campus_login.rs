@@ -14,7 +14,7 @@ use nix::{
 };
 use tokio::{process::Command, sync::Mutex, time::timeout};
 
-use super::{Error, access::refuse_if_expired, blocking};
+use super::{Error, blocking};
 use crate::{config::login::LoginSettings, users::UserDirectory};
 
 /// How long `[login] create` may run. oauth2-proxy waits 30 seconds for an answer.
@@ -49,7 +49,6 @@ impl CampusLogin {
         if !is_ordinary(&account, &self.settings.uids, &self.trusted_uids().await?) {
             return Err(system_account(&name));
         }
-        refuse_if_expired(name).await?;
         Ok(account)
     }
 

@@ -51,6 +51,9 @@ impl Service {
         if who.uid == 0 {
             return Ok(());
         }
+        if matches!(caller, Caller::DashboardLogin { .. }) {
+            super::access::refuse_if_expired(self.owner(who.clone()).await?.user).await?;
+        }
         if !person::is_special(&state, &who) {
             let name = self.owner(who.clone()).await?.user;
             if !person::may_need_corrections(&state, &name, who.uid) {

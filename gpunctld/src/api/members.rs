@@ -85,10 +85,10 @@ impl Service {
         let mut reply = pb::ShowContactReply::default();
         for controller in self.store.status().members {
             let id = controller.member.node_id;
+            reply.problems.extend(self.problem_of(id).map(|problem| (id, problem)));
             let Some(answer) = self.store.last_answer(id) else { continue };
             let version = version::from_announced(answer.version).into();
             reply.controllers.insert(id, pb::ControllerContact { answers: self.is_reachable(id), version });
-            reply.problems.extend(self.problem_of(id).map(|problem| (id, problem)));
         }
         let state = self.view();
         let key = self.keys.authority().public();
@@ -104,8 +104,12 @@ impl Service {
     fn problem_of(&self, id: u64) -> Option<String> {
         let rebuilt = "its state differed from the others', and was rebuilt. Please report this bug, then remove \
             state/diverged-* in its folder";
-        let impairment = self.store.impairment_of(id).map(|impairment| impairment.to_string());
-        impairment.or_else(|| self.store.was_rebuilt(id).then(|| rebuilt.to_owned()))
+        self.obstacle_to_leading(id).or_else(|| self.store.was_rebuilt(id).then(|| rebuilt.to_owned()))
+    }
+
+    fn obstacle_to_leading(&self, id: u64) -> Option<String> {
+        let silence = (!self.is_reachable(id)).then(|| "it is not responding".to_owned());
+        self.store.impairment_of(id).map(|impairment| impairment.to_string()).or(silence)
     }
 
     /// Succeeds if controller `id` is this leader.
@@ -119,8 +123,7 @@ impl Service {
         if !self.voters().any(|voter| voter == id) {
             return Err(Error::NotFound(format!("there is no controller {id}: see `gpun controller list`")));
         }
-        let silence = (!self.is_reachable(id)).then(|| "it is not responding".to_owned());
-        if let Some(why) = self.store.impairment_of(id).map(|impairment| impairment.to_string()).or(silence) {
+        if let Some(why) = self.obstacle_to_leading(id) {
             return Err(Error::Invalid(format!("controller {id} cannot lead: {why}")));
         }
         self.store.transfer_leadership(id).await?;

@@ -126,15 +126,21 @@ mod tests {
 
     #[test]
     fn a_panic_costs_one_plan_and_never_unwinds() {
+        // The test harness could not end, because it removes the panic hook in which the thread is parked.
+        if std::env::var_os("GPUN_TEST_CHILD").is_none() {
+            let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+            let status = child.arg("a_panic_costs_one_plan").env("GPUN_TEST_CHILD", "1").status().unwrap();
+            return assert_eq!(status.code(), Some(42));
+        }
         let is_made = |task: fn() -> Plan| {
             let (result, plan) = oneshot::channel();
             PlannerThread::default().run(result, task).unwrap();
             plan.blocking_recv().is_ok()
         };
-        assert!(!is_made(|| {
+        let is_first_made = is_made(|| {
             let _guard = AbortOnUnwind;
             panic!("a bug")
-        }));
-        assert!(is_made(Plan::default));
+        });
+        std::process::exit(if !is_first_made && is_made(Plan::default) { 42 } else { 1 });
     }
 }

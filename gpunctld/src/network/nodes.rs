@@ -261,7 +261,7 @@ async fn first_message<T>(
 }
 
 async fn send_event(events: &mpsc::Sender<LoopEvent>, event: LoopEvent) -> Result<(), Status> {
-    events.send(event).await.map_err(|_| Status::unavailable("the controller is stopping"))
+    events.send(event).await.map_err(|_| Status::unavailable("the controller no longer leads"))
 }
 
 fn node_left() -> Status {

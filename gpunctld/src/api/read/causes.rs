@@ -27,6 +27,9 @@ const NAMED_MAX: usize = 5;
 
 /// Returns all causes for a job, the most important first. `why` is the scheduler's account of a waiting job.
 pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
+    if !job.state.is_final() && state.is_barred(job.owner.uid) {
+        return vec![text_cause(format!("its user is barred until `gpun bar --lift {}`", job.owner.user))];
+    }
     let mut causes = why.map(|why| scheduler_causes(state, job, why)).unwrap_or_default();
     causes.extend(depot_wait(job));
     causes.extend(lasting_shortage(job));
@@ -291,7 +294,7 @@ fn barred_by_terms(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
 fn uid_conflicts(state: &State, job: &Job) -> Option<Cause> {
     let uid = job.owner.uid;
     let user = &job.owner.user;
-    let nodes = state.machines().closed_to(uid).iter().filter_map(|node| state.node(*node));
+    let nodes = state.machines().closed_to_owner(&job.owner).iter().filter_map(|node| state.node(*node));
     let names = hostlist::compress(nodes.filter(|node| !node.is_gone()).map(|node| node.name.as_str()));
     if names.is_empty() || job.state.is_final() {
         return None;

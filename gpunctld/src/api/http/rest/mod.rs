@@ -225,7 +225,11 @@ async fn admit(
 ) -> Result<(Slot, Caller, RenderContext), Error> {
     let caller = caller?;
     http.service.identify(&caller).await?;
-    let render = http.render_context(http.service.permit(&caller, Call::UseRest)?, &caller);
+    let service = http.service.permit(&caller, Call::UseRest).map_err(|error| match error {
+        Error::Denied(why) if why == gpun_core::authz::BARRED => Error::Unauthenticated(why),
+        other => other,
+    })?;
+    let render = http.render_context(service, &caller);
     Ok((http.admit(client, &caller).await?, caller, render))
 }
 
