@@ -72,5 +72,17 @@ fn place(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, submit, place);
+/// The leader does this at intervals of 30 s and 2 ms for each job.
+fn audit(criterion: &mut Criterion) {
+    const JOBS: u64 = 10_000;
+    let mut load = Load::nodes(100);
+    load.submit(JOBS);
+    let mut group = criterion.benchmark_group("apply");
+    group.sample_size(10).throughput(Throughput::Elements(JOBS)).bench_function("audit", |bencher| {
+        bencher.iter(|| (load.state.check(), load.state.holds_for_broken_jobs(), load.state.fingerprint()));
+    });
+    group.finish();
+}
+
+criterion_group!(benches, submit, place, audit);
 criterion_main!(benches);

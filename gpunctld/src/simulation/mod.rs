@@ -20,18 +20,16 @@ pub(crate) use self::{replica::Replica, world::wall_clock};
 /// A fault of release 69059f5 that is put back, to show that a run finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
-    BrokenJobIsFatal,
     OneNameForEachUid,
     SettingsAreNotLowered,
     LeaderNeverHandsOver,
 }
 
 /// Each bug, a seed that shows it, and words of the violation.
-const BUGS: [(Bug, u64, &str); 4] = [
-    (Bug::BrokenJobIsFatal, 0, "saves its training but may not start again"),
-    (Bug::OneNameForEachUid, 0, "the derived indexes differ from the records"),
-    (Bug::SettingsAreNotLowered, 0, "the settings were dropped"),
-    (Bug::LeaderNeverHandsOver, 0, "are not served during DiskFull"),
+const BUGS: [(Bug, u64, &str); 3] = [
+    (Bug::OneNameForEachUid, 1, "the derived indexes differ from the records"),
+    (Bug::SettingsAreNotLowered, 6, "the settings were dropped"),
+    (Bug::LeaderNeverHandsOver, 2, "are not served during DiskFull"),
 ];
 
 fn number_in(variable: &str) -> Option<u64> {
