@@ -172,8 +172,12 @@ fn up_with_node_disk(mib: u32) -> Cluster {
 /// Fills the disk of `n1` until only this much is free, and returns the file that does so.
 fn fill_node_disk(cluster: &Cluster, free_mib: u64) -> PathBuf {
     let ballast = cluster.dir().join("nodes/n1/ballast");
-    let free = size_and_free(ballast.parent().unwrap()).1;
-    cluster.sh(User::Root, &format!("fallocate -l {} {ballast:?}", free - free_mib * MIB));
+    // The node may write between the measurement and the allocation.
+    cluster.wait("the disk is filled", || {
+        let file = fs::File::create(&ballast).unwrap();
+        let bytes = size_and_free(ballast.parent().unwrap()).1 - free_mib * MIB;
+        nix::fcntl::posix_fallocate(file, 0, bytes.cast_signed()).ok()
+    });
     ballast
 }
 
@@ -289,7 +293,12 @@ fn a_job_is_warned_of_a_disk_that_filled_before_its_pause() {
     let cluster = up_with_node_disk(400);
     let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", "touch /tmp/a ready; sleep 1000"]);
     cluster.wait("the job runs", || cluster.read_if("ready"));
+    // The daemon might otherwise pause the job before the disk is quite full.
+    let daemon = fs::read_to_string(cluster.dir().join("nodes/n1/gpund.pid")).unwrap();
+    let daemon = daemon.split_whitespace().next().unwrap();
+    cluster.sh(User::Root, &format!("kill -STOP {daemon}"));
     let ballast = fill_node_disk(&cluster, 0);
+    cluster.sh(User::Root, &format!("kill -CONT {daemon}"));
     cluster.wait("the job is paused", || cluster.sh(BOB, &format!("gpun why {job}")).find("is paused on n1"));
     fs::remove_file(ballast).unwrap();
     cluster.wait("the warning is written", || cluster.read_if("out")?.find("some of its writes may have failed"));
