@@ -83,12 +83,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
     let counts = JobCounts::of(&jobs);
     let depot = depot_copy::keeper_state(&cluster::dir());
-    let depot_disk = depot.as_ref().and_then(|depot| depot.disk);
-    let copy = depot.filter(|depot| !depot.location.is_empty());
+    let depot_disk = depot.as_ref().ok().and_then(|depot| depot.disk);
+    let copy = depot.as_ref().ok().filter(|depot| !depot.location.is_empty());
     let node_disk = node_disk();
     if args.json {
         let mut status = status_json(&cluster, &nodes, &counts, now_ms);
-        status["depot"] = copy.as_ref().map_or(Value::Null, depot_copy::json);
+        status["depot"] = copy.map_or(Value::Null, depot_copy::json);
         status["depot_disk"] = depot_disk.map_or(Value::Null, depot_copy::disk_json);
         status["node_disk"] =
             node_disk.map_or(Value::Null, |disk| json!({ "bytes": disk.size, "room_bytes": disk.room(Need::Leave) }));
@@ -112,7 +112,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if let Some(history) = format_history(&cluster) {
         out.line(&history);
     }
-    if let Some(copy) = &copy {
+    // Other errors mean that the caller may not ask, or that the depot runs an earlier version.
+    if let Err(gpun_depot::error::DepotError::Unavailable(why)) = &depot {
+        out.line(&format!("Depot: unavailable ({why}); sealed jobs and their results wait for it"));
+    }
+    if let Some(copy) = copy {
         out.line(&format!("Depot: on controller {}; {}", copy.keeper, depot_copy::describe(copy)));
     }
     if let Some(disk) = depot_disk {

@@ -33,12 +33,12 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
 
 /// Returns the state of the depot's copy, or `None` if it has none or does not say.
 pub(crate) fn state(dir: &Path) -> Option<DepotCopyState> {
-    keeper_state(dir).filter(|state| !state.location.is_empty())
+    keeper_state(dir).ok().filter(|state| !state.location.is_empty())
 }
 
 /// Like [`state`], but also for a depot without a copy.
-pub(crate) fn keeper_state(dir: &Path) -> Option<DepotCopyState> {
-    ask(dir, Ask::CopyState(DepotNothing {})).ok()
+pub(crate) fn keeper_state(dir: &Path) -> Result<DepotCopyState, DepotError> {
+    ask(dir, Ask::CopyState(DepotNothing {}))
 }
 
 /// Returns the line on the depot's disk.

@@ -55,5 +55,5 @@ pub(super) fn assert_reloads(store: &Store<StateMachine>) {
     assert!(loaded.view() == *kept, "the state does not reload to itself: {checked:?}");
     // The rules of an earlier version can break a job, which is held after the upgrade.
     let has_had_old_rules = world(|world| world.first_version) < ENTRY_VERSION;
-    assert!(checked.is_ok() || has_had_old_rules, "{checked:?}");
+    assert!(checked.is_ok() || (has_had_old_rules && !has_bug(Bug::BrokenJobDoesNotLoad)), "{checked:?}");
 }

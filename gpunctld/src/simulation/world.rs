@@ -71,13 +71,14 @@ pub(super) struct Machine {
 impl World {
     pub fn create(seed: u64, bug: Option<Bug>, folder: &Path) {
         let mut dice = Dice::new(seed);
-        let version = dice.choose(&[20, 31, ENTRY_VERSION, ENTRY_VERSION]).unwrap();
+        let needs_old_rules = bug == Some(Bug::BrokenJobDoesNotLoad);
+        let version = if needs_old_rules { 31 } else { dice.choose(&[20, 31, ENTRY_VERSION, ENTRY_VERSION]).unwrap() };
         let machine = |number: u64| Machine { folder: folder.join(number.to_string()), version, ..Machine::default() };
         WORLD.set(Some(Self {
             seed,
             bug,
             dice,
-            has_every_command: seed % 2 == 1,
+            has_every_command: seed % 2 == 1 || needs_old_rules,
             is_loaded: true,
             first_version: version,
             machines: CONTROLLERS.map(|number| (number, machine(number))).into(),

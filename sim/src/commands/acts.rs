@@ -28,7 +28,10 @@ impl Draw<'_> {
                 incomplete: self.percent(30),
                 special_exit: self.percent(30),
             },
-            20 UpdateJob => Act::UpdateJob { jobs: open(), change: Box::new(self.job_change()) },
+            20 UpdateJob => Act::UpdateJob {
+                jobs: self.one_of([open(), self.job_ref(|job| !job.is_over() && job.spec.checkpoint.is_some())]),
+                change: Box::new(self.job_change()),
+            },
             3 Suspend => Act::Suspend(placed()),
             3 Resume => Act::Resume(self.job_ref(|job| job.state == JobState::Suspended)),
             2 Finish => Act::Finish { jobs: self.job_ref(|job| job.spec.client.is_some()), exit: self.exit() },

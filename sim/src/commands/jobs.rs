@@ -39,13 +39,15 @@ impl Draw<'_> {
 
     fn spec(&self) -> JobSpec {
         let is_sealed = self.percent(20);
+        // Some faults need several rare values in one request.
+        let is_unusual = self.percent(25);
         let array =
             || ArrayRequest { tasks: IndexSet::first_n(self.below(5)), max_running: self.maybe(30, || self.count()) };
         JobSpec {
             name: self.name(["train", "test"]),
             work_dir: "/work".to_owned(),
             partitions: self.list(40, || self.name(PARTITIONS)),
-            account: self.maybe(30, || self.one_of([self.name(ACCOUNTS), self.text()])),
+            account: if is_unusual { Some(self.text()) } else { self.maybe(25, || self.name(ACCOUNTS)) },
             qos: self.maybe(15, || self.name(QOS)),
             time_limit: self.maybe(60, || self.time_limit()),
             time_min: self.maybe(5, || self.time_limit()),
@@ -70,7 +72,7 @@ impl Draw<'_> {
             kill_on_invalid_dep: self.maybe(30, || true),
             licenses: self.licenses(8),
             client: self.maybe(10, || self.one_of([Client::Srun, Client::Salloc, Client::Nobody])),
-            checkpoint: self.maybe(35, || self.checkpoint_options()),
+            checkpoint: self.maybe(if is_unusual { 90 } else { 25 }, || self.checkpoint_options()),
             prefer_home: self.percent(10),
             mail: self.maybe(15, || self.mail()),
             image: is_sealed.then(|| Box::new(self.image())),

@@ -38,8 +38,6 @@ use gpun_depot::error::DepotError;
 use gpun_proto::pb::DepotCopyState;
 use parking_lot::Mutex;
 
-#[cfg(test)]
-pub use self::pass::UserMemory;
 pub use self::recall::Recall;
 use self::{
     mark::{MARK_KEY, Mark},
@@ -48,6 +46,8 @@ use self::{
     remote::Remote,
     session::CopySession,
 };
+#[cfg(test)]
+pub use self::{pass::UserMemory, session::QueuedUser};
 use super::{Depot, settings::Settings, store::in_folder};
 use crate::log::propose::clock_now;
 

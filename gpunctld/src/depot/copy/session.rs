@@ -33,12 +33,18 @@ const MARK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A user who waits for the next pass.
-struct QueuedUser {
+pub struct QueuedUser {
     memory: UserMemory,
     due: Instant,
     pruned: Option<Instant>,
     /// The store's count of the user's writes before the last whole pass.
     copied_writes: Option<u64>,
+}
+
+impl QueuedUser {
+    pub fn new(uid: u32) -> Self {
+        Self { memory: UserMemory::new(uid), due: Instant::now(), pruned: None, copied_writes: None }
+    }
 }
 
 #[derive(Default)]
@@ -153,9 +159,7 @@ impl<'a> CopySession<'a> {
         let mut progress = self.progress.lock();
         for uid in self.depot.store.users() {
             progress.entry(uid).or_insert_with(|| {
-                let user =
-                    QueuedUser { memory: UserMemory::new(uid), due: Instant::now(), pruned: None, copied_writes: None };
-                self.queue.lock().push_front(user);
+                self.queue.lock().push_front(QueuedUser::new(uid));
                 UserProgress { complete: listed, problem: None }
             });
         }
@@ -191,7 +195,7 @@ impl<'a> CopySession<'a> {
     }
 
     /// Copies what is new of a user, and prunes if that is due.
-    fn visit(&self, user: &mut QueuedUser) -> io::Result<()> {
+    pub fn visit(&self, user: &mut QueuedUser) -> io::Result<()> {
         let begun = clock_now();
         let writes = Some(self.depot.store.write_count(user.memory.uid));
         let is_pruning_due = user.pruned.is_none_or(|pruned| pruned.elapsed() > PRUNE_INTERVAL);

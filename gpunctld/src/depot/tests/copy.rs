@@ -23,7 +23,7 @@ use gpun_proto::pb::{DepotObject, DepotOccasion, depot_ask::Ask, depot_object::A
 use super::world::{World, write};
 use crate::depot::{
     ClusterLink, Depot,
-    copy::{Copier, UserMemory},
+    copy::{Copier, QueuedUser, UserMemory},
     jobs::JobKey,
     settings::Settings,
 };
@@ -113,6 +113,30 @@ fn results_that_wait_come_from_the_copy_into_an_empty_an_outdated_and_a_damaged_
         synchronise(&world, 2);
         assert_comes_home(&world, job);
     }
+}
+
+#[test]
+fn a_users_folders_are_read_only_after_a_write() {
+    let (_temp, world) = World::create();
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    as_keeper(&world, |depot, copier| {
+        let session = copier.open(depot, FIRST_KEEPER).unwrap();
+        let mut user = QueuedUser::new(0);
+        let mut files_after_visit = || {
+            session.visit(&mut user).unwrap();
+            Command::new("find").arg(world.path("copy")).output().unwrap().stdout
+        };
+        let before = files_after_visit();
+        // These files are written by another instance, so only reading the folders would find them.
+        write(&attempt.files.workspace, "result", "learned");
+        world.with_depot(|| attempt.deposit(DepotOccasion::Requested)).unwrap();
+        assert_eq!(files_after_visit(), before);
+
+        world.end(&attempt, EndKind::Exited);
+        world.while_serving(depot, None, || attempt.deposit(DepotOccasion::Ended)).unwrap();
+        assert_ne!(files_after_visit(), before);
+    });
 }
 
 #[test]
