@@ -1,5 +1,5 @@
-//! The clients of the depot: `sbatch`, a sealed job's node, and the porter that brings its files home. The depot itself is a part of
-//! `gpunctld`.
+//! The clients of the depot: `sbatch`, a sealed job's node, and the porter that brings its files home. The depot itself is the crate
+//! `gpun-depot-server`.
 //!
 //! | module | subject |
 //! | --- | --- |

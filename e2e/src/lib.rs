@@ -32,7 +32,7 @@ mod terminal;
 use std::{
     path::PathBuf,
     sync::atomic::{AtomicBool, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 pub use account::Account;
@@ -42,6 +42,7 @@ pub use clock::Clock;
 pub use cluster::{Cluster, Ran, User, processes};
 pub use controller::{Controller, submit};
 pub use disk::Disk;
+pub use gpun_testkit::wait::poll;
 pub use history::History;
 pub use image::small_image;
 pub use leftovers::Leftovers;
@@ -80,19 +81,6 @@ pub fn wait_until<T>(what: &str, done: impl FnMut() -> Option<T>) -> T {
 pub fn wait_for<T>(what: &str, longest: Duration, done: impl FnMut() -> Option<T>) -> T {
     let Some(value) = poll(longest, done) else { panic!("{what}: not after {} s", longest.as_secs()) };
     value
-}
-
-/// Calls `done` until it returns a value, or returns `None` after `longest`. The pauses between calls grow, because
-/// most calls start a command.
-pub fn poll<T>(longest: Duration, mut done: impl FnMut() -> Option<T>) -> Option<T> {
-    let start = Instant::now();
-    loop {
-        let value = done();
-        if value.is_some() || start.elapsed() >= longest {
-            return value;
-        }
-        std::thread::sleep((start.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(200)));
-    }
 }
 
 /// A shell line that prints 1, 2, 3 and so on until the file `stop` exists, then `last` and the last number.

@@ -7,12 +7,13 @@
 use std::{
     fs,
     os::unix::process::CommandExt,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
+use gpun_testkit::Namespaces;
 use nix::sched::{CloneFlags, setns, unshare};
 
-use crate::{Cluster, wait_until};
+use crate::Cluster;
 
 /// The address at which nodes on these machines reach the controller.
 pub const CONTROLLER: &str = "10.77.0.1";
@@ -23,8 +24,7 @@ pub struct Network;
 
 /// A simulated machine with a network namespace of its own.
 pub struct Machine {
-    /// A sleeping process that keeps the namespace alive.
-    holder: Child,
+    namespaces: Namespaces,
     /// The name of the cable's interface in the test's namespace.
     cable: String,
 }
@@ -66,20 +66,13 @@ impl Network {
 
     /// Creates machine `number` and connects it, with nothing running on it.
     pub fn plug(&self, number: u8) -> Machine {
-        let mut hold = Command::new("unshare");
-        let holder = hold.args(["--net", "sleep", "infinity"]).stdin(Stdio::null()).spawn().expect("unshare starts");
-        let own = fs::read_link("/proc/thread-self/ns/net").expect("a network");
-        // Until `unshare` has left the test's namespace, both ends of the cable would be created there.
-        wait_until("the machine's network", || {
-            fs::read_link(format!("/proc/{}/ns/net", holder.id())).ok().filter(|net| *net != own)
-        });
-        let machine = Machine { holder, cable: format!("cable{number}") };
+        let namespaces = Namespaces::of_network().expect("root may make a network");
+        let machine = Machine { namespaces, cable: format!("cable{number}") };
         let cable = &machine.cable;
-        let pid = machine.holder.id();
+        let pid = machine.namespaces.pid();
         run("ip", &format!("link add {cable} type veth peer name eth0 netns {pid}"));
         run("ip", &format!("address add 10.77.{number}.1/24 dev {cable}"));
         run("ip", &format!("link set {cable} up"));
-        machine.run("ip link set lo up");
         machine.run(&format!("ip address add 10.77.{number}.2/24 dev eth0"));
         machine.run("ip link set eth0 up");
         machine.run(&format!("ip route add default via 10.77.{number}.1"));
@@ -90,14 +83,12 @@ impl Network {
 impl Machine {
     /// Returns a command that runs its further arguments in the machine's network.
     pub fn command(&self) -> Command {
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/proc/{}/ns/net", self.holder.id())).arg("--");
-        command
+        self.namespaces.enter()
     }
 
     /// Calls `act` on a thread in the machine's network, for example to open a socket there.
     pub fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
-        let network = fs::File::open(format!("/proc/{}/ns/net", self.holder.id())).expect("its network");
+        let network = fs::File::open(format!("/proc/{}/ns/net", self.namespaces.pid())).expect("its network");
         // `setns` moves the calling thread, and the test's own must stay in its network.
         let joined = std::thread::scope(|scope| {
             scope
@@ -178,12 +169,5 @@ impl ControllerLink {
         let address = text.trim();
         let port = address.rsplit(':').next().expect("a port");
         Self { address: address.to_owned(), port: port.to_owned() }
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
     }
 }

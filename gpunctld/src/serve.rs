@@ -33,7 +33,7 @@ use tokio::{
 
 use crate::{
     config::Config,
-    depot::Depot,
+    depot,
     keys::Keys,
     leader::volatile::ControllerInfo,
     leadership::Leadership,
@@ -116,7 +116,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     let member = Member { node_id: number, addr: link_address.clone() };
     // The depot stops at twice the log's minimum of free space, so that it cannot block the log.
     let keep_free_bytes = config.min_free_disk_mib.saturating_mul(2 << 20);
-    let depot = Depot::new(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free_bytes);
+    let depot = depot::create(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free_bytes);
     let listeners =
         Listeners::new(number, keys.clone(), store.clone(), watch_services, depot.clone(), options.open_files_max);
     let leadership = Leadership { store, config, keys, member, about, limits: listeners.limits, services };

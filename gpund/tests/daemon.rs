@@ -10,7 +10,7 @@ use gpun_proto::pb;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{TestNode, wait_until};
 
 /// A script that prints `run`, waits for the file `go`, and exits with code 4.
 const WAITING_SCRIPT: &str = "#!/bin/sh\necho run\nwhile ! test -e go; do sleep 0.02; done\nexit 4\n";
@@ -21,23 +21,23 @@ fn exit_status(code: u8, signal: u8) -> ExitStatus {
 }
 
 /// Creates the file `go`, for which [`WAITING_SCRIPT`] and similar scripts wait.
-fn let_scripts_finish(cluster: &Cluster) {
+fn let_scripts_finish(cluster: &TestNode) {
     fs::write(cluster.work_dir().join("go"), "").unwrap();
 }
 
 /// Waits until the supervisor has recorded the end of the job's first attempt, which needs no daemon.
-fn wait_for_exit_record(cluster: &Cluster, job: u32) {
+fn wait_for_exit_record(cluster: &TestNode, job: u32) {
     wait_until("the job's end is on disk", || cluster.job_dir(job, 1).join("exit.json").exists());
 }
 
 /// Waits until the node has attached to the controller at least `count` times.
-fn wait_for_attachments(cluster: &Cluster, count: usize) {
+fn wait_for_attachments(cluster: &TestNode, count: usize) {
     wait_until("the node is attached", || cluster.controller.session_count() >= count);
 }
 
 #[test]
 fn a_job_runs_and_its_end_is_told() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     cluster.controller.want(cluster.job(5, "#!/bin/sh\nid -u; hostname; exit 3\n"));
     let ended = cluster.controller.wait_for_end(5);
     assert_eq!((ended.how, ended.exit, &ended.text), (EndKind::Exited, exit_status(3, 0), &None));
@@ -53,7 +53,7 @@ fn a_job_runs_and_its_end_is_told() {
 
 #[test]
 fn jobs_go_on_when_gpund_is_killed() {
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     cluster.controller.want(cluster.job(5, WAITING_SCRIPT));
     cluster.controller.wait_for_launch(5);
 
@@ -77,7 +77,7 @@ fn jobs_go_on_when_gpund_is_killed() {
 
 #[test]
 fn an_end_that_no_controller_heard_of_is_told_later() {
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     cluster.controller.want(cluster.job(5, WAITING_SCRIPT));
     cluster.controller.wait_for_launch(5);
 
@@ -92,7 +92,7 @@ fn an_end_that_no_controller_heard_of_is_told_later() {
     cluster.assert_nothing_is_left();
 }
 
-fn kill_supervisor(cluster: &Cluster, job: u32) {
+fn kill_supervisor(cluster: &TestNode, job: u32) {
     // Until its exec, a child of the supervisor has the same command line.
     let mut supervisors = Vec::new();
     wait_until("the job has exactly one supervisor", || {
@@ -102,7 +102,7 @@ fn kill_supervisor(cluster: &Cluster, job: u32) {
     kill(Pid::from_raw(supervisors[0]), Signal::SIGKILL).unwrap();
 }
 
-fn assert_attempt_is_lost(cluster: &Cluster, job: u32) {
+fn assert_attempt_is_lost(cluster: &TestNode, job: u32) {
     let ended = cluster.controller.wait_for_end(job);
     assert_eq!(ended.how, EndKind::Lost);
     assert!(ended.text.is_some_and(|text| text.contains("supervisor was killed")));
@@ -110,7 +110,7 @@ fn assert_attempt_is_lost(cluster: &Cluster, job: u32) {
 
 #[test]
 fn a_killed_supervisor_is_a_lost_attempt_and_nothing_is_left() {
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     cluster.controller.want(cluster.job(5, ENDLESS_SCRIPT));
     cluster.controller.want(cluster.job(6, ENDLESS_SCRIPT));
     cluster.controller.wait_for_launch(5);
@@ -129,7 +129,7 @@ fn a_killed_supervisor_is_a_lost_attempt_and_nothing_is_left() {
 
 #[test]
 fn soak_the_time_limit_holds_with_no_controller_in_reach() {
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     cluster.controller.set_kill_wait(10);
     let ignores_sigterm = "#!/bin/sh\ntrap 'echo term' TERM\necho run\nwhile :; do sleep 0.05; done\n";
     let mut wanted = cluster.job(5, ignores_sigterm);
@@ -173,7 +173,7 @@ fn soak_the_time_limit_holds_with_no_controller_in_reach() {
 
 #[test]
 fn a_cancelled_job_gets_one_term_and_may_end_in_order() {
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     cluster.controller.set_kill_wait(1000);
     let script = "#!/bin/sh\ntrap 'echo term' TERM\necho run\nwhile ! test -e go; do sleep 0.02; done\nexit 5\n";
     cluster.controller.want(cluster.job(5, script));
@@ -197,7 +197,7 @@ fn a_cancelled_job_gets_one_term_and_may_end_in_order() {
     cluster.assert_nothing_is_left();
 }
 
-fn repeat_document(cluster: &Cluster) {
+fn repeat_document(cluster: &TestNode) {
     for _ in 0..20 {
         cluster.controller.sync();
     }
@@ -205,7 +205,7 @@ fn repeat_document(cluster: &Cluster) {
 
 #[test]
 fn the_same_document_again_changes_nothing() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     cluster.controller.repeat_launches();
     cluster.controller.want(cluster.job(5, "#!/bin/sh\necho run >> runs\nwhile ! test -e go; do sleep 0.02; done\n"));
 
@@ -223,7 +223,7 @@ fn the_same_document_again_changes_nothing() {
 
 #[test]
 fn what_is_not_wanted_any_more_is_killed_and_the_next_attempt_starts() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     cluster.controller.want(cluster.attempt(5, 1, ENDLESS_SCRIPT));
     cluster.controller.wait_for_launch(5);
     wait_until("the script has started", || cluster.output(5) == "run\n");
@@ -238,7 +238,7 @@ fn what_is_not_wanted_any_more_is_killed_and_the_next_attempt_starts() {
 
 #[test]
 fn what_cannot_be_started_is_said_in_words() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     let mut no_image = cluster.job(5, "#!/bin/sh\n");
     no_image.launch.image = Some(pb::Image { path: "/not/there.tar".into(), ..pb::Image::default() });
     let mut no_user = cluster.job(6, "#!/bin/sh\n");
@@ -266,7 +266,7 @@ fn sigusr1_order(number: u32, scope: SignalScope) -> SignalOrder {
 
 #[test]
 fn signals_and_the_warning_come_once_each() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     let script = "#!/bin/sh\ntrap 'echo usr1' USR1\ntrap 'echo usr2' USR2\necho run\nwhile :; do sleep 0.02; done\n";
     let mut wanted = cluster.job(5, script);
     wanted.job.time_limit = TimeLimit::Seconds(2000);
@@ -295,7 +295,7 @@ fn signals_and_the_warning_come_once_each() {
 
 #[test]
 fn want_of_memory_is_told_to_the_user() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     let mut wanted = cluster.job(5, "#!/bin/sh\nhead -c 300000000 /dev/zero | tail\n");
     if let Some(limits) = &mut wanted.launch.limits {
         limits.memory_mib = 40;
@@ -309,12 +309,12 @@ fn want_of_memory_is_told_to_the_user() {
 
 #[test]
 fn one_daemon_a_node() {
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     wait_for_attachments(&cluster, 1);
     assert_start_fails(&cluster, "node n1 is already running");
 
     // A daemon also refuses to start with a damaged badge, and with a malformed argument.
-    let mut other = Cluster::without_node();
+    let mut other = TestNode::without_node();
     let badge = other.root.path().join("nodes/n1/badge");
     let valid_badge = fs::read(&badge).unwrap();
     fs::write(&badge, "no badge").unwrap();
@@ -326,7 +326,7 @@ fn one_daemon_a_node() {
 }
 
 /// Runs `gpund`, and asserts that it fails with an error that contains `expected`.
-fn assert_start_fails(cluster: &Cluster, expected: &str) {
+fn assert_start_fails(cluster: &TestNode, expected: &str) {
     let output = cluster.command().output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && stderr.contains(expected), "{stderr}");
@@ -334,7 +334,7 @@ fn assert_start_fails(cluster: &Cluster, expected: &str) {
 
 #[test]
 fn nobody_without_the_clusters_key_gives_a_node_orders() {
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     wait_for_attachments(&cluster, 1);
 
     cluster.controller.stop();
@@ -357,7 +357,7 @@ fn next_random(seed: &mut u64) -> u64 {
 #[test]
 fn kill_9_of_gpund_at_any_moment_loses_no_end_and_starts_nothing_twice() {
     const JOBS: u32 = 40;
-    let mut cluster = Cluster::new();
+    let mut cluster = TestNode::new();
     let jobs: Vec<_> =
         (1..=JOBS).map(|job| cluster.job(job, &format!("#!/bin/sh\necho run >> {job}.runs\nexit {job}\n"))).collect();
     cluster.controller.want_all(jobs);
@@ -381,7 +381,7 @@ fn kill_9_of_gpund_at_any_moment_loses_no_end_and_starts_nothing_twice() {
 #[test]
 fn many_small_jobs_flow() {
     const JOBS: u32 = 60;
-    let cluster = Cluster::new();
+    let cluster = TestNode::new();
     wait_for_attachments(&cluster, 1);
 
     let before = Instant::now();

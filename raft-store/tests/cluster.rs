@@ -101,7 +101,7 @@ impl Transport for MemberTransport {
     }
 }
 
-struct Cluster {
+struct RaftGroup {
     dirs: BTreeMap<u64, tempfile::TempDir>,
     network: Arc<FakeNetwork>,
 }
@@ -111,7 +111,7 @@ fn member_with_id(node_id: u64) -> Member {
     Member { node_id, addr: format!("m{node_id}") }
 }
 
-impl Cluster {
+impl RaftGroup {
     /// Creates the folders of three members, and starts none. Members 2 and 3 are muted.
     fn new() -> Self {
         let dirs = (1..=3).map(|id| (id, tempfile::tempdir().unwrap())).collect();
@@ -270,7 +270,7 @@ async fn put_many(store: &Store<KeyValueApp>, prefix: &str, count: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn entries_reach_every_member() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let leader = cluster.leader().await;
     put_many(&leader, "k", 300).await;
 
@@ -304,7 +304,7 @@ async fn entries_reach_every_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn soak_another_leads_when_the_leader_stops() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let old = cluster.leader().await;
     let old_id = old.status().node_id;
     put_many(&old, "before", 50).await;
@@ -324,7 +324,7 @@ async fn soak_another_leads_when_the_leader_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_follower_far_behind_gets_a_snapshot() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let leader = cluster.leader().await;
     let leader_id = leader.status().node_id;
     let behind = if leader_id == 3 { 1 } else { 3 };
@@ -358,7 +358,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_without_a_majority_acknowledges_nothing() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let old = cluster.leader().await;
     let old_id = old.status().node_id;
     put(&old, "a=1".into()).await;
@@ -391,7 +391,7 @@ async fn a_leader_without_a_majority_acknowledges_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_entry_is_replicated_that_takes_longer_than_a_heartbeat() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     *cluster.network.bytes_per_ms.lock().unwrap() = Some(4_000);
     let leader = cluster.leader().await;
     // At this rate the entry travels for half a second, which is five heartbeats.
@@ -404,7 +404,7 @@ async fn an_entry_is_replicated_that_takes_longer_than_a_heartbeat() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_says_when_it_has_lost_its_majority_and_when_it_has_it_again() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let leader = cluster.leader().await;
     put(&leader, "a=1".into()).await;
     let role = leader.watch_role();
@@ -423,7 +423,7 @@ async fn a_leader_says_when_it_has_lost_its_majority_and_when_it_has_it_again() 
 /// Without pre-vote the member that was away would come back with a higher term and depose a healthy leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_member_that_was_away_does_not_disturb() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let leader = cluster.leader().await;
     let id = leader.status().node_id;
     let away = if id == 2 { 3 } else { 2 };
@@ -453,7 +453,7 @@ async fn a_member_that_was_away_does_not_disturb() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_of_one_becomes_three_and_two() {
-    let cluster = Cluster::new();
+    let cluster = RaftGroup::new();
     let first = cluster.start(1).await;
     first.initialize_single("m1").await.unwrap();
     put_many(&first, "k", 2000).await;
@@ -496,7 +496,7 @@ async fn a_cluster_of_one_becomes_three_and_two() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn messages_for_others_are_refused() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     let store = cluster.store(2);
     for bytes in [vec![], vec![1], vec![1, 16], vec![1, 18], vec![1, 20, 255], vec![9, 16], vec![1, 200]] {
         let refused = store.serve(Bytes::from(bytes)).await;
@@ -511,7 +511,7 @@ async fn messages_for_others_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_or_a_follower_that_differs_is_rebuilt_under_load() {
-    let cluster = Cluster::with_three_members().await;
+    let cluster = RaftGroup::with_three_members().await;
     for (id, bug) in [(1, "bug=1"), (3, "bug=3")] {
         assert!(!cluster.store(id).was_rebuilt(id));
         cluster.put_on_new_leader(0, bug).await;

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail};
+use gpun_testkit::shell;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::metadata::Metadata;
 
 /// For each of our crates, the others that it may depend on, directly or indirectly.
@@ -20,11 +21,21 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-compat", &["gpun-core"]),
     ("gpun-proto", &["gpun-core"]),
     ("gpun-depot", &["gpun-core", "gpun-proto"]),
+    ("gpun-depot-server", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-depot"]),
     ("gpun-disk", &[]),
     ("gpun-raft-store", &[]),
     (
         "gpunctld",
-        &["gpun-core", "gpun-sched", "gpun-control", "gpun-compat", "gpun-proto", "gpun-depot", "gpun-raft-store"],
+        &[
+            "gpun-core",
+            "gpun-sched",
+            "gpun-control",
+            "gpun-compat",
+            "gpun-proto",
+            "gpun-depot",
+            "gpun-depot-server",
+            "gpun-raft-store",
+        ],
     ),
     ("gpund-sys", &["gpun-core", "gpun-node", "gpun-proto", "gpun-disk", "gpun-init"]),
     ("gpund-launch", &["gpun-core", "gpun-node", "gpun-proto", "gpun-depot", "gpun-disk", "gpun-init", "gpund-sys"]),
@@ -87,10 +98,11 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "gpun-disk",
             "gpun-init",
             "gpun-sim",
+            "gpun-testkit",
         ],
     ),
     // The tests drive real programs, and share only the types and the client with them.
-    ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-proto"]),
+    ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-testkit"]),
     // Every parser of untrusted input is a fuzz target.
     (
         "gpun-fuzz",
@@ -113,7 +125,9 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "gpun-control",
         ],
     ),
-    ("xtask", &[]),
+    ("gpun-testkit", &[]),
+    ("xtask", &["gpun-testkit"]),
+    ("xtask-suites", &["xtask", "gpun-testkit"]),
 ];
 
 /// Which of a crate's dependencies a ban applies to.
@@ -143,6 +157,7 @@ const CRATES_WITHOUT_STORAGE_ACCESS: &[&str] = &[
     "gpun-compat",
     "gpun-proto",
     "gpun-depot",
+    "gpun-depot-server",
     "gpunctld",
     "gpund",
     "gpund-sys",
@@ -157,7 +172,9 @@ const CRATES_WITHOUT_STORAGE_ACCESS: &[&str] = &[
     "gpun-study",
     "gpun-e2e",
     "gpun-fuzz",
+    "gpun-testkit",
     "xtask",
+    "xtask-suites",
 ];
 const CRATES_BELOW_WIRE: &[&str] = &[
     "gpun-core",
@@ -180,6 +197,7 @@ const ALL_CRATES: &[&str] = &[
     "gpun-proto",
     "gpun-disk",
     "gpun-depot",
+    "gpun-depot-server",
     "gpun-raft-store",
     "gpunctld",
     "gpund",
@@ -196,7 +214,9 @@ const ALL_CRATES: &[&str] = &[
     "gpun-bench",
     "gpun-e2e",
     "gpun-fuzz",
+    "gpun-testkit",
     "xtask",
+    "xtask-suites",
 ];
 
 const BANS: &[Ban] = &[
@@ -332,10 +352,11 @@ pub fn check(context: &Context) -> Result<()> {
     bail!("{} crate borders are crossed", violations.len())
 }
 
-fn list_dependencies(context: &Context, package: &str, tree_options: &[&str]) -> Result<BTreeSet<String>> {
+/// Returns the crates that `package` depends on, as `cargo tree` lists them with these further options.
+pub fn list_dependencies(context: &Context, package: &str, tree_options: &[&str]) -> Result<BTreeSet<String>> {
     let mut command = context.cargo();
     command.args(["tree", "--package", package, "--edges", "normal", "--prefix", "none"]);
-    let text = context::read(command.args(tree_options).args(context.locked()))?;
+    let text = shell::read(command.args(tree_options).args(context.locked()))?;
     let (root, rest) = text.split_once('\n').context("cargo tree printed nothing")?;
     if package_name(root) != Some(package) {
         bail!("cargo tree of {package} begins with {root:?}");

@@ -5,8 +5,9 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, bail};
+use gpun_testkit::shell::{self, is_root};
 
-use crate::context::{self, Context, is_root};
+use crate::context::Context;
 
 /// The virtual environment, in a place that ordinary users and their jobs can read. `e2e/tests/clients.rs` has the same
 /// path.
@@ -32,9 +33,9 @@ pub fn prepare(context: &Context) -> Result<()> {
     if installed.exists() {
         fs::remove_dir_all(installed).with_context(|| format!("cannot remove {VENV_DIR}"))?;
     }
-    context::run(print_to_stderr(Command::new(PYTHON).args(["-m", "venv", VENV_DIR])))?;
+    shell::run(print_to_stderr(Command::new(PYTHON).args(["-m", "venv", VENV_DIR])))?;
     let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input", "--require-hashes", "--requirement"];
-    context::run(print_to_stderr(Command::new(installed.join("bin/pip")).args(pip).arg(&pins)))?;
+    shell::run(print_to_stderr(Command::new(installed.join("bin/pip")).args(pip).arg(&pins)))?;
     fs::write(&stamp, wanted).with_context(|| format!("cannot write {}", stamp.display()))
 }
 

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use gpun_testkit::shell::on_path;
 
-use crate::context::{Context, on_path};
+use crate::context::Context;
 
 /// The architecture that the pins are for.
 pub const ARCH: &str = "x86_64";

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use gpun_testkit::shell;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 
 const VERSION: &str = "0.20.2";
 
@@ -17,13 +18,13 @@ const VERSION: &str = "0.20.2";
 /// notice otherwise.
 pub fn check(context: &Context) -> Result<()> {
     let tool = install(context)?;
-    context::run(deny_command(context, &tool).args(["check", "licenses", "bans", "sources"]))?;
+    shell::run(deny_command(context, &tool).args(["check", "licenses", "bans", "sources"]))?;
     let fetched = deny_command(context, &tool)
         .args(["--log-level", "off", "fetch", "db"])
         .output()
         .context("cannot start cargo-deny")?;
     if fetched.status.success() {
-        return context::run(deny_command(context, &tool).args(["check", "--disable-fetch", "advisories"]));
+        return shell::run(deny_command(context, &tool).args(["check", "--disable-fetch", "advisories"]));
     }
     println!("****************************************************************************");
     println!("* ADVISORIES WERE NOT CHECKED: their database cannot be reached from here. *");
@@ -53,7 +54,7 @@ fn install(context: &Context) -> Result<PathBuf> {
     command
         .args(["install", "--quiet", "--locked", "--debug", "cargo-deny", "--version", VERSION, "--root"])
         .arg(&root);
-    context::run(&mut command)?;
+    shell::run(&mut command)?;
     fs::remove_dir_all(&build).with_context(|| format!("cannot remove {}", build.display()))?;
     Ok(tool)
 }

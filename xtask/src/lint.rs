@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
+use gpun_testkit::shell;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::{clients, tidy};
 
 const PYTHON_TOOLS: [&str; 3] = ["ruff==0.17.8", "mypy==2.5.0", "pytest==9.2.0"];
@@ -76,21 +77,21 @@ pub fn test_python_package(context: &Context) -> Result<()> {
     let cache = context.target.join("pytest");
     command.args(["--quiet", "--cache-clear", "-o", &format!("cache_dir={}", cache.display()), PYTHON_TESTS_DIR]);
     // The run's summary names the failed tests, because their output is far above it.
-    context::run(&mut command).map_err(|error| match fs::read_to_string(cache.join("v/cache/lastfailed")) {
+    shell::run(&mut command).map_err(|error| match fs::read_to_string(cache.join("v/cache/lastfailed")) {
         Ok(failed) => error.context(failed.replace(": true", "")),
         Err(_) => error,
     })
 }
 
 fn run_linter(context: &Context, program: &Path, options: &[&str], files: &[&str]) -> Result<()> {
-    context::run(Command::new(program).current_dir(&context.root).args(options).args(files))
+    shell::run(Command::new(program).current_dir(&context.root).args(options).args(files))
 }
 
 fn lint_dashboard(context: &Context) -> Result<()> {
     let tools = install_dashboard_tools(context)?;
     let dashboard = context.root.join(DASHBOARD_DIR);
-    context::run(Command::new(tools.join("biome")).current_dir(&dashboard).args(["ci", "--error-on-warnings"]))?;
-    context::run(Command::new(tools.join("tsc")).current_dir(&dashboard))
+    shell::run(Command::new(tools.join("biome")).current_dir(&dashboard).args(["ci", "--error-on-warnings"]))?;
+    shell::run(Command::new(tools.join("tsc")).current_dir(&dashboard))
 }
 
 fn paths_in_language(files: &tidy::Files, wanted: Language) -> Vec<&str> {
@@ -118,9 +119,9 @@ fn install_python_tools(context: &Context) -> Result<PathBuf> {
     let environment = context.cache.join("python-linters");
     let bin = environment.join("bin");
     if !bin.join("pip").is_file() {
-        context::run(Command::new(clients::PYTHON).args(["-m", "venv"]).arg(&environment))?;
+        shell::run(Command::new(clients::PYTHON).args(["-m", "venv"]).arg(&environment))?;
     }
-    context::run(Command::new(bin.join("pip")).args(["install", "--quiet", "--no-input"]).args(PYTHON_TOOLS))?;
+    shell::run(Command::new(bin.join("pip")).args(["install", "--quiet", "--no-input"]).args(PYTHON_TOOLS))?;
     Ok(bin)
 }
 
@@ -135,7 +136,7 @@ pub fn install_dashboard_tools(context: &Context) -> Result<PathBuf> {
         for name in ["package.json", "package-lock.json"] {
             fs::copy(source.join(name), folder.join(name))?;
         }
-        context::run(Command::new("npm").current_dir(&folder).args([
+        shell::run(Command::new("npm").current_dir(&folder).args([
             "ci",
             "--ignore-scripts",
             "--no-audit",

@@ -1,31 +1,10 @@
-//! The project's tasks, run as `cargo xtask COMMAND`. Each command has a module in `commands/`.
-//!
-//! This crate depends on no other crate of the workspace. It therefore builds in seconds, and a broken crate never
-//! stops the checks that would report it.
-
-mod axe;
-mod borders;
-mod clients;
-mod cluster;
-mod commands;
-mod conda;
-mod context;
-mod deny;
-mod lint;
-mod metadata;
-mod parts;
-mod processes;
-mod rocksdb;
-mod runner;
-mod tidy;
-mod vm;
+//! The command line of `cargo xtask`.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-
-use crate::context::Context;
+use xtask::{commands, context::Context};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask", about = "Project tasks of gpunion", version)]
@@ -59,11 +38,13 @@ enum Task {
     /// Install the package on emulated Debian machines, follow the manual there, and move jobs between them
     Vm(commands::vm::Options),
     /// Take real programs through a drain, and measure a move beside bare runc; installs 9 GB of packages
-    Survive(commands::survive::Options),
+    #[command(disable_help_flag = true)]
+    Survive(commands::suite::Options),
     /// Run one load through gpunion and through a Slurm, in turns, and print the ratios; `-- --help` lists the options
     Compare(commands::load::Options),
     /// Send the same generated requests to gpunion and to a Slurm, and print where the answers differ
-    Differ(commands::differ::Options),
+    #[command(disable_help_flag = true)]
+    Differ(commands::suite::Options),
     /// Measure a controller with 100,000 pending jobs, and one with 1,000 simulated nodes
     Scale,
     /// Time a large image from a registry to its job, beside skopeo and umoci; `-- --help` lists the options
@@ -97,12 +78,12 @@ fn run(task: Task) -> Result<()> {
         Task::Test(options) => commands::test::run(&mut context, &options),
         Task::Soak(options) => commands::soak::run(&mut context, &options),
         Task::Fuzz(options) => commands::fuzz::run(&context, &options),
-        Task::Man(options) => commands::man::run(&mut context, &options),
+        Task::Man(options) => commands::man::run(&context, &options),
         Task::Package(options) => commands::package::run(&mut context, &options),
         Task::Vm(options) => commands::vm::run(&mut context, &options),
-        Task::Survive(options) => commands::survive::run(&mut context, &options),
+        Task::Survive(options) => commands::suite::run(&context, "survive", &options),
         Task::Compare(options) => commands::load::compare(&mut context, &options),
-        Task::Differ(options) => commands::differ::run(&mut context, &options),
+        Task::Differ(options) => commands::suite::run(&context, "differ", &options),
         Task::Scale => commands::load::scale(&mut context),
         Task::ImageTime(options) => commands::load::image_time(&mut context, &options),
         Task::DataTime(options) => commands::load::data_time(&mut context, &options),

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use gpun_testkit::shell;
 use serde_json::Value;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 
 /// The resolved graph of the workspace.
 pub struct Metadata(Value);
@@ -23,7 +24,7 @@ impl Metadata {
     pub fn load(context: &Context) -> Result<Self> {
         let mut command = context.cargo();
         command.args(["metadata", "--format-version", "1"]).args(context.locked());
-        let text = context::read(&mut command)?;
+        let text = shell::read(&mut command)?;
         Ok(Self(serde_json::from_str(&text).context("cargo metadata printed no JSON")?))
     }
 

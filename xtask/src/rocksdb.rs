@@ -20,8 +20,9 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use gpun_testkit::shell;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::metadata::Metadata;
 use crate::parts::seconds;
 
@@ -147,18 +148,18 @@ fn compile(context: &Context, key: &CacheKey, source: &Path, work: &Path) -> Res
     // With the workspace's lock file, the archive is built from the versions that the workspace resolves to.
     fs::copy(context.root.join("Cargo.lock"), work.join("Cargo.lock")).context("cannot copy Cargo.lock")?;
     let copy = work.join(PACKAGE);
-    context::run(Command::new("cp").arg("-RT").arg(source).arg(&copy))?;
+    shell::run(Command::new("cp").arg("-RT").arg(source).arg(&copy))?;
     let units = combine_sources(&copy)?;
     let target = work.join("target");
     let mut command = context.cargo();
     command.current_dir(work).env("CARGO_TARGET_DIR", &target).env("CXXFLAGS", "-w");
     // The crate compiles nothing if this variable names an archive, such as one of another compiler.
     command.env_remove("ROCKSDB_LIB_DIR");
-    if key.archive == Archive::Quick && context.compilers.is_none() && context::on_path(CLANG) {
+    if key.archive == Archive::Quick && context.compilers.is_none() && shell::on_path(CLANG) {
         command.env("CXX", CLANG);
     }
     command.args(["build", "--release", "--quiet"]);
-    let child = command.spawn().with_context(|| format!("cannot start {}", context::shown(&command)))?;
+    let child = command.spawn().with_context(|| format!("cannot start {}", shell::shown(&command)))?;
     wait_with_progress(child, &target, units)?;
     find_output(&target, ARCHIVE).with_context(|| format!("the build left no {ARCHIVE} under {}", target.display()))
 }

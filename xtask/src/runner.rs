@@ -14,10 +14,11 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use gpun_testkit::processes;
+use gpun_testkit::shell::{self, shown};
 
-use crate::context::{self, Context, shown};
+use crate::context::Context;
 use crate::parts::{Parts, seconds};
-use crate::processes;
 
 /// The version that is installed if the machine has none that `.config/nextest.toml` accepts.
 const NEXTEST_VERSION: &str = "0.9.143";
@@ -92,7 +93,7 @@ pub fn prepare(context: &Context) -> Result<()> {
     eprintln!("setup: cargo-nextest {NEXTEST_VERSION} is needed to run the tests; building it takes a few minutes");
     let mut install = context.cargo();
     install.env_remove("CARGO_TARGET_DIR");
-    context::run(install.args([
+    shell::run(install.args([
         "install",
         "--locked",
         "--debug",

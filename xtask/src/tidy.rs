@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context as _, Result, bail};
+use gpun_testkit::shell;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 
 /// A violation of a rule, with its location and a message that says how to fix it.
 #[derive(Debug, PartialEq, Eq)]
@@ -69,7 +70,7 @@ fn is_build_output(path: &str) -> bool {
 pub fn read(context: &Context) -> Result<Files> {
     let mut command = std::process::Command::new("git");
     command.current_dir(&context.root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-    let list = context::read(&mut command).context("the tidy check reads the list of files from git")?;
+    let list = shell::read(&mut command).context("the tidy check reads the list of files from git")?;
     let mut files = Files::new();
     for path in list.split('\0').filter(|path| !path.is_empty()) {
         let full = context.root.join(path);

@@ -25,6 +25,7 @@ use std::{
 use anyhow::{Context, bail};
 use gpun_compat::cluster_keys::ClusterKeys;
 use gpun_core::{Digest, partition::Partition, settings::Settings};
+use gpun_depot_server::settings::Settings as DepotSettings;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -34,10 +35,7 @@ use self::{
     priority::{PreemptTable, PriorityTable},
     value::SourceText,
 };
-use crate::{
-    depot,
-    leader::mail::{MailTable, Mailer},
-};
+use crate::leader::mail::{MailTable, Mailer};
 
 /// The file's name in the cluster's folder.
 pub const FILE_NAME: &str = "gpunion.toml";
@@ -57,7 +55,7 @@ struct ConfigFile {
     preempt: Option<PreemptTable>,
     login: Option<login::LoginSettings>,
     mail: MailTable,
-    depot: depot::settings::Settings,
+    depot: DepotSettings,
     #[serde(rename = "partition")]
     partitions: Vec<PartitionTable>,
     #[serde(rename = "switch")]
@@ -123,7 +121,7 @@ pub struct Config {
     /// `None` if this machine cannot send mail.
     pub mailer: Option<Mailer>,
     /// These settings matter only if this controller keeps the depot.
-    pub depot: depot::settings::Settings,
+    pub depot: DepotSettings,
     /// The file's text without `[controller]`, `[[node]]` and comments.
     pub shared: String,
     /// The file's keys that hold for the whole cluster.

@@ -1,124 +1,38 @@
-//! The depot stores images from registries, workspaces, and the output, files and checkpoints of sealed jobs.
-//!
-//! [`gpun_control::depot`] decides which controller keeps the depot. Its files are not in the log, but may have a
-//! [`copy`]. It reads the replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O,
-//! and each connection has a thread.
-//!
-//! These words are used throughout:
-//!
-//! - A *list* describes a folder: the path, mode and content hash of each entry. Lists and contents are stored under
-//!   their hashes, which the code calls their *names*.
-//! - *Home* is the folder from which the user submitted the job. A sealed job also has a home folder of its own on its
-//!   node, which comments call "the job's home".
-//! - A *porter* is a process on the submitting machine that writes output and results at home, as the user. A *pull*
-//!   (`gpun workspace pull`) does the same on request.
-//! - *Version 20* is the release that wrote version 20 of the log's entries. Its nodes, porters and records are still
-//!   understood.
-//!
-//! | module | duty |
-//! | --- | --- |
-//! | [`session`] | one connection: who may ask for what |
-//! | [`images`], [`registry`] | images, and where they come from |
-//! | [`jobs`] | what a job has written, and how much of it is at home |
-//! | [`returned`] | the paths that jobs have returned to each folder |
-//! | [`data`] | users' data folders, and uploads that have broken off |
-//! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
-//! | [`disk`] | the room on the disk, and what gives way when it is short |
-//! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
-//! | [`traffic`] | how many bytes its connections have carried |
-//! | [`settings`] | `[depot]` of `gpunion.toml` |
+//! Connects the depot's server to this member of the Raft group.
 
-mod collector;
-mod copy;
-mod data;
-mod disk;
-mod images;
-mod jobs;
-mod quota;
-mod registry;
-mod returned;
-mod session;
-pub mod settings;
-mod store;
-#[cfg(test)]
-mod tests;
-pub mod traffic;
-
-pub(crate) use self::copy::office;
+pub mod lease;
 
 use std::{
-    io,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use gpun_control::depot::keeper_among;
-use gpun_core::{
-    State, TimeMs,
-    authz::Caller,
-    command::Act,
-    depot::{DepotEvent, Undelivered},
-    job::Job,
-};
-use gpun_depot::{KEPT_DAYS, KEPT_FOR, error::DepotError};
-use gpun_proto::{admission::ConnectionPermit, encode, pb};
+use gpun_core::{State, command::Act, depot::DepotEvent};
+use gpun_depot::error::DepotError;
+use gpun_depot_server::{ClusterLink, Depot, GrantLease, settings::Settings};
+use gpun_proto::{encode, pb};
 use gpun_raft_store::{Member, Store};
-use parking_lot::Mutex;
-use tokio::{
-    runtime::Handle,
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
 
-use self::{
-    copy::Copier,
-    images::ImageStore,
-    jobs::{JobContext, JobKey, JobTable},
-    settings::Settings,
-    store::BlobStore,
-};
-use crate::log::{app::StateMachine, propose::clock_now};
-
-/// How often the depot checks on the jobs that wait for it. The end of a download triggers a check at once.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// After this many checks, the files that nobody needs are removed.
-const CHECKS_PER_SWEEP: u64 = 600;
-
-/// After this many checks, the depot looks whether others have filled its disk.
-const CHECKS_PER_DISK_WATCH: u64 = 5;
-
-/// The cluster as the depot sees it. Tests implement this with a log in a file.
-trait ClusterLink: Send + Sync {
-    fn state(&self) -> State;
-
-    /// Returns a number that changes whenever the state does.
-    fn version(&self) -> u64;
-
-    /// Sends news to the leader, and returns once it is in the log.
-    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError>;
-
-    /// Returns the address of the member that keeps the depot, if that is another.
-    fn keeper_elsewhere(&self) -> Option<String>;
-
-    /// Returns the number of this controller.
-    fn own_number(&self) -> u64;
-
-    /// Claims the depot when that is due, and renews the lease of `copier`, for ever. Tests do that by themselves.
-    fn hold_office(&self, _copier: &Copier) {}
-
-    /// Returns how long a porter waits for a task before it is told that the cluster has no work for it.
-    fn idle_wait(&self) -> Duration {
-        Duration::from_secs(30)
-    }
-}
+use crate::log::app::StateMachine;
 
 /// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
     store: Store<StateMachine>,
     cluster_folder: PathBuf,
     own: Member,
+}
+
+/// Creates the depot of the member `own`. `keep_free` bytes of its disk are left to the cluster's state.
+pub fn create(
+    store: Store<StateMachine>,
+    cluster: &Path,
+    own: Member,
+    settings: Settings,
+    keep_free: u64,
+) -> Arc<Depot> {
+    let link = RaftLink { store, cluster_folder: cluster.to_owned(), own };
+    Depot::new(Box::new(link), cluster, settings, keep_free)
 }
 
 impl RaftLink {
@@ -156,172 +70,7 @@ impl ClusterLink for RaftLink {
         self.own.node_id
     }
 
-    fn hold_office(&self, copier: &Copier) {
-        office::run(self, copier);
-    }
-}
-
-/// The depot. Every member has one, but only the keeper's is used.
-pub struct Depot {
-    cluster: Box<dyn ClusterLink>,
-    settings: Settings,
-    store: Arc<BlobStore>,
-    images: Arc<ImageStore>,
-    jobs: JobTable,
-    /// `None` if the depot has no copy.
-    copier: Option<Copier>,
-    uploads: Mutex<Vec<FolderUpload>>,
-}
-
-/// A user's folder that is being sent. No list names its files yet, so the collector must spare those since `started`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct FolderUpload {
-    uid: u32,
-    started: Instant,
-}
-
-impl Depot {
-    /// Creates the depot of the member `own`, and writes nothing yet. `keep_free` bytes of its disk are left to the
-    /// cluster's state.
-    pub fn new(
-        store: Store<StateMachine>,
-        cluster: &Path,
-        own: Member,
-        mut settings: Settings,
-        keep_free: u64,
-    ) -> Arc<Self> {
-        let folder = settings.folder.clone().unwrap_or_else(|| cluster.join("depot"));
-        match disk::measure(&folder) {
-            Ok(disk) => settings.fit_to_disk(disk.size),
-            Err(error) => tracing::warn!(%error, "cannot measure the depot's disk; assuming that it is large"),
-        }
-        let link = RaftLink { store, cluster_folder: cluster.to_owned(), own };
-        Self::with_link(Box::new(link), folder, settings, keep_free)
-    }
-
-    fn with_link(cluster: Box<dyn ClusterLink>, folder: PathBuf, settings: Settings, keep_free: u64) -> Arc<Self> {
-        let copier = Copier::new(&settings, folder.clone());
-        let store = Arc::new(BlobStore::new(folder, settings.user_bytes(), keep_free));
-        let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
-        Arc::new(Self {
-            cluster,
-            settings,
-            jobs: JobTable::new(store.clone()),
-            store,
-            images,
-            copier,
-            uploads: Mutex::default(),
-        })
-    }
-
-    /// Returns the address of the member that keeps the depot, if that is another.
-    pub fn keeper_elsewhere(&self) -> Option<String> {
-        self.cluster.keeper_elsewhere()
-    }
-
-    /// Returns once the member at this address no longer keeps the depot. One that is cut off closes no connection.
-    pub async fn has_moved_from(&self, address: &str) {
-        while self.keeper_elsewhere().as_deref() == Some(address) {
-            sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Fails with `Unavailable` while a depot that has a copy may not serve or report.
-    fn check_open(&self) -> Result<(), DepotError> {
-        self.copier.as_ref().map_or(Ok(()), |copier| copier.check_open(&self.cluster.state()))
-    }
-
-    /// Starts the threads that keep the depot's copy, if it has one. They run until the process ends.
-    pub fn start_copying(self: &Arc<Self>) -> io::Result<()> {
-        if self.copier.is_none() {
-            return Ok(());
-        }
-        self.spawn_with_copier(|depot, copier| depot.cluster.hold_office(copier))?;
-        self.spawn_with_copier(|depot, copier| copier.run(depot))
-    }
-
-    fn spawn_with_copier(self: &Arc<Self>, task: fn(&Self, &Copier)) -> io::Result<()> {
-        let depot = self.clone();
-        std::thread::Builder::new().name("depot-copy".to_owned()).spawn(move || {
-            if let Some(copier) = &depot.copier {
-                task(&depot, copier);
-            }
-        })?;
-        Ok(())
-    }
-
-    /// Serves a connection on a thread of its own.
-    pub fn serve(
-        self: Arc<Self>,
-        stream: tokio::net::UnixStream,
-        caller: Caller,
-        pass: ConnectionPermit,
-    ) -> io::Result<()> {
-        let stream = stream.into_std()?;
-        std::thread::Builder::new().name("depot".to_owned()).spawn(move || {
-            let Err(error) = session::serve(&self, &stream, caller);
-            tracing::debug!(%error, "a connection to the depot ended");
-            drop(pass);
-        })?;
-        Ok(())
-    }
-
-    /// Reports on the jobs that wait for the depot, and removes unused files at intervals, for ever.
-    pub async fn run(self: Arc<Self>) {
-        for check in 1.. {
-            let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
-            let state = self.cluster.state();
-            let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
-            let is_sweep_due = check % CHECKS_PER_SWEEP == 0;
-            let for_images = self.images.take_lacking_room();
-            let is_watch_due = for_images > 0 || check % CHECKS_PER_DISK_WATCH == 0;
-            let is_idle = !(has_work || is_sweep_due || is_watch_due);
-            if is_idle || self.keeper_elsewhere().is_some() || self.check_open().is_err() {
-                continue;
-            }
-            let depot = self.clone();
-            let checked = spawn_blocking(move || {
-                depot.tell_leader(&state);
-                if is_watch_due && let Err(error) = depot.watch_disk(for_images) {
-                    tracing::warn!(%error, "cannot measure the depot's disk; retrying later");
-                }
-                if is_sweep_due && let Err(error) = depot.sweep_with_images(&state) {
-                    tracing::warn!(%error, "cannot remove unused files from the depot");
-                }
-            });
-            let _ = checked.await;
-        }
-    }
-
-    fn sweep_with_images(&self, state: &State) -> Result<(), DepotError> {
-        self.sweep(state)?;
-        Ok(self.images.sweep(state)?)
-    }
-
-    /// Reports finished and failed images, and overdue jobs. After an error, the next check finds the same news again.
-    fn tell_leader(&self, state: &State) {
-        let overdue = state.undelivered().filter_map(|job| self.overdue(state, job, clock_now()));
-        for news in self.images.news(state).into_iter().chain(overdue) {
-            if let Err(error) = self.cluster.tell(&news) {
-                tracing::debug!(%error, "cannot send the depot's events to the leader; retrying later");
-                return;
-            }
-        }
-    }
-
-    /// Returns the news for an ended job whose files have not come home in time, or `None` if it still has time.
-    fn overdue(&self, state: &State, job: &Job, now: TimeMs) -> Option<DepotEvent> {
-        let waited_s = now.since_s(job.ended?);
-        match job.undelivered.as_ref()? {
-            Undelivered::Due if job.is_returning() && waited_s >= self.settings.deliver_within_s => {
-                let context = JobContext::new(state, JobKey::of(job), &self.settings);
-                let why = self.jobs.with_job(job, |files| files.why_overdue(context));
-                Some(DepotEvent::Kept(job.id, why.unwrap_or_else(|error| error.to_string())))
-            }
-            Undelivered::Kept(_) if waited_s >= KEPT_FOR.as_secs() => {
-                Some(DepotEvent::Failed(job.id, format!("its files have not come home within {KEPT_DAYS} days")))
-            }
-            _ => None,
-        }
+    fn keep_lease(&self, grant: &GrantLease<'_>) {
+        lease::run(self, grant);
     }
 }

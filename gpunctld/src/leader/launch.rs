@@ -6,7 +6,8 @@ use std::cell::OnceCell;
 
 use gpun_compat::{
     submit::environment::{AllocatedNode, AllocationFacts, environment, hook_variables},
-    text::{array, hostlist, jobid::shown_id, mount::Mount, pattern},
+    submit::streams::{NULL_DEVICE, StreamPaths, appends_output, stream_paths},
+    text::{array, hostlist, jobid::shown_id, mount::Mount},
     why::training::{how_to_continue, protection_line},
 };
 use gpun_core::{
@@ -20,15 +21,13 @@ use gpun_core::{
     moves::{Course, MOVE_IS_LIKELY_CAUSE, Move},
     node::{Inventory, Node, signature},
     run::Run,
-    spec::{JobSpec, OpenMode},
+    spec::JobSpec,
 };
 use gpun_proto::pb;
 use gpun_raft_store::{MirrorError, MirrorRead};
 use thiserror::Error;
 
 use crate::log::long;
-
-const NULL_DEVICE: &str = "/dev/null";
 
 /// The reason why a launch cannot be assembled.
 #[derive(Debug, Error)]
@@ -129,14 +128,6 @@ pub fn assemble(
         notices: Some(notices(job, node)),
         ..container
     })
-}
-
-/// Returns true if the script's output files keep what they have. A training that resumes continues its earlier output.
-pub fn appends_output(job: &Job) -> bool {
-    match job.spec.open_mode {
-        Some(mode) => mode == OpenMode::Append,
-        None => job.is_training() && job.restarts > 0,
-    }
 }
 
 /// Returns a node and the run's allocation on it.
@@ -363,57 +354,6 @@ fn has_device_files(inventory: &Inventory, gres: &GresAlloc) -> bool {
     inventory.gres.iter().any(|offer| offer.name == gres.name && offer.kind == gres.kind && !offer.files.is_empty())
 }
 
-/// The absolute paths of a script's standard streams.
-struct StreamPaths {
-    std_in: String,
-    std_out: String,
-    std_err: String,
-}
-
-/// Expands the file name patterns of a job whose script runs on `node`.
-fn stream_paths(job: &Job, node: &Node) -> StreamPaths {
-    let spec = &job.spec;
-    let values = pattern::Values {
-        job: job.id.0,
-        array_job: job.array_id().map(|id| id.0),
-        array_task: job.array_task(),
-        name: job.name_in_paths(),
-        user: &job.owner.user,
-        host: &node.name,
-        node: 0,
-        task: 0,
-        step: "batch",
-    };
-    let default_pattern = if job.array.is_some() { pattern::DEFAULT_ARRAY } else { pattern::DEFAULT };
-    let std_out = expand_path(spec.std_out.as_deref().unwrap_or(default_pattern), &values, &spec.work_dir);
-    let std_in = match &spec.std_in {
-        Some(pattern) => expand_path(pattern, &values, &spec.work_dir),
-        None => NULL_DEVICE.to_owned(),
-    };
-    let std_err = match &spec.std_err {
-        Some(pattern) => expand_path(pattern, &values, &spec.work_dir),
-        None => std_out.clone(),
-    };
-    StreamPaths { std_in, std_out, std_err }
-}
-
-/// Expands a file name pattern, and resolves a relative result against `work_dir`.
-fn expand_path(pattern: &str, values: &pattern::Values<'_>, work_dir: &str) -> String {
-    let path = pattern::expand(pattern, values);
-    if path.starts_with('/') { path } else { format!("{}/{path}", work_dir.trim_end_matches('/')) }
-}
-
-/// Returns the paths of a running job's standard output and standard error.
-///
-/// A path is empty if it names a device. The second is also empty if errors go to the same file as the output.
-pub fn output_files(state: &State, job: &Job) -> [String; 2] {
-    let script_node = job.run.as_ref().and_then(|run| state.node(run.script_node()?));
-    let Some(node) = script_node else { return Default::default() };
-    let StreamPaths { std_out, std_err, .. } = stream_paths(job, node);
-    let std_err = if std_err == std_out { String::new() } else { std_err };
-    [std_out, std_err].map(|path| if gpun_proto::is_device(path.as_bytes()) { String::new() } else { path })
-}
-
 fn parent_folder(path: &str) -> &str {
     match path.rsplit_once('/') {
         Some(("", _)) | None => "/",
@@ -547,24 +487,6 @@ mod tests {
         let gres = [share("gpu", Some("a"), &[1]), share("gpu", Some("b"), &[2, 3]), share("net", None, &[0, 1])];
         let told = gres_shares(&inventory, &gres);
         assert_eq!(told, [pb::GresShare { name: "gpu".to_owned(), positions: vec![1] }]);
-    }
-
-    #[test]
-    fn a_training_that_starts_again_appends_unless_its_user_says_otherwise() {
-        // Columns: the option, the number of restarts, `--open-mode`, and whether the output is appended.
-        let rows = [
-            (true, 0, None, false),
-            (true, 1, None, true),
-            (true, 1, Some(OpenMode::Truncate), false),
-            (false, 1, None, false),
-            (false, 0, Some(OpenMode::Append), true),
-        ];
-        for (training, restarts, open_mode, expected) in rows {
-            let checkpoint = Some(CheckpointOptions { training, ..CheckpointOptions::default() });
-            let spec = gpun_core::Shared::new(JobSpec { checkpoint, open_mode, ..JobSpec::default() });
-            let job = Job { spec, restarts, ..gpun_core::testing::job() };
-            assert_eq!(appends_output(&job), expected, "{training} {restarts} {open_mode:?}");
-        }
     }
 
     #[test]

@@ -22,6 +22,7 @@ use gpun_core::{
     command::Identity,
     version,
 };
+use gpun_depot_server::Depot;
 use gpun_proto::{
     admission::{
         AnonymousConnections, Connection, ConnectionHandle, ConnectionLimiter, ConnectionLimits, ConnectionPermit,
@@ -53,7 +54,6 @@ use crate::{
         guard::GuardedService,
         http::{self, HttpConnection},
     },
-    depot::Depot,
     keys::Keys,
     log::app::StateMachine,
 };

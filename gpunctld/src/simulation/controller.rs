@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     config::{Config, offer},
-    depot::office::{Duty, Office, confirmed_index},
+    depot::lease::{LeaseStep, LeaseWatch, confirmed_index},
     keys::Keys,
     leader::volatile::ControllerInfo,
     leadership::Leadership,
@@ -123,16 +123,16 @@ async fn offer_settings(controller: Arc<Leadership>) {
 
 /// Claims the depot and renews its lease. No keeper may have a lease once that of a later term has one.
 async fn keep_depot(controller: Arc<Leadership>) {
-    let mut office = Office::default();
+    let mut lease_watch = LeaseWatch::default();
     // A load of every command has made-up keepers.
     while !world(|world| world.has_every_command) {
         pause(1000).await;
-        match office.duty(&controller.store) {
-            Some(Duty::Claim(keeper)) => {
+        match lease_watch.next_step(&controller.store) {
+            Some(LeaseStep::Claim(keeper)) => {
                 let claim = Command::Act { who: Identity::ROOT, act: Act::Depot(DepotEvent::Keeper(keeper)) };
                 call_leader(&controller, async move |leader| leader.proposer.propose(claim).await.ok()).await;
             }
-            Some(Duty::Renew { term, lease_ms }) => {
+            Some(LeaseStep::Renew { term, lease_ms }) => {
                 let until = now() + lease_ms.unwrap();
                 if confirmed_term(&controller).await == Some(term) && until > now() {
                     let (last_term, last_until) =

@@ -370,8 +370,8 @@ fn cancel_notice(job: u32, cause: &str) -> String {
     format!("*** JOB {job} CANCELLED AT {{time}}{cause} ***")
 }
 
-/// A cluster with a fake controller and one node, `n1`. Dropping it ends the node and its jobs.
-pub struct Cluster {
+/// A real node, `n1`, with a fake controller. Dropping it ends the node and its jobs.
+pub struct TestNode {
     pub root: tempfile::TempDir,
     pub controller: FakeController,
     daemon: Option<Child>,
@@ -379,7 +379,7 @@ pub struct Cluster {
     pub arguments: Vec<String>,
 }
 
-impl Cluster {
+impl TestNode {
     /// Creates a cluster, and starts its `gpund`.
     pub fn new() -> Self {
         let mut cluster = Self::without_node();
@@ -577,7 +577,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for TestNode {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = self.log_text();

@@ -1,12 +1,15 @@
 //! `cargo xtask build` builds every target of every crate.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use anyhow::Result;
 use clap::Args;
+use gpun_testkit::{Cluster, shell};
 
 use super::setup;
-use crate::context::{self, Context};
+use crate::context::Context;
+use crate::parts::seconds;
 use crate::rocksdb::Archive;
 
 #[derive(Args)]
@@ -29,7 +32,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
 pub fn everything(context: &Context, profile: &str) -> Result<()> {
     let mut command = context.cargo();
     command.arg("build").args(EVERYTHING).args(context.locked()).args(["--profile", profile]);
-    context::run(&mut command)
+    shell::run(&mut command)
 }
 
 /// The programs that a cluster needs.
@@ -39,6 +42,17 @@ pub const PROGRAMS: [&str; 5] = ["gpun", "gpunctld", "gpund", "gpund-shim", "gpu
 pub fn programs(context: &Context, profile: &str, others: &[&str]) -> Result<PathBuf> {
     let mut command = context.cargo();
     command.args(["build", "--workspace", "--profile", profile]).args(context.locked());
-    context::run(command.args(PROGRAMS.iter().chain(others).flat_map(|name| ["--bin", name])))?;
-    Ok(context.binaries(if profile == "dev" { "debug" } else { profile }))
+    shell::run(command.args(PROGRAMS.iter().chain(others).flat_map(|name| ["--bin", name])))?;
+    Ok(context.binaries(profile))
+}
+
+/// Builds the programs for a cluster in `dir`, and does not start it. The rest of the workspace would take two minutes more.
+pub fn cluster(context: &Context, profile: &str, dir: &Path) -> Result<Cluster> {
+    println!("==> build (profile {profile}; the first time takes some minutes)");
+    let started = Instant::now();
+    let mut command = context.cargo();
+    command.args(["build", "--bins", "--profile", profile]).args(context.locked());
+    shell::run(command.args(["gpun-cli", "gpund", "gpunctld"].map(|name| format!("--package={name}"))))?;
+    println!("built in {}", seconds(started.elapsed()));
+    Ok(Cluster { gpun: context.binaries(profile).join("gpun"), dir: dir.to_owned() })
 }

@@ -3,7 +3,6 @@
 use anyhow::Result;
 use clap::Args;
 
-use super::differ;
 use crate::context::Context;
 use crate::parts::Parts;
 use crate::{borders, deny, tidy};
@@ -21,6 +20,5 @@ pub fn run(context: &Context, _options: &Options) -> Result<()> {
 pub fn run_static_checks(context: &Context, parts: &mut Parts) {
     parts.run("tidy", || tidy::check(context));
     parts.run("borders", || borders::check(context));
-    parts.run("deliberate differences", || differ::deliberate::check_table(context));
     parts.run("licences and sources", || deny::check(context));
 }

@@ -7,15 +7,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use gpun_testkit::Cluster;
+use gpun_testkit::shell::{self, is_root};
+use gpun_testkit::wait::wait_until;
 
-use super::setup;
-use crate::cluster::{Cluster, wait_until};
-use crate::context::{self, Context, is_root};
+use super::{build, setup};
+use crate::context::Context;
 use crate::rocksdb::Archive;
 
 /// Unoptimised programs build in half the time, and are fast enough for the demo.
 const PROFILE: &str = "dev";
 const DEFAULT_DIR: &str = "/var/tmp/gpunion-demo";
+const TWO_NODES: &[&str] = &["--nodes", "2"];
 const HELLO_SCRIPT: &str = "examples/hello.sbatch";
 const COUNT_SCRIPT: &str = "examples/count.sbatch";
 /// The dashboard is served here if the port is free, and otherwise on any free port.
@@ -48,15 +51,15 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         bail!("the demo starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
     }
     setup::prepare(context, Archive::Quick)?;
-    let cluster = Cluster::build(context, PROFILE, &options.dir)?;
-    cluster.up(&[])?;
+    let cluster = build::cluster(context, PROFILE, &options.dir)?;
+    cluster.up(TWO_NODES)?;
     let result = show_jobs(&cluster, &context.root);
     if !options.keep {
         cluster.down()?;
         return result;
     }
     let result = result.and_then(|()| serve_dashboard(&cluster));
-    cluster.print_usage();
+    print_usage(&cluster);
     result?;
     print!("To see its dashboard (`gpun web` prints another link):\n{}", cluster.run_gpun(&["web"])?);
     Ok(())
@@ -65,8 +68,8 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
 /// Runs the demo with the programs that are built, in a cluster that is removed unless it fails.
 pub fn test(context: &Context) -> Result<()> {
     let dir = PathBuf::from(format!("{DEFAULT_DIR}-{}", std::process::id()));
-    let cluster = Cluster::of_built_programs(context, PROFILE, &dir);
-    cluster.up(&[])?;
+    let cluster = Cluster { gpun: context.binaries(PROFILE).join("gpun"), dir: dir.clone() };
+    cluster.up(TWO_NODES)?;
     let result = show_jobs(&cluster, &context.root);
     cluster.down()?;
     result?;
@@ -89,7 +92,7 @@ fn serve_dashboard(cluster: &Cluster) -> Result<()> {
     println!("\n==> a restart, with the dashboard at {free}");
     cluster.down()?;
     fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
-    context::run(context::command(&cluster.gpun).args(["up", "--dir"]).arg(&cluster.dir))
+    shell::run(shell::command(&cluster.gpun).args(["up", "--dir"]).arg(&cluster.dir))
 }
 
 /// Returns a configuration with `rest_address` added, or `None` if it has that key.
@@ -106,18 +109,18 @@ fn with_dashboard(config: &str, address: SocketAddr) -> Option<String> {
 fn show_session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     fs::create_dir_all(work).with_context(|| format!("cannot make {}", work.display()))?;
     println!("\n==> a session in {}", work.display());
-    let id = cluster.submit(work, &root.join(HELLO_SCRIPT))?;
-    cluster.run_and_show(work, &["squeue"])?;
-    let state = cluster.wait_for_end(&id)?;
+    let id = submit(cluster, work, &root.join(HELLO_SCRIPT))?;
+    run_and_show(cluster, work, &["squeue"])?;
+    let state = wait_for_end(cluster, &id)?;
     let output = format!("hello-{id}.out");
     println!("$ cat {output}");
     match fs::read_to_string(work.join(&output)) {
         Ok(text) => print!("{text}"),
         Err(error) => println!("{output}: {error}"),
     }
-    cluster.run_and_show(work, &["scontrol", "show", "job", &id])?;
-    cluster.run_and_show(work, &["squeue"])?;
-    cluster.run_and_show(work, &["sinfo"])?;
+    run_and_show(cluster, work, &["scontrol", "show", "job", &id])?;
+    run_and_show(cluster, work, &["squeue"])?;
+    run_and_show(cluster, work, &["sinfo"])?;
     if state != "COMPLETED" {
         bail!(
             "job {id} ended as {state}; `{} why {id}` and the logs under {} say more",
@@ -132,26 +135,26 @@ fn show_session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
 /// Starts a job that counts, drains its node, and checks that the job continues counting on the other node.
 fn show_drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     println!("\n==> an owner takes a machine back");
-    if context::read(&mut cluster.command(&["sinfo", "-h", "-N"])?)?.lines().count() < 2 {
+    if shell::read(&mut cluster.command(&["sinfo", "-h", "-N"])?)?.lines().count() < 2 {
         println!("not shown: the cluster in {} has one node; remove that folder or use --dir", cluster.dir.display());
         return Ok(());
     }
-    let id = cluster.submit(work, &root.join(COUNT_SCRIPT))?;
+    let id = submit(cluster, work, &root.join(COUNT_SCRIPT))?;
     let output = format!("count-{id}.out");
     let output_file = work.join(&output);
     wait_for_lines(work, &output, 3)?;
-    cluster.run_and_show(work, &["squeue"])?;
-    let first = cluster.node_of(&id)?;
-    cluster.run_and_show(work, &["gpun", "drain", "--now", "--node", &first])?;
+    run_and_show(cluster, work, &["squeue"])?;
+    let first = node_of(cluster, &id)?;
+    run_and_show(cluster, work, &["gpun", "drain", "--now", "--node", &first])?;
     wait_for_lines(work, &output, read_lines(&output_file).len() + 3)?;
-    cluster.run_and_show(work, &["squeue"])?;
-    let second = cluster.node_of(&id)?;
+    run_and_show(cluster, work, &["squeue"])?;
+    let second = node_of(cluster, &id)?;
     let mut counted = read_lines(&output_file);
     println!("$ cat {output}\n{}", counted.join("\n"));
     // The node warns of each folder in the user's own variables that the job cannot see.
     counted.retain(|line| !line.contains("warning: "));
-    cluster.run_and_show(work, &["scancel", &id])?;
-    cluster.run_and_show(work, &["gpun", "resume", "--node", &first])?;
+    run_and_show(cluster, work, &["scancel", &id])?;
+    run_and_show(cluster, work, &["gpun", "resume", "--node", &first])?;
     let is_gapless = counted.iter().zip(1..).all(|(line, number)| line.starts_with(&format!("{number} ")));
     let restarts = fs::read_to_string(work.join(format!("count-{id}.starts")))?.lines().count() - 1;
     ensure!(
@@ -174,43 +177,41 @@ fn wait_for_lines(work: &Path, name: &str, count: usize) -> Result<()> {
     wait_until(&format!("{name} has {count} lines"), || Ok((read_lines(&file).len() >= count).then_some(())))
 }
 
-impl Cluster {
-    /// Returns the name of the node on which a job runs.
-    fn node_of(&self, id: &str) -> Result<String> {
-        let printed = context::read(&mut self.command(&["squeue", "-h", "-j", id, "-o", "%N"])?)?;
-        Ok(printed.trim().to_owned())
-    }
+/// Returns the name of the node on which a job runs.
+fn node_of(cluster: &Cluster, id: &str) -> Result<String> {
+    let printed = shell::read(&mut cluster.command(&["squeue", "-h", "-j", id, "-o", "%N"])?)?;
+    Ok(printed.trim().to_owned())
+}
 
-    /// Submits a copy of the script, and returns the job's id.
-    fn submit(&self, work: &Path, script: &Path) -> Result<String> {
-        let name = script.file_name().unwrap_or_default().to_string_lossy();
-        fs::copy(script, work.join(&*name)).with_context(|| format!("cannot copy {}", script.display()))?;
-        job_id(&self.run_and_show(work, &["sbatch", &name])?)
-    }
+/// Submits a copy of the script, and returns the job's id.
+fn submit(cluster: &Cluster, work: &Path, script: &Path) -> Result<String> {
+    let name = script.file_name().unwrap_or_default().to_string_lossy();
+    fs::copy(script, work.join(&*name)).with_context(|| format!("cannot copy {}", script.display()))?;
+    job_id(&run_and_show(cluster, work, &["sbatch", &name])?)
+}
 
-    fn print_usage(&self) {
-        let dir = self.dir.display();
-        let gpun = self.gpun.display();
-        println!("\nThe cluster is still up. To use it:\n  export GPUN_DIR={dir} PATH={dir}/bin:$PATH");
-        println!("To stop it:\n  {gpun} down --dir {dir}");
-    }
+fn print_usage(cluster: &Cluster) {
+    let dir = cluster.dir.display();
+    let gpun = cluster.gpun.display();
+    println!("\nThe cluster is still up. To use it:\n  export GPUN_DIR={dir} PATH={dir}/bin:$PATH");
+    println!("To stop it:\n  {gpun} down --dir {dir}");
+}
 
-    /// Runs a command, prints it and its output as in a terminal, and returns the output.
-    fn run_and_show(&self, work: &Path, words: &[&str]) -> Result<String> {
-        println!("$ {}", words.join(" "));
-        let text = context::read(self.command(words)?.current_dir(work))?;
-        print!("{text}");
-        Ok(text)
-    }
+/// Runs a command, prints it and its output as in a terminal, and returns the output.
+fn run_and_show(cluster: &Cluster, work: &Path, words: &[&str]) -> Result<String> {
+    println!("$ {}", words.join(" "));
+    let text = shell::read(cluster.command(words)?.current_dir(work))?;
+    print!("{text}");
+    Ok(text)
+}
 
-    /// Waits until the job has ended, and returns its final state.
-    fn wait_for_end(&self, id: &str) -> Result<String> {
-        wait_until(&format!("job {id} has ended"), || {
-            let text = context::read(&mut self.command(&["scontrol", "show", "job", id])?)?;
-            let state = job_state(&text).with_context(|| format!("scontrol shows no state for job {id}:\n{text}"))?;
-            Ok(FINAL_STATES.contains(&state).then(|| state.to_owned()))
-        })
-    }
+/// Waits until the job has ended, and returns its final state.
+fn wait_for_end(cluster: &Cluster, id: &str) -> Result<String> {
+    wait_until(&format!("job {id} has ended"), || {
+        let text = shell::read(&mut cluster.command(&["scontrol", "show", "job", id])?)?;
+        let state = job_state(&text).with_context(|| format!("scontrol shows no state for job {id}:\n{text}"))?;
+        Ok(FINAL_STATES.contains(&state).then(|| state.to_owned()))
+    })
 }
 
 /// Returns the id in an answer such as `Submitted batch job 7`.

@@ -9,8 +9,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use gpun_testkit::shell;
 
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::parts::Parts;
 
 /// An input that takes longer than this counts as a failure.
@@ -80,7 +81,7 @@ fn build(context: &Context, fuzz_dir: &Path) -> Result<PathBuf> {
     command.args(["build", "--profile", "fuzz", "--package", "gpun-fuzz", "--features", "libfuzzer"]);
     command.args(["--bin", "gpun-fuzz", "--target", &platform]).args(context.locked());
     command.env("CARGO_TARGET_DIR", fuzz_dir).env("RUSTFLAGS", COVERAGE_FLAGS.join(" "));
-    context::run(&mut command)?;
+    shell::run(&mut command)?;
     Ok(fuzz_dir.join(platform).join("fuzz/gpun-fuzz"))
 }
 
@@ -104,7 +105,7 @@ fn run_target(context: &Context, program: &Path, fuzz_dir: &Path, name: &str, se
     ]);
     // libFuzzer writes new inputs into the first folder, so the seeds in the clone stay unchanged.
     command.arg(&learned).arg(context.root.join("fuzz/corpus").join(name));
-    context::run(&mut command).with_context(|| {
+    shell::run(&mut command).with_context(|| {
         format!("the failing input is in {}: put it into fuzz/corpus/{name} once it is understood", found.display())
     })
 }

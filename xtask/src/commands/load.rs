@@ -5,9 +5,10 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use gpun_testkit::shell::{self, is_root};
 
 use super::{build, setup};
-use crate::context::{self, Context, is_root};
+use crate::context::Context;
 use crate::rocksdb::Archive;
 
 #[derive(Args)]
@@ -19,24 +20,24 @@ pub struct Options {
 
 /// Runs one load through gpunion and through Slurm. The options are passed on to `gpun-load compare`.
 pub fn compare(context: &mut Context, options: &Options) -> Result<()> {
-    context::run(Command::new(build_load_program(context)?).arg("compare").args(&options.options))
+    shell::run(Command::new(build_load_program(context)?).arg("compare").args(&options.options))
 }
 
 /// Times an image's way from a registry to a job. The options are passed on to `gpun-load image`.
 pub fn image_time(context: &mut Context, options: &Options) -> Result<()> {
-    context::run(Command::new(build_load_program(context)?).arg("image").args(&options.options))
+    shell::run(Command::new(build_load_program(context)?).arg("image").args(&options.options))
 }
 
 /// Times a project's data on its way to a job. The options are passed on to `gpun-load data`.
 pub fn data_time(context: &mut Context, options: &Options) -> Result<()> {
-    context::run(Command::new(build_load_program(context)?).arg("data").args(&options.options))
+    shell::run(Command::new(build_load_program(context)?).arg("data").args(&options.options))
 }
 
 /// Measures a controller with a long queue, and one with many simulated nodes.
 pub fn scale(context: &mut Context) -> Result<()> {
     let program = build_load_program(context)?;
     for load in ["queue", "queue --distinct", "nodes"] {
-        context::run(Command::new(&program).args(load.split(' ')))?;
+        shell::run(Command::new(&program).args(load.split(' ')))?;
     }
     Ok(())
 }

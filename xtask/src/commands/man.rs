@@ -2,10 +2,9 @@
 
 use anyhow::Result;
 use clap::Args;
+use gpun_testkit::shell;
 
-use super::setup;
-use crate::context::{self, Context};
-use crate::rocksdb::Archive;
+use crate::context::Context;
 
 #[derive(Args)]
 pub struct Options {
@@ -17,15 +16,14 @@ pub struct Options {
 /// Selects the tests that compare the pages with the tables. `cargo xtask test` runs them too.
 const TEST_FILTER: &str = "man::";
 
-pub fn run(context: &mut Context, options: &Options) -> Result<()> {
-    setup::prepare(context, Archive::Quick)?;
+pub fn run(context: &Context, options: &Options) -> Result<()> {
     if options.check {
         let mut command = context.cargo();
         command.args(["test", "--package", "gpun-cli", "--lib"]).args(context.locked()).args(["--", TEST_FILTER]);
-        return context::run(&mut command);
+        return shell::run(&mut command);
     }
     let mut command = context.cargo();
     command.args(["run", "--quiet", "--package", "gpun-cli", "--bin", "gpun"]).args(context.locked());
     command.args(["--", "man", "man", "--options-list", "docs/compatibility.md"]);
-    context::run(&mut command)
+    shell::run(&mut command)
 }

@@ -14,10 +14,11 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use gpun_testkit::shell;
 
 use super::{build, setup};
 use crate::conda;
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::metadata::{Dependency, Metadata};
 use crate::rocksdb::{self, Archive};
 
@@ -81,7 +82,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     } else {
         install_native_programs(context, profile, &root)?
     };
-    let completion = context::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
+    let completion = shell::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
     install_other_files(&context.root, &root, &completion)?;
     let mut dependencies = Metadata::load(context)?.dependencies();
     let folder_of_uplot = context.root.join("gpunctld/web/uplot");
@@ -93,7 +94,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     let (compression, extension) = if profile == "release" { ("-Zxz", "tar.xz") } else { ("-Znone", "tar") };
     let debian = folder.join(write_control_file(context, &root, &libraries)?);
     let mut command = Command::new("dpkg-deb");
-    context::run(command.args(["--build", "--root-owner-group", compression]).arg(&root).arg(&debian))?;
+    shell::run(command.args(["--build", "--root-owner-group", compression]).arg(&root).arg(&debian))?;
     let name = format!("gpunion-{}-{}", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
     let tarball = folder.join(format!("{name}.{extension}"));
     write_tarball(context, &root, &name, &tarball)?;
@@ -108,7 +109,7 @@ fn install_portable_programs(context: &Context, profile: &str, root: &Path) -> R
     let tools = toolchain::prepare_tools(context, &portable)?;
     rocksdb::prepare(&mut portable, Archive::of(profile == "release"))?;
     install_programs(&portable, profile, root)?;
-    context::run(Command::new("cp").arg("-R").arg(tools.join("usr")).arg(root))?;
+    shell::run(Command::new("cp").arg("-R").arg(tools.join("usr")).arg(root))?;
     portability::check(&root.join(PROGRAM_DIR), &portable.target.join(PRELOAD_LIBRARY))?;
     Ok(format!("libc6 (>= {}), libuuid1", portability::GLIBC_MAX))
 }
@@ -120,7 +121,7 @@ fn install_native_programs(context: &mut Context, profile: &str, root: &Path) ->
     );
     setup::prepare(context, Archive::of(profile == "release"))?;
     install_programs(context, profile, root)?;
-    let libc = context::read(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;
+    let libc = shell::read(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;
     Ok(format!("libc6 (>= {}), libstdc++6", libc.split(['-', '+']).next().unwrap_or_default()))
 }
 
@@ -129,7 +130,7 @@ fn install_programs(context: &Context, profile: &str, root: &Path) -> Result<()>
     for program in build::PROGRAMS {
         let installed = root.join(PROGRAM_DIR).join(program);
         install_file(&built.join(program), &installed, 0o755)?;
-        context::run(Command::new("strip").arg("--strip-debug").arg(&installed))?;
+        shell::run(Command::new("strip").arg("--strip-debug").arg(&installed))?;
     }
     Ok(())
 }
@@ -141,7 +142,7 @@ fn write_tarball(context: &Context, root: &Path, name: &str, tarball: &Path) -> 
     // The flag `S` leaves the targets of links alone.
     tar.args(["--transform", &format!("s,^DEBIAN,scripts,S;s,^,{name}/,S")]);
     tar.arg("--directory").arg(root).args(["usr", "DEBIAN/preinst", "DEBIAN/postinst", "DEBIAN/prerm"]);
-    context::run(tar.arg("--directory").arg(context.root.join("packaging")).arg("install"))
+    shell::run(tar.arg("--directory").arg(context.root.join("packaging")).arg("install"))
 }
 
 /// Puts everything but the programs and the control file into the package. `completion` is gpun's script for bash.
@@ -218,7 +219,7 @@ fn install_manual_pages(clone: &Path, root: &Path) -> Result<Vec<String>> {
 /// Writes `DEBIAN/control` from its template, and returns the package's file name.
 fn write_control_file(context: &Context, root: &Path, libraries: &str) -> Result<String> {
     let version = env!("CARGO_PKG_VERSION");
-    let architecture = context::read(Command::new("dpkg").arg("--print-architecture"))?;
+    let architecture = shell::read(Command::new("dpkg").arg("--print-architecture"))?;
     let text = fs::read_to_string(context.root.join("packaging/control"))?;
     let text = text
         .replace("@VERSION@", version)

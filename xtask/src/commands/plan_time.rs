@@ -5,9 +5,10 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use gpun_testkit::shell;
 
 use super::soak::unpack_release;
-use crate::context::{self, Context};
+use crate::context::Context;
 
 /// The last release that planned first come, first served.
 const RELEASED: &str = "04f654c";
@@ -44,7 +45,7 @@ pub fn run(context: &Context, options: &Options) -> Result<()> {
 fn build(context: &Context, source: &Path, target: &Path) -> Result<PathBuf> {
     let mut cargo = context.cargo();
     cargo.current_dir(source).env("CARGO_TARGET_DIR", target);
-    context::run(cargo.args(["build", "--release", "-p", "gpun-bench", "--bin", PROGRAM]))?;
+    shell::run(cargo.args(["build", "--release", "-p", "gpun-bench", "--bin", PROGRAM]))?;
     Ok(target.join("release").join(PROGRAM))
 }
 
@@ -55,7 +56,7 @@ struct Timing {
 }
 
 fn measure(program: &Path) -> Result<Vec<Timing>> {
-    let printed = context::read(&mut Command::new(program))?;
+    let printed = shell::read(&mut Command::new(program))?;
     printed.lines().map(parse_timing).collect::<Option<_>>().with_context(|| format!("{PROGRAM} printed {printed:?}"))
 }
 

@@ -6,8 +6,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use gpun_testkit::shell::{self, is_root, on_path};
 
-use crate::context::{self, Context, is_root, on_path};
+use crate::context::Context;
 use crate::rocksdb::{self, Archive};
 use crate::{axe, clients, conda, runner};
 
@@ -41,8 +42,7 @@ pub const RUNC_FOLDER: &str = "/opt/gpunion/runc";
 
 pub const COPY_RUNC_SCRIPT: &str = "packaging/copy-runc";
 
-/// The packages that the build and a cluster need.
-const PACKAGES: &[Package] = &[
+const ROCKSDB_PACKAGES: &[Package] = &[
     Package { name: "libclang-dev", presence: Presence::Libclang, purpose: "bindgen reads RocksDB's header with it" },
     Package {
         name: "clang",
@@ -50,6 +50,10 @@ const PACKAGES: &[Package] = &[
         purpose: "compiles RocksDB for debug builds, quickly",
     },
     Package { name: "g++", presence: Presence::Program("c++"), purpose: "compiles RocksDB and links it" },
+];
+
+/// The packages that a cluster needs.
+const PACKAGES: &[Package] = &[
     Package { name: "make", presence: Presence::Program("make"), purpose: "builds small C test helpers" },
     Package { name: "runc", presence: Presence::Program("runc"), purpose: "runs every job's container" },
     Package { name: "patchelf", presence: Presence::Program("patchelf"), purpose: "prepares the package's runc" },
@@ -133,7 +137,7 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
         if !is_root() {
             bail!("only root may install it; run this and try again:\n  sudo packaging/install-criu");
         }
-        context::run(Command::new(context.root.join("packaging/install-criu")).stdout(std::io::stderr()))?;
+        shell::run(Command::new(context.root.join("packaging/install-criu")).stdout(std::io::stderr()))?;
     }
     install_packages_runc(context)?;
     rocksdb::prepare(context, archive)
@@ -158,14 +162,20 @@ fn install_packages_runc(context: &Context) -> Result<()> {
         eprintln!("setup: installing the package's runc into {RUNC_FOLDER}");
         let environment = folder.join("environment");
         conda::install(&environment, &specs)?;
-        context::run(Command::new(&script).arg(&environment).arg(folder))?;
+        shell::run(Command::new(&script).arg(&environment).arg(folder))?;
         Ok(fs::remove_dir_all(environment)?)
     })
 }
 
 /// Installs the Debian packages that the build and a cluster need.
 pub fn install_packages() -> Result<()> {
-    install_missing(PACKAGES)
+    install_missing(ROCKSDB_PACKAGES.iter().chain(PACKAGES))
+}
+
+/// Provides RocksDB for a debug build, and nothing else.
+pub fn only_rocksdb(context: &mut Context) -> Result<()> {
+    install_missing(ROCKSDB_PACKAGES)?;
+    rocksdb::prepare(context, Archive::Quick)
 }
 
 /// Installs the programs other than Python that `cargo xtask survive` runs.
@@ -183,8 +193,8 @@ pub fn install_podman() -> Result<()> {
     install_missing(&[Package { name: "podman", presence: Presence::Program("podman"), purpose: "it runs in a job" }])
 }
 
-fn install_missing(packages: &[Package]) -> Result<()> {
-    let missing: Vec<&Package> = packages.iter().filter(|package| !package.presence.is_installed()).collect();
+fn install_missing<'a>(packages: impl IntoIterator<Item = &'a Package>) -> Result<()> {
+    let missing: Vec<&Package> = packages.into_iter().filter(|package| !package.presence.is_installed()).collect();
     if missing.is_empty() { Ok(()) } else { install(&missing) }
 }
 
@@ -219,11 +229,11 @@ fn install(missing: &[&Package]) -> Result<()> {
         bail!("only root may install packages; run this and try again:\n  sudo {command}");
     }
     eprintln!("setup: {command}");
-    context::run(&mut apt(&["update", "--quiet"]))?;
-    context::run(apt(&["install", "--yes", "--no-install-recommends", "--quiet"]).args(&names))?;
+    shell::run(&mut apt(&["update", "--quiet"]))?;
+    shell::run(apt(&["install", "--yes", "--no-install-recommends", "--quiet"]).args(&names))?;
     // Debian starts a registry that listens on the whole network. The tests do not need it: they start their own.
     if names.contains(&"docker-registry") && Path::new("/run/systemd/system").exists() {
-        context::run(Command::new("systemctl").args(["disable", "--now", "--quiet", "docker-registry"]))?;
+        shell::run(Command::new("systemctl").args(["disable", "--now", "--quiet", "docker-registry"]))?;
     }
     let absent = missing.iter().filter(|package| !package.presence.is_installed());
     let absent: Vec<&str> = absent.map(|package| package.name).collect();
@@ -299,6 +309,7 @@ mod tests {
         assert!(
             PACKAGES
                 .iter()
+                .chain(ROCKSDB_PACKAGES)
                 .chain(TEST_PACKAGES)
                 .all(|package| !package.purpose.is_empty() && !package.name.contains(' '))
         );

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use gpun_testkit::shell;
 
 use super::{build, fuzz, setup};
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
@@ -111,8 +112,8 @@ pub fn unpack_release(context: &Context, commit: &str) -> Result<ReleaseTree> {
     let archive = target.join("source.tar");
     let source = target.join("source");
     std::fs::create_dir_all(&source)?;
-    context::run(Command::new("git").current_dir(&context.root).args(["archive", commit, "-o"]).arg(&archive))?;
-    context::run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
+    shell::run(Command::new("git").current_dir(&context.root).args(["archive", commit, "-o"]).arg(&archive))?;
+    shell::run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
     Ok(ReleaseTree { source, target })
 }
 
@@ -121,6 +122,6 @@ fn build_release(context: &Context, commit: &str) -> Result<PathBuf> {
     let release = unpack_release(context, commit)?;
     let mut cargo = context.cargo();
     cargo.current_dir(&release.source).env("CARGO_TARGET_DIR", &release.target);
-    context::run(cargo.args(["build", "--locked", "--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;
+    shell::run(cargo.args(["build", "--locked", "--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;
     Ok(release.target.join("debug"))
 }

@@ -11,9 +11,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
+use gpun_testkit::shell::is_root;
 
 use super::package;
-use crate::context::{Context, is_root};
+use crate::context::Context;
 use crate::vm::{disk, machine::Machine};
 
 #[derive(Args)]

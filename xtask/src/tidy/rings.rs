@@ -43,7 +43,7 @@ fn import_graph<'a>(files: &'a Files, source_dir: &str) -> ImportGraph<'a> {
         // In the root file of a top-level module, `super` means the same as `crate`.
         let is_module_root = [".rs", "/mod.rs"].iter().any(|end| *path == format!("{source_dir}{from}{end}"));
         for &to in &modules {
-            if to == from {
+            if to == from || !code.contains(to) {
                 continue;
             }
             if !find_module_paths(&code, "crate", to).is_empty()

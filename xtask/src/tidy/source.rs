@@ -44,6 +44,7 @@ const LIBRARIES: &[&str] = &[
     "raft-store/src/",
     "sim/src/",
     "study/src/",
+    "depot/server/src/",
     "gpunctld/src/",
     "gpund/src/",
     "gpund/sys/src/",
@@ -217,10 +218,14 @@ impl Ban {
     }
 
     fn findings(&self, path: &str, source: &str) -> Vec<Finding> {
+        // Masking is slow, and few files have such a word even in a comment.
+        if !self.patterns.iter().any(|pattern| source.contains(pattern.text())) {
+            return Vec::new();
+        }
         let code = mask(source, Keep::Code);
         let tests = if self.in_tests { Vec::new() } else { test_items(&code) };
         let mut found = Vec::new();
-        for pattern in self.patterns {
+        for pattern in self.patterns.iter().filter(|pattern| source.contains(pattern.text())) {
             let keep = if matches!(pattern, Pattern::Literal(_)) { Keep::Strings } else { Keep::Code };
             let searched = blank_ranges(&mask(source, keep), &tests);
             for offset in pattern.find_offsets(&searched) {
@@ -233,6 +238,11 @@ impl Ban {
 }
 
 impl Pattern {
+    fn text(&self) -> &str {
+        let (Self::Word(text) | Self::Macro(text) | Self::Std(text) | Self::Code(text) | Self::Literal(text)) = self;
+        text
+    }
+
     fn find_offsets(&self, code: &str) -> Vec<usize> {
         match self {
             Self::Word(word) => find_word(code, word).collect(),

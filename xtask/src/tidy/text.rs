@@ -31,7 +31,7 @@ struct Masker<'a> {
     last: char,
 }
 
-impl Masker<'_> {
+impl<'a> Masker<'a> {
     /// Consumes one comment, one literal or one other character.
     fn step(&mut self, keep: Keep) {
         let rest = self.rest;
@@ -61,7 +61,7 @@ impl Masker<'_> {
         char_literal_len(self.rest)
     }
 
-    fn take(&mut self, length: usize) -> &str {
+    fn take(&mut self, length: usize) -> &'a str {
         let (taken, rest) = self.rest.split_at(length);
         self.rest = rest;
         self.last = taken.chars().next_back().unwrap_or(self.last);
@@ -69,8 +69,8 @@ impl Masker<'_> {
     }
 
     fn copy(&mut self, length: usize) {
-        let taken = self.take(length).to_owned();
-        self.out.push_str(&taken);
+        let taken = self.take(length);
+        self.out.push_str(taken);
     }
 
     fn blank(&mut self, length: usize) {

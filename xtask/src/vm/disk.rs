@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use gpun_testkit::shell::{self, on_path};
 
-use crate::context::{self, Context, on_path};
+use crate::context::Context;
 
 pub const DEBIAN_12: &str = "bookworm";
 pub const DEBIAN_13: &str = "trixie";
@@ -68,7 +69,7 @@ pub fn prepare(context: &Context, suite: &str) -> Result<Disk> {
         println!("==> a disk with Debian {suite} in {} (once, about 5 minutes)", folder.display());
         if folder.exists() {
             // A killed mmdebstrap may have left file systems mounted here, whose contents must not be removed.
-            context::run(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&folder))?;
+            shell::run(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&folder))?;
         }
         fs::create_dir_all(&folder)?;
         build_disk(&disk, suite, &folder.join("root"))?;
@@ -81,17 +82,17 @@ pub fn prepare(context: &Context, suite: &str) -> Result<Disk> {
 /// Installs Debian into the scratch folder `root`, writes the files of `disk` from it, and removes the folder.
 fn build_disk(disk: &Disk, suite: &str, root: &Path) -> Result<()> {
     let query = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Created-By: Packages"];
-    let sources = context::read(Command::new("apt-get").args(query))?;
+    let sources = shell::read(Command::new("apt-get").args(query))?;
     // The security archive has only updates, from which no system can be installed.
     let mirror = sources.lines().find(|source| !source.contains("security"));
     let mirror = mirror.context("apt knows no Debian mirror here: run this on Debian, after `apt-get update`")?;
     let mut install = Command::new("mmdebstrap");
     install.args(["--quiet", "--mode=root", "--include", PACKAGES]).args(INSTALLER_OPTIONS);
     install.args(["--customize-hook", r#"chroot "$1" sh -c "$PREPARE""#]).env("PREPARE", PREPARE);
-    context::run(install.arg(suite).arg(root).arg(mirror))?;
-    context::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&disk.key))?;
+    shell::run(install.arg(suite).arg(root).arg(mirror))?;
+    shell::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&disk.key))?;
     fs::copy(disk.key.with_extension("pub"), root.join("root/.ssh/authorized_keys"))?;
     fs::copy(root.join("vmlinuz"), &disk.kernel).context("the new system has no kernel")?;
-    context::run(Command::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(root).arg(&disk.image).arg("8G"))?;
+    shell::run(Command::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(root).arg(&disk.image).arg("8G"))?;
     Ok(fs::remove_dir_all(root)?)
 }

@@ -8,9 +8,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use gpun_testkit::shell;
 
 use super::disk::Disk;
-use crate::context;
 
 /// The limit of every wait. It is generous, because it only has to end a hang.
 const WAIT_LIMIT: Duration = Duration::from_secs(600);
@@ -36,7 +36,7 @@ impl Machine {
         let own = stem.display();
         let other = folder.join(format!("n{}", 3 - number));
         let mut copy = Command::new("qemu-img");
-        context::run(
+        shell::run(
             copy.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).arg(&disk.image).arg(format!("{own}.disk")),
         )?;
         // This only finds a free port. The listener is closed at once, so that QEMU can bind it.

@@ -3,23 +3,24 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use gpun_proto::quick::BlockingClient;
+use gpun_testkit::Cluster;
+pub use gpun_testkit::shell::output;
 use tempfile::TempDir;
 
 /// The length of a clock tick in `/proc/PID/stat`.
 const TICK_MS: u64 = 10;
 
 /// A running cluster, which is stopped and removed when it is dropped.
-pub struct Cluster {
+pub struct MeasuredCluster {
     folder: TempDir,
-    gpun: PathBuf,
+    cluster: Cluster,
 }
 
-impl Cluster {
+impl MeasuredCluster {
     /// Starts a cluster with the lines `settings` under `[cluster]`, and these options of `gpun up`.
     pub fn up(settings: &str, options: &[&str]) -> Result<Self> {
         Self::up_with_machine(settings, "", options)
@@ -28,12 +29,13 @@ impl Cluster {
     /// Starts a cluster as [`Self::up`] does, with `machine` as its `gpund.toml`.
     pub fn up_with_machine(settings: &str, machine: &str, options: &[&str]) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("gpun-load").tempdir_in("/var/tmp")?;
-        let cluster = Self { folder, gpun: std::env::current_exe()?.with_file_name("gpun") };
-        fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o755))?;
-        fs::write(cluster.dir().join("gpunion.toml"), format!("[cluster]\n{settings}"))?;
-        fs::write(cluster.dir().join("gpund.toml"), machine)?;
-        output(Command::new(&cluster.gpun).args(["up", "--dir"]).arg(cluster.dir()).args(options))?;
-        Ok(cluster)
+        let dir = folder.path().to_owned();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
+        fs::write(dir.join("gpunion.toml"), format!("[cluster]\n{settings}"))?;
+        fs::write(dir.join("gpund.toml"), machine)?;
+        let measured = Self { folder, cluster: Cluster { gpun: std::env::current_exe()?.with_file_name("gpun"), dir } };
+        measured.cluster.run_gpun(&[&["up"], options].concat())?;
+        Ok(measured)
     }
 
     pub fn dir(&self) -> &Path {
@@ -42,7 +44,7 @@ impl Cluster {
 
     /// Runs one of Slurm's commands as root, and returns its output.
     pub fn ask(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        output(Command::new(self.dir().join("bin").join(program)).args(arguments).env("GPUN_DIR", self.dir()))
+        output(self.cluster.command(&[program])?.args(arguments))
     }
 
     pub fn connect(&self) -> Result<BlockingClient> {
@@ -70,21 +72,14 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for MeasuredCluster {
     fn drop(&mut self) {
-        if let Err(error) = output(Command::new(&self.gpun).args(["down", "--dir"]).arg(self.dir())) {
+        if let Err(error) = self.cluster.run_gpun(&["down"]) {
             eprintln!("{error:#}");
             // The cluster may still be running, so its folder is kept.
             self.folder.disable_cleanup(true);
         }
     }
-}
-
-/// Runs a command that has to succeed, and returns what it printed.
-pub fn output(command: &mut Command) -> Result<String> {
-    let ran = command.stdin(Stdio::null()).output().with_context(|| format!("cannot start {command:?}"))?;
-    ensure!(ran.status.success(), "{command:?}: {}: {}", ran.status, String::from_utf8_lossy(&ran.stderr).trim());
-    Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
 }
 
 /// Runs `work` and returns how long it took, in seconds.

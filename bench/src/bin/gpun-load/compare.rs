@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
-use crate::cluster::{Cluster, output};
+use crate::cluster::{MeasuredCluster, output};
 use crate::report::{self, Contender, Measured};
 use crate::rows::{CLIENTS, Row, TASKS};
 
@@ -68,7 +68,7 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    fn of_gpunion(contender: Contender, cluster: &'a Cluster, user: &'a str) -> Self {
+    fn of_gpunion(contender: Contender, cluster: &'a MeasuredCluster, user: &'a str) -> Self {
         let bin = cluster.dir().join("bin");
         Self { contender, root: Path::new("/"), bin, user, gpun_dir: Some(cluster.dir()), container: None }
     }
@@ -113,8 +113,8 @@ pub fn run(options: &Options) -> Result<()> {
 
     let settings = format!("min_job_age_s = {age}\nmax_job_count = 1000000\n");
     let sizes = ["--nodes", nodes, "--cpus", cpus, "--mem", memory];
-    let cluster = Cluster::up(&settings, &sizes)?;
-    let direct_cluster = Cluster::up_with_machine(&settings, "direct_start = true\n", &sizes)?;
+    let cluster = MeasuredCluster::up(&settings, &sizes)?;
+    let direct_cluster = MeasuredCluster::up_with_machine(&settings, "direct_start = true\n", &sizes)?;
     let gpunion = Side::of_gpunion(Contender::Gpunion, &cluster, &options.user);
     let direct = Side::of_gpunion(Contender::DirectStart, &direct_cluster, &options.user);
 
@@ -148,8 +148,8 @@ pub fn run(options: &Options) -> Result<()> {
 fn compare_filter(options: &Options) -> Result<()> {
     let sizes = ["--nodes", "4", "--cpus", "64", "--mem", "64000"];
     let settings = "max_job_count = 1000000\n";
-    let plain_cluster = Cluster::up(settings, &sizes)?;
-    let filtered_cluster = Cluster::up(&format!("{settings}job_submit = \"job_submit.lua\"\n"), &sizes)?;
+    let plain_cluster = MeasuredCluster::up(settings, &sizes)?;
+    let filtered_cluster = MeasuredCluster::up(&format!("{settings}job_submit = \"job_submit.lua\"\n"), &sizes)?;
     std::fs::write(filtered_cluster.dir().join("job_submit.lua"), include_str!("../../../job_submit.lua"))?;
     let sides = [
         Side::of_gpunion(Contender::Gpunion, &plain_cluster, &options.user),

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, output, timed, until};
+use crate::cluster::{MeasuredCluster, output, timed, until};
 use crate::memory::with_peak_memory;
 use crate::report::median;
 
@@ -203,7 +203,7 @@ fn write_files(root: &Path, count: usize, bytes: usize) -> Result<()> {
 /// A new cluster to which the project's jobs are submitted.
 struct Site<'a> {
     project: &'a Project,
-    cluster: Cluster,
+    cluster: MeasuredCluster,
     metrics: SocketAddr,
 }
 
@@ -212,7 +212,7 @@ impl<'a> Site<'a> {
         let metrics = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
         let settings = format!("[controller]\nmetrics_address = \"{metrics}\"\n");
         let cpus = TASKS_AT_ONCE.to_string();
-        let cluster = Cluster::up(&settings, &["--nodes", "1", "--cpus", &cpus, "--mem", "8000"])?;
+        let cluster = MeasuredCluster::up(&settings, &["--nodes", "1", "--cpus", &cpus, "--mem", "8000"])?;
         Ok(Self { project, cluster, metrics })
     }
 

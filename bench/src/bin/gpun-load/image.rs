@@ -18,7 +18,7 @@ use flate2::{Compression, write::GzEncoder};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::cluster::{Cluster, output, timed, until};
+use crate::cluster::{MeasuredCluster, output, timed, until};
 use crate::report::median;
 
 /// The large files of a layer take this percentage of its bytes.
@@ -114,7 +114,7 @@ fn print_table(gpunion: &[f64], tools: &[ToolTimes]) {
 
 /// Returns the seconds from the submission until the job's first command has written its output.
 fn time_gpunion(registry: &str, image: &str) -> Result<f64> {
-    let cluster = Cluster::up(&format!("[depot]\nregistries = [\"http://{registry}\"]\n"), &["--nodes", "1"])?;
+    let cluster = MeasuredCluster::up(&format!("[depot]\nregistries = [\"http://{registry}\"]\n"), &["--nodes", "1"])?;
     let folder = tempfile::Builder::new().prefix("gpun-image").tempdir_in("/var/tmp")?;
     let out = folder.path().join("out");
     let options = [format!("--container-image={image}"), format!("--output={}", out.display())];

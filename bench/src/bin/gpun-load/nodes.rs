@@ -22,7 +22,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::cluster::{Cluster, timed, until};
+use crate::cluster::{MeasuredCluster, timed, until};
 
 /// The options of `gpun-load nodes`.
 #[derive(Args)]
@@ -61,7 +61,7 @@ pub fn run(options: &Options) -> Result<()> {
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let settings = format!("max_job_count = 10000000\nmax_array_size = {}\n", jobs + 1);
-    let cluster = Cluster::up(&settings, &["--nodes", "1"])?;
+    let cluster = MeasuredCluster::up(&settings, &["--nodes", "1"])?;
     let address = folders::link_address(cluster.dir(), 1).context("the controller has no address")?;
     let runtime = Runtime::new()?;
     let started = Arc::new(AtomicUsize::new(0));

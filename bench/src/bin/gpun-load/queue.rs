@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::cluster::{Cluster, in_parallel, timed};
+use crate::cluster::{MeasuredCluster, in_parallel, timed};
 use crate::report::median;
 use crate::rows::CLIENTS;
 
@@ -42,7 +42,7 @@ pub fn run(options: &Options) -> Result<()> {
 /// The jobs are not held, so the planner looks at them. They wait for the only CPU, which another job occupies.
 fn measure(jobs: usize, distinct: bool) -> Result<[f64; 4]> {
     eprintln!("measuring: {jobs} pending jobs");
-    let cluster = Cluster::up("max_job_count = 10000000\n", &["--nodes", "1", "--cpus", "1"])?;
+    let cluster = MeasuredCluster::up("max_job_count = 10000000\n", &["--nodes", "1", "--cpus", "1"])?;
     submit(&cluster, "sleep 100000")?;
     let submit_s = timed(|| {
         in_parallel(CLIENTS, jobs, |job| {
@@ -61,11 +61,11 @@ fn measure(jobs: usize, distinct: bool) -> Result<[f64; 4]> {
     Ok([submit_s, median(&list_times), cancel_s, memory])
 }
 
-fn submit(cluster: &Cluster, script: &str) -> Result<()> {
+fn submit(cluster: &MeasuredCluster, script: &str) -> Result<()> {
     cluster.ask("sbatch", &["-D", "/", "-o", "/dev/null", "--wrap", script]).map(drop)
 }
 
-fn count_pending(cluster: &Cluster) -> Result<usize> {
+fn count_pending(cluster: &MeasuredCluster) -> Result<usize> {
     let listing = cluster.ask("squeue", &["-h"])?;
     Ok(listing.lines().filter(|line| line.contains(" PD ")).count())
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use gpun_depot::client::read_frame;
+use gpun_depot_server::traffic::{WITH_NODES, WITH_USERS};
 use gpun_proto::{
     pb::{DepotAnswer, DepotAsk, DepotCopyState, DepotNothing, depot_ask::Ask},
     step::{frame, with_short_path},
@@ -16,7 +17,6 @@ use prost::Message;
 use tokio::task::spawn_blocking;
 
 use super::page::MetricsPage;
-use crate::depot::traffic::{WITH_NODES, WITH_USERS};
 
 /// How long the depot may take to answer. The other metrics must not fail because its controller is down.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-
-use crate::context;
+use gpun_testkit::shell;
 
 pub const GLIBC_MAX: &str = "2.34";
 
@@ -39,7 +38,7 @@ pub fn check(folder: &Path, embedded: &Path) -> Result<()> {
     let mut report = Vec::new();
     for file in &files {
         let mut readelf = Command::new("readelf");
-        let listing = context::read(readelf.env("LC_ALL", "C").args(["--wide", "--dynamic", "-V"]).arg(file))?;
+        let listing = shell::read(readelf.env("LC_ALL", "C").args(["--wide", "--dynamic", "-V"]).arg(file))?;
         for fault in find_faults(&listing, |library| file.with_file_name(library).is_file()) {
             report.push(format!("{} {fault}", file.display()));
         }
@@ -157,7 +156,7 @@ mod tests {
         fs::write(programs.join("script"), "#!/bin/sh\n").unwrap();
         let source = scratch.path().join("main.cc");
         fs::write(&source, "int main() { throw 1; }\n").unwrap();
-        context::run(Command::new("c++").arg(&source).arg("-o").arg(programs.join("deep/program"))).unwrap();
+        shell::run(Command::new("c++").arg(&source).arg("-o").arg(programs.join("deep/program"))).unwrap();
         let error = check(&programs, Path::new("/bin/true")).unwrap_err().to_string();
         assert!(error.contains("deep/program needs libstdc++.so.6"), "{error}");
     }

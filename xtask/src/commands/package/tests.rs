@@ -19,7 +19,7 @@ fn pack(root: &Path, name: &str, relations: &str) {
     let control = format!("Package: {name}\nVersion: 1\nArchitecture: all\nMaintainer: a\n{relations}Description: a\n");
     write(&root.join("DEBIAN/control"), &control);
     fs::set_permissions(root.join("DEBIAN"), fs::Permissions::from_mode(0o755)).unwrap();
-    context::read(Command::new("dpkg-deb").args(["--build", "--root-owner-group", "-Znone"]).arg(root)).unwrap();
+    shell::read(Command::new("dpkg-deb").args(["--build", "--root-owner-group", "-Znone"]).arg(root)).unwrap();
 }
 
 fn completion_of(command: &str) -> String {
@@ -57,7 +57,7 @@ fn run_dpkg(packages: &Path, system: &Path, arguments: &str) {
     let mut dpkg = Command::new("dpkg");
     dpkg.current_dir(packages).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").arg("--root").arg(system);
     dpkg.args(["--log=/dev/null", "--force-script-chrootless", "--force-not-root", "--force-unsafe-io"]);
-    context::read(dpkg.args(arguments.split(' '))).unwrap();
+    shell::read(dpkg.args(arguments.split(' '))).unwrap();
 }
 
 /// Reads a file of the system, in which an absolute link starts at the system's root. A link must not dangle.

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result};
+use gpun_testkit::shell;
 
 use crate::commands::setup::COPY_RUNC_SCRIPT;
 use crate::conda::{self, make_once};
-use crate::context::{self, Context};
+use crate::context::Context;
 
 const TOOLS_SCRIPT: &str = "packaging/build-tools";
 const TOOLS_README: &str = "packaging/bundled.txt";
@@ -50,7 +51,7 @@ pub fn prepare_tools(context: &Context, portable: &Context) -> Result<PathBuf> {
         eprintln!("package: building CRIU once into {}, about a minute", folder.display());
         let mut command = Command::new(context.root.join(TOOLS_SCRIPT));
         command.arg(portable.cache.join("toolchain")).arg(context.cache.join("downloads")).arg(&folder);
-        context::run(command.stdin(Stdio::null()).stdout(std::io::stderr()))
+        shell::run(command.stdin(Stdio::null()).stdout(std::io::stderr()))
     })?;
     Ok(folder)
 }

@@ -1,0 +1,352 @@
+//! Removes the files that nobody needs from the depot.
+//!
+//! A user's sent files are copies of files at home. They stay while a job needs them or `sbatch` may reuse them. A
+//! job's own folder may hold the only copy of its files. It stays for [`KEPT_FOR`] if so, however full the quota is.
+//!
+//! Data folders cost the most to send again. In a full quota they give way last, and the longest unused first. What
+//! gives way on a full disk is decided in [`super::disk`].
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashSet},
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use gpun_core::{Digest, State, job::Job};
+use gpun_depot::{KEPT_FOR, client::name, data::hashes, error::DepotError};
+use gpun_proto::file::ignore_not_found;
+
+use super::{
+    Depot,
+    data::DataRecord,
+    jobs::{JobFiles, JobKey},
+    returned,
+    store::{SUBMISSION_WAIT, UNUSED, YOUNG, age, entries, name_of, visit_list},
+};
+use crate::clock_now;
+
+/// File times lag behind the clock by a few milliseconds.
+const CLOCK_MARGIN: Duration = Duration::from_secs(1);
+
+/// How thoroughly a sweep removes a user's sent files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SweepDepth {
+    Routine,
+    /// The disk is short of room, so garbage is removed at once.
+    DiskShort,
+    /// The user's quota is full, so the files that only spare the next `sbatch` some sending are removed too.
+    MakingRoom,
+}
+
+/// The rules of one sweep of a user's files.
+#[derive(Clone, Copy)]
+pub(super) struct Sweep {
+    depth: SweepDepth,
+    /// When the user's oldest running upload began, or else the sweep.
+    uploads_since: Instant,
+}
+
+impl Sweep {
+    /// Returns the age up to which a file may belong to an upload that still runs.
+    pub(super) fn upload_age(self) -> Duration {
+        self.uploads_since.elapsed() + CLOCK_MARGIN
+    }
+
+    /// Returns the age up to which a file is kept although no list names it.
+    fn keeps_unnamed_for(self) -> Duration {
+        match self.depth {
+            SweepDepth::Routine => YOUNG.max(self.upload_age()),
+            SweepDepth::DiskShort | SweepDepth::MakingRoom => self.upload_age(),
+        }
+    }
+
+    /// Returns the age up to which a list is kept for a job that may be about to be submitted.
+    fn keeps_pins_for(self) -> Duration {
+        match self.depth {
+            SweepDepth::Routine | SweepDepth::MakingRoom => YOUNG,
+            SweepDepth::DiskShort => YOUNG.min(self.upload_age() + SUBMISSION_WAIT),
+        }
+    }
+
+    /// Returns the age up to which the last list of a folder is kept for the next `sbatch`.
+    fn keeps_latest_for(self) -> Duration {
+        match self.depth {
+            SweepDepth::Routine | SweepDepth::DiskShort => UNUSED,
+            SweepDepth::MakingRoom => self.upload_age(),
+        }
+    }
+}
+
+impl Depot {
+    /// Removes the unneeded files of all users, and the leftovers of interrupted writes.
+    pub(super) fn sweep(&self, state: &State) -> Result<(), DepotError> {
+        let mut sealed: BTreeMap<u32, Vec<&Job>> = BTreeMap::new();
+        for job in state.jobs().filter(|job| job.spec.is_sealed()) {
+            sealed.entry(job.owner.uid).or_default().push(job);
+        }
+        for uid in self.store.users() {
+            self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), self.new_sweep(uid, SweepDepth::Routine))?;
+        }
+        self.remove_interrupted_writes()?;
+        self.jobs.forget_all_but(state);
+        Ok(())
+    }
+
+    pub(super) fn remove_interrupted_writes(&self) -> io::Result<()> {
+        for path in entries(&self.store.unfinished()).filter(|path| age(path) > YOUNG) {
+            ignore_not_found(fs::remove_file(path))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn new_sweep(&self, uid: u32, depth: SweepDepth) -> Sweep {
+        let oldest = self.uploads.lock().iter().filter(|upload| upload.uid == uid).map(|upload| upload.started).min();
+        Sweep { depth, uploads_since: oldest.unwrap_or_else(Instant::now) }
+    }
+
+    /// Returns how many bytes a user may still store. If that is less than `wanted`, what can be spared is removed
+    /// first. The caller must not hold a job's lock, because the sweep takes those of all of the user's jobs.
+    pub(super) fn quota_room(&self, uid: u32, wanted: u64) -> Result<u64, DepotError> {
+        self.quota_room_beside(uid, wanted, 0)
+    }
+
+    /// Like [`Depot::quota_room`], for a caller that also wants `reserved` bytes to stay free. Data that was used
+    /// lately does not give way to those, or each job with large data would drive it out by its own end.
+    pub(super) fn quota_room_beside(&self, uid: u32, wanted: u64, reserved: u64) -> Result<u64, DepotError> {
+        let quota = &self.store.quota;
+        if quota.used(uid).is_none() {
+            quota.count(uid, &self.store.user(uid));
+        }
+        let with_reserve = wanted.saturating_add(reserved);
+        if !quota.has_room(uid, with_reserve) && quota.begin_recount(uid) {
+            let state = self.cluster.state();
+            let jobs = sealed_jobs_of(&state, uid);
+            let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
+            self.sweep_user(uid, &jobs, sweep)?;
+            for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
+                // Folders may share their contents, so only a sweep shows what is gained. Doubling bounds the sweeps.
+                let mut count = 1;
+                while bytes <= quota.limit
+                    && !quota.has_room(uid, bytes)
+                    && self.forget_spare_data(uid, &jobs, sweep, unused_min, count)?
+                {
+                    self.sweep_user(uid, &jobs, sweep)?;
+                    count *= 2;
+                }
+            }
+        }
+        Ok(quota.limit.saturating_sub(quota.used(uid).unwrap_or(0)))
+    }
+
+    /// Removes the records of up to `count` data folders that may give way, the longest unused first. Returns false if
+    /// there are none.
+    fn forget_spare_data(
+        &self,
+        uid: u32,
+        jobs: &[&Job],
+        sweep: Sweep,
+        unused_min: Duration,
+        count: usize,
+    ) -> io::Result<bool> {
+        let lock = self.store.user_lock(uid);
+        let _held = lock.lock();
+        let mut spare = DataRecord::all(&self.store, uid);
+        spare.retain(|record| record.unused_for() >= unused_min && may_give_way(record, jobs, sweep));
+        spare.sort_by_cached_key(|record| Reverse(record.unused_for()));
+        let has_any = !spare.is_empty();
+        for record in spare.into_iter().take(count) {
+            record.remove()?;
+        }
+        Ok(has_any)
+    }
+
+    /// Counts bytes against a user's quota. The caller must not hold a job's lock.
+    pub(super) fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
+        self.quota_room(uid, bytes.saturating_sub(overdraft))?;
+        self.store.quota.charge(uid, bytes, overdraft)
+    }
+
+    /// Removes a user's unneeded files and counts the rest. `jobs` must be all of the user's sealed jobs in the state.
+    pub(super) fn sweep_user(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
+        let lock = self.store.user_lock(uid);
+        let _held = lock.lock();
+        let folder = self.store.user(uid);
+        let mut lists = self.sweep_jobs(uid, jobs, sweep)?;
+        for latest in entries(&folder.join("latest")) {
+            if age(&latest) > sweep.keeps_latest_for() {
+                ignore_not_found(fs::remove_file(latest))?;
+            } else if let Ok(bytes) = fs::read(latest) {
+                lists.extend(name(&bytes));
+            }
+        }
+        for pin in entries(&folder.join("pins")) {
+            if age(&pin) > sweep.keeps_pins_for()
+                || (sweep.depth != SweepDepth::Routine && has_served(&pin, jobs, sweep))
+            {
+                ignore_not_found(fs::remove_file(pin))?;
+            } else {
+                lists.extend(name_of(&pin));
+            }
+        }
+        // A user's lists may name any number of contents that do not exist, so only the stored ones are held in memory.
+        let mut unnamed: HashSet<Digest> = sent_files(&folder).filter_map(|file| name_of(&file)).collect();
+        self.sweep_data(uid, jobs, sweep, &mut lists, &mut unnamed)?;
+        self.spare_lists(uid, lists, &mut unnamed)?;
+        for file in sent_files(&folder) {
+            if name_of(&file).is_none_or(|name| unnamed.contains(&name)) && age(&file) > sweep.keeps_unnamed_for() {
+                ignore_not_found(fs::remove_file(file))?;
+            }
+        }
+        returned::remove_unused(&self.store, uid)?;
+        self.store.quota.count(uid, &folder);
+        Ok(())
+    }
+
+    /// Removes the records of data folders that are long unused, and adds the data lists that stay to `lists`. Takes
+    /// the contents of the uploads that have not reached their end out of `unnamed`.
+    fn sweep_data(
+        &self,
+        uid: u32,
+        jobs: &[&Job],
+        sweep: Sweep,
+        lists: &mut BTreeSet<Digest>,
+        unnamed: &mut HashSet<Digest>,
+    ) -> io::Result<()> {
+        let mut needed = BTreeSet::new();
+        for job in jobs {
+            let of_job = job.spec.data_folders().iter().map(|folder| folder.list);
+            if may_read_data(job) {
+                needed.extend(of_job);
+            } else if sweep.depth == SweepDepth::Routine {
+                // An ended job may be requeued.
+                lists.extend(of_job);
+            }
+        }
+        for record in DataRecord::all(&self.store, uid) {
+            match record.list() {
+                Some(list) if needed.contains(&list) => record.mark_used()?,
+                _ if record.unused_for() > UNUSED => record.remove()?,
+                Some(list) => {
+                    lists.insert(list);
+                }
+                // A running upload has made young what it needs. Its hashes also name the folder's former contents.
+                None if sweep.depth != SweepDepth::Routine && record.sent_ago() <= sweep.upload_age() => {}
+                None => {
+                    for name in hashes::contents(&record.hashes()) {
+                        unnamed.remove(&name);
+                    }
+                }
+            }
+        }
+        lists.extend(needed);
+        Ok(())
+    }
+
+    /// Removes the folders of a user's jobs that hold nothing of use, and returns the user's lists that jobs still
+    /// need.
+    fn sweep_jobs(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<BTreeSet<Digest>, DepotError> {
+        let mut lists = BTreeSet::new();
+        let mut stored: BTreeSet<JobKey> = self.jobs.keys_of(uid).into_iter().collect();
+        for job in jobs {
+            lists.extend(job.spec.image.as_ref().filter(|image| image.is_sent).map(|image| image.digest));
+            let sent = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
+            let has_folder = stored.remove(&JobKey::of(job));
+            // A job that has ended without a run gets its workspace sent again if it is requeued.
+            if job.attempt.0 == 0 && job.state.is_final() && sweep.depth != SweepDepth::Routine {
+                continue;
+            }
+            if has_folder {
+                let base = self.jobs.with_job(job, |files| Ok(files.needed_base()))?;
+                if let Some(base) = base {
+                    lists.insert(base);
+                    lists.extend(sent);
+                }
+            } else {
+                lists.extend(sent);
+            }
+        }
+        // The remaining folders belong to jobs that the state does not have. A waiting job may resume one of them.
+        let resumed: BTreeSet<_> =
+            jobs.iter().filter_map(|job| job.spec.resume.as_ref()).map(|resume| resume.job).collect();
+        for key in stored.into_iter().filter(|key| !resumed.contains(&key.id)) {
+            lists.extend(self.jobs.with(key, sweep_forgotten_job)?);
+        }
+        Ok(lists)
+    }
+
+    /// Takes these lists, and all contents in them, out of `unnamed`.
+    fn spare_lists(&self, uid: u32, lists: BTreeSet<Digest>, unnamed: &mut HashSet<Digest>) -> io::Result<()> {
+        for name in lists {
+            unnamed.remove(&name);
+            let visited = visit_list(&self.store.file(uid, name), |content| {
+                unnamed.remove(&content);
+            });
+            match visited {
+                Ok(()) => {}
+                // A submission may name a list that was never sent, or a file that is not a list.
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn sealed_jobs_of(state: &State, uid: u32) -> Vec<&Job> {
+    state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed()).map(|job| &**job).collect()
+}
+
+/// Returns the paths of the whole and the partial files in a user's folder.
+fn sent_files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    entries(&folder.join("files")).chain(entries(&folder.join("partial")))
+}
+
+pub(super) fn may_read_data(job: &Job) -> bool {
+    !job.state.is_final() || job.holds_resources()
+}
+
+/// Returns true if no job needs a data folder, and none is about to be submitted with it.
+pub(super) fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> bool {
+    let sent_ago = record.sent_ago();
+    if sent_ago <= sweep.upload_age() {
+        return false;
+    }
+    let Some(list) = record.list() else { return true };
+    let mut was_submitted = false;
+    for job in jobs.iter().filter(|job| job.spec.data_folders().iter().any(|folder| folder.list == list)) {
+        if may_read_data(job) {
+            return false;
+        }
+        was_submitted |= was_submitted_within(job, sent_ago);
+    }
+    was_submitted || sent_ago > SUBMISSION_WAIT
+}
+
+/// Returns true if the workspace that a pin has kept for a submission has been submitted, and its job has ended.
+fn has_served(pin: &Path, jobs: &[&Job], sweep: Sweep) -> bool {
+    let (list, pinned_ago) = (name_of(pin), age(pin));
+    let mut with_list = jobs.iter().filter(|job| job.spec.workspace.as_ref().is_some_and(|sent| sent.list == list));
+    pinned_ago > sweep.upload_age() && with_list.any(|job| !may_read_data(job) && was_submitted_within(job, pinned_ago))
+}
+
+fn was_submitted_within(job: &Job, time: Duration) -> bool {
+    job.submitted.0 >= clock_now().0.saturating_sub((time + CLOCK_MARGIN).as_millis() as u64)
+}
+
+/// Removes the folder of a job that is not in the state, unless it must be kept. Returns the user's list that the job
+/// still needs.
+fn sweep_forgotten_job(files: &mut JobFiles) -> Result<Option<Digest>, DepotError> {
+    // A young folder's job may be newer than the state, or this member may still be catching up.
+    if age(&files.folder) <= YOUNG {
+        return Ok(files.needed_base());
+    }
+    if files.must_be_kept() && files.record_age() < KEPT_FOR {
+        files.remove_vault()?;
+        return Ok(files.needed_base());
+    }
+    files.remove_all()?;
+    Ok(None)
+}

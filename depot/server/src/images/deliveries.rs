@@ -1,0 +1,96 @@
+//! Records which repositories have delivered each blob.
+//!
+//! Any manifest can name any digest, so knowing a digest must not open a blob. A stored blob counts for a repository
+//! only if that repository has sent all its bytes, or if one that has sent them shows the blob without a login. Public
+//! base layers are thus fetched once, and a private layer once for each repository that has it.
+//!
+//! A delivery is a file `deliveries/BLOB/HASH` that contains the repository's name. Of each [`Name`] here, only the
+//! registry and the repository matter.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use gpun_core::Digest;
+use gpun_depot::name::Name;
+use gpun_proto::file;
+
+use super::{ImageStore, routes::Access};
+use crate::{
+    registry::{ImageError, Login, digest_of},
+    store::{entries, in_folder, name_of},
+};
+
+/// Most repositories that are asked whether they show a blob to everyone. After that, the blob is fetched again.
+const PUBLIC_CHECKS_MAX: usize = 3;
+
+fn repository_of(name: &Name) -> String {
+    format!("{}#{}", name.registry, name.repository)
+}
+
+/// Returns the name of a file that belongs to one blob of one repository.
+pub(super) fn file_name(name: &Name, blob: Digest) -> String {
+    digest_of(format!("{}@{blob}", repository_of(name)).as_bytes()).to_string()
+}
+
+fn read_repository(delivery: &Path) -> Option<Name> {
+    Name::parse(&fs::read_to_string(delivery).ok()?).ok()
+}
+
+impl ImageStore {
+    pub(super) fn deliveries_folder(&self, blob: Digest) -> PathBuf {
+        self.store.images().join(format!("deliveries/{blob}"))
+    }
+
+    fn delivery_path(&self, name: &Name, blob: Digest) -> PathBuf {
+        self.deliveries_folder(blob).join(file_name(name, blob))
+    }
+
+    /// Returns whether a blob is stored, and counts for the repository of `name`.
+    pub(super) fn has_blob(&self, name: &Name, blob: Digest) -> bool {
+        self.delivery_path(name, blob).exists() && self.blob_path(blob).exists()
+    }
+
+    pub(super) fn note_delivery(&self, name: &Name, blob: Digest) -> io::Result<()> {
+        let path = self.delivery_path(name, blob);
+        if path.exists() {
+            return Ok(());
+        }
+        in_folder(&path, || file::replace(&path, repository_of(name).as_bytes(), 0o600))
+    }
+
+    /// Returns whether a blob is stored, and a repository that has delivered it shows it to everyone.
+    pub(super) fn is_public_blob(&self, blob: Digest) -> bool {
+        let Ok(stored) = fs::metadata(self.blob_path(blob)) else { return false };
+        let repositories = entries(&self.deliveries_folder(blob)).filter_map(|path| read_repository(&path));
+        repositories.take(PUBLIC_CHECKS_MAX).any(|name| self.confirm_public_blob(&name, blob, stored.len()).is_ok())
+    }
+
+    fn confirm_public_blob(&self, name: &Name, blob: Digest, size: u64) -> Result<(), ImageError> {
+        self.routes(name, &Login::default())?.first_success(|route| match route.access {
+            Access::SiteIfPublic => route.repository.without_login().confirm_blob(blob, size),
+            _ => route.repository.confirm_blob(blob, size),
+        })
+    }
+
+    /// Counts the blobs that released versions have stored as delivered by the repositories of their images. This
+    /// happens once for a depot, and must precede the first change of a record.
+    pub(super) fn adopt_released_images(&self) -> io::Result<()> {
+        let done = self.store.images().join("deliveries/adopted");
+        let _adopting = self.adoption.lock();
+        if done.exists() {
+            return Ok(());
+        }
+        for image in entries(&self.store.images().join("pins")).filter_map(|path| name_of(&path)) {
+            let Ok(record) = self.read_record(image) else { continue };
+            let Ok(name) = Name::parse(&record.name) else { continue };
+            for (blob, _) in record.blobs() {
+                if self.blob_path(blob).exists() {
+                    self.note_delivery(&name, blob)?;
+                }
+            }
+        }
+        in_folder(&done, || file::replace(&done, b"", 0o600))
+    }
+}

@@ -1,0 +1,115 @@
+//! Removes the older of a job's two checkpoints when the disk is short of room.
+//!
+//! The depot cannot read a checkpoint, but its list begins with the names of its objects. The job's node may be writing
+//! a third meanwhile. It asks for the time of each object that it relies on, which marks that object as in use.
+
+use std::{
+    collections::HashMap,
+    fs::{self, File, Metadata},
+    io::{self, BufReader, Read},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use gpun_core::{Digest, checkpoint::Checkpoint, job::Job};
+use gpun_depot::{attempt::HOLDS, error::DepotError};
+use gpun_proto::{
+    file::ignore_not_found,
+    vault::{CHUNKS, LISTS, public_name},
+};
+
+use super::{JobContext, JobFiles};
+use crate::{
+    quota::bytes_below,
+    store::{age, entries, touch},
+};
+
+/// A checkpoint of which the depot has a later one.
+pub struct OlderCheckpoint {
+    list: PathBuf,
+    /// The chunks and the hold that nothing else needs.
+    own_objects: HashMap<Digest, PathBuf>,
+}
+
+impl OlderCheckpoint {
+    pub fn age(&self) -> Duration {
+        age(&self.list)
+    }
+
+    fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        std::iter::once(&self.list).chain(self.own_objects.values())
+    }
+}
+
+impl JobFiles {
+    pub(super) fn objects_folder(&self, kind: &str) -> PathBuf {
+        self.folder.join("vault").join(kind)
+    }
+
+    fn list_of(&self, checkpoint: &Checkpoint) -> PathBuf {
+        self.objects_folder(LISTS).join(Digest(public_name(&checkpoint.manifest.0)).to_string())
+    }
+
+    /// Returns an object's size and time, and keeps it for the checkpoint that is being written.
+    pub fn rely_on(&self, object: &Path) -> io::Result<Metadata> {
+        let metadata = fs::metadata(object)?;
+        if !object.starts_with(self.objects_folder(LISTS)) {
+            touch(object)?;
+        }
+        Ok(metadata)
+    }
+
+    pub fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
+        let Some(newest) = &job.checkpoint else { return Ok(None) };
+        let Some(older) = &newest.before else { return Ok(None) };
+        let list = self.list_of(older);
+        let newest_list = self.list_of(newest);
+        if newest.undone().is_some() || list == newest_list || !list.exists() || !newest_list.exists() {
+            return Ok(None);
+        }
+        let newest_time = fs::metadata(newest_list)?.modified()?;
+        let mut own_objects = HashMap::new();
+        visit_references(&list, |name| {
+            for path in [CHUNKS, HOLDS].map(|kind| self.objects_folder(kind).join(name.to_string())) {
+                if fs::metadata(&path).and_then(|object| object.modified()).is_ok_and(|used| used < newest_time) {
+                    own_objects.insert(name, path);
+                }
+            }
+        })?;
+        for other in entries(&self.objects_folder(LISTS)).filter(|other| *other != list) {
+            visit_references(&other, |name| drop(own_objects.remove(&name)))?;
+        }
+        Ok(Some(OlderCheckpoint { list, own_objects }))
+    }
+
+    /// Returns the most that the removal of a checkpoint frees.
+    pub fn bytes_of(&self, older: &OlderCheckpoint) -> u64 {
+        let has_hold = older.files().any(|path| path.starts_with(self.objects_folder(HOLDS)));
+        let held_bytes = if has_hold { bytes_below(&self.folder.join("files")) } else { 0 };
+        older.files().map(|path| bytes_below(path)).fold(held_bytes, u64::saturating_add)
+    }
+
+    pub fn remove_older_checkpoint(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        let Some(job) = context.job else { return Ok(()) };
+        let Some(older) = self.older_checkpoint(job)? else { return Ok(()) };
+        for path in older.files() {
+            let bytes = bytes_below(path);
+            ignore_not_found(fs::remove_file(path))?;
+            self.store.quota.release(self.key.uid, bytes);
+        }
+        self.collect_after_hold(context)
+    }
+}
+
+/// Visits the names at the beginning of a list. A lent machine has written it, so their count is not relied on.
+fn visit_references(list: &Path, mut visit: impl FnMut(Digest)) -> io::Result<()> {
+    let mut reader = BufReader::new(File::open(list)?);
+    let mut count = [0; 4];
+    reader.read_exact(&mut count)?;
+    for _ in 0..u32::from_le_bytes(count) {
+        let mut name = [0; 32];
+        reader.read_exact(&mut name)?;
+        visit(Digest(name));
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Has the porter send again what a starting job needs and the depot has lost: a data folder, or a part of its image
+//! or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
+//!
+//! The messages about lost results are here too. A node removes its files once the depot has confirmed them, and a
+//! depot that has lost that fact cannot tell whether the node still has them.
+
+use std::io::ErrorKind;
+
+use gpun_core::{
+    Digest,
+    depot::{DataFolder, DepotEvent},
+    job::Job,
+};
+use gpun_depot::{client::name, error::DepotError, list};
+use gpun_proto::pb::{DepotCopy, DepotDone};
+
+use super::{JobContext, JobFiles};
+use crate::store::read_list;
+
+fn copy_of(list: Digest) -> DepotCopy {
+    DepotCopy { expected: list.0.to_vec(), ..DepotCopy::default() }
+}
+
+impl JobFiles {
+    /// Returns why an ended job's files are not at home while it waits for the last snapshot of `node`.
+    pub(super) fn why_awaited(&self, context: JobContext<'_>, node: &str) -> String {
+        let is_recalled = self.record.attempt > 0 && self.record.recalled_attempt == self.record.attempt;
+        if is_recalled || self.node_of_unrecorded_attempt(context).is_some() {
+            format!("they were lost with the depot, unless {node} still has them")
+        } else {
+            format!("they are still on {node}")
+        }
+    }
+
+    /// Returns the last line of a job whose files a lost depot may have had.
+    pub(super) fn lost_files_line(&self, node: &str) -> String {
+        format!(
+            "the depot has lost the job's last files, and {node} has not sent them again. If it had sent them before, \
+             they are gone: run the job again, or `gpun workspace discard {}` to stop waiting",
+            self.label()
+        )
+    }
+
+    /// Asks the porter for the folder to which the missing file `wanted` belongs. Returns false if it belongs to none.
+    pub fn request_lost(&mut self, job: &Job, wanted: Digest) -> bool {
+        let Some(copy) = self.copy_with(job, wanted) else { return false };
+        self.activity.lost_copy.get_or_insert(copy);
+        true
+    }
+
+    fn copy_with(&self, job: &Job, wanted: Digest) -> Option<DepotCopy> {
+        // A job that continues from a checkpoint asks for this list, and does without it.
+        if self.record.base == wanted.0 {
+            return None;
+        }
+        let mut copies: Vec<DepotCopy> = Vec::new();
+        for folder in job.spec.data_folders() {
+            copies.push(DepotCopy { data_folder: folder.path.clone(), ..copy_of(folder.list) });
+        }
+        if let Some(image) = job.spec.image.as_ref().filter(|image| image.is_sent) {
+            copies.push(DepotCopy { is_image: true, ..copy_of(image.digest) });
+        }
+        copies.extend(name(&self.record.base).map(copy_of));
+
+        // The node may have a data folder's list in its cache, and ask for contents that the depot can no longer place.
+        let mut without_list = None;
+        for copy in copies {
+            let list_name = name(&copy.expected).ok()?;
+            if list_name == wanted {
+                return Some(copy);
+            }
+            match read_list(&self.store.file(self.key.uid, list_name)) {
+                Ok(files) if list::contents(&files).any(|content| content == wanted) => return Some(copy),
+                Err(error) if error.kind() == ErrorKind::NotFound && !copy.data_folder.is_empty() => {
+                    without_list.get_or_insert(copy);
+                }
+                _ => {}
+            }
+        }
+        without_list
+    }
+
+    /// Handles the porter's answer about a data folder. If that is not as it was submitted, the job is held.
+    pub(super) fn folder_sent(
+        &mut self,
+        context: JobContext<'_>,
+        copy: &DepotCopy,
+        done: &DepotDone,
+    ) -> Result<Option<DepotEvent>, DepotError> {
+        self.activity.lost_copy.take_if(|lost| lost.data_folder == copy.data_folder);
+        let Some(job) = context.job else { return Ok(None) };
+        let Some(folder) = job.spec.data_folders().iter().find(|folder| folder.path == copy.data_folder) else {
+            return Ok(None);
+        };
+        // The path and the porter's words come last, because a long reason is cut.
+        let lost = "the depot no longer has its data folder";
+        let release = format!("`scontrol release {}`", self.label());
+        let path = &folder.path;
+        if !done.problem.is_empty() {
+            let why = format!("{lost}; put it back, then run {release}: {path} cannot be sent: {}", done.problem);
+            return Ok(Some(DepotEvent::FolderLost(job.id, folder.clone(), why)));
+        }
+        let sent = name(&done.list)?;
+        if sent == folder.list {
+            return Ok(None);
+        }
+        let bytes = list::bytes(&read_list(&self.store.file(self.key.uid, sent))?);
+        let why =
+            format!("{lost}, which has changed since the submission; {release} runs it on the new contents of {path}");
+        Ok(Some(DepotEvent::FolderLost(job.id, DataFolder { list: sent, bytes, ..folder.clone() }, why)))
+    }
+}

@@ -1,0 +1,144 @@
+//! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them,
+//! except for the names at the beginning of each list, and for the holds, which name the contents that it must keep.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use gpun_core::{Digest, State, job::Job};
+use gpun_depot::{attempt::HOLDS, client::name, error::DepotError};
+use gpun_proto::{
+    file::ignore_not_found,
+    pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},
+    vault::{CHUNKS, LISTS},
+};
+
+use super::{Reply, Session, Upload, missing};
+use crate::{
+    jobs::JobKey,
+    quota::bytes_below,
+    store::{entries, name_of},
+};
+
+impl Session<'_> {
+    /// Serves a request about an object, and writes the answer. An error is the connection's.
+    pub(super) fn serve_object(&mut self, object: &DepotObject) -> io::Result<()> {
+        let reply = match object.act() {
+            Act::Get => match self.open_object(object) {
+                Ok(file) => return self.send_file(file),
+                Err(refusal) => Err(refusal),
+            },
+            Act::Put => {
+                let upload = self.object_path(object).map(Upload::Object);
+                self.receive(object.size, upload)?.map(|_| Reply::default())
+            }
+            Act::Delete => self.delete_object(object).map(Reply::from),
+            Act::List => self.list_objects(object),
+            Act::Head => self.object_time(object).map(Reply::from),
+            Act::Settle => self.flush_objects(object).map(Reply::from),
+        };
+        self.reply(reply)
+    }
+
+    /// Returns the connection's job, and its folder for objects of this kind. Fails unless the job runs on the caller's
+    /// machine, or that expects the job and reads a chunk.
+    fn kind_folder(&self, object: &DepotObject) -> Result<(JobKey, PathBuf), DepotError> {
+        let state = self.depot.cluster.state();
+        let key = match self.expected_job(&state) {
+            Some(job) if object.act() == Act::Get && object.kind == CHUNKS => JobKey::of(&job),
+            _ => JobKey::of(&*self.running_sealed(&state)?),
+        };
+        // The node chooses the kind, and it becomes a folder's name, so it must not contain `/` or `..`.
+        if !(1..=16).contains(&object.kind.len()) || !object.kind.bytes().all(|byte| byte.is_ascii_lowercase()) {
+            return Err(DepotError::Invalid("the kind of an object must be 1 to 16 lower-case letters".to_owned()));
+        }
+        Ok((key, key.folder(&self.depot.store).join("vault").join(&object.kind)))
+    }
+
+    fn object_path(&self, object: &DepotObject) -> Result<PathBuf, DepotError> {
+        let (_, folder) = self.kind_folder(object)?;
+        Ok(folder.join(name(&object.name)?.to_string()))
+    }
+
+    fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
+        let path = self.object_path(object)?;
+        self.recall_object(&path)?;
+        File::open(path).map_err(|_| missing())
+    }
+
+    fn list_objects(&self, object: &DepotObject) -> Result<Reply, DepotError> {
+        let (_, folder) = self.kind_folder(object)?;
+        Ok(Reply::with_names(entries(&folder).filter_map(|path| name_of(&path))))
+    }
+
+    fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
+        let (key, folder) = self.kind_folder(object)?;
+        let mut files = Vec::new();
+        // A node flushes a list after all that it refers to. For any other kind, all files of checkpoints are flushed.
+        if object.kind == LISTS {
+            files.extend(paths_in(&folder)?);
+        } else {
+            for kind_folder in paths_in(&key.folder(&self.depot.store).join("vault"))? {
+                files.extend(paths_in(&kind_folder)?);
+            }
+            let job = self.running_sealed(&self.depot.cluster.state())?;
+            files.extend(self.depot.jobs.with_job(&job, |job_files| job_files.held_files())?);
+        }
+        self.depot.store.flush_apart(&files)?;
+        // The depot may have moved meanwhile, and must then not confirm the checkpoint.
+        self.depot.check_open()
+    }
+
+    fn delete_object(&self, object: &DepotObject) -> Result<(), DepotError> {
+        let (key, _) = self.kind_folder(object)?;
+        let path = self.object_path(object)?;
+        let bytes = bytes_below(&path);
+        ignore_not_found(fs::remove_file(path))?;
+        self.depot.store.quota.release(key.uid, bytes);
+        if object.kind == HOLDS {
+            self.with_job(&self.depot.cluster.state(), key, |files, context| files.collect_after_hold(context))?;
+        }
+        Ok(())
+    }
+
+    /// Says which contents of one of its holds the connection's job cannot fetch.
+    pub(super) fn check_hold(&self, hold: Digest) -> Result<DepotHeld, DepotError> {
+        let state = self.depot.cluster.state();
+        let job = self.running_sealed(&state)?;
+        let lacking = self.depot.jobs.with_job(&job, |files| files.lacking_in_hold(hold))?;
+        Ok(DepotHeld {
+            lacking: lacking.into_iter().flat_map(|content| content.0).collect(),
+            has_earlier_nodes: may_go_to_earlier_node(&state, &job),
+        })
+    }
+
+    fn object_time(&self, object: &DepotObject) -> Result<DepotAnswer, DepotError> {
+        let (key, _) = self.kind_folder(object)?;
+        let path = self.object_path(object)?;
+        let metadata = self.depot.jobs.with(key, |files| Ok(files.rely_on(&path)))??;
+        let since = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Ok(DepotAnswer {
+            written_ms: since.as_millis() as u64,
+            lengths: vec![metadata.len()],
+            ..DepotAnswer::default()
+        })
+    }
+}
+
+/// Returns the paths in a folder. A missing folder counts as empty, but one that cannot be read does not.
+fn paths_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+/// Returns true if a job may continue on a node whose version refuses a checkpoint that names contents.
+fn may_go_to_earlier_node(state: &State, job: &Job) -> bool {
+    // Such a node gets no job with data folders. One that is switched off counts, because it may return at any time.
+    job.spec.data_folders().is_empty()
+        && state.nodes().any(|node| node.inventory.seals && !node.inventory.runs_projects)
+}

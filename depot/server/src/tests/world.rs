@@ -1,0 +1,414 @@
+//! A cluster with one user, who submits on the node `home`, and whose sealed jobs run on the lent node `lab`.
+//!
+//! All of its state is in one folder, so any process can take a step in it. Each step meets a depot that has just
+//! started.
+//!
+//! | path | contents |
+//! | --- | --- |
+//! | `log` | the cluster's entries, each after its length in four bytes |
+//! | `quota` | the user's quota in the depot, in bytes |
+//! | `depot`, `socket` | the depot's store and its socket |
+//! | `home` | the user's home, with the workspace `w` and the jobs' output `out` |
+//! | `lab/JOB.ATTEMPT` | the files of an attempt on its node |
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    os::unix::net::{UnixListener, UnixStream},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use gpun_core::{
+    Command, Digest, Entry, JobId, MemoryMib, Outcome, RequestId, State, TimeMs,
+    authz::Caller,
+    command::{Act, Blob, ENTRY_VERSION, EndKind, Identity, JobEvent, JobReport, PartEndReport, Submit},
+    depot::{DepotEvent, PinnedImage, Workspace},
+    job::{ExitStatus, Job, Owner, Usage},
+    machine::Role,
+    mirror::Discard,
+    node::Inventory,
+    partition::Partition,
+    spec::JobSpec,
+};
+use gpun_depot::{
+    attempt::{AttemptFiles, DepositOutcome, SealedAttempt},
+    client::Depot as Client,
+    error::DepotError,
+    outgoing,
+    porter::{Porter, PullReport, PullScope},
+    returned, send,
+};
+use gpun_proto::{decode, encode, pb::DepotOccasion};
+
+use crate::{ClusterLink, Depot, clock_now, session, settings::Settings};
+
+const ROOT: Identity = Identity { uid: 0, gid: 0 };
+
+/// A handle to the cluster in `folder`. It has no state of its own.
+#[derive(Clone)]
+pub struct World {
+    pub folder: PathBuf,
+}
+
+impl ClusterLink for World {
+    fn state(&self) -> State {
+        let log = fs::read(self.path("log")).unwrap();
+        let mut rest = log.as_slice();
+        let mut state = State::default();
+        while let Some((length, after)) = rest.split_first_chunk::<4>() {
+            let Some((entry, after)) = after.split_at_checked(u32::from_le_bytes(*length) as usize) else { break };
+            state.apply(decode(entry).unwrap(), &mut Discard);
+            rest = after;
+        }
+        state
+    }
+
+    fn version(&self) -> u64 {
+        fs::metadata(self.path("log")).unwrap().len()
+    }
+
+    fn tell(&self, event: &DepotEvent) -> Result<(), DepotError> {
+        self.apply(Command::Act { who: ROOT, act: Act::Depot(event.clone()) });
+        Ok(())
+    }
+
+    fn keeper_elsewhere(&self) -> Option<String> {
+        None
+    }
+
+    fn own_number(&self) -> u64 {
+        1
+    }
+
+    fn idle_wait(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+impl World {
+    /// Creates a cluster, which exists until the returned folder is dropped.
+    pub fn create() -> (tempfile::TempDir, Self) {
+        // The folder is in memory if possible, where syncing a file takes no time.
+        let temp = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let world = Self { folder: temp.path().to_owned() };
+        fs::create_dir_all(world.workspace()).unwrap();
+        fs::write(world.path("log"), "").unwrap();
+        world.set_quota(1 << 30);
+
+        let settings = gpun_core::settings::Settings { def_mem_per_cpu: Some(MemoryMib(1)), ..Default::default() };
+        world.apply(Command::Configure { settings: Box::new(settings), partitions: vec![Partition::all_nodes("all")] });
+        for (name, seals) in [("home", false), ("lab", true)] {
+            let inventory =
+                Inventory { cpus: 8, memory: MemoryMib(100), has_depot: true, seals, ..Inventory::default() };
+            world.apply(Command::RegisterNode { name: name.to_owned(), inventory: Box::new(inventory) });
+            let act = Act::Admit { name: name.to_owned(), role: Role::Submit, key: Digest([0; 32]) };
+            world.apply(Command::Act { who: ROOT, act });
+        }
+        // This lent machine belongs to the cluster but runs no job, so the depot has to deny it every job's files.
+        let act = Act::Admit { name: "another".to_owned(), role: Role::Provider, key: Digest([1; 32]) };
+        world.apply(Command::Act { who: ROOT, act });
+        (temp, world)
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.join(name)
+    }
+
+    /// Returns the user's folder from which all jobs are submitted.
+    pub fn workspace(&self) -> PathBuf {
+        self.path("home/w")
+    }
+
+    /// Returns the contents of the file at home that receives the output and the errors of all jobs.
+    pub fn output(&self) -> String {
+        fs::read_to_string(self.path("home/out")).unwrap_or_default()
+    }
+
+    pub fn set_quota(&self, bytes: u64) {
+        fs::write(self.path("quota"), bytes.to_string()).unwrap();
+    }
+
+    /// Appends a command to the log, and returns its outcome. Panics if it is refused.
+    pub fn apply(&self, command: Command) -> Outcome {
+        // The stamp must be later than the time of any existing file. Those times lag behind the clock.
+        let entry = Entry { version: ENTRY_VERSION, stamp: TimeMs(clock_now().0 + 1), commands: vec![command] };
+        let bytes = encode(&entry);
+        let outcome = self.state().apply(entry, &mut Discard).remove(0);
+        assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+        let record = [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat();
+        File::options().append(true).open(self.path("log")).unwrap().write_all(&record).unwrap();
+        outcome
+    }
+
+    pub fn job(&self, id: JobId) -> Job {
+        Job::clone(self.state().job(id).unwrap())
+    }
+
+    /// Starts a depot on the stored files, with the current quota. It does not listen yet.
+    pub fn open_depot(&self) -> Arc<Depot> {
+        let quota: u64 = fs::read_to_string(self.path("quota")).unwrap().parse().unwrap();
+        let settings =
+            Settings { user_gib: Some(quota as f64 / f64::from(1 << 30)), deliver_within_s: 0, ..Settings::default() };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let _entered = runtime.enter();
+        Depot::with_link(Box::new(self.clone()), self.path("depot"), settings, 0)
+    }
+
+    pub fn socket(&self) -> PathBuf {
+        self.path("socket")
+    }
+
+    pub fn listen(&self) -> UnixListener {
+        let _ = fs::remove_file(self.socket());
+        UnixListener::bind(self.socket()).unwrap()
+    }
+
+    /// Runs `act` while a new depot serves callers of the home machine.
+    pub fn with_depot<T>(&self, act: impl FnOnce() -> T) -> T {
+        self.with_depot_for(None, act)
+    }
+
+    /// Runs `act` while a new depot serves callers of the machine `lent`, or of the home machine if that is `None`.
+    pub fn with_depot_for<T>(&self, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
+        self.while_serving(&self.open_depot(), lent, act)
+    }
+
+    /// Like [`World::with_depot_for`], with a depot that the caller has opened.
+    pub fn while_serving<T>(&self, depot: &Depot, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
+        let listener = self.listen();
+        let is_over = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                for stream in listener.incoming() {
+                    if is_over.load(Ordering::SeqCst) {
+                        break;
+                    }
+                    scope.spawn(move || serve(depot, &stream.unwrap(), lent));
+                }
+            });
+            // A failed assertion must stop the depot too, or the scope would wait for it.
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(act));
+            is_over.store(true, Ordering::SeqCst);
+            // This connection wakes the thread that waits in `accept`.
+            UnixStream::connect(self.socket()).unwrap();
+            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Submits the workspace as `sbatch` does. The files of a job with a dependency are sent later, by the porter.
+    pub fn submit(&self, spec: JobSpec) -> JobId {
+        self.submit_with_image(spec, Digest([1; 32]), 1)
+    }
+
+    /// Like [`World::submit`], for an image that its user has sent and that has this digest and size.
+    pub fn submit_with_image(&self, mut spec: JobSpec, image: Digest, bytes: u64) -> JobId {
+        let mut list = None;
+        if spec.dependency.is_none() {
+            let sent = self.with_depot(|| {
+                let root = self.workspace();
+                let mut depot = Client::connect(&self.socket())?;
+                let mut found = outgoing::scan(&root, &returned::of_folder(&mut depot, &root)?)?;
+                returned::fit_into_quota(&mut depot, &root, &mut found)?;
+                send::for_user(&mut depot, &root, found.list, &mut |_, _| {})
+            });
+            list = Some(sent.unwrap());
+        }
+
+        let digest = Digest([1; 32]);
+        spec.work_dir = self.workspace().to_string_lossy().into_owned();
+        spec.std_out = Some(self.path("home/out").to_string_lossy().into_owned());
+        spec.nodes_max = Some(1);
+        spec.container_image = Some("/image".into());
+        spec.image = Some(Box::new(PinnedImage {
+            digest: image,
+            bytes,
+            architectures: Vec::new(),
+            cuda: None,
+            is_sent: true,
+            is_there: true,
+        }));
+        let named = spec.workspace.take().unwrap_or_default();
+        spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1, ..*named }));
+        let submit = Submit {
+            request: RequestId(u128::from(self.version()).to_be_bytes()),
+            owner: Owner { uid: 0, user: "root".into(), ..Owner::default() },
+            spec,
+            script: digest,
+            environment: digest,
+            blobs: vec![Blob { digest, bytes: b"#!/bin/sh".to_vec() }],
+            components: Vec::new(),
+            submitter: Some(0),
+        };
+        let Outcome::Submitted { job } = self.apply(Command::Submit(Box::new(submit))) else {
+            panic!("the job was not submitted")
+        };
+        self.wait_for_file_times_after(self.job(job).submitted);
+        job
+    }
+
+    /// Waits until a file that is written gets a modification time after `time`.
+    fn wait_for_file_times_after(&self, time: TimeMs) {
+        let marker = self.path("clock");
+        while fs::write(&marker, "now").is_ok() && modified_ms(&marker) <= time.0 {
+            thread::yield_now();
+        }
+    }
+
+    /// Places the jobs that can start, and returns them.
+    pub fn place(&self) -> Vec<JobId> {
+        let before = self.state();
+        let mut plan = gpun_sched::plan(&before, TimeMs(clock_now().0 + 1), &gpun_sched::PlanLimits::default());
+        for command in plan.take_commands() {
+            self.apply(command);
+        }
+        let after = self.state();
+        let mut placed = Vec::new();
+        for job in after.jobs() {
+            let was_placed = before.job(job.id).is_some_and(|old| old.holds_resources());
+            if job.holds_resources() && !was_placed {
+                placed.push(job.id);
+            }
+        }
+        placed
+    }
+
+    /// Places the one job that can start, and has its node fetch its files.
+    pub fn start(&self) -> SealedAttempt {
+        let [id] = self.place()[..] else { panic!("exactly one job must be able to start") };
+        let attempt = self.attempt(id, self.job(id).attempt.0);
+        self.with_depot(|| attempt.start(own_ids())).unwrap();
+        self.report_launch(&attempt);
+        attempt
+    }
+
+    /// Creates the job's own home on its node, and reports that the attempt has started.
+    pub fn report_launch(&self, attempt: &SealedAttempt) {
+        fs::create_dir_all(&attempt.files.home).unwrap();
+        self.report(attempt, JobEvent::Launched { at: clock_now() });
+    }
+
+    /// Returns the node's handle to an attempt. It creates no file.
+    pub fn attempt(&self, id: JobId, number: u32) -> SealedAttempt {
+        let folder = self.path(&format!("lab/{id}.{number}"));
+        let files = AttemptFiles {
+            workspace: folder.join("workspace"),
+            home: folder.join("home"),
+            streams: [folder.join("stdout"), folder.join("stderr")],
+            notes: folder.join("notes"),
+        };
+        SealedAttempt { socket: self.socket(), job_id: id.0, number, uid: 0, files }
+    }
+
+    pub fn report(&self, attempt: &SealedAttempt, event: JobEvent) {
+        let job = self.job(JobId(attempt.job_id));
+        let node = job.run.as_ref().unwrap().allocs[0].node;
+        self.apply(Command::Report { node, reports: vec![JobReport { job: job.id, attempt: job.attempt, event }] });
+    }
+
+    /// Reports the end of the job's current attempt. Its files stay on the node.
+    pub fn end(&self, attempt: &SealedAttempt, how: EndKind) {
+        let ended = PartEndReport {
+            at: clock_now(),
+            how,
+            exit: ExitStatus::default(),
+            text: None,
+            usage: Usage::default(),
+            drain: None,
+            checkpoint: None,
+            ran_ms: None,
+            training: None,
+            script_usage: None,
+            delivered: None,
+            saved_steps: Vec::new(),
+            gpu_history: None,
+        };
+        self.report(attempt, JobEvent::Ended(ended));
+    }
+
+    pub fn act(&self, act: Act) {
+        self.apply(Command::Act { who: ROOT, act });
+    }
+
+    fn porter(&self) -> Result<Porter, DepotError> {
+        Porter::connect(&self.socket(), Some(&self.path("home")))
+    }
+
+    /// Does all that the porter has to do now. It needs a running depot.
+    pub fn run_porter(&self) -> Result<(), DepotError> {
+        self.porter()?.serve("home")
+    }
+
+    /// Lets the node deposit an ended attempt's files and the porter bring them home, in turn, until neither has
+    /// anything more to do.
+    pub fn deliver(&self, attempt: &SealedAttempt) {
+        let mut idle_rounds = 0;
+        while idle_rounds < 2 {
+            let outcome = self.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
+            self.with_depot(|| self.run_porter()).unwrap();
+            idle_rounds = if outcome == DepositOutcome::Partial { 0 } else { idle_rounds + 1 };
+        }
+    }
+
+    /// Pulls a job's files as its user does, while another thread acts as the job's node. It needs a running depot.
+    pub fn pull(&self, attempt: &SealedAttempt, scope: PullScope) -> Result<PullReport, DepotError> {
+        let is_over = AtomicBool::new(false);
+        let is_running = self.state().job(JobId(attempt.job_id)).is_some_and(|job| job.holds_resources());
+        thread::scope(|threads| {
+            threads.spawn(|| {
+                while !is_over.load(Ordering::SeqCst) {
+                    // Errors are expected, because a test may kill the depot.
+                    if is_running {
+                        let _ = deposit_if_requested(attempt);
+                    } else {
+                        let _ = attempt.deposit(DepotOccasion::Ended);
+                    }
+                    thread::sleep(Duration::from_millis(5));
+                }
+            });
+            let report = self.porter().and_then(|mut porter| porter.pull(attempt.job_id, scope, &mut |_| {}));
+            is_over.store(true, Ordering::SeqCst);
+            report
+        })
+    }
+}
+
+/// Sends a running job's output, and also a snapshot of its files if the depot answers that the user waits for one.
+fn deposit_if_requested(attempt: &SealedAttempt) -> Result<(), DepotError> {
+    let is_requested = attempt.open_output()?.send()?;
+    if is_requested {
+        attempt.deposit(DepotOccasion::Requested)?;
+    }
+    Ok(())
+}
+
+/// Serves one connection until it ends. The caller is root on the machine `lent`, or at home if that is `None`.
+pub fn serve(depot: &Depot, stream: &UnixStream, lent: Option<&str>) {
+    let caller = match lent {
+        Some(machine) => Caller::LentMachine { user: ROOT, machine: machine.to_owned() },
+        None => Caller::User(ROOT),
+    };
+    let Err(_) = session::serve(depot, stream, caller);
+}
+
+fn modified_ms(path: &Path) -> u64 {
+    let modified = fs::metadata(path).unwrap().modified().unwrap();
+    modified.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64
+}
+
+/// Writes a file, and the folders above it.
+pub fn write(folder: &Path, path: &str, contents: impl AsRef<[u8]>) {
+    let path = folder.join(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, contents).unwrap();
+}
+
+/// Returns the user and group that unpacked files get, so that the tests also run without root.
+pub fn own_ids() -> (u32, u32) {
+    (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
+}

@@ -1,0 +1,141 @@
+//! Carries out what [`gpun_control::depot`] decides: claims the depot through the log, and renews the keeper's lease.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use gpun_control::depot::{KeeperFacts, KeeperSilence, keeper_among};
+use gpun_core::depot::{DepotEvent, DepotKeeper};
+use gpun_depot_server::{ClusterLink, GrantLease};
+use gpun_proto::{pb, peers};
+use gpun_raft_store::Store;
+
+use super::RaftLink;
+use crate::log::{app::StateMachine, propose::clock_now};
+
+/// How often the keeper is determined.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a member that catches up looks at its applied index.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often the keeper asks the leader to confirm it.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the leader may take for that, and then this member to catch up with it.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A leader to which no majority has answered for this long may itself be the one that is cut off.
+const MAJORITY_SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// The length of a lease that nobody has to confirm.
+const UNCONTESTED_LEASE_MS: u64 = 10_000;
+
+/// The next step of a controller whose depot has a copy.
+pub(crate) enum LeaseStep {
+    Claim(DepotKeeper),
+    /// A lease without a length needs no confirmation.
+    Renew {
+        term: u64,
+        lease_ms: Option<u64>,
+    },
+}
+
+/// Gathers a controller's [`KeeperFacts`].
+#[derive(Default)]
+pub(crate) struct LeaseWatch {
+    silence: KeeperSilence,
+    counted: Option<tokio::time::Instant>,
+}
+
+impl LeaseWatch {
+    pub(crate) fn next_step(&mut self, store: &Store<StateMachine>) -> Option<LeaseStep> {
+        let state = &store.view().view;
+        let status = store.status();
+        let members: Vec<u64> = status.members.iter().map(|status| status.member.node_id).collect();
+        let recorded = state.depot_keeper();
+        let has_majority = store.majority_silence().is_some_and(|silence| silence < MAJORITY_SILENCE_MAX);
+        let led_term = (status.role.is_leader && has_majority).then_some(status.role.term);
+        let answer = keeper_among(&members, recorded).and_then(|keeper| store.last_answer(keeper));
+        let since_answer_ms = answer.map_or(u64::MAX, |answer| answer.age.as_millis() as u64);
+        let passed_ms =
+            self.counted.replace(tokio::time::Instant::now()).map_or(0, |at| at.elapsed().as_millis() as u64);
+        let facts = KeeperFacts {
+            own: status.node_id,
+            members: &members,
+            recorded,
+            keeper_silent_ms: self.silence.count(led_term, passed_ms, since_answer_ms),
+            node_down_s: state.settings().node_down_s,
+        };
+        if let Some(claim) = facts.claim(clock_now(), rand::random()) {
+            return Some(LeaseStep::Claim(claim));
+        }
+        let keeper = recorded.filter(|keeper| keeper.controller == facts.own && members.contains(&facts.own))?;
+        Some(LeaseStep::Renew { term: keeper.term, lease_ms: facts.lease_ms() })
+    }
+}
+
+/// Claims the depot when that is due, and holds a lease while this controller keeps it. This never returns.
+pub(super) fn run(link: &RaftLink, grant: &GrantLease<'_>) {
+    let mut lease_watch = LeaseWatch::default();
+    let mut renewed: Option<Instant> = None;
+    loop {
+        match lease_watch.next_step(&link.store) {
+            Some(LeaseStep::Claim(claim)) => {
+                if let Err(error) = link.tell(&DepotEvent::Keeper(claim)) {
+                    tracing::debug!(%error, "cannot claim the depot; retrying");
+                }
+            }
+            Some(LeaseStep::Renew { term, lease_ms })
+                if renewed.is_none_or(|renewed| renewed.elapsed() > RENEW_INTERVAL) =>
+            {
+                renewed = renew_lease(link, grant, term, lease_ms);
+            }
+            _ => {}
+        }
+        thread::sleep(CHECK_INTERVAL);
+    }
+}
+
+/// Renews the lease, and returns the time from which it counts.
+fn renew_lease(link: &RaftLink, grant: &GrantLease<'_>, term: u64, lease_ms: Option<u64>) -> Option<Instant> {
+    let asked = Instant::now();
+    if lease_ms.is_some() && !catch_up_with_leader(link) {
+        return None;
+    }
+    // The lease is for one term, so it is void if the entries that have just been applied name another keeper.
+    let length = Duration::from_millis(lease_ms.unwrap_or(UNCONTESTED_LEASE_MS));
+    grant(term, asked.checked_add(length)?);
+    Some(asked)
+}
+
+/// Returns the leader's applied index, if its answers show that controller `own` is a member that it hears.
+pub(crate) fn confirmed_index(own: u64, members: &[pb::Member], contact: &pb::ShowContactReply) -> Option<u64> {
+    let leader = members.iter().find(|member| member.leader)?;
+    // The leader counts the keeper's silence on its own connections, which a firewall may cut while this one works.
+    let is_heard = leader.id == own || contact.controllers.get(&own).is_some_and(|controller| controller.answers);
+    (is_heard && members.iter().any(|member| member.id == own)).then_some(leader.applied_index)
+}
+
+/// Returns true if this controller is a member that the leader hears, and has applied all entries that were committed
+/// before the call.
+fn catch_up_with_leader(link: &RaftLink) -> bool {
+    let asked = peers::ask(&link.cluster_folder, std::slice::from_ref(&link.own.addr), |client| {
+        client.set_timeout(Some(CONFIRM_TIMEOUT))?;
+        // Unlike the members, the reservations are shown only by a leader that a majority has just confirmed.
+        client.list_reservations(&pb::ListReservationsRequest::default())?;
+        let contact = client.show_contact(&pb::ShowContactRequest {})?;
+        Ok((client.show_members(&pb::ShowMembersRequest {})?, contact))
+    });
+    let Ok((reply, contact)) = asked else { return false };
+    let Some(index) = confirmed_index(link.own.node_id, &reply.members, &contact) else { return false };
+    let answered = Instant::now();
+    while link.version() < index {
+        if answered.elapsed() > CONFIRM_TIMEOUT {
+            return false;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    true
+}

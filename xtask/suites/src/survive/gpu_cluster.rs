@@ -1,0 +1,193 @@
+//! Runs a cluster on this machine whose GPUs belong to two labs. Each lab joins with `gpun invite --apart`, and has a
+//! folder and a daemon of its own.
+//!
+//! The GPUs are the test doubles of `e2e/gpu/`. Their *world* is the folder that describes the hardware.
+
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use gpun_testkit::{Cluster, processes, shell};
+
+use super::USER;
+
+const LAB_NAMES: [&str; 2] = ["lab1", "lab2"];
+const DRIVER_VERSION: &str = "595.45.04";
+
+/// The node `home` has no GPU, so it only delivers results. A lost node is noticed after 30 s instead of five minutes.
+const HOME_SETTINGS: &str = "[cluster]\nnode_down_s = 30\n\n[[node]]\nname = \"home\"\ncpus = 1\nmem = 1000\n";
+
+pub(super) struct GpuCluster {
+    /// The machine of the controller and the depot, on which users submit.
+    pub home: Cluster,
+    pub labs: [LabMachine; 2],
+    /// `None` means that the labs have no GPUs.
+    world: Option<PathBuf>,
+}
+
+/// A lent machine with at most one GPU.
+pub(super) struct LabMachine {
+    pub name: &'static str,
+    pub cluster: Cluster,
+}
+
+impl GpuCluster {
+    /// Builds the doubles in `dir` from their sources in `doubles`. No daemon runs yet.
+    pub fn prepare(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
+        let world = dir.join("world");
+        fs::create_dir_all(&world)?;
+        shell::run(Command::new(doubles.join("build")).arg(&world))?;
+        for (minor, name) in LAB_NAMES.into_iter().enumerate() {
+            install_driver(&world, name, minor)?;
+        }
+        Ok(Self { world: Some(world), ..Self::without_gpus(gpun, dir) })
+    }
+
+    /// Returns a cluster whose labs have room for several jobs that need only CPUs. No daemon runs yet.
+    pub fn without_gpus(gpun: &Path, dir: &Path) -> Self {
+        let cluster = |name| Cluster { gpun: gpun.to_owned(), dir: dir.join(name) };
+        let labs = LAB_NAMES.map(|name| LabMachine { name, cluster: cluster(name) });
+        Self { home: cluster("home"), labs, world: None }
+    }
+
+    fn world(&self) -> Result<&Path> {
+        self.world.as_deref().context("the labs have no GPUs")
+    }
+
+    /// Copies the hardware's description into an image's root, because a sealed job cannot see the world itself. The
+    /// job's GPU memory is then a file of its container, and the node's NVML does not list it.
+    pub fn copy_world_into(&self, image_root: &Path) -> Result<()> {
+        let copy = image_root.join(self.world()?.strip_prefix("/")?);
+        for name in LAB_NAMES {
+            fs::create_dir_all(driver_root(&copy, name))?;
+            fs::copy(
+                driver_root(self.world()?, name).join("machine.ini"),
+                driver_root(&copy, name).join("machine.ini"),
+            )?;
+        }
+        fs::create_dir(copy.join("gpus"))?;
+        Ok(fs::set_permissions(copy.join("gpus"), Permissions::from_mode(0o777))?)
+    }
+
+    pub fn start(&self) -> Result<()> {
+        fs::create_dir(&self.home.dir)?;
+        fs::write(self.home.dir.join("gpunion.toml"), HOME_SETTINGS)?;
+        fs::write(self.home.dir.join("gpund.toml"), "find_gpus = false\n")?;
+        self.home.run_gpun(&["up"])?;
+        for lab in &self.labs {
+            println!("==> {} joins", lab.name);
+            let printed = self.home.run_gpun(&["invite", "--apart"])?;
+            let invitation = printed.split_whitespace().last().context("gpun invite printed nothing")?;
+            match &self.world {
+                Some(world) => lab.join_with_gpu(invitation, world)?,
+                None => lab.join(invitation, "find_gpus = false\n", &["--cpus", "8", "--mem", "12000"])?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops all daemons and removes the labs' folders, except for their logs. It also works after a failed start.
+    pub fn stop(&self) -> Result<()> {
+        // A lab that leaves would save the jobs that still run after a failure.
+        let mut result = self.home.run_gpun(&["scancel", &format!("--user={USER}")]).map(drop);
+        for lab in &self.labs {
+            result = result.and(lab.leave());
+        }
+        result.and(self.home.down())
+    }
+
+    /// Returns the lab on which a job runs.
+    pub fn lab_of(&self, job_id: &str) -> Result<&LabMachine> {
+        let node = self.home.run_gpun(&["squeue", "--noheader", "--format=%N", "--jobs", job_id])?;
+        let lab = self.labs.iter().find(|lab| lab.name == node.trim());
+        lab.with_context(|| format!("job {job_id} runs on no lab's machine: squeue printed {node:?}"))
+    }
+
+    /// Fails if the doubles have noticed a wrong use of the driver.
+    pub fn check_driver_calls(&self) -> Result<()> {
+        let violations = fs::read_to_string(self.world()?.join("violations")).unwrap_or_default();
+        ensure!(violations.is_empty(), "the GPU driver was called wrongly:\n{violations}");
+        Ok(())
+    }
+}
+
+impl LabMachine {
+    fn join(&self, invitation: &str, settings: &str, size: &[&str]) -> Result<()> {
+        fs::create_dir(&self.cluster.dir)?;
+        fs::write(self.cluster.dir.join("gpund.toml"), settings)?;
+        self.cluster.run_gpun(&[&["join", invitation, "--name", self.name], size].concat())?;
+        Ok(())
+    }
+
+    /// Joins, and passes `gpun doctor --gpu`.
+    fn join_with_gpu(&self, invitation: &str, world: &Path) -> Result<()> {
+        // The job of `gpun doctor --gpu` is not sealed, and uses the world itself.
+        self.join(invitation, &format!("writable = [{world:?}]\n"), &["--cpus", "4", "--mem", "4000"])?;
+
+        // `gpun join` has no option for the driver's root. The file that it writes ends with the node's table.
+        let mut settings = File::options().append(true).open(self.cluster.dir.join("gpunion.toml"))?;
+        writeln!(settings, "driver_root = {:?}", driver_root(world, self.name))?;
+        self.cluster.run_gpun(&["down"])?;
+        self.power_on()?;
+        shell::run(self.cluster.command(&["gpun", "doctor", "--gpu", "--yes", "--settle", "0"])?.current_dir("/"))
+    }
+
+    fn leave(&self) -> Result<()> {
+        let logs = self.cluster.dir.join("log");
+        if !logs.exists() {
+            return Ok(());
+        }
+        fs::rename(logs, self.cluster.dir.with_extension("logs"))?;
+        self.cluster.run_gpun(&["leave", "--force"])?;
+        Ok(())
+    }
+
+    /// Takes the machine back as its owner does, and lends it again once its job has left.
+    pub fn drain(&self) -> Result<()> {
+        print!("{}", self.cluster.run_gpun(&["drain", "--now"])?);
+        self.cluster.run_gpun(&["resume"])?;
+        Ok(())
+    }
+
+    /// Kills the daemon, the supervisors and the jobs at once.
+    pub fn power_off(&self) -> Result<()> {
+        let pid_file = self.cluster.dir.join(format!("run/gpund-{}.pid", self.name));
+        let daemon = fs::read_to_string(pid_file)?.trim().parse()?;
+        // The daemon is killed first, so that it cannot report the end of its jobs.
+        let mut pids = vec![daemon];
+        pids.extend(processes::descendants(daemon));
+        processes::kill(&pids);
+        Ok(())
+    }
+
+    pub fn power_on(&self) -> Result<()> {
+        self.cluster.run_gpun(&["up"])?;
+        Ok(())
+    }
+}
+
+fn driver_root(world: &Path, machine_name: &str) -> PathBuf {
+    world.join("machines").join(machine_name)
+}
+
+/// Adds a machine to the world. The minor number of its GPU must be unique there.
+fn install_driver(world: &Path, machine_name: &str, minor: usize) -> Result<()> {
+    let root = driver_root(world, machine_name);
+    let libraries = root.join("usr/lib");
+    fs::create_dir_all(&libraries)?;
+    for library in ["libcuda.so", "libnvidia-ml.so"] {
+        let soname = format!("{library}.1");
+        let file_name = format!("{library}.{DRIVER_VERSION}");
+        fs::copy(world.join(&soname), libraries.join(&file_name))?;
+        symlink(file_name, libraries.join(soname))?;
+    }
+    let hardware = format!(
+        "driver = {DRIVER_VERSION}\ncuda = 13020\nuvm_major = 509\n\n\
+         [gpu]\nuuid = GPU-00000000-0000-0000-0000-{minor:012}\nname = NVIDIA A100\nminor = {minor}\n\
+         pci = 00000000:01:00.0\ndevice_id = 0x20B210DE\nmemory_mib = 128\nutilisation = 0\n"
+    );
+    Ok(fs::write(root.join("machine.ini"), hardware)?)
+}
