@@ -62,9 +62,9 @@ impl State {
         partitions.into_iter().flat_map(|partition| self.nodes_of(partition)).map(|node| &**node).collect()
     }
 
-    /// Returns the request as a sealed batch job with an empty workspace, or `None` if no node could run a porter.
+    /// Returns the request as a sealed batch job with an empty workspace, or `None` if no node could run a sync agent.
     fn as_sealed(&self, spec: &JobSpec) -> Option<JobSpec> {
-        let porter = self.nodes().find(|node| self.can_run_porter(node))?;
+        let submit_node = self.nodes().find(|node| self.can_run_sync_agent(node))?;
         let any_image = PinnedImage {
             digest: Digest([0; 32]),
             bytes: 0,
@@ -77,14 +77,14 @@ impl State {
             nodes_max: Some(1),
             client: None,
             image: Some(spec.image.clone().unwrap_or(Box::new(any_image))),
-            workspace: Some(Box::new(Workspace { porter: porter.name.clone(), ..Workspace::default() })),
+            workspace: Some(Box::new(Workspace { porter: submit_node.name.clone(), ..Workspace::default() })),
             ..spec.clone()
         })
     }
 
     /// Returns true if a node can copy and deliver workspaces. The table of rights does not let a lent machine send or
     /// fetch its users' own files.
-    pub(crate) fn can_run_porter(&self, node: &Node) -> bool {
+    pub(crate) fn can_run_sync_agent(&self, node: &Node) -> bool {
         node.inventory.has_depot && !self.machines.is_lent(&node.name)
     }
 }

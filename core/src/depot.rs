@@ -1,6 +1,6 @@
 //! References to a job's data in the depot: its image, and the workspace that makes it a sealed job.
 //!
-//! The data itself is not in the state. A *porter* is the process on the submitting machine that copies a user's
+//! The data itself is not in the state. A *sync agent* is the process on the submitting machine that copies a user's
 //! workspaces to the depot and delivers the jobs' output and results. The depot reports its progress as [`DepotEvent`].
 
 use minicbor::{Decode, Encode};
@@ -14,7 +14,7 @@ use crate::{
 
 #[doc(hidden)]
 pub use crate::former::depot::*;
-pub use crate::keeper::DepotKeeper;
+pub use crate::primary::DepotPrimary;
 pub use crate::project::{DataAccess, DataFolder, EnvironmentKind, ProgramEnvironment};
 
 /// A job's image, resolved at submission, so that every task, restart and restore gets the same bytes.
@@ -45,7 +45,7 @@ pub struct PinnedImage {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Workspace {
-    /// The name of the node whose machine has the folder, and which runs the porter.
+    /// The name of the node whose machine has the folder, and which runs the sync agent.
     #[n(0)]
     pub porter: String,
     /// The digest of the copy's list of files. `None` until the copy is taken, which waits for the job's dependency.
@@ -68,11 +68,11 @@ pub struct Workspace {
 /// The state of a sealed job's files until they have all been delivered to its working folder.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Undelivered {
-    /// The porter delivers the files. An ended job is completing until then.
+    /// The sync agent delivers the files. An ended job is completing until then.
     #[n(0)]
     Due,
     /// Some files are kept in the depot, for this reason. The job is over, but jobs that depend on it still wait. The
-    /// porter delivers the files that do not need `gpun workspace pull`.
+    /// sync agent delivers the files that do not need `gpun workspace pull`.
     #[n(1)]
     Kept(#[n(0)] String),
 }
@@ -101,7 +101,7 @@ pub enum DepotEvent {
     Held(#[n(0)] JobId, #[n(1)] String),
     /// A controller keeps the depot from now on.
     #[n(6)]
-    Keeper(#[n(0)] DepotKeeper),
+    Keeper(#[n(0)] DepotPrimary),
     /// A data folder of a starting job is lost, for this reason. The job is held, and has the folder as given here when
     /// it is released.
     #[n(7)]
@@ -144,7 +144,7 @@ impl Job {
         self.spec.is_sealed() && self.array_shape.is_some_and(|shape| shape.max_running == Some(1))
     }
 
-    /// Drops the copy of the workspace, so that the porter takes a new one before the job starts.
+    /// Drops the copy of the workspace, so that the sync agent takes a new one before the job starts.
     pub(crate) fn forget_copy(&mut self) {
         if let Some(workspace) = &mut self.spec.make_mut().workspace {
             workspace.list = None;
@@ -156,7 +156,7 @@ impl Job {
         self.awaited_image().is_some() || self.awaits_copy()
     }
 
-    /// Returns true if the job has left its nodes for good, and the porter has yet to deliver its files.
+    /// Returns true if the job has left its nodes for good, and the sync agent has yet to deliver its files.
     pub fn is_returning(&self) -> bool {
         self.state.is_final() && !self.holds_resources() && self.undelivered == Some(Undelivered::Due)
     }
@@ -166,8 +166,8 @@ impl Job {
         self.is_over() && self.undelivered.is_none()
     }
 
-    /// Returns the name of the porter's node while the porter has to copy or deliver files for this job.
-    pub(crate) fn porter(&self) -> Option<&str> {
+    /// Returns the name of the sync agent's node while the sync agent has to copy or deliver files for this job.
+    pub(crate) fn sync_agent(&self) -> Option<&str> {
         let workspace = self.spec.workspace.as_ref()?;
         if self.undelivered.is_some() || self.awaits_copy() { Some(&workspace.porter) } else { None }
     }
@@ -184,14 +184,14 @@ impl State {
         self.derived.undelivered.iter().filter_map(|id| self.job(*id)).map(|job| &**job)
     }
 
-    /// Returns a user's jobs for which the porter on `node` has work.
+    /// Returns a user's jobs for which the sync agent on `node` has work.
     pub fn ported(&self, node: &str, uid: u32) -> impl Iterator<Item = &Job> {
         let keys = (node.to_owned(), uid, JobId(0))..=(node.to_owned(), uid, JobId(u32::MAX));
         self.derived.ported.range(keys).filter_map(|(.., id)| self.job(*id)).map(|job| &**job)
     }
 
-    /// Returns the users for whom `node` must run a porter, ordered by uid.
-    pub(crate) fn porters(&self, node: NodeId) -> Vec<Owner> {
+    /// Returns the users for whom `node` must run a sync agent, ordered by uid.
+    pub(crate) fn sync_agents(&self, node: NodeId) -> Vec<Owner> {
         let mut owners = Vec::new();
         if self.derived.ported.is_empty() {
             return owners;

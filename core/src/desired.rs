@@ -133,7 +133,7 @@ pub struct Desired {
     /// means never.
     #[cbor(n(3), default)]
     pub node_down_s: u64,
-    /// The users for whom the node runs a porter, ordered by uid.
+    /// The users for whom the node runs a sync agent, ordered by uid.
     #[cbor(n(4), default, skip_if = "Vec::is_empty")]
     pub porters: Vec<Owner>,
     /// The images that the node fetches for jobs that are not placed yet.
@@ -185,7 +185,7 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
         kill_wait_s: settings.kill_wait_s,
         jobs,
         node_down_s: settings.node_down_s,
-        porters: state.porters(node),
+        porters: state.sync_agents(node),
         is_drained: record.is_some_and(|node| node.is_drained()),
         is_full: record.is_some_and(|node| node.taken.cpus.len() >= u64::from(node.inventory.cpus)),
         exits: record.into_iter().flat_map(|node| &node.taken.jobs).filter_map(|id| failed_exits(state, *id)).collect(),

@@ -37,6 +37,7 @@ pub mod dependency {
 }
 
 pub mod depot {
+    pub use crate::depot::DepotPrimary as DepotKeeper;
     pub use crate::depot::{DepotEvent as News, PinnedImage as Pinned};
 }
 
@@ -96,4 +97,11 @@ pub mod step {
 
 pub mod version {
     pub use crate::version::{ASSUMED_FOR_PEERS as UNSAID, from_announced as said};
+}
+
+impl crate::State {
+    #[doc(hidden)]
+    pub fn depot_keeper(&self) -> Option<crate::depot::DepotPrimary> {
+        self.depot_primary()
+    }
 }

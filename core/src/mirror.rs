@@ -141,7 +141,7 @@ pub struct Meta {
     #[n(8)]
     pub usage_period_start: Option<TimeMs>,
     #[n(9)]
-    pub depot_keeper: Option<crate::depot::DepotKeeper>,
+    pub depot_keeper: Option<crate::depot::DepotPrimary>,
     /// The [`crate::job::Job::id_round`] of `next_job`.
     #[n(10)]
     pub id_round: Option<u16>,

@@ -99,7 +99,7 @@ pub struct Inventory {
     /// The reason why `gpus` may be incomplete.
     #[n(21)]
     pub gpu_problem: Option<String>,
-    /// Whether the node fetches images from the depot and runs porters.
+    /// Whether the node fetches images from the depot and runs sync agents.
     #[cbor(n(22), default, skip_if = "is_false")]
     pub has_depot: bool,
     /// Whether the node can run sealed jobs.

@@ -1,5 +1,5 @@
-//! The clients of the depot: `sbatch`, a sealed job's node, and the porter that brings its files home. The depot itself is the crate
-//! `gpun-depot-server`.
+//! The clients of the depot: `sbatch`, a sealed job's node, and the sync agent that brings its files home. The depot
+//! itself is the crate `gpun-depot-server`.
 //!
 //! | module | subject |
 //! | --- | --- |
@@ -13,7 +13,7 @@
 //! | [`data`] | sends a job's data folders, within the user's quota |
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
 //! | [`training`] | which files are the saved state of a training |
-//! | [`porter`], [`merge`] | a job's output and files arrive in its user's folder |
+//! | [`sync_agent`], [`merge`] | a job's output and files arrive in its user's folder |
 //! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
 
 pub mod attempt;
@@ -32,13 +32,16 @@ pub mod merge;
 pub mod name;
 pub mod outgoing;
 pub mod platform;
-pub mod porter;
 pub mod program_state;
 pub mod returned;
 pub mod send;
+pub mod sync_agent;
 pub mod training;
 pub mod unpack;
 pub mod walk;
+
+#[doc(hidden)]
+pub use crate::former::*;
 
 /// How long files are kept that a job has replaced, deleted or left undelivered.
 pub const KEPT_DAYS: u64 = 14;

@@ -18,25 +18,25 @@ fn wait_until_a_job_is_accepted(site: &Site) {
 fn users_and_results_leave_a_controller_that_hangs() {
     let copy = tempfile::tempdir().unwrap();
     let campus = Campus::up(&format!("{TOML}[depot]\ncopy = \"{}\"\n", copy.path().display()));
-    let keeper = &campus.0[0];
+    let primary = &campus.0[0];
     campus.wait_whole(3);
-    small_image(keeper);
+    small_image(primary);
     let script = "trap \"echo done > result; exit\" USR1; echo begun; while :; do sleep 0.1; done";
     let options = "--parsable -w m1 --workspace=sync --container-image=../e.tar -o out";
-    let job = keeper.sh(ALICE, &format!("mkdir p; cd p; sbatch {options} --wrap '{script}'"));
-    keeper.wait("the output comes home", || keeper.read_if("p/out")?.find("begun"));
-    crate::lost_depot::wait_until_copied(keeper);
+    let job = primary.sh(ALICE, &format!("mkdir p; cd p; sbatch {options} --wrap '{script}'"));
+    primary.wait("the output comes home", || primary.read_if("p/out")?.find("begun"));
+    crate::lost_depot::wait_until_copied(primary);
 
-    let pid = keeper.pid("ctl.pid");
+    let pid = primary.pid("ctl.pid");
     send_signal("-STOP", pid);
-    wait_until_a_job_is_accepted(keeper);
-    keeper.sh(ALICE, &format!("scancel -b -s USR1 {job}"));
-    keeper.wait("the result comes home", || keeper.read_if("p/result"));
+    wait_until_a_job_is_accepted(primary);
+    primary.sh(ALICE, &format!("scancel -b -s USR1 {job}"));
+    primary.wait("the result comes home", || primary.read_if("p/result"));
 
     // The controller takes its sockets back, and so serves without the node's daemon.
-    keeper.kill("run/gpund-m1.pid");
+    primary.kill("run/gpund-m1.pid");
     send_signal("-CONT", pid);
-    wait_until_a_job_is_accepted(keeper);
+    wait_until_a_job_is_accepted(primary);
 }
 
 #[test]

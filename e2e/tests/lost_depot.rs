@@ -184,8 +184,8 @@ fn with_a_copy_in_a_bucket_a_lost_depot_costs_nothing() {
 }
 
 /// Waits until a controller other than `former` keeps the depot, and returns its number.
-fn wait_for_other_keeper(site: &Site, former: u64) -> u64 {
-    site.wait("the depot has moved", || depot_status(site)["controller"].as_u64().filter(|keeper| *keeper != former))
+fn wait_for_other_primary(site: &Site, former: u64) -> u64 {
+    site.wait("the depot has moved", || depot_status(site)["controller"].as_u64().filter(|primary| *primary != former))
 }
 
 #[test]
@@ -199,26 +199,26 @@ fn another_controller_takes_the_depot_over_and_gives_it_back() {
     wait_until_copied(login);
     assert_eq!(depot_status(login)["controller"], 1);
 
-    // The keeper is cut off, but keeps running.
+    // The primary is cut off, but keeps running.
     campus.split(&[first]);
-    let keeper = wait_for_other_keeper(login, 1);
+    let primary = wait_for_other_primary(login, 1);
     assert_pulled(login, "before", before);
     campus.split(&[]);
     campus.wait_whole(3);
-    assert_eq!(wait_for_other_keeper(first, 1), keeper);
+    assert_eq!(wait_for_other_primary(first, 1), primary);
 
-    // The new keeper's folder is lost while it runs.
+    // The new primary's folder is lost while it runs.
     let lost = leave_results_in_depot(login, "lost");
     wait_until_copied(login);
-    let site = campus.0.iter().find(|site| site.number() == keeper).unwrap();
+    let site = campus.0.iter().find(|site| site.number() == primary).unwrap();
     fs::rename(site.dir().join("depot"), site.work().join("lost-depot")).unwrap();
     assert_pulled(login, "lost", lost);
 
-    // The keeper is removed on purpose, and the depot returns to the first controller with its outdated files.
+    // The primary is removed on purpose, and the depot returns to the first controller with its outdated files.
     let (running, word) = start_remembering(login, "running", login);
     let last = leave_results_in_depot(login, "last");
-    first.gpun(&format!("controller remove {keeper}"));
-    assert_eq!(wait_for_other_keeper(login, keeper), 1);
+    first.gpun(&format!("controller remove {primary}"));
+    assert_eq!(wait_for_other_primary(login, primary), 1);
     let listed = login.wait("the depot serves", || {
         let ran = login.run(ALICE, "gpun", &["workspace", "list"]);
         (ran.code == 0).then_some(ran.out)

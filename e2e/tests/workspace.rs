@@ -365,7 +365,7 @@ fn nothing_is_lost_or_repeated_whoever_is_killed() {
     cluster.wait_more_lines("p/out", 5);
     assert_eq!(project.sh(&format!("gpun workspace pull {job} > /dev/null; cat early")), "early\n");
 
-    // The porter, which writes the results at home, and the controller are killed in the middle of the delivery.
+    // The sync agent, which writes the results at home, and the controller are killed in the middle of the delivery.
     project.unblock(job);
     cluster.wait("the first result has arrived", || cluster.read_if("p/1"));
     kill_all(cluster, "porter");

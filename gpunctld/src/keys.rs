@@ -14,8 +14,8 @@ use std::{
 use anyhow::Context;
 use arc_swap::ArcSwap;
 use gpun_proto::{
-    errand::{Errand, dial},
     folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE},
+    preamble::{Preamble, dial},
     trust::{Authority, RemoteStream, Tls},
 };
 use gpun_raft_store::Member;
@@ -98,7 +98,7 @@ impl Keys {
     }
 
     async fn hand_over(&self, member: &Member, authority: &Authority) -> anyhow::Result<()> {
-        let mut stream = dial(&member.addr, &self.tls, &Errand::Keys).await?;
+        let mut stream = dial(&member.addr, &self.tls, &Preamble::Keys).await?;
         write_message(&mut stream, authority.to_text().as_bytes()).await?;
         let problem = read_message(&mut stream).await?;
         anyhow::ensure!(problem.is_empty(), "{}", String::from_utf8_lossy(&problem));

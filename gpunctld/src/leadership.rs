@@ -52,7 +52,7 @@ use tonic::transport::{Server, server::Router};
 
 use crate::{
     api::{
-        access::HttpAuth, grpc::GrpcService, guard::GuardedService, hold::HoldCalls, http, metrics,
+        access::HttpAuth, grpc::GrpcService, guard::GuardedService, http, keep_alive::KeepAliveCalls, metrics,
         read::listing::Listings, service::Service,
     },
     config::{
@@ -204,7 +204,7 @@ impl Leadership {
             about: about.clone(),
             filter: FilterPool::new(about.cluster_dir.clone()),
             access: HttpAuth::new(config.rest.clone()),
-            holds: HoldCalls::new(events.clone(), term.stop.subscribe()),
+            keep_alive: KeepAliveCalls::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),
         };
         let service = GrpcService(GuardedService::new(service));

@@ -1,9 +1,9 @@
 //! The controller daemon. It keeps the cluster's state, answers clients, plans, and tells nodes what to run.
 //!
-//! [`serve`] starts the process. [`network`] and [`standing`] run on every member of the Raft group, and [`leadership`]
-//! starts [`leader`] and [`api`] on the one that is elected. There, one loop ([`leader::shell`]) carries out what
-//! [`gpun_control`] decides. Only an applied entry of the [`log`] changes the cluster's state. One member keeps the
-//! [`depot`]. A site's [`filter`] sees each job before it is proposed.
+//! [`serve`] starts the process. [`network`] and [`membership`] run on every member of the Raft group, and
+//! [`leadership`] starts [`leader`] and [`api`] on the one that is elected. There, one loop ([`leader::shell`]) carries
+//! out what [`gpun_control`] decides. Only an applied entry of the [`log`] changes the cluster's state. One member
+//! keeps the [`depot`]. A site's [`filter`] sees each job before it is proposed.
 
 mod api;
 mod config;
@@ -13,12 +13,12 @@ mod keys;
 mod leader;
 mod leadership;
 mod log;
+mod membership;
 mod network;
 mod person;
 mod serve;
 #[cfg(test)]
 mod simulation;
-mod standing;
 mod users;
 
 use std::{

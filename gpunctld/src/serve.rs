@@ -41,8 +41,8 @@ use crate::{
         app::StateMachine,
         propose::{Proposer, clock_now},
     },
+    membership,
     network::{http, listeners::Listeners, login_socket, peers::RaftTransport, ports},
-    standing,
 };
 
 /// The file with the controller's process id, in the controller's folder.
@@ -165,9 +165,9 @@ async fn serve_until_stopped(
             (Err(_), Some(why)) => return Err(store_failure(store, options, &why)),
             (Err(error), None) => return Err(error),
         },
-        () = standing::wait_for_removal(store, cluster, number) => true,
-        never = standing::track_peers(store, cluster, number) => match never {},
-        never = standing::hand_over_settings(leadership, cluster) => match never {},
+        () = membership::wait_for_removal(store, cluster, number) => true,
+        never = membership::track_peers(store, cluster, number) => match never {},
+        never = membership::hand_over_settings(leadership, cluster) => match never {},
     };
     tracing::info!(is_removed, "stopping; jobs keep running");
     // The files are removed first: once the listeners are closed, a node's daemon may take over these names.

@@ -1,6 +1,8 @@
 //! The paths and names that released versions had, so that programs written against them still compile. New code must
 //! not use them.
 
+pub use crate::{supervisor_link as watch, sync_agents as porters};
+
 pub use crate::{
     container::{bundle, embed, hostroot, target},
     launch::{attempts as disk, folder as jobdir},
@@ -168,7 +170,7 @@ pub mod spec {
 }
 
 pub mod step {
-    pub use crate::step::own_container as own;
+    pub use crate::step::{manager as keeper, own_container as own};
     pub use gpun_node::told;
 
     pub mod away {
@@ -189,8 +191,8 @@ pub mod step {
         pub use crate::step::grant::{SESSION_KEY_VARIABLE as SESSION, StepGrant as Grant};
     }
 
-    pub mod keeper {
-        pub use crate::step::keeper::{NodeContext as World, StepKeeper as Keeper};
+    pub mod manager {
+        pub use crate::step::manager::{NodeContext as World, StepManager as Keeper, StepManager as StepKeeper};
     }
 
     pub mod line {
@@ -236,7 +238,17 @@ pub mod vault {
     pub use crate::checkpoint::vault::*;
 }
 
-pub mod watch {
+pub mod supervisor_link {
     pub use crate::event::ShimEvent as News;
-    pub use crate::watch::SupervisorWatcher as Watch;
+    pub use crate::supervisor_link::SupervisorWatcher as Watch;
+}
+
+pub mod sync_agents {
+    pub use crate::sync_agents::SyncAgents as Porters;
+}
+
+pub mod shim {
+    pub mod workspace {
+        pub use crate::shim::workspace::{run_uploader as courier, send_upload as send_parcel};
+    }
 }

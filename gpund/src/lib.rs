@@ -6,9 +6,9 @@
 //! | module | duty |
 //! | --- | --- |
 //! | [`daemon`], [`doctor`], [`launcher`], [`config`] | the daemon itself |
-//! | [`watch`], [`measure`], [`scratch`], [`outbox`] | the daemon's background work |
+//! | [`supervisor_link`], [`measure`], [`scratch`], [`outbox`] | the daemon's background work |
 //! | [`network`] | connections to controllers, users, `srun` and the owner |
-//! | [`output`], [`porters`] | children that work as a user |
+//! | [`output`], [`sync_agents`] | children that work as a user |
 //! | [`shim`] | the supervisor of one job |
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
@@ -36,14 +36,14 @@ pub mod notice;
 pub mod outbox;
 pub mod output;
 pub mod policy;
-pub mod porters;
 #[cfg(test)]
 mod released;
 mod sampler;
 pub mod scratch;
 pub mod shim;
 pub mod step;
-pub mod watch;
+pub mod supervisor_link;
+pub mod sync_agents;
 
 pub use {gpund_launch as launch, gpund_sys as sys};
 

@@ -14,9 +14,9 @@ use clap::{Parser, Subcommand};
 use gpun_core::node::Inventory;
 use gpun_disk::start_room;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, raise_file_limit};
-use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
+use gpun_proto::folders::{CLUSTER_KEY_FILE, CREDENTIAL_FILE};
 use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
-use gpun_proto::trust::{Badge, Tls};
+use gpun_proto::trust::{Credential, Tls};
 use gpund::checkpoint::vault::Vault;
 use gpund::checkpoint::vault::direct::VaultServer;
 use gpund::config::{Args, MachineConfig};
@@ -78,7 +78,8 @@ enum Subtask {
         #[command(subcommand)]
         task: DriverTask,
     },
-    /// For the daemon: start a sealed job unless one has started here under the same conditions, and fail if it does not
+    /// For the daemon: start a sealed job unless one has started here under the same conditions, and fail if it does
+    /// not
     TrySealing {
         /// The cluster's folder
         dir: PathBuf,
@@ -318,8 +319,8 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
 }
 
 fn read_credentials(node_dir: &Path) -> Result<Tls> {
-    let path = node_dir.join(BADGE_FILE);
-    Badge::read(&path).and_then(|badge| badge.tls()).with_context(|| {
+    let path = node_dir.join(CREDENTIAL_FILE);
+    Credential::read(&path).and_then(|credential| credential.tls()).with_context(|| {
         format!(
             "cannot read {}: run `gpun up` to create it, or `gpun join` on a machine without a controller",
             path.display()

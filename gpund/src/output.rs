@@ -16,7 +16,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::launch::shim_mode::ShimMode;
-use crate::porters::{become_user, user_arguments};
+use crate::sync_agents::{become_user, user_arguments};
 
 /// The most bytes of output in one answer.
 const PART_MAX: u64 = 64 << 10;

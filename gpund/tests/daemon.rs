@@ -313,15 +313,15 @@ fn one_daemon_a_node() {
     wait_for_attachments(&cluster, 1);
     assert_start_fails(&cluster, "node n1 is already running");
 
-    // A daemon also refuses to start with a damaged badge, and with a malformed argument.
+    // A daemon also refuses to start with a damaged credential, and with a malformed argument.
     let mut other = TestNode::without_node();
-    let badge = other.root.path().join("nodes/n1/badge");
-    let valid_badge = fs::read(&badge).unwrap();
-    fs::write(&badge, "no badge").unwrap();
+    let credential = other.root.path().join("nodes/n1/badge");
+    let valid_credential = fs::read(&credential).unwrap();
+    fs::write(&credential, "no badge").unwrap();
     assert_start_fails(&other, "nodes/n1/badge");
 
     other.arguments.push("--gres=gpu:x:many".into());
-    fs::write(&badge, valid_badge).unwrap();
+    fs::write(&credential, valid_credential).unwrap();
     assert_start_fails(&other, "gpu:x:many");
 }
 

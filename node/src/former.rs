@@ -8,3 +8,7 @@ impl Held {
         self.record(act, now_ms);
     }
 }
+
+pub mod training {
+    pub use crate::training::ControlDir as Door;
+}

@@ -1,6 +1,6 @@
 //! Describes a user's connection that is passed on between machines: which socket it arrived at, and who calls.
 //!
-//! A node states only the user, in an [`Errand`], and its certificate determines the kind of [`Caller`]. A controller
+//! A node states only the user, in an [`Preamble`], and its certificate determines the kind of [`Caller`]. A controller
 //! that passes the connection on states the whole caller.
 
 use std::io;
@@ -13,12 +13,12 @@ use tokio::{
 
 use crate::{
     decode, encode,
-    errand::{ERRAND_TIMEOUT, Errand},
     known::User,
+    preamble::{PREAMBLE_TIMEOUT, Preamble},
     trust::{Purpose, RemoteStream, Tls},
 };
 
-/// The first byte of [`Opening::PassedOn`]. Those of an [`Errand`] are lower.
+/// The first byte of [`Opening::PassedOn`]. Those of an [`Preamble`] are lower.
 const PASSED_ON: u8 = 32;
 /// The only byte of [`Opening::LoginSocket`].
 const LOGIN_SOCKET: u8 = 33;
@@ -39,31 +39,31 @@ pub enum UserSocket {
 impl UserSocket {
     const ALL: [Self; 4] = [Self::Calls, Self::Relay, Self::Depot, Self::Rest];
 
-    /// Returns the socket and the user of an errand that passes on a user's connection.
-    pub fn of(errand: Errand) -> Option<(Self, User)> {
-        match errand {
-            Errand::Calls(user) => Some((Self::Calls, user)),
-            Errand::Relay(user) => Some((Self::Relay, user)),
-            Errand::Depot(user) => Some((Self::Depot, user)),
-            Errand::Http(Some(user)) => Some((Self::Rest, user)),
+    /// Returns the socket and the user of a preamble that passes on a user's connection.
+    pub fn of(preamble: Preamble) -> Option<(Self, User)> {
+        match preamble {
+            Preamble::Calls(user) => Some((Self::Calls, user)),
+            Preamble::Relay(user) => Some((Self::Relay, user)),
+            Preamble::Depot(user) => Some((Self::Depot, user)),
+            Preamble::Http(Some(user)) => Some((Self::Rest, user)),
             _ => None,
         }
     }
 
-    /// Returns the errand that describes this caller to a controller before version 23. Such a controller treats a
+    /// Returns the preamble that describes this caller to a controller before version 23. Such a controller treats a
     /// sealed job as a lent machine.
-    pub fn errand(self, caller: &Caller) -> Errand {
+    pub fn preamble(self, caller: &Caller) -> Preamble {
         let user = User { who: caller.identity().clone(), lent: caller.confined_to().map(str::to_owned) };
         match self {
-            Self::Calls => Errand::Calls(user),
-            Self::Relay => Errand::Relay(user),
-            Self::Depot => Errand::Depot(user),
-            Self::Rest => Errand::Http(Some(user)),
+            Self::Calls => Preamble::Calls(user),
+            Self::Relay => Preamble::Relay(user),
+            Self::Depot => Preamble::Depot(user),
+            Self::Rest => Preamble::Http(Some(user)),
         }
     }
 }
 
-/// Returns the caller that a controller means by the user of an errand.
+/// Returns the caller that a controller means by the user of a preamble.
 pub fn caller_from_controller(user: User) -> Caller {
     match user.lent {
         Some(machine) => Caller::LentMachine { user: user.who, machine },
@@ -71,13 +71,13 @@ pub fn caller_from_controller(user: User) -> Caller {
     }
 }
 
-/// Returns the user of an [`Errand::SealedCalls`]. The job's number takes the place of [`User::lent`], which
+/// Returns the user of an [`Preamble::SealedCalls`]. The job's number takes the place of [`User::lent`], which
 /// controllers before version 23 ignore there.
 pub fn sealed_job_as_user(who: Identity, job: JobId) -> User {
     User { who, lent: Some(job.0.to_string()) }
 }
 
-/// Returns the caller that a node means by the user of an [`Errand::SealedCalls`].
+/// Returns the caller that a node means by the user of an [`Preamble::SealedCalls`].
 pub fn sealed_job_from_node(user: User, machine: String) -> Caller {
     let job = user.lent.and_then(|number| number.parse().ok()).map(JobId);
     Caller::SealedJob { user: user.who, machine, job }
@@ -87,7 +87,7 @@ pub fn sealed_job_from_node(user: User, machine: String) -> Caller {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Opening {
     /// Every version understands this form.
-    Errand(Errand),
+    Errand(Preamble),
     /// Controllers use this form among themselves once all of them read version 23.
     PassedOn(UserSocket, Caller),
     /// A controller passes on HTTP from the site's login proxy. A version without `[login]` closes the connection.
@@ -97,7 +97,7 @@ pub enum Opening {
 impl Opening {
     fn to_bytes(&self) -> Vec<u8> {
         match self {
-            Self::Errand(errand) => errand.to_bytes(),
+            Self::Errand(preamble) => preamble.to_bytes(),
             Self::LoginSocket => vec![LOGIN_SOCKET],
             Self::PassedOn(socket, caller) => {
                 // The length fits in one byte, because a machine's name has at most 64 bytes.
@@ -113,7 +113,7 @@ impl Opening {
             return Ok(Self::LoginSocket);
         }
         if kind != PASSED_ON {
-            return Errand::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);
+            return Preamble::read(&mut [kind].as_slice().chain(from)).await.map(Self::Preamble);
         }
         let socket = UserSocket::ALL.get(usize::from(from.read_u8().await?));
         let socket =
@@ -125,7 +125,7 @@ impl Opening {
 
     /// Waits for the opening of a connection that TLS has accepted.
     pub async fn receive(stream: &mut RemoteStream) -> io::Result<Self> {
-        timeout(ERRAND_TIMEOUT, Self::read(stream)).await?
+        timeout(PREAMBLE_TIMEOUT, Self::read(stream)).await?
     }
 
     /// Dials a controller, and sends the opening.
@@ -154,10 +154,10 @@ mod tests {
         ];
         for caller in callers {
             for socket in UserSocket::ALL {
-                for opening in [Opening::PassedOn(socket, caller.clone()), Opening::Errand(socket.errand(&caller))] {
+                for opening in [Opening::PassedOn(socket, caller.clone()), Opening::Errand(socket.preamble(&caller))] {
                     assert_eq!(Opening::read(&mut &*opening.to_bytes()).await.unwrap(), opening);
                 }
-                let (former_socket, user) = UserSocket::of(socket.errand(&caller)).unwrap();
+                let (former_socket, user) = UserSocket::of(socket.preamble(&caller)).unwrap();
                 assert_eq!(former_socket, socket);
                 assert_eq!(caller_from_controller(user).confined_to(), caller.confined_to());
             }

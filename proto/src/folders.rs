@@ -13,6 +13,9 @@ use gpun_core::settings::SettingsSource;
 
 use crate::file::{self, ignore_not_found};
 
+#[doc(hidden)]
+pub use crate::former::folders::*;
+
 /// In the cluster's folder: holds a folder for each controller except the first, named by its number.
 const OTHER_CONTROLLERS_DIR: &str = "controllers";
 
@@ -49,8 +52,8 @@ pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 /// In the cluster's folder: the public half of that key, readable by everybody.
 pub const CLUSTER_PUBLIC_FILE: &str = "cluster.pub";
 
-/// In a node's folder: its key and certificate ([`crate::trust::Badge`]).
-pub const BADGE_FILE: &str = "badge";
+/// In a node's folder: its key and certificate ([`crate::trust::Credential`]).
+pub const CREDENTIAL_FILE: &str = "badge";
 
 /// In a node's folder: the results of `gpun doctor --gpu`.
 pub const GPU_PROOF_FILE: &str = "gpu-proof.json";

@@ -9,13 +9,13 @@
 //! | [`peers`] | asks the leader on behalf of a controller's machine |
 //! | [`pieces`] | cuts large values into messages of a bounded size |
 //! | [`trust`] | keys, certificates and TLS between machines |
-//! | [`errand`], [`caller`] | the first bytes of a connection to a controller: its purpose and its caller |
+//! | [`preamble`], [`caller`] | the first bytes of a connection to a controller: its purpose and its caller |
 //! | [`background`] | makes the connections that carry checkpoints yield to other traffic |
 //! | [`awaited_copies`] | the checkpoints for which `gpun leave` waits |
 //! | [`known`] | a stream together with the identity of its peer |
 //! | [`admission`], [`meter`] | limits on each user's connections and memory |
 //! | [`step`] | frames between `srun` and a step's node |
-//! | [`outbox`], [`seal`], [`relay`] | resends those frames, encrypts them, and relays them through a controller |
+//! | [`resend`], [`encryption`], [`relay`] | resends those frames, encrypts them, and relays them through a controller |
 //! | [`x11`] | carries X11 connections in those frames |
 //! | [`folders`] | the files in a cluster's folder |
 //! | [`sockets`] | hands users' sockets over between a controller and a node's daemon |
@@ -27,7 +27,7 @@ pub mod awaited_copies;
 pub mod background;
 pub mod caller;
 pub mod client;
-pub mod errand;
+pub mod encryption;
 pub mod file;
 pub mod folders;
 mod former;
@@ -38,13 +38,13 @@ pub mod known;
 pub mod log;
 pub mod meter;
 pub mod mountinfo;
-pub mod outbox;
 mod owner;
 pub mod peers;
 pub mod pieces;
+pub mod preamble;
 pub mod quick;
 pub mod relay;
-pub mod seal;
+pub mod resend;
 pub mod sockets;
 pub mod step;
 pub mod token;

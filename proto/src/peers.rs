@@ -12,9 +12,9 @@ use std::{
 use gpun_core::command::Identity;
 
 use crate::{
-    errand::{Errand, dial},
     folders::CLUSTER_KEY_FILE,
     known::User,
+    preamble::{Preamble, dial},
     quick::{BlockingClient, CallError},
     trust::{Authority, dial_blocking},
 };
@@ -45,12 +45,12 @@ pub fn ask<T>(
     let key = cluster.join(CLUSTER_KEY_FILE);
     let tls = Authority::read(&key).and_then(|authority| authority.controller(NAME));
     let tls = tls.map_err(|source| CallError::Connect { at: key, source })?;
-    let errand = Errand::Calls(User { who: Identity::ROOT, lent: None });
+    let preamble = Preamble::Calls(User { who: Identity::ROOT, lent: None });
     let begun = Instant::now();
     loop {
         let mut problem = CallError::Io(io::ErrorKind::NotConnected.into());
         for address in addresses {
-            let stream = dial_blocking(dial(address, &tls, &errand), CONNECT_TIMEOUT);
+            let stream = dial_blocking(dial(address, &tls, &preamble), CONNECT_TIMEOUT);
             let stream = stream.map_err(|source| CallError::Connect { at: address.into(), source });
             let answer = stream.map(BlockingClient::over).and_then(|mut quick| {
                 quick.set_timeout(Some(ANSWER_TIMEOUT))?;

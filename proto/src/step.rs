@@ -1,7 +1,7 @@
 //! The protocol between `srun` and the node that runs its step: frames, proofs of the step's secret, and socket names.
 //!
 //! A frame is a length in four little-endian bytes, followed by a protobuf message. Between machines the message is
-//! encrypted, as [`crate::seal`] describes.
+//! encrypted, as [`crate::encryption`] describes.
 
 use std::{
     fs::File,
@@ -20,8 +20,8 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::{
+    encryption::{RANDOM_BYTES, Seal},
     pb::StepHello,
-    seal::{RANDOM_BYTES, Seal},
 };
 
 #[doc(hidden)]
@@ -159,7 +159,7 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    /// Decrypts all further frames with `seal`, or none if it is `None`.
+    /// Decrypts all further frames with `encryption`, or none if it is `None`.
     pub fn open_with(&mut self, seal: Option<Seal>) {
         self.seal = seal;
     }

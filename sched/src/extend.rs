@@ -1,8 +1,8 @@
 //! How much more time a job can have without a cost to anybody else.
 //!
-//! The queue is planned with the present limit and with the longer one, and the expected starts are compared. A plan has no start for
-//! a job that waits for a licence or a limit, or far back in the queue. Such a job counts as delayed if it could use what the running
-//! job holds.
+//! The queue is planned with the present limit and with the longer one, and the expected starts are compared. A plan
+//! has no start for a job that waits for a licence or a limit, or far back in the queue. Such a job counts as delayed
+//! if it could use what the running job holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +55,8 @@ fn trial_plan(last: &Plan, state: &State, now: TimeMs) -> Plan {
     plan_after(last, state, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true)
 }
 
-/// Returns the longest limit that the rules allow, and the obstacle to a longer one. Bisection works because a rule that
-/// forbids one limit forbids every longer one.
+/// Returns the longest limit that the rules allow, and the obstacle to a longer one. Bisection works because a rule
+/// that forbids one limit forbids every longer one.
 fn within_rules(state: &State, job: &Job, has_s: u64, wanted_s: u64) -> (u64, Option<Obstacle>) {
     let Some(mut obstacle) = state.against_limit(job, TimeLimit::Seconds(wanted_s)) else { return (wanted_s, None) };
     let mut allowed_s = has_s;
@@ -158,7 +158,8 @@ impl<'a> HeldNodes<'a> {
         for partition in state.partitions_of(job) {
             let request = ResourceRequest::new(state, job, partition, table.now).restricted(access, barred);
             // A request that was tried before did not fit, because the first rival ends the search.
-            if standing::of_partition(state, job, partition).is_some() || !self.tried.insert((&partition.name, request))
+            if eligibility::of_partition(state, job, partition).is_some()
+                || !self.tried.insert((&partition.name, request))
             {
                 continue;
             }

@@ -79,7 +79,8 @@ impl<'a> Planner<'a> {
         PassStep::Job
     }
 
-    /// Returns the parts in which a component might start now, or `None` if something other than resources holds it back.
+    /// Returns the parts in which a component might start now, or `None` if something other than resources holds it
+    /// back.
     fn open_parts_of_component(&mut self, job: &'a Job) -> Option<Vec<usize>> {
         if self.defer_until_begin_time(job) {
             return None;
@@ -88,7 +89,7 @@ impl<'a> Planner<'a> {
             self.set_verdict(job, verdict);
             return None;
         }
-        if !job.is_ready() || standing::of_job_itself(self.state, job, self.now).is_some() {
+        if !job.is_ready() || eligibility::of_job_itself(self.state, job, self.now).is_some() {
             return None;
         }
         let mut parts = Vec::new();

@@ -22,7 +22,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `plan`, `limits` | the result, and the bounds on the work for it |
-//! | `standing` | reasons to wait that do not depend on free resources |
+//! | `eligibility` | reasons to wait that do not depend on free resources |
 //! | `fair`, `priority`, `queue` | the users' ranks, the jobs' priorities, and the resulting order |
 //! | `planner`, `het` | the pass over the queue, and heterogeneous jobs in it |
 //! | `start`, `preempt`, `backfill` | the three outcomes for a job: start now, preempt, or reserve a later start |
@@ -46,6 +46,7 @@ mod backfill;
 mod cache;
 mod cpus;
 mod data;
+mod eligibility;
 mod extend;
 mod fair;
 mod grace;
@@ -63,7 +64,6 @@ mod queue;
 mod request;
 mod reserved;
 mod shape;
-mod standing;
 mod start;
 mod switches;
 mod table;
@@ -84,7 +84,8 @@ pub use why::{Shortage, Why, why};
 
 /// Decides what to start now, and why the rest waits.
 ///
-/// `now` is the planner's time; entries that carry the placements must not be stamped earlier, or begin times refuse them.
+/// `now` is the planner's time; entries that carry the placements must not be stamped earlier, or begin times refuse
+/// them.
 pub fn plan(state: &State, now: TimeMs, limits: &PlanLimits) -> Plan {
     plan_watched(state, now, limits, &BTreeSet::new(), &mut |_| true)
 }

@@ -124,7 +124,7 @@ impl Plan {
         if let Some(verdict) = self.verdicts.get(&job.id) {
             return Some(verdict.clone());
         }
-        if let Some(standing) = standing::of_job(state, job, self.made_at) {
+        if let Some(standing) = eligibility::of_job(state, job, self.made_at) {
             return Some(standing);
         }
         let first = state.partitions_of(job).find_map(|partition| self.blocked.get(&partition.name));

@@ -379,7 +379,7 @@ impl<'a> Planner<'a> {
 
     /// Returns true if the partition's state and limits allow the job.
     pub(crate) fn may_run_in(&self, job: &Job, part: usize) -> bool {
-        standing::of_partition(self.state, job, self.parts[part].partition).is_none()
+        eligibility::of_partition(self.state, job, self.parts[part].partition).is_none()
     }
 
     /// Returns true if an earlier job waits for resources in this partition.
@@ -447,7 +447,7 @@ impl<'a> Planner<'a> {
 
     /// Plans a job, or the next task of an array.
     fn plan_in_allowed_parts(&mut self, job: &'a Job, parts: &[usize]) -> PassStep {
-        if parts.is_empty() || standing::of_job_itself(self.state, job, self.now).is_some() {
+        if parts.is_empty() || eligibility::of_job_itself(self.state, job, self.now).is_some() {
             return PassStep::Job;
         }
         if let Err(verdict) = self.reserved.access(self.state, job, self.now) {

@@ -118,7 +118,7 @@ pub fn why(state: &State, plan: &Plan, id: JobId) -> Option<Why> {
     let job = state.job(id)?;
     let verdict = plan.verdict(state, job)?;
     let mut why = Why { verdict, evaluated: plan.made_at, ..Why::default() };
-    let open = state.partitions_of(job).find(|partition| standing::of_partition(state, job, partition).is_none());
+    let open = state.partitions_of(job).find(|partition| eligibility::of_partition(state, job, partition).is_none());
     let Some(partition) = open.or_else(|| state.partitions_of(job).next()) else { return Some(why) };
     why.partition = Some(partition.name.clone());
     why.count_ahead(state, plan, job, partition);

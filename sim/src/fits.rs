@@ -1,24 +1,24 @@
-//! Simulates the ranks of a job with `--checkpoint=training` on one node, behind the real [`Door`].
+//! Simulates the ranks of a job with `--checkpoint=training` on one node, behind the real [`ControlDir`].
 //!
 //! Most parts have one rank from their start. It answers each request after a while, and sometimes fails to save.
 
 use std::collections::BTreeSet;
 
-use gpun_node::training::{Door, FitReport, FitState, Request, Storage, TrainingStatus};
+use gpun_node::training::{ControlDir, FitReport, FitState, Request, Storage, TrainingStatus};
 
 use crate::{dice::Dice, message::Ms};
 
 const PID: u32 = 2;
 
-/// The door of one part, and the rank behind it. All times are by the node's boot clock.
+/// The control directory of one part, and the rank behind it. All times are by the node's boot clock.
 #[derive(Debug, Clone)]
 pub(crate) struct Fits {
-    door: Door,
+    control_dir: ControlDir,
     /// `None` for a part without a rank.
     report: Option<FitReport>,
     /// The rank's next report, and when it writes that.
     answer: Option<(FitReport, Ms)>,
-    /// When the supervisor reads the door because of a new request.
+    /// When the supervisor reads the control directory because of a new request.
     next_reading: Option<Ms>,
     seed: u64,
 }
@@ -27,7 +27,7 @@ impl Fits {
     pub(crate) fn new(seed: u64, runs_script: bool, starts: Ms) -> Self {
         let has_rank = Dice::new(seed ^ starts).percent(80);
         Self {
-            door: Door::new(Storage::SharedFolder, runs_script, starts),
+            control_dir: ControlDir::new(Storage::SharedFolder, runs_script, starts),
             report: has_rank.then(|| FitReport::new(PID, "fit", FitState::Training)),
             answer: None,
             next_reading: None,
@@ -36,15 +36,15 @@ impl Fits {
     }
 
     pub(crate) fn status(&self) -> Box<TrainingStatus> {
-        Box::new(self.door.status().clone())
+        Box::new(self.control_dir.status().clone())
     }
 
     /// Shows or withdraws a request.
     pub(crate) fn ask(&mut self, request: Option<Request>, now: Ms) {
-        if self.door.status().request == request {
+        if self.control_dir.status().request == request {
             return;
         }
-        self.door.set_request(request);
+        self.control_dir.set_request(request);
         self.next_reading = Some(now + 1);
         self.answer = None;
         let Some(request) = request else { return };
@@ -61,14 +61,14 @@ impl Fits {
         }
     }
 
-    /// Lets the rank answer if its time has come and it is not frozen, and reads the door.
+    /// Lets the rank answer if its time has come and it is not frozen, and reads the control directory.
     pub(crate) fn advance(&mut self, is_frozen: bool, now: Ms) {
         if let Some((report, _)) = self.answer.take_if(|(_, due)| *due <= now && !is_frozen) {
             self.report = Some(report);
         }
         self.next_reading = None;
-        self.door.set_paused(is_frozen, now);
-        self.door.observe(self.report.as_slice(), &BTreeSet::from([PID]), now);
+        self.control_dir.set_paused(is_frozen, now);
+        self.control_dir.observe(self.report.as_slice(), &BTreeSet::from([PID]), now);
     }
 
     /// Returns when [`Fits::advance`] has something to do.

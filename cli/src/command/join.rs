@@ -23,7 +23,7 @@ use gpun_proto::{
         machine::{Role, is_name},
     },
     file,
-    folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, JOINED_FILE},
+    folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE, JOINED_FILE},
     pb,
     step::{FrameReader, frame},
     trust::{Authority, MachineKey, PublicKey, dial_to_join},
@@ -310,8 +310,8 @@ fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_
     if is_lent && imported_keys::has_root_programs(&keys) {
         complain(LENT_HOOKS_NOTE);
     }
-    let badge = key.certified(invitation.cluster, joined.certificate.clone());
-    badge.write(&node_dir.join(BADGE_FILE)).context("cannot write the node's certificate")?;
+    let credential = key.certified(invitation.cluster, joined.certificate.clone());
+    credential.write(&node_dir.join(CREDENTIAL_FILE)).context("cannot write the node's certificate")?;
     invitation.cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
     let config = format!(
         "# A machine that has joined a cluster, written by `gpun join`. `gpun up` starts its node.\n\n[cluster]\nname = {}\n\n{}",

@@ -82,7 +82,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
     let jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
     let counts = JobCounts::of(&jobs);
-    let depot = depot_copy::keeper_state(&cluster::dir());
+    let depot = depot_copy::primary_state(&cluster::dir());
     let depot_disk = depot.as_ref().ok().and_then(|depot| depot.disk);
     let copy = depot.as_ref().ok().filter(|depot| !depot.location.is_empty());
     let node_disk = node_disk();

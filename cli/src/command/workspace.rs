@@ -15,8 +15,8 @@ use gpun_depot::{
     error::DepotError,
     file_count, list, merge,
     outgoing::Exemption,
-    porter::{Porter, PullReport, PullScope},
     returned, size,
+    sync_agent::{PullReport, PullScope, SyncAgent},
 };
 use gpun_proto::pb::{
     DepotJobStatus, DepotJobStatuses, DepotPushReport, DepotSize, DepotUsage, DepotUserUsage, DepotUsers, FileEntry,
@@ -295,10 +295,10 @@ fn print_push_report(job: &DepotJobStatus, report: &DepotPushReport, out: &mut O
 
 fn pull_job(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
     let mut waits = waiting_printer();
-    // The porter opens a connection of its own. `with_depot` only supplies the retries while the depot is starting.
+    // The sync agent opens a connection of its own. `with_depot` only supplies the retries while the depot is starting.
     with_depot(|_| {
-        let mut porter = Porter::connect(&depot::socket(), std::env::home_dir().as_deref())?;
-        Ok(porter.pull(job_id, scope, &mut waits)?)
+        let mut sync_agent = SyncAgent::connect(&depot::socket(), std::env::home_dir().as_deref())?;
+        Ok(sync_agent.pull(job_id, scope, &mut waits)?)
     })
 }
 

@@ -33,11 +33,11 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
 
 /// Returns the state of the depot's copy, or `None` if it has none or does not say.
 pub(crate) fn state(dir: &Path) -> Option<DepotCopyState> {
-    keeper_state(dir).ok().filter(|state| !state.location.is_empty())
+    primary_state(dir).ok().filter(|state| !state.location.is_empty())
 }
 
 /// Like [`state`], but also for a depot without a copy.
-pub(crate) fn keeper_state(dir: &Path) -> Result<DepotCopyState, DepotError> {
+pub(crate) fn primary_state(dir: &Path) -> Result<DepotCopyState, DepotError> {
     ask(dir, Ask::CopyState(DepotNothing {}))
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn json(state: &DepotCopyState) -> Value {
 pub(crate) fn hand_over(dir: &Path, controller: u64) -> anyhow::Result<()> {
     let mut is_announced = false;
     loop {
-        // A keeper that does not answer cannot hand over, and an older one has no copy.
+        // A primary that does not answer cannot hand over, and an older one has no copy.
         let Ok(state) = ask(dir, Ask::HandOver(controller)) else { return Ok(()) };
         if state.keeper != controller || state.is_handed_over || state.is_empty {
             return Ok(());

@@ -16,7 +16,7 @@ use gpun_proto::{
         command::{Act, NodeChange},
         node::Liveness,
     },
-    folders::BADGE_FILE,
+    folders::CREDENTIAL_FILE,
     pb,
     quick::BlockingClient,
     trust::{MachineKey, PublicKey, Role},
@@ -173,8 +173,10 @@ fn admit_nodes(dir: &Path, nodes: &[&Node], client: &mut BlockingClient) -> anyh
         let reply =
             client.admit(&request).with_context(|| format!("the controller did not admit node {}", node.name))?;
         let Ok(cluster_key) = reply.cluster.try_into() else { bail!("the controller sent no valid cluster key") };
-        let badge = key.certified(PublicKey(cluster_key), reply.certificate);
-        badge.write(&folder.join(BADGE_FILE)).with_context(|| format!("cannot write in {}", folder.display()))?;
+        let credential = key.certified(PublicKey(cluster_key), reply.certificate);
+        credential
+            .write(&folder.join(CREDENTIAL_FILE))
+            .with_context(|| format!("cannot write in {}", folder.display()))?;
     }
     Ok(())
 }

@@ -23,9 +23,9 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use gpun_proto::outbox::{Inbox, Outbox};
 use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode};
 use gpun_proto::pb::{X11Message, x11_message::Event};
+use gpun_proto::resend::{Inbox, ResendBuffer};
 use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE, frame};
 
 pub use super::wire::ConnectError;
@@ -49,7 +49,7 @@ pub struct Link {
     /// Whether outages are hidden from the user.
     pub is_silent: bool,
     wire: Wire,
-    outbox: Outbox,
+    resend_buffer: ResendBuffer,
     inbox: Inbox,
     /// The payload size of the message that the caller is handling. It is counted when the next one is requested.
     unacknowledged_bytes: Option<usize>,
@@ -131,7 +131,7 @@ impl Link {
             tasks: tasks.to_vec(),
             is_silent: false,
             wire: Wire::connect(cluster_dir, node, hello)?,
-            outbox: Outbox::default(),
+            resend_buffer: ResendBuffer::default(),
             inbox: Inbox::default(),
             unacknowledged_bytes: None,
             endpoint: Endpoint { cluster_dir: cluster_dir.to_owned(), node: node.clone(), hello: hello.clone() },
@@ -167,7 +167,7 @@ impl Link {
         // A later connection continues the output, and must not repeat any.
         self.endpoint.hello.wants_recent_output = false;
         // This cannot fail, because nothing has been sent yet.
-        let _ = self.outbox.begin(Vec::new(), 0, self.wire.outgoing_seal());
+        let _ = self.resend_buffer.begin(Vec::new(), 0, self.wire.outgoing_seal());
         Ok(self)
     }
 
@@ -188,14 +188,14 @@ impl Link {
 
     /// Sends a message, or queues it while the link is not open. Only a local connection can return an error.
     pub fn send(&mut self, message: ToNode) -> io::Result<()> {
-        self.outbox.say(frame(&ToStep { message: Some(message) }));
+        self.resend_buffer.say(frame(&ToStep { message: Some(message) }));
         self.flush()
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        while self.is_open() && !self.outbox.rest().is_empty() {
-            match (&self.wire.stream).write(self.outbox.rest()) {
-                Ok(bytes) => self.outbox.wrote(bytes),
+        while self.is_open() && !self.resend_buffer.rest().is_empty() {
+            match (&self.wire.stream).write(self.resend_buffer.rest()) {
+                Ok(bytes) => self.resend_buffer.wrote(bytes),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) if self.wire.is_remote => self.state = LinkState::Broken,
                 Err(error) => return Err(error),
@@ -211,7 +211,7 @@ impl Link {
         let mut count_to_acknowledge = self.unacknowledged_bytes.take().and_then(|bytes| self.inbox.took(bytes));
         let message = loop {
             match self.wire.next_received()? {
-                Some(FromNode::Heard(count)) => self.outbox.heard(count).map_err(io::Error::other)?,
+                Some(FromNode::Heard(count)) => self.resend_buffer.heard(count).map_err(io::Error::other)?,
                 other => break other,
             }
         };
@@ -231,7 +231,7 @@ impl Link {
             None => {}
         }
         if let Some(count) = count_to_acknowledge {
-            self.outbox.say_aside(frame(&ToStep { message: Some(ToNode::Heard(count)) }));
+            self.resend_buffer.say_aside(frame(&ToStep { message: Some(ToNode::Heard(count)) }));
             // A node that has gone is noticed when the link is read.
             let _ = self.flush();
         }
@@ -364,10 +364,12 @@ impl Link {
         self.endpoint.node = node;
         if self.endpoint.hello.attach {
             // For an attached client, each connection is a conversation of its own.
-            self.outbox = Outbox::default();
+            self.resend_buffer = ResendBuffer::default();
             self.inbox = Inbox::default();
         }
-        if self.outbox.begin(Vec::new(), acknowledged, self.wire.outgoing_seal()).is_err() || self.flush().is_err() {
+        if self.resend_buffer.begin(Vec::new(), acknowledged, self.wire.outgoing_seal()).is_err()
+            || self.flush().is_err()
+        {
             return ReconnectEvent::Lost;
         }
         event

@@ -18,9 +18,9 @@ use std::{
 
 use gpun_proto::{
     core::Digest,
+    encryption::{RANDOM_BYTES, Seal, Session, Side},
     folders::other_controllers,
     pb::{FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode},
-    seal::{RANDOM_BYTES, Seal, Session, Side},
     step::{
         FrameReader, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, frame, from_tcp, proof, socket_name, token_digest,
         with_short_path,

@@ -42,9 +42,9 @@ impl Applier<'_> {
                 self.change_job_if(*id, |job| has_run_past(job, *manifest), outdate_checkpoint)
             }
             DepotEvent::TrainingDiscarded(id) => self.change_job_if(*id, Job::is_resumable, Job::give_up_saves),
-            DepotEvent::Keeper(keeper) => {
-                if keeper.follows(self.state.meta.depot_keeper) {
-                    self.state.meta.depot_keeper = Some(*keeper);
+            DepotEvent::Keeper(primary) => {
+                if primary.follows(self.state.meta.depot_keeper) {
+                    self.state.meta.depot_keeper = Some(*primary);
                 }
                 0
             }
@@ -95,10 +95,10 @@ impl Applier<'_> {
         1
     }
 
-    /// Makes the leader send a new desired document to the node that runs a job's porter.
+    /// Makes the leader send a new desired document to the node that runs a job's sync agent.
     ///
-    /// That document lists the users who need a porter, and the job need not run on that node.
-    pub(super) fn touch_porter_node(&mut self, job: &Job) {
+    /// That document lists the users who need a sync agent, and the job need not run on that node.
+    pub(super) fn touch_sync_agent_node(&mut self, job: &Job) {
         if let Some(workspace) = &job.spec.workspace
             && let Some(&node) = self.state.derived.node_names.get(&workspace.porter)
         {
@@ -165,15 +165,15 @@ pub(super) fn admit_sealing(state: &State, spec: &JobSpec, partition: &Partition
     }
 }
 
-fn admit_sealed_job(state: &State, spec: &JobSpec, partition: &Partition, porter: &str) -> Result<(), Refusal> {
+fn admit_sealed_job(state: &State, spec: &JobSpec, partition: &Partition, submit_node: &str) -> Result<(), Refusal> {
     if spec.nodes_min() > 1 || spec.nodes_max != Some(1) || spec.client.is_some() {
         return refuse("a job with --workspace=sync is a batch job on one node");
     }
     if spec.image.is_none() {
         return refuse("a job with --workspace=sync needs an image");
     }
-    if !state.node_named(porter).is_some_and(|node| state.can_run_porter(node)) {
-        return refuse(format!("{porter} cannot bring results home: it is lent, or runs an earlier version"));
+    if !state.node_named(submit_node).is_some_and(|node| state.can_run_sync_agent(node)) {
+        return refuse(format!("{submit_node} cannot bring results home: it is lent, or runs an earlier version"));
     }
     let mut candidates =
         state.nodes_of(partition).filter(|node| spec.node_list.is_empty() || spec.node_list.contains(&node.name));

@@ -287,7 +287,7 @@ impl Applier<'_> {
     /// Puts a new or changed job into the state and its indexes.
     fn insert_job(&mut self, job: Shared<Job>) {
         self.state.index_job(&job);
-        self.touch_porter_node(&job);
+        self.touch_sync_agent_node(&job);
         if job.holds_resources() {
             self.state.take_nodes(&job);
         }

@@ -101,7 +101,7 @@ pub(crate) struct Derived {
     pub(crate) held_by_clients: OrdSet<JobId>,
     /// Waiting jobs by the image that the depot does not have yet.
     pub(crate) awaiting_images: OrdSet<(Digest, JobId)>,
-    /// Jobs for which a porter has work, by the porter's node and user.
+    /// Jobs for which a sync agent has work, by the sync agent's node and user.
     pub(crate) ported: OrdSet<(String, u32, JobId)>,
     /// Jobs that have ended with files in the depot.
     pub(crate) undelivered: OrdSet<JobId>,
@@ -366,7 +366,7 @@ impl Derived {
         if let Some(image) = job.awaited_image() {
             op.on_key(&mut self.awaiting_images, (image.digest, job.id));
         }
-        if let Some(node) = job.porter() {
+        if let Some(node) = job.sync_agent() {
             op.on_key(&mut self.ported, (node.to_owned(), job.owner.uid, job.id));
         }
         if job.state.is_final() && job.undelivered.is_some() {

@@ -4,7 +4,7 @@ use gpun_core::{
     Command, Digest, JobId,
     command::{Act, PartitionChange},
     depot::{
-        DataAccess, DataFolder, DepotEvent, DepotKeeper, EnvironmentKind, PinnedImage, ProgramEnvironment, Workspace,
+        DataAccess, DataFolder, DepotEvent, DepotPrimary, EnvironmentKind, PinnedImage, ProgramEnvironment, Workspace,
     },
     node::Inventory,
     partition::Partition,
@@ -19,10 +19,10 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
     let change = Box::new(PartitionChange { workspace_every_s: Some(900), ..PartitionChange::default() });
     let inventory =
         Inventory { has_depot: true, seals: true, runs_projects: true, data_bytes_max: Some(12), ..cpus(2) };
-    let keeper = DepotKeeper { controller: 2, term: 9, previous_term: 0, cluster: 8 };
+    let primary = DepotPrimary { controller: 2, term: 9, previous_term: 0, cluster: 8 };
     let folder = DataFolder { path: "/env".into(), list: Digest([8; 32]), bytes: 9, access: DataAccess::ReadOnly };
     vec![
-        act(Act::Depot(DepotEvent::Keeper(keeper))),
+        act(Act::Depot(DepotEvent::Keeper(primary))),
         act(Act::Depot(DepotEvent::FolderLost(JobId(1013), folder, "it has changed".into()))),
         act(Act::Depot(DepotEvent::CheckpointOutdated(JobId(1013), Digest([3; 32])))),
         Command::Configure { settings: Box::<Settings>::default(), partitions: vec![partition] },

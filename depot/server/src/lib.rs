@@ -12,10 +12,10 @@
 //!   their hashes, which the code calls their *names*.
 //! - *Home* is the folder from which the user submitted the job. A sealed job also has a home folder of its own on its
 //!   node, which comments call "the job's home".
-//! - A *porter* is a process on the submitting machine that writes output and results at home, as the user. A *pull*
-//!   (`gpun workspace pull`) does the same on request.
-//! - *Version 20* is the release that wrote version 20 of the log's entries. Its nodes, porters and records are still
-//!   understood.
+//! - A *sync agent* is a process on the submitting machine that writes output and results at home, as the user. A
+//!   *pull* (`gpun workspace pull`) does the same on request.
+//! - *Version 20* is the release that wrote version 20 of the log's entries. Its nodes, sync agents and records are
+//!   still understood.
 //!
 //! | module | duty |
 //! | --- | --- |
@@ -106,7 +106,7 @@ pub trait ClusterLink: Send + Sync {
     fn tell(&self, news: &DepotEvent) -> Result<(), DepotError>;
 
     /// Returns the address of the member that keeps the depot, if that is another.
-    fn keeper_elsewhere(&self) -> Option<String>;
+    fn primary_elsewhere(&self) -> Option<String>;
 
     /// Returns the number of this controller.
     fn own_number(&self) -> u64;
@@ -114,13 +114,13 @@ pub trait ClusterLink: Send + Sync {
     /// Claims the depot when that is due, and renews its lease, for ever. Tests do that by themselves.
     fn keep_lease(&self, _grant: &GrantLease<'_>) {}
 
-    /// Returns how long a porter waits for a task before it is told that the cluster has no work for it.
+    /// Returns how long a sync agent waits for a task before it is told that the cluster has no work for it.
     fn idle_wait(&self) -> Duration {
         Duration::from_secs(30)
     }
 }
 
-/// The depot. Every member has one, but only the keeper's is used.
+/// The depot. Every member has one, but only the primary's is used.
 pub struct Depot {
     cluster: Box<dyn ClusterLink>,
     settings: Settings,
@@ -167,13 +167,13 @@ impl Depot {
     }
 
     /// Returns the address of the member that keeps the depot, if that is another.
-    pub fn keeper_elsewhere(&self) -> Option<String> {
-        self.cluster.keeper_elsewhere()
+    pub fn primary_elsewhere(&self) -> Option<String> {
+        self.cluster.primary_elsewhere()
     }
 
     /// Returns once the member at this address no longer keeps the depot. One that is cut off closes no connection.
     pub async fn has_moved_from(&self, address: &str) {
-        while self.keeper_elsewhere().as_deref() == Some(address) {
+        while self.primary_elsewhere().as_deref() == Some(address) {
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -230,7 +230,7 @@ impl Depot {
             let for_images = self.images.take_lacking_room();
             let is_watch_due = for_images > 0 || check % CHECKS_PER_DISK_WATCH == 0;
             let is_idle = !(has_work || is_sweep_due || is_watch_due);
-            if is_idle || self.keeper_elsewhere().is_some() || self.check_open().is_err() {
+            if is_idle || self.primary_elsewhere().is_some() || self.check_open().is_err() {
                 continue;
             }
             let depot = self.clone();

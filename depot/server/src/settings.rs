@@ -44,7 +44,7 @@ pub struct Settings {
     pub user_gib: Option<f64>,
     /// The room for all images from registries together. `None` leaves it to [`Settings::fit_to_disk`].
     pub images_gib: Option<f64>,
-    /// If no porter has taken a job's results within this time, the job ends and the results wait for a pull.
+    /// If no sync agent has taken a job's results within this time, the job ends and the results wait for a pull.
     pub deliver_within_s: u64,
 }
 

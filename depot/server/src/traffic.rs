@@ -12,7 +12,7 @@ use gpun_proto::pb::depot_ask::Ask;
 /// The traffic with nodes: images, files, output and checkpoints.
 pub static WITH_NODES: Traffic = Traffic::new();
 
-/// The traffic with `sbatch`, porters and pulls.
+/// The traffic with `sbatch`, sync agents and pulls.
 pub static WITH_USERS: Traffic = Traffic::new();
 
 /// The bytes that the depot has exchanged with one kind of client.

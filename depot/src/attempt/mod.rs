@@ -2,7 +2,7 @@
 //!
 //! All state is in files, so any process may continue what a killed one has begun.
 
-mod hold;
+mod pin;
 mod round;
 mod running;
 mod scan;
@@ -29,7 +29,7 @@ use prost::Message;
 
 pub(crate) use self::scan::list_results;
 pub use self::{
-    hold::{ContentHold, HOLDS},
+    pin::{ContentPin, PINS},
     round::is_log_name,
     training::TrainingFolder,
 };
@@ -45,6 +45,9 @@ use crate::{
     unpack::{ContentCache, receive_list, unpack_with_cache},
     walk::open_plain,
 };
+
+#[doc(hidden)]
+pub use crate::former::attempt::*;
 
 /// In a node's folder: one folder `JOB.ATTEMPT` for each ended attempt whose files the depot does not have yet.
 pub const OUTBOX_FOLDER: &str = "outbox";
@@ -63,7 +66,8 @@ const OUTPUT_PIECE_BYTES: u64 = 1 << 20;
 /// In [`AttemptFiles::notes`]: the [`DepotAttempt`] by which the depot knows the attempt after its end.
 const TICKET_FILE: &str = "ticket";
 
-/// In [`AttemptFiles::notes`]: the list that was sent from home. With it a depot that has lost its disk can still take the results.
+/// In [`AttemptFiles::notes`]: the list that was sent from home. With it a depot that has lost its disk can still take
+/// the results.
 const BASE_FILE: &str = "base";
 
 /// In [`AttemptFiles::notes`]: the names of the contents of files that were unpacked or hashed, by their stamps.
@@ -104,8 +108,8 @@ pub enum DepositOutcome {
 }
 
 impl AttemptFiles {
-    /// Returns how the attempt was announced to the depot. `None` means that the depot takes its files only before its end, or
-    /// has not been asked.
+    /// Returns how the attempt was announced to the depot. `None` means that the depot takes its files only before its
+    /// end, or has not been asked.
     pub fn ticket(&self) -> Option<DepotAttempt> {
         DepotAttempt::decode(&*fs::read(self.notes.join(TICKET_FILE)).ok()?).ok().filter(|ticket| ticket.job_id > 0)
     }
@@ -129,7 +133,8 @@ impl SealedAttempt {
         DepotAttempt { job_id: self.job_id, attempt: self.number, uid: self.uid, submitted_ms, occasion: 0 }
     }
 
-    /// Tells the depot that the attempt begins, with streams of these lengths, and keeps the list that was sent from home.
+    /// Tells the depot that the attempt begins, with streams of these lengths, and keeps the list that was sent from
+    /// home.
     fn announce(
         &self,
         depot: &mut Depot,
@@ -169,7 +174,8 @@ impl SealedAttempt {
         Ok(())
     }
 
-    /// Begins an attempt that starts from the job's files, and creates its workspace and home for that owner. Neither may exist.
+    /// Begins an attempt that starts from the job's files, and creates its workspace and home for that owner. Neither
+    /// may exist.
     pub fn start(&self, owner: (u32, u32)) -> Result<(), DepotError> {
         self.start_with_cache(owner, None)
     }
@@ -283,7 +289,8 @@ impl SealedAttempt {
         })
     }
 
-    /// Sends the output and the results to a depot that knows no snapshots. It takes them only while the attempt holds its node.
+    /// Sends the output and the results to a depot that knows no snapshots. It takes them only while the attempt holds
+    /// its node.
     fn deposit_in_version_20(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
         use DepotOccasion::{Ended, Evicted, Requested, Saved};
         if !matches!(occasion, Requested | Saved | Evicted | Ended) {
@@ -303,7 +310,8 @@ fn is_whole(snapshot: &DepotSnapshot) -> bool {
     snapshot.unsent_results.is_none() && snapshot.unsent_others.is_none() && snapshot.unsent_output == 0
 }
 
-/// Adds files that were just unpacked to the index. No process of the job runs yet, so their stamps can be trusted at once.
+/// Adds files that were just unpacked to the index. No process of the job runs yet, so their stamps can be trusted at
+/// once.
 fn add_unpacked(index: &mut FileList, folder: &Path, unpacked: &FileList) -> io::Result<()> {
     for entry in list::files(unpacked) {
         let path = folder.join(list::path(entry));

@@ -6,7 +6,8 @@
 //! 2. What the job has deleted is moved into a folder of kept copies.
 //! 3. A folder of the job is set aside whole if its place is taken, or if it is new and collides with another run's.
 //! 4. Folders are made, and each file is compared with the one at home and merged. `decision.rs` has the table.
-//! 5. The folders get the times that the job's have, and all changes are flushed. Only then does the merge count as done.
+//! 5. The folders get the times that the job's have, and all changes are flushed. Only then does the merge count as
+//! done.
 //!
 //! No step destroys contents: a file is overwritten only by one that begins with it, or if it is an *interim* version,
 //! which an earlier periodic delivery of the job has brought. A merge that is killed continues from its journal, which
@@ -80,7 +81,8 @@ pub(crate) struct MergeOrder<'a> {
     pub(crate) interim: Option<&'a FileList>,
     /// Files that both lists have in the same version, and that are fetched again if they are missing at home.
     pub(crate) restorable: &'a FileList,
-    /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at home.
+    /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at
+    /// home.
     pub(crate) copied_ms: Option<u64>,
     pub(crate) diversions: &'a [DepotDiversion],
     /// Appending cannot be repeated, so it needs a caller that records the merge before it calls [`tidy`].
@@ -118,7 +120,8 @@ pub(crate) fn is_own_folder(name: &[u8]) -> bool {
 /// Merges two checked lists. After an error, another call with the same order continues.
 pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Result<MergeReport> {
     let root = open_workspace(order.workspace)?;
-    // A pull and the porter may merge tasks of one array at once. Where the file system has no such locks, both proceed.
+    // A pull and the sync agent may merge tasks of one array at once. Where the file system has no such locks, both
+    // proceed.
     let lock = File::open(order.workspace).map_err(with_path(order.workspace))?;
     let _ = lock.lock();
     let mut merger = Merger::begin(order, root, source)?;

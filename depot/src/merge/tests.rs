@@ -137,7 +137,7 @@ impl Project {
         self.temp.path().join(path)
     }
 
-    /// Merges twice, as after a porter that was killed before it could report, and returns the notes.
+    /// Merges twice, as after a sync agent that was killed before it could report, and returns the notes.
     fn deliver(&mut self, lists: [&FileList; 3], contents: &str) -> String {
         let order = MergeOrder {
             workspace: &self.path("w"),
@@ -181,7 +181,8 @@ impl Project {
 #[test]
 fn a_folder_comes_back_as_a_shared_one_would_be() {
     use Changed::{AfterTheCopy as After, BeforeTheCopy as Before};
-    // The job, when home was changed, as sent, at home, the job's → afterwards, the kept copies, and words of the notes.
+    // The job, when home was changed, as sent, at home, the job's → afterwards, the kept copies, and words of the
+    // notes.
     let rows = [
         ("7", Before, "a=old b=x", "a=old b=x", "a=job", "a=job", "a=old b=x", "are kept for 14 days in"),
         ("7", Before, "", "o/ o/m=first", "o/ o/m=second", "o/ o/m=second", "o/ o/m=first", "was not sent"),

@@ -32,7 +32,8 @@ fn a_training_on_one_node_resumes_from_its_save_or_continues_from_memory() {
     job.assert_no_step_lost_or_repeated();
     job.wait("its state is removed", || (!job.state_folder().exists()).then_some(()));
 
-    // With memory checkpoints the script does not start again, and the fit answers at the next node's door.
+    // With memory checkpoints the script does not start again, and the fit answers at the next node's control
+    // directory.
     let named_state = cluster.work().join("mine");
     let export = format!("--export=ALL,GPUN_TRAINING_STATE={}", named_state.display());
     let job = TrainingJob::start(&cluster, "restored", &["--checkpoint=training", &export]);

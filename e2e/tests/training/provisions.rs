@@ -23,7 +23,7 @@ fn output_of(cluster: &Cluster, options: &[&str], script: &str) -> String {
 }
 
 #[test]
-fn only_a_job_with_the_option_gets_the_package_the_door_and_the_variables() {
+fn only_a_job_with_the_option_gets_the_package_the_control_dir_and_the_variables() {
     let cluster = start_cluster(2);
     fs::write(cluster.work().join("survey"), SURVEY).unwrap();
     let image = format!("--container-image={}", small_image(&cluster));

@@ -224,7 +224,7 @@ impl Controller for GrpcService {
 
     async fn hold(&self, request: Request<pb::HoldRequest>) -> GrpcResult<Self::HoldStream> {
         let (service, caller) = self.permit(&request, Call::HoldAllocation)?;
-        let updates = service.hold(&caller, JobId(request.into_inner().job_id)).await?;
+        let updates = service.keep_allocation(&caller, JobId(request.into_inner().job_id)).await?;
         Ok(Response::new(Box::pin(updates.map(|reply| reply.map_err(Status::from)))))
     }
 

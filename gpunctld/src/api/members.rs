@@ -11,9 +11,9 @@ use gpun_core::{
 };
 use gpun_proto::{
     decode,
-    errand::{Errand, dial},
     folders::CONTROLLERS_MAX,
     pb,
+    preamble::{Preamble, dial},
 };
 use gpun_raft_store::{Member, MemberError, MemberStatus, Store};
 use tokio::sync::oneshot;
@@ -165,7 +165,7 @@ impl Service {
             return Err(too_many_controllers());
         }
         // An unreachable voter could cost the others their majority.
-        if let Err(error) = dial(&new.addr, &self.keys.tls, &Errand::Messages).await {
+        if let Err(error) = dial(&new.addr, &self.keys.tls, &Preamble::Messages).await {
             let text = format!("the leader cannot reach {}: {error}. Is that port open in the firewalls?", new.addr);
             return Err(Error::Invalid(text));
         }

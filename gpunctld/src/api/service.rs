@@ -25,7 +25,7 @@ use super::{
     backup::{BackupReader, copy_error, copy_state},
     blocking,
     guard::require,
-    hold::HoldCalls,
+    keep_alive::KeepAliveCalls,
     names,
     read::{
         cluster,
@@ -63,7 +63,7 @@ pub struct Service {
     pub about: ControllerInfo,
     /// Runs the site's `job_submit.lua`.
     pub filter: FilterPool,
-    pub holds: HoldCalls,
+    pub keep_alive: KeepAliveCalls,
     pub keys: Arc<Keys>,
     pub access: super::access::HttpAuth,
     /// Sends events to the leader's loop.

@@ -1,12 +1,12 @@
-//! Carries out what [`gpun_control::depot`] decides: claims the depot through the log, and renews the keeper's lease.
+//! Carries out what [`gpun_control::depot`] decides: claims the depot through the log, and renews the primary's lease.
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-use gpun_control::depot::{KeeperFacts, KeeperSilence, keeper_among};
-use gpun_core::depot::{DepotEvent, DepotKeeper};
+use gpun_control::depot::{PrimaryFacts, PrimarySilence, primary_among};
+use gpun_core::depot::{DepotEvent, DepotPrimary};
 use gpun_depot_server::{ClusterLink, GrantLease};
 use gpun_proto::{pb, peers};
 use gpun_raft_store::Store;
@@ -14,13 +14,13 @@ use gpun_raft_store::Store;
 use super::RaftLink;
 use crate::log::{app::StateMachine, propose::clock_now};
 
-/// How often the keeper is determined.
+/// How often the primary is determined.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a member that catches up looks at its applied index.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often the keeper asks the leader to confirm it.
+/// How often the primary asks the leader to confirm it.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the leader may take for that, and then this member to catch up with it.
@@ -34,7 +34,7 @@ const UNCONTESTED_LEASE_MS: u64 = 10_000;
 
 /// The next step of a controller whose depot has a copy.
 pub(crate) enum LeaseStep {
-    Claim(DepotKeeper),
+    Claim(DepotPrimary),
     /// A lease without a length needs no confirmation.
     Renew {
         term: u64,
@@ -42,10 +42,10 @@ pub(crate) enum LeaseStep {
     },
 }
 
-/// Gathers a controller's [`KeeperFacts`].
+/// Gathers a controller's [`PrimaryFacts`].
 #[derive(Default)]
 pub(crate) struct LeaseWatch {
-    silence: KeeperSilence,
+    silence: PrimarySilence,
     counted: Option<tokio::time::Instant>,
 }
 
@@ -54,14 +54,14 @@ impl LeaseWatch {
         let state = &store.view().view;
         let status = store.status();
         let members: Vec<u64> = status.members.iter().map(|status| status.member.node_id).collect();
-        let recorded = state.depot_keeper();
+        let recorded = state.depot_primary();
         let has_majority = store.majority_silence().is_some_and(|silence| silence < MAJORITY_SILENCE_MAX);
         let led_term = (status.role.is_leader && has_majority).then_some(status.role.term);
-        let answer = keeper_among(&members, recorded).and_then(|keeper| store.last_answer(keeper));
+        let answer = primary_among(&members, recorded).and_then(|primary| store.last_answer(primary));
         let since_answer_ms = answer.map_or(u64::MAX, |answer| answer.age.as_millis() as u64);
         let passed_ms =
             self.counted.replace(tokio::time::Instant::now()).map_or(0, |at| at.elapsed().as_millis() as u64);
-        let facts = KeeperFacts {
+        let facts = PrimaryFacts {
             own: status.node_id,
             members: &members,
             recorded,
@@ -71,8 +71,8 @@ impl LeaseWatch {
         if let Some(claim) = facts.claim(clock_now(), rand::random()) {
             return Some(LeaseStep::Claim(claim));
         }
-        let keeper = recorded.filter(|keeper| keeper.controller == facts.own && members.contains(&facts.own))?;
-        Some(LeaseStep::Renew { term: keeper.term, lease_ms: facts.lease_ms() })
+        let primary = recorded.filter(|primary| primary.controller == facts.own && members.contains(&facts.own))?;
+        Some(LeaseStep::Renew { term: primary.term, lease_ms: facts.lease_ms() })
     }
 }
 
@@ -104,7 +104,7 @@ fn renew_lease(link: &RaftLink, grant: &GrantLease<'_>, term: u64, lease_ms: Opt
     if lease_ms.is_some() && !catch_up_with_leader(link) {
         return None;
     }
-    // The lease is for one term, so it is void if the entries that have just been applied name another keeper.
+    // The lease is for one term, so it is void if the entries that have just been applied name another primary.
     let length = Duration::from_millis(lease_ms.unwrap_or(UNCONTESTED_LEASE_MS));
     grant(term, asked.checked_add(length)?);
     Some(asked)
@@ -113,7 +113,7 @@ fn renew_lease(link: &RaftLink, grant: &GrantLease<'_>, term: u64, lease_ms: Opt
 /// Returns the leader's applied index, if its answers show that controller `own` is a member that it hears.
 pub(crate) fn confirmed_index(own: u64, members: &[pb::Member], contact: &pb::ShowContactReply) -> Option<u64> {
     let leader = members.iter().find(|member| member.leader)?;
-    // The leader counts the keeper's silence on its own connections, which a firewall may cut while this one works.
+    // The leader counts the primary's silence on its own connections, which a firewall may cut while this one works.
     let is_heard = leader.id == own || contact.controllers.get(&own).is_some_and(|controller| controller.answers);
     (is_heard && members.iter().any(|member| member.id == own)).then_some(leader.applied_index)
 }

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use gpun_control::depot::keeper_among;
+use gpun_control::depot::primary_among;
 use gpun_core::{State, command::Act, depot::DepotEvent};
 use gpun_depot::error::DepotError;
 use gpun_depot_server::{ClusterLink, Depot, GrantLease, settings::Settings};
@@ -51,7 +51,7 @@ impl ClusterLink for RaftLink {
     }
 
     fn tell(&self, news: &DepotEvent) -> Result<(), DepotError> {
-        // The depot's keeper need not be the leader, so it sends its news as a client would, through its own address.
+        // The depot's primary need not be the leader, so it sends its news as a client would, through its own address.
         let request = pb::ActRequest { act: encode(&Act::Depot(news.clone())) };
         let own = std::slice::from_ref(&self.own.addr);
         match gpun_proto::peers::ask(&self.cluster_folder, own, |quick| quick.act(&request)) {
@@ -60,10 +60,10 @@ impl ClusterLink for RaftLink {
         }
     }
 
-    fn keeper_elsewhere(&self) -> Option<String> {
-        let keeper = keeper_among(&self.member_numbers(), self.store.view().view.depot_keeper())?;
+    fn primary_elsewhere(&self) -> Option<String> {
+        let primary = primary_among(&self.member_numbers(), self.store.view().view.depot_primary())?;
         let mut members = self.store.status().members.into_iter().map(|status| status.member);
-        members.find(|member| member.node_id == keeper && keeper != self.own.node_id).map(|member| member.addr)
+        members.find(|member| member.node_id == primary && primary != self.own.node_id).map(|member| member.addr)
     }
 
     fn own_number(&self) -> u64 {

@@ -3,7 +3,7 @@
 use gpun_core::authz::Caller;
 use gpun_proto::{
     caller::{Opening, UserSocket, caller_from_controller, sealed_job_from_node},
-    errand::{Errand, NodeUser},
+    preamble::{NodeUser, Preamble},
     trust::{MachineIdentity, Role},
 };
 
@@ -52,12 +52,12 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
     let name = machine.name.clone();
     match opening {
         Opening::PassedOn(..) | Opening::LoginSocket => None,
-        Opening::Errand(Errand::SealedCalls(user)) => {
+        Opening::Errand(Preamble::SealedCalls(user)) => {
             let caller = sealed_job_from_node(user, name);
             Some(Forwarded { destination: Destination::Socket(UserSocket::Calls, caller), local: None })
         }
-        Opening::Errand(errand) => {
-            let (socket, user) = UserSocket::of(errand)?;
+        Opening::Errand(preamble) => {
+            let (socket, user) = UserSocket::of(preamble)?;
             let local = NodeUser::from(user);
             let user = local.who.clone();
             let caller = if machine.role.is_lent() {
@@ -74,9 +74,9 @@ fn from_controller(opening: Opening) -> Option<Destination> {
     match opening {
         Opening::PassedOn(socket, caller) => Some(Destination::Socket(socket, caller)),
         Opening::LoginSocket => Some(Destination::LoginSocket),
-        Opening::Errand(Errand::Http(None)) => Some(Destination::RestAddress),
-        Opening::Errand(errand) => {
-            let (socket, user) = UserSocket::of(errand)?;
+        Opening::Errand(Preamble::Http(None)) => Some(Destination::RestAddress),
+        Opening::Errand(preamble) => {
+            let (socket, user) = UserSocket::of(preamble)?;
             Some(Destination::Socket(socket, caller_from_controller(user)))
         }
     }
@@ -102,8 +102,8 @@ mod tests {
     fn a_node_cannot_choose_the_kind_of_its_caller() {
         const ROOT: Identity = Identity::ROOT;
         let lab = "lab".to_owned();
-        let calls = Opening::Errand(Errand::Calls(User { who: ROOT, lent: None }));
-        let sealed = Opening::Errand(Errand::SealedCalls(sealed_job_as_user(ROOT, JobId(7))));
+        let calls = Opening::Errand(Preamble::Calls(User { who: ROOT, lent: None }));
+        let sealed = Opening::Errand(Preamble::SealedCalls(sealed_job_as_user(ROOT, JobId(7))));
         let passed_on = Opening::PassedOn(UserSocket::Calls, Caller::User(ROOT));
         let rows = [
             (Role::Controller, &calls, Some(Caller::User(ROOT))),
@@ -114,7 +114,7 @@ mod tests {
             (Role::Provider, &calls, Some(Caller::LentMachine { user: ROOT, machine: lab.clone() })),
             (Role::Apart, &calls, Some(Caller::LentMachine { user: ROOT, machine: lab.clone() })),
             (Role::Apart, &passed_on, None),
-            (Role::Apart, &Opening::Errand(Errand::Http(None)), None),
+            (Role::Apart, &Opening::Errand(Preamble::Http(None)), None),
         ];
         for (role, opening, wanted) in rows {
             let machine = MachineIdentity { role, name: lab.clone(), key: PublicKey([0; 32]) };

@@ -29,8 +29,8 @@ use gpun_proto::{
         ConnectionRefused, IdleTimeouts,
     },
     caller::{Opening, UserSocket},
-    errand::{Errand, NodeUser},
     known::{IdentifiedStream, Node, NodeStream, local_name},
+    preamble::{NodeUser, Preamble},
     quick,
     trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
 };
@@ -233,7 +233,7 @@ impl Listeners {
         };
         handshake.trust();
         match (peer.purpose, peer.who) {
-            (Purpose::Peer, Some(machine)) => self.serve_errand(stream, machine, key_outdated).await,
+            (Purpose::Peer, Some(machine)) => self.serve_preamble(stream, machine, key_outdated).await,
             (Purpose::Node, Some(who)) => self.serve_node(stream, Node { who, address }, pass).await,
             (Purpose::Join, _) => {
                 let admission = self.services.borrow().as_ref().map(|services| services.admission.clone());
@@ -247,7 +247,7 @@ impl Listeners {
     ///
     /// A controller is trusted for its certificate alone, so its connection is closed when `key_outdated` completes.
     /// Any other machine must also be listed in the state.
-    async fn serve_errand(
+    async fn serve_preamble(
         self: Arc<Self>,
         mut stream: RemoteStream,
         machine: MachineIdentity,
@@ -255,14 +255,14 @@ impl Listeners {
     ) -> io::Result<()> {
         let is_controller = machine.role == Role::Controller;
         match Opening::receive(&mut stream).await? {
-            Opening::Errand(errand @ (Errand::Messages | Errand::Snapshot | Errand::Keys)) if is_controller => {
+            Opening::Errand(preamble @ (Preamble::Messages | Preamble::Snapshot | Preamble::Keys)) if is_controller => {
                 tokio::select! {
-                    served = self.serve_controller(errand, stream) => served,
+                    served = self.serve_controller(preamble, stream) => served,
                     () = key_outdated => Ok(()),
                 }
             }
             _ if !is_controller && !is_admitted(&self.store, &machine) => Err(not_permitted()),
-            Opening::Errand(Errand::Terms) if !is_controller => self.announce_terms(stream).await,
+            Opening::Errand(Preamble::Terms) if !is_controller => self.announce_terms(stream).await,
             opening => {
                 let forwarded = forwarded(&machine, opening).ok_or_else(not_permitted)?;
                 self.serve_forwarded(stream, &machine, forwarded, key_outdated).await
@@ -314,10 +314,10 @@ impl Listeners {
         Ok(())
     }
 
-    async fn serve_controller(&self, errand: Errand, stream: RemoteStream) -> io::Result<()> {
-        match errand {
-            Errand::Snapshot => peers::serve_snapshot(&self.store, stream).await,
-            Errand::Keys => self.keys.receive(stream).await,
+    async fn serve_controller(&self, preamble: Preamble, stream: RemoteStream) -> io::Result<()> {
+        match preamble {
+            Preamble::Snapshot => peers::serve_snapshot(&self.store, stream).await,
+            Preamble::Keys => self.keys.receive(stream).await,
             _ => peers::serve_messages(&self.store, stream).await,
         }
     }
@@ -359,7 +359,7 @@ impl Listeners {
     }
 
     async fn route_to_depot(&self, mut connection: UserConnection, caller: Caller) {
-        let Some(address) = self.depot.keeper_elsewhere() else {
+        let Some(address) = self.depot.primary_elsewhere() else {
             if let Some(why @ Impairment::StateDiffers) = self.store.impairment_of(self.own_number) {
                 let why = format!("the depot's controller serves nobody for now: {why}");
                 return refuse(connection.stream, &connection.destination, &why).await;
@@ -374,9 +374,9 @@ impl Listeners {
             return refuse(connection.stream, &connection.destination, why).await;
         }
         match self.dial(&address, &connection.destination).await {
-            Ok(mut keeper) => {
+            Ok(mut primary) => {
                 tokio::select! {
-                    _ = copy_bidirectional(&mut connection.stream, &mut keeper) => {}
+                    _ = copy_bidirectional(&mut connection.stream, &mut primary) => {}
                     () = self.depot.has_moved_from(&address) => {}
                 }
             }
@@ -430,13 +430,13 @@ impl Listeners {
     /// Opens a connection on which the controller at `address` serves a user of this one.
     async fn dial(&self, address: &str, destination: &Destination) -> io::Result<RemoteStream> {
         let opening = match destination {
-            Destination::RestAddress => Opening::Errand(Errand::Http(None)),
+            Destination::RestAddress => Opening::Errand(Preamble::Http(None)),
             Destination::LoginSocket => Opening::LoginSocket,
             Destination::Socket(socket, caller) if self.store.view().view.entry_version() >= version::CALLERS => {
                 Opening::PassedOn(*socket, caller.clone())
             }
             // Some member may be too old to read `Opening::PassedOn`.
-            Destination::Socket(socket, caller) => Opening::Errand(socket.errand(caller)),
+            Destination::Socket(socket, caller) => Opening::Errand(socket.preamble(caller)),
         };
         opening.dial(address, &self.keys.tls).await
     }

@@ -107,7 +107,9 @@ async fn offer_settings(controller: Arc<Leadership>) {
         pause(1000).await;
         let version =
             if has_bug(Bug::SettingsAreNotLowered) { ENTRY_VERSION } else { version_to_write(&controller.store) };
-        let Ok(Some((mut request, source))) = standing::settings_offer(&controller, &folder, version) else { continue };
+        let Ok(Some((mut request, source))) = membership::settings_offer(&controller, &folder, version) else {
+            continue;
+        };
         let recorded = call_leader(&controller, async move |leader| {
             // A program skips the fields that it does not know.
             if machine(leader.store.status().node_id, |machine| machine.version) < version::SITES {
@@ -121,15 +123,15 @@ async fn offer_settings(controller: Arc<Leadership>) {
     }
 }
 
-/// Claims the depot and renews its lease. No keeper may have a lease once that of a later term has one.
+/// Claims the depot and renews its lease. No primary may have a lease once that of a later term has one.
 async fn keep_depot(controller: Arc<Leadership>) {
     let mut lease_watch = LeaseWatch::default();
-    // A load of every command has made-up keepers.
+    // A load of every command has made-up primaries.
     while !world(|world| world.has_every_command) {
         pause(1000).await;
         match lease_watch.next_step(&controller.store) {
-            Some(LeaseStep::Claim(keeper)) => {
-                let claim = Command::Act { who: Identity::ROOT, act: Act::Depot(DepotEvent::Keeper(keeper)) };
+            Some(LeaseStep::Claim(primary)) => {
+                let claim = Command::Act { who: Identity::ROOT, act: Act::Depot(DepotEvent::Keeper(primary)) };
                 call_leader(&controller, async move |leader| leader.proposer.propose(claim).await.ok()).await;
             }
             Some(LeaseStep::Renew { term, lease_ms }) => {
@@ -139,7 +141,7 @@ async fn keep_depot(controller: Arc<Leadership>) {
                         world(|world| std::mem::replace(&mut world.depot_lease, (term, until)));
                     assert!(
                         term == last_term || (term > last_term && last_until <= now()),
-                        "the depot has two keepers"
+                        "the depot has two primaries"
                     );
                 }
             }
@@ -159,5 +161,5 @@ async fn confirmed_term(controller: &Leadership) -> Option<u64> {
     let index = index.await?;
     pause(200).await;
     let applied = controller.store.view();
-    applied.view.depot_keeper().filter(|_| applied.applied_index >= index).map(|keeper| keeper.term)
+    applied.view.depot_primary().filter(|_| applied.applied_index >= index).map(|primary| primary.term)
 }

@@ -173,8 +173,8 @@ impl Run {
             self.wait(SETTLED_WITHIN_MS, &format!("no job starts during {fault:?}"), || {
                 world(|world| world.last_launch > since)
             });
-            // A depot whose keeper has never been recorded has no copy from which another could continue.
-            self.wait(SETTLED_WITHIN_MS, &format!("the depot has no keeper during {fault:?}"), || {
+            // A depot whose primary has never been recorded has no copy from which another could continue.
+            self.wait(SETTLED_WITHIN_MS, &format!("the depot has no primary during {fault:?}"), || {
                 lease == (0, 0) || world(|world| world.depot_lease > lease)
             });
         }

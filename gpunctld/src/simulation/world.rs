@@ -41,7 +41,7 @@ pub(super) struct World {
     pub requests: BTreeSet<RequestId>,
     pub acknowledged: Vec<(RequestId, JobId)>,
     pub last_launch: Ms,
-    /// The highest term of the depot in which a keeper has got a lease, and when that ends.
+    /// The highest term of the depot in which a primary has got a lease, and when that ends.
     pub depot_lease: (u64, Ms),
 }
 

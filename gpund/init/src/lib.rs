@@ -7,10 +7,10 @@
 //! The codecs are written by hand to keep the static binary small, because it is mapped, dumped and restored with every
 //! job. A checkpoint keeps its process 1 across upgrades, so the formats must stay compatible with released versions.
 
-pub mod door;
 mod end;
 mod former;
 mod order;
+pub mod ssh_files;
 mod task;
 mod usage;
 

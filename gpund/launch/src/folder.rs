@@ -37,7 +37,7 @@ pub const SHARE: &str = "share";
 /// | `checkpoint/` | a dump |
 /// | `page-server.failed` | CRIU writes files of pages from now on |
 /// | `salt` | the secret salt of the names of the job's chunks |
-/// | `parcel/` | see [`super::parcel`] |
+/// | `parcel/` | see [`super::upload`] |
 /// | `phase.json` | [`Running`] |
 /// | `before-epilog.json` | [`ExitRecord`], only on a node with an epilog |
 /// | `exit.json` | [`ExitRecord`] |
@@ -244,7 +244,7 @@ impl JobDir {
 
     /// Returns the folder with commands and sockets that a sealed job gets in place of the cluster's folder.
     pub fn socket_dir(&self) -> PathBuf {
-        self.path.join(DOORS)
+        self.path.join(COMMANDS_AND_SOCKETS)
     }
 
     /// Returns the file whose text process 1 writes to the job's standard error: at its start, and when it is ordered
@@ -283,7 +283,7 @@ pub const FALLBACK: &str = "fallback";
 pub const SALT: &str = "salt";
 
 /// The subfolder with the sockets, and for a sealed job the commands, that the node gives to the job.
-pub const DOORS: &str = "doors";
+pub const COMMANDS_AND_SOCKETS: &str = "doors";
 
 /// The name of [`JobDir::notice`].
 pub const NOTICE: &str = "notice";

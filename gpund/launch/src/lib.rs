@@ -9,7 +9,7 @@ pub mod folder;
 mod former;
 pub mod gpus;
 pub mod node_folders;
-pub mod parcel;
+pub mod pending_upload;
 pub mod project;
 pub mod shim_client;
 pub mod shim_mode;

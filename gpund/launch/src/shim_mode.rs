@@ -49,7 +49,7 @@ pub enum ShimMode {
     Output,
     /// `FOLDER ARGUMENTS...`: restores the job by calling the runtime with these arguments.
     Restore,
-    /// `PARCEL SECONDS`: sends the files of an ended attempt, and waits that long for the depot.
+    /// `UPLOAD SECONDS`: sends the files of an ended attempt, and waits that long for the depot.
     Send,
 }
 

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::spec::{LaunchSpec, Root};
 
 /// The folder in the run folder through which the node and the job's ranks talk.
-pub const DOOR: &str = "training";
-/// The file in the door that holds the node's request.
+pub const CONTROL_DIR: &str = "training";
+/// The file in the control directory that holds the node's request.
 pub const REQUEST: &str = "request";
-/// The folder in the door into which the ranks write.
+/// The folder in the control directory into which the ranks write.
 pub const REPORTS: &str = "reports";
 /// The folder in the run folder that holds the Python package.
 pub const PYTHON: &str = "python";
@@ -24,7 +24,7 @@ pub const SAVES: &str = "saves";
 /// The file in the run folder that tells the ranks which folders outlive the container.
 pub const FOLDER_LIST: &str = "training-folders";
 
-const DOOR_VARIABLE: &str = "GPUN_TRAINING_DOOR";
+const CONTROL_DIR_VARIABLE: &str = "GPUN_TRAINING_DOOR";
 const STATE_VARIABLE: &str = "GPUN_TRAINING_STATE";
 const SEED_VARIABLE: &str = "GPUN_TRAINING_SEED";
 const BEST_VARIABLE: &str = "GPUN_TRAINING_BEST";
@@ -57,7 +57,7 @@ impl TrainingSpec {
     ///
     /// A job that another such job has submitted has inherited that job's folder and seed. They are removed from `env`.
     pub fn new(wanted: &pb::Training, work_dir: &Path, env: &mut Vec<RawText>) -> Self {
-        if value_of(env, DOOR_VARIABLE).is_some() {
+        if value_of(env, CONTROL_DIR_VARIABLE).is_some() {
             remove_inherited(env);
         }
         let named = value_of(env, STATE_VARIABLE).filter(|value| !value.0.is_empty());
@@ -126,7 +126,7 @@ impl LaunchSpec {
             set(env, STATE_VARIABLE, state.as_os_str().as_encoded_bytes());
         }
         let seed = training.seed.to_string();
-        set(env, DOOR_VARIABLE, in_container(DOOR).as_os_str().as_encoded_bytes());
+        set(env, CONTROL_DIR_VARIABLE, in_container(CONTROL_DIR).as_os_str().as_encoded_bytes());
         set(env, SEED_VARIABLE, seed.as_bytes());
         remove(env, BEST_VARIABLE);
         if training.is_best {
@@ -213,7 +213,7 @@ mod tests {
     /// Returns the state folder, the hash seed and Python's path.
     fn completed(spec: &LaunchSpec, mut env: Vec<RawText>) -> [String; 3] {
         spec.add_training_variables(&mut env);
-        assert_eq!(value_of(&env, DOOR_VARIABLE), Some("/.gpun/training".into()));
+        assert_eq!(value_of(&env, CONTROL_DIR_VARIABLE), Some("/.gpun/training".into()));
         assert_eq!(value_of(&env, SEED_VARIABLE), Some("42".into()));
         [STATE_VARIABLE, HASH_SEED_VARIABLE, PATH_VARIABLE].map(|name| value_of(&env, name).unwrap().lossy())
     }

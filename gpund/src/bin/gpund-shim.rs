@@ -131,21 +131,21 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         ShimMode::Fetch => fetch(&args.job_dir()?)?,
         ShimMode::Replicate => replicate(&args.job_dir()?)?,
         ShimMode::Courier => {
-            workspace::courier(&args.job_dir()?, |why| eprintln!("cannot send the job's output yet: {why}"))?
+            workspace::run_uploader(&args.job_dir()?, |why| eprintln!("cannot send the job's output yet: {why}"))?
         }
         ShimMode::Return => workspace::give_back(&args.job_dir()?)?,
         ShimMode::Round => workspace::send_round(&args.job_dir()?)?,
         ShimMode::SendTraining => send_training(&args.job_dir()?)?,
         ShimMode::Push => workspace::take_push(&args.job_dir()?)?,
         ShimMode::Send => {
-            let code = workspace::send_parcel(args.word()?.as_ref(), args.seconds()?, log_line)?;
+            let code = workspace::send_upload(args.word()?.as_ref(), args.seconds()?, log_line)?;
             std::process::exit(code.into())
         }
         ShimMode::Porter => {
             let socket = args.word()?;
             let node = args.text()?;
             let user_name = args.text()?;
-            gpund::porters::run(socket.as_ref(), &node, &user_name, &args.ids()?)?;
+            gpund::sync_agents::run(socket.as_ref(), &node, &user_name, &args.ids()?)?;
         }
         ShimMode::Output => {
             let path = args.word()?;

@@ -14,7 +14,7 @@ use super::retention::{newest_manifests, prune};
 use super::sizes;
 use super::vault::Vault;
 use crate::launch::folder::JobDir;
-use crate::launch::parcel::running_attempt;
+use crate::launch::pending_upload::running_attempt;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::tree::bytes_below;
 

@@ -2,7 +2,7 @@
 //!
 //! The depot has the files that were sent from home, and a snapshot brings it the others with each checkpoint. So the
 //! node sends only what the depot lacks, as plain files of the job, and the snapshot finds them there. A
-//! [`ContentHold`] keeps them for as long as the checkpoint exists.
+//! [`ContentPin`] keeps them for as long as the checkpoint exists.
 //!
 //! Naming only saves bytes. A file that cannot be named goes into the checkpoint's chunks, as does any other.
 
@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 use gpun_core::Digest;
-use gpun_depot::attempt::ContentHold;
+use gpun_depot::attempt::ContentPin;
 use gpun_depot::client::{Depot, NAMES_MAX, is_passing, names, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::list::BLOCK_BYTES;
@@ -24,7 +24,7 @@ use super::cached_files::{JobContents, PacedReader};
 use super::in_depot;
 use super::vault::{NamedFiles, NamedTargets, RETRY_TIMEOUT, open_created};
 use crate::launch::folder::JobDir;
-use crate::launch::parcel::running_attempt;
+use crate::launch::pending_upload::running_attempt;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::tree::bytes_below;
 
@@ -45,7 +45,7 @@ pub(super) fn send(
     }
     let mut files = NamedFiles::new();
     // The depot is asked first, so that no file is read in vain. One of an earlier version refuses the request.
-    let held = try_connected(|| spec.open_depot(), |depot| ContentHold::of([]).check(depot))?;
+    let held = try_connected(|| spec.open_depot(), |depot| ContentPin::of([]).check(depot))?;
     if held.is_none_or(|held| held.has_earlier_nodes) {
         return Ok(files);
     }
@@ -113,9 +113,9 @@ struct NamedUpload<'a> {
 impl NamedUpload<'_> {
     /// Has the depot hold the contents, sends those that it lacks if they fit, and returns what it still lacks.
     fn send_lacking(&self, depot: &mut Depot) -> Result<HashSet<Digest>, DepotError> {
-        // The hold comes first, because the depot removes contents that nothing names.
-        let hold = ContentHold::of(self.files.values().copied());
-        let lacking: HashSet<Digest> = names(&hold.store(depot)?.lacking).collect();
+        // The pin comes first, because the depot removes contents that nothing names.
+        let pin = ContentPin::of(self.files.values().copied());
+        let lacking: HashSet<Digest> = names(&pin.store(depot)?.lacking).collect();
         let mut by_content: HashMap<Digest, (&Path, u64)> = HashMap::new();
         for (path, (content, size)) in self.files {
             if lacking.contains(content) {
@@ -131,7 +131,7 @@ impl NamedUpload<'_> {
             Ok(()) | Err(DepotError::NoRoom(_)) => {}
             Err(error) => return Err(error),
         }
-        Ok(names(&hold.check(depot)?.lacking).collect())
+        Ok(names(&pin.check(depot)?.lacking).collect())
     }
 
     /// Returns true if these files leave room for the rest of the checkpoint. If not, they may still fit as chunks,
@@ -159,7 +159,7 @@ impl NamedUpload<'_> {
 /// Fills the files whose contents a fetched checkpoint names, from the node's cache as far as that has them.
 pub(super) fn receive(spec: &LaunchSpec, targets: &NamedTargets<'_>) -> Result<(), DepotError> {
     // The cache also has the files of the user's other jobs, so the depot must confirm that all names are this job's.
-    let held = ContentHold::of(targets.contents.iter().copied()).check(&mut spec.open_depot()?)?;
+    let held = ContentPin::of(targets.contents.iter().copied()).check(&mut spec.open_depot()?)?;
     let lacking = names(&held.lacking).count() as u64;
     if lacking > 0 {
         return Err(DepotError::Missing(format!("it names {} that the depot does not have", file_count(lacking))));

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gpun_disk::Need;
-use gpun_init::door;
+use gpun_init::ssh_files;
 use gpun_proto::background::TrafficClass;
 
 use super::room::{self, NodeStores};
@@ -40,7 +40,7 @@ pub const EXIT_NOT_ON_THIS_NODE: i32 = 66;
 pub const EXIT_OUTDATED: i32 = 67;
 
 /// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
-const NOT_RESTORED: [&str; 4] = [RESOLVER_COPY, NOTICE, door::STAY, gpun_init::KEPT_TMP_FILE];
+const NOT_RESTORED: [&str; 4] = [RESOLVER_COPY, NOTICE, ssh_files::STAY, gpun_init::KEPT_TMP_FILE];
 
 /// The file in the checkpoint's folder by which [`fetch`] asks for [`replicate`].
 const REPLICA_MARK: &str = "needs-replica";

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use gpun_init::door;
+use gpun_init::ssh_files;
 
 use super::{DumpPurpose, criu};
 use crate::launch::folder::JobDir;
@@ -36,7 +36,7 @@ pub(super) struct ObstacleRemover<'a> {
 }
 
 fn ended_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(door::ENDED)
+    dir.path().join(ssh_files::ENDED)
 }
 
 /// Returns one line that says what was ended so that the job could be saved, or `None` if nothing was.
@@ -164,7 +164,7 @@ impl<'a> ObstacleRemover<'a> {
             .lines()
             .map(|line| format!("When job {} had to leave {}, {line}.\n", self.spec.job_id, self.spec.node_name))
             .collect();
-        gpun_proto::file::replace_unsynced(&self.dir.run().join(door::ENDED), notice.as_bytes(), 0o644)
+        gpun_proto::file::replace_unsynced(&self.dir.run().join(ssh_files::ENDED), notice.as_bytes(), 0o644)
     }
 }
 

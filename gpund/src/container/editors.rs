@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use gpun_init::door::EDITORS;
+use gpun_init::ssh_files::EDITORS;
 
 use super::hostroot::Bind;
 use crate::launch::error::{PrepareError, on_node};

@@ -50,7 +50,7 @@ use gpun_init::{END_FILE_SIZE, Task};
 
 use crate::launch::error::{self, PrepareError};
 use crate::launch::folder::{JobDir, SALT};
-use crate::launch::parcel::PARCEL_FOLDER;
+use crate::launch::pending_upload::UPLOAD_FOLDER;
 use crate::launch::spec::{LaunchSpec, Mount, OpenMode, Root};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::text::RawText;
@@ -92,7 +92,7 @@ const TEMPORARY_ENTRIES: [&str; 19] = [
     "bundle",
     "checkpoint",
     crate::launch::folder::FALLBACK,
-    PARCEL_FOLDER,
+    UPLOAD_FOLDER,
 ];
 
 /// Makes everything that the runtime needs, and moves the calling thread into a new mount namespace.

@@ -1,8 +1,8 @@
-//! Provides the Python package and the door to the containers of a job with `--checkpoint=training`.
+//! Provides the Python package and the control directory to the containers of a job with `--checkpoint=training`.
 //!
 //! Both are ordinary files in the run folder, and no mounts. So a checkpoint of memory carries them, and CRIU finds a
-//! file of the door that a rank had open. They belong to root, except the door's `reports`. What the job writes there
-//! counts towards the limit on its private folders, like `/tmp`.
+//! file of the control directory that a rank had open. They belong to root, except the control directory's `reports`.
+//! What the job writes there counts towards the limit on its private folders, like `/tmp`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use super::hostroot::Bind;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
-use crate::launch::training::{DOOR, PYTHON, REPORTS, SAVES, in_container};
+use crate::launch::training::{CONTROL_DIR, PYTHON, REPORTS, SAVES, in_container};
 use crate::sys::{FileKind, Sys, ensure_dir, ensure_dirs};
 
 /// The files of the Python package, each with its path below `/.gpun/python`. The build script lists them.
@@ -26,11 +26,11 @@ pub(super) fn provide(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<
     let Some(training) = &spec.training else { return Ok(binds) };
     let run = dir.run();
     write_files(sys, &run, spec).map_err(on_node("cannot fill", &run))?;
-    // The container of a step is two levels below its job's folder, and shares the job's door.
+    // The container of a step is two levels below its job's folder, and shares the job's control directory.
     if spec.part.is_some()
         && let Some(job) = dir.path().ancestors().nth(2)
     {
-        binds.push(Bind::plain(&JobDir::new(job).run().join(DOOR), &in_container(DOOR), false));
+        binds.push(Bind::plain(&JobDir::new(job).run().join(CONTROL_DIR), &in_container(CONTROL_DIR), false));
     }
     if spec.mounts_training_folder() {
         let state = training.state.as_path();
@@ -74,20 +74,23 @@ fn write_files(sys: &dyn Sys, run: &Path, spec: &LaunchSpec) -> io::Result<()> {
     if spec.mounts_training_folder() {
         ensure_dir(sys, &run.join(SAVES), 0o755, None)?;
     }
-    ensure_dir(sys, &run.join(DOOR), 0o755, None)?;
-    ensure_dir(sys, &run.join(DOOR).join(REPORTS), REPORTS_MODE, Some((spec.identity.uid, spec.identity.gid)))
+    ensure_dir(sys, &run.join(CONTROL_DIR), 0o755, None)?;
+    ensure_dir(sys, &run.join(CONTROL_DIR).join(REPORTS), REPORTS_MODE, Some((spec.identity.uid, spec.identity.gid)))
 }
 
 /// Makes the job's user the owner of the restored `reports`. The run folder of a sealed job's checkpoint arrives as
 /// root's.
-pub(crate) fn reopen_door(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+pub(crate) fn reopen_control_dir(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     if spec.training.is_none() {
         return Ok(());
     }
-    let door = dir.run().join(DOOR);
-    let reports = door.join(REPORTS);
-    if sys.kind(&door)? != FileKind::Dir || sys.kind(&reports)? != FileKind::Dir {
-        return Err(io::Error::other(format!("{} in its checkpoint is not a folder", in_container(DOOR).display())));
+    let control_dir = dir.run().join(CONTROL_DIR);
+    let reports = control_dir.join(REPORTS);
+    if sys.kind(&control_dir)? != FileKind::Dir || sys.kind(&reports)? != FileKind::Dir {
+        return Err(io::Error::other(format!(
+            "{} in its checkpoint is not a folder",
+            in_container(CONTROL_DIR).display()
+        )));
     }
     sys.own(&reports, REPORTS_MODE, (spec.identity.uid, spec.identity.gid))
 }
@@ -100,7 +103,7 @@ mod tests {
     use crate::sys::record::RecordingSys;
 
     #[test]
-    fn only_a_job_with_the_option_gets_package_and_door_and_its_steps_share_the_door() {
+    fn only_a_job_with_the_option_gets_package_and_control_dir_and_its_steps_share_the_control_dir() {
         let training =
             Some(TrainingSpec { seed: 1, state: "/data/p/saves".into(), is_named: true, ..TrainingSpec::default() });
         let sys = RecordingSys::with(&[("/jobs/7.2/run/script", ""), ("/jobs/7.2/containers/step_0/run/script", "")]);

@@ -58,7 +58,7 @@ impl Daemon {
 
     fn on_desired(&mut self, mut desired: Desired, launches: Vec<pb::Launch>) {
         let as_of = desired.as_of;
-        publish(&self.porters, desired.porters.clone());
+        publish(&self.sync_agents, desired.porters.clone());
         let fetches = desired.fetches.clone();
         let arrivals = desired.arrivals.clone();
         self.delay_returns(&mut desired);

@@ -22,9 +22,9 @@ use crate::launch::error::is_shortage;
 use crate::launch::folder::JobDir;
 use crate::notice;
 use crate::shim::hooks;
-use crate::step::keeper::NodeContext;
+use crate::step::manager::NodeContext;
+use crate::supervisor_link::SupervisorWatcher;
 use crate::sys::{clock, probe};
-use crate::watch::SupervisorWatcher;
 
 /// The most rounds of the agent in a row. One action may make another due, as when a launch turns out to be impossible.
 const AGENT_ROUNDS_MAX: usize = 100;

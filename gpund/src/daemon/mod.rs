@@ -74,8 +74,8 @@ use crate::launcher::NodeSettings;
 use crate::network::controller::RegisteredTerms;
 use crate::policy::sleep::SleepLock;
 use crate::policy::{Lender, Offer};
-use crate::porters::Porters;
-use crate::step::keeper::StepKeeper;
+use crate::step::manager::StepManager;
+use crate::sync_agents::SyncAgents;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, clock, probe, processor};
 use former_guests::FormerGuests;
@@ -109,7 +109,7 @@ pub struct Daemon {
     last_pids: BTreeMap<Key, u64>,
     /// The unit of a process's start time in `/proc`.
     clock_tick_ms: u64,
-    steps: StepKeeper,
+    steps: StepManager,
     sessions: Sessions,
     pytorch: pytorch::PyTorchWatch,
     measuring: Arc<measuring::MeasuringTurns>,
@@ -123,8 +123,8 @@ pub struct Daemon {
     report_version: u16,
     reports_sent: Option<Instant>,
     stalls: stalls::Stalls,
-    /// The users for whom a porter must run.
-    porters: watch::Sender<Vec<Owner>>,
+    /// The users for whom a sync agent must run.
+    sync_agents: watch::Sender<Vec<Owner>>,
     fetches: images::RunningFetches,
     departures: departures::Departures,
     arrivals: arrivals::Arrivals,
@@ -177,7 +177,7 @@ impl Daemon {
             supervisors: BTreeMap::new(),
             last_pids: BTreeMap::new(),
             clock_tick_ms: clock_tick_ms(),
-            steps: StepKeeper::default(),
+            steps: StepManager::default(),
             sessions: Sessions::default(),
             pytorch: pytorch::PyTorchWatch::default(),
             measuring: Arc::default(),
@@ -188,7 +188,7 @@ impl Daemon {
             report_version: gpun_core::version::ASSUMED_FOR_PEERS,
             reports_sent: None,
             stalls: stalls::Stalls::default(),
-            porters: watch::Sender::default(),
+            sync_agents: watch::Sender::default(),
             fetches: BTreeMap::new(),
             departures: departures::Departures::default(),
             arrivals: arrivals::Arrivals::default(),
@@ -282,8 +282,8 @@ impl Daemon {
         // A machine that is apart runs nothing as a user of the cluster, whatever a controller says.
         if !self.site.apart {
             let socket = self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET);
-            let porters = Porters { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
-            tokio::spawn(porters.keep(self.porters.subscribe()));
+            let sync_agents = SyncAgents { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
+            tokio::spawn(sync_agents.keep(self.sync_agents.subscribe()));
         }
         let limits = self.helper_limits.subscribe();
         let cpu_numbers = self.site.cpu_numbers.clone();

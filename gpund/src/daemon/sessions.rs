@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gpun_init::door::{self, JobStay};
+use gpun_init::ssh_files::{self, JobStay};
 use gpun_node::Now;
 use gpun_node::agent::Key;
 use gpun_node::idle::Work;
@@ -53,7 +53,7 @@ impl Daemon {
             }
             let end = end_ms.and_then(|end_ms| to_wall_clock(end_ms, now));
             let stay = JobStay { job: job.job.0, node: self.site.node_name.clone(), end };
-            let file = self.disk.job_dir(key).run().join(door::STAY);
+            let file = self.disk.job_dir(key).run().join(ssh_files::STAY);
             if let Err(error) = gpun_proto::file::replace_unsynced(&file, stay.encode().as_bytes(), 0o644) {
                 tracing::debug!(job = %key, %error, "cannot announce a job's end time on its terminals");
             }

@@ -18,11 +18,11 @@ use gpun_core::command::ENTRY_VERSION;
 use gpun_core::gpu::Gpu;
 use gpun_core::node::Inventory;
 use gpun_core::{JobId, version};
-use gpun_proto::folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE};
+use gpun_proto::folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE};
 use gpun_proto::log::with_causes;
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
 use gpun_proto::pieces::{SyncReader, paced_request};
-use gpun_proto::trust::{Badge, PublicKey, Tls};
+use gpun_proto::trust::{Credential, PublicKey, Tls};
 use gpun_proto::{WIRE_VERSION, client};
 use thiserror::Error;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -218,10 +218,10 @@ impl ControllerLink {
     /// Trusts the cluster's new key from now on, and no other.
     fn adopt_cluster_key(&self, welcome: &pb::Welcome) -> io::Result<()> {
         let cluster = PublicKey(welcome.cluster.as_slice().try_into().map_err(io::Error::other)?);
-        let file = self.node_dir().join(BADGE_FILE);
-        let badge = Badge::read(&file)?.renewed(cluster, welcome.certificate.clone());
-        let tls = badge.tls()?;
-        badge.write(&file)?;
+        let file = self.node_dir().join(CREDENTIAL_FILE);
+        let credential = Credential::read(&file)?.renewed(cluster, welcome.certificate.clone());
+        let tls = credential.tls()?;
+        credential.write(&file)?;
         self.tls.replace(&tls);
         if let Some(dir) = self.joined_dir() {
             cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
@@ -307,13 +307,13 @@ impl ControllerLink {
     }
 
     fn hello(&self, inventory: &Inventory) -> pb::Hello {
-        let badge = Badge::read(&self.node_dir().join(BADGE_FILE));
+        let credential = Credential::read(&self.node_dir().join(CREDENTIAL_FILE));
         pb::Hello {
             inventory: gpun_proto::encode(inventory),
             wire_version: WIRE_VERSION,
             step_port: self.steps_at.map_or(0, |address| address.port()).into(),
             version: ENTRY_VERSION.into(),
-            cluster: badge.map_or(Vec::new(), |badge| badge.cluster.0.to_vec()),
+            cluster: credential.map_or(Vec::new(), |credential| credential.cluster.0.to_vec()),
         }
     }
 

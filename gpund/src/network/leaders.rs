@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use gpun_proto::errand::{Errand, dial};
+use gpun_proto::preamble::{Preamble, dial};
 use gpun_proto::trust::Tls;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
@@ -75,7 +75,7 @@ async fn follow_one(address: String, tls: Tls, leader: watch::Sender<Leader>) {
 
 /// Reads the terms in which one controller leads, until the connection fails.
 async fn read_terms(address: &str, tls: &Tls, leader: &watch::Sender<Leader>) -> io::Result<Infallible> {
-    let mut stream = dial(address, tls, &Errand::Terms).await?;
+    let mut stream = dial(address, tls, &Preamble::Terms).await?;
     loop {
         let term = stream.read_u64().await?;
         leader.send_if_modified(|leader| {

@@ -145,8 +145,8 @@ impl StandIn {
         let signed = spawn_blocking(move || Authority::read(&key_file)?.controller(peers::NAME)).await;
         match signed.map_err(io::Error::other).flatten() {
             Ok(tls) => {
-                let errand = (socket.errand)(User { who, lent: None });
-                users::forward(stream, &ControllerRoute { tls, ..self.route }, &errand, socket.refusal).await;
+                let preamble = (socket.errand)(User { who, lent: None });
+                users::forward(stream, &ControllerRoute { tls, ..self.route }, &preamble, socket.refusal).await;
             }
             Err(error) => {
                 let why = format!("this machine's controller is down, and the cluster's key cannot be read: {error}");

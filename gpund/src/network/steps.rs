@@ -1,7 +1,7 @@
 //! The sockets on which srun asks for its step: a local one, and a TCP port for other machines.
 //!
 //! This module reads the first frame of each connection, and passes the connection to the daemon's loop. The proof in
-//! that frame is checked by [`crate::step::keeper`].
+//! that frame is checked by [`crate::step::manager`].
 
 use std::net::{IpAddr, SocketAddr, TcpListener as StdListener, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;

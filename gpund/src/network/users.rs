@@ -14,8 +14,8 @@ use gpun_core::command::Identity;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
 use gpun_proto::background::{TrafficClass, background_socket};
 use gpun_proto::caller::sealed_job_as_user;
-use gpun_proto::errand::{Errand, NodeUser, dial_any};
 use gpun_proto::known::{User, local_name};
+use gpun_proto::preamble::{NodeUser, Preamble, dial_any};
 use gpun_proto::step::RELAY_SOCKET;
 use gpun_proto::trust::Tls;
 use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, quick};
@@ -60,7 +60,7 @@ const STRANGER: Identity = Identity { uid: u32::MAX - 1, gid: u32::MAX - 1 };
 pub(super) struct SocketRole {
     /// Returns the identity under which a caller is forwarded. It may block on a directory server.
     identify: fn(Identity, &ControllerRoute) -> io::Result<NodeUser>,
-    errand: fn(User) -> Errand,
+    preamble: fn(User) -> Preamble,
     refusal: fn(&str) -> Vec<u8>,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct SocketRole {
 pub(super) struct ClusterSocket {
     pub name: &'static str,
     /// Builds the first message to the controller, which says what the connection is for.
-    pub errand: fn(User) -> Errand,
+    pub errand: fn(User) -> Preamble,
     /// Encodes a refusal in the socket's protocol.
     pub refusal: fn(&str) -> Vec<u8>,
 }
@@ -77,15 +77,15 @@ pub(super) struct ClusterSocket {
 impl ClusterSocket {
     /// Returns how a node forwards its machine's users from this socket.
     pub(super) fn for_persons(self) -> SocketRole {
-        SocketRole { identify: identify_person, errand: self.errand, refusal: self.refusal }
+        SocketRole { identify: identify_person, preamble: self.errand, refusal: self.refusal }
     }
 }
 
 pub(super) const SOCKETS: [ClusterSocket; 4] = [
-    ClusterSocket { name: CONTROLLER_SOCKET, errand: Errand::Calls, refusal: quick::refusal },
-    ClusterSocket { name: RELAY_SOCKET, errand: Errand::Relay, refusal: steps::busy_frame },
-    ClusterSocket { name: DEPOT_SOCKET, errand: Errand::Depot, refusal: gpun_depot::client::refusal },
-    ClusterSocket { name: REST_SOCKET, errand: |user| Errand::Http(Some(user)), refusal: gpun_proto::http::refusal },
+    ClusterSocket { name: CONTROLLER_SOCKET, errand: Preamble::Calls, refusal: quick::refusal },
+    ClusterSocket { name: RELAY_SOCKET, errand: Preamble::Relay, refusal: steps::busy_frame },
+    ClusterSocket { name: DEPOT_SOCKET, errand: Preamble::Depot, refusal: gpun_depot::client::refusal },
+    ClusterSocket { name: REST_SOCKET, errand: |user| Preamble::Http(Some(user)), refusal: gpun_proto::http::refusal },
 ];
 
 /// The sockets through which checkpoints pass. Each has a [`background_socket`] for them.
@@ -131,7 +131,7 @@ pub fn serve_guests(
     events: UnboundedSender<Event>,
 ) -> io::Result<()> {
     let [for_calls, for_steps] = sealed::SOCKETS.map(|name| steps::open(&node_dir.join(name)));
-    let role = SocketRole { identify: identify_sealed_job, errand: Errand::SealedCalls, refusal: quick::refusal };
+    let role = SocketRole { identify: identify_sealed_job, preamble: Preamble::SealedCalls, refusal: quick::refusal };
     tokio::spawn(accept(for_calls?, gate.clone(), route.clone(), role));
     tokio::spawn(steps::serve(for_steps?, gate.clone(), events));
     // Jobs that have outlived an earlier daemon still have hard links to its sockets, on which nobody listens.
@@ -178,7 +178,7 @@ pub(super) async fn identify_and_forward(
     let lookup_route = route.clone();
     let caller = spawn_blocking(move || (role.identify)(who, &lookup_route)).await;
     match caller.map_err(io::Error::other).flatten() {
-        Ok(caller) => forward(stream, &route, &(role.errand)(caller.into()), role.refusal).await,
+        Ok(caller) => forward(stream, &route, &(role.preamble)(caller.into()), role.refusal).await,
         Err(error) => {
             let _ = stream.write_all(&(role.refusal)(&format!("cannot look up user id {uid}: {error}"))).await;
         }
@@ -189,20 +189,20 @@ pub(super) async fn identify_and_forward(
 pub(super) async fn forward(
     mut stream: UnixStream,
     route: &ControllerRoute,
-    errand: &Errand,
+    preamble: &Preamble,
     refusal: fn(&str) -> Vec<u8>,
 ) {
     let begun = Instant::now();
     loop {
         let controllers = route.controllers.borrow().clone();
-        match dial_any(&controllers, &route.tls, errand).await {
+        match dial_any(&controllers, &route.tls, preamble).await {
             Ok((address, mut upstream)) => {
                 // A leader whose machine has crashed closes nothing. So the connection is dropped when another takes
                 // over, which a client that waits for an answer notices.
                 let is_leader = controllers.first() == Some(address);
                 let mut updates = route.controllers.clone();
                 let replaced = updates.wait_for(|current| is_leader && current.first() != Some(address));
-                let buffer_bytes = route.tls.class().buffer_bytes(matches!(errand, Errand::Depot(_)));
+                let buffer_bytes = route.tls.class().buffer_bytes(matches!(preamble, Preamble::Depot(_)));
                 tokio::select! {
                     _ = copy_bidirectional_with_sizes(&mut stream, &mut upstream, buffer_bytes, buffer_bytes) => {}
                     Ok(()) = replaced.map_ok(drop) => {}

@@ -6,8 +6,8 @@
 //!
 //! A job over its limit is ended by its supervisor. When the disk is nearly full although no job is over its limit,
 //! caches and older checkpoints give way, and then jobs leave the node (`full_disk`). Files that a job holds open after
-//! it has removed their names count too. A job's dump is not the job's own writing, and counts neither against its limit
-//! nor as filling the disk. Nor does what the node prepares for its image count against its limit.
+//! it has removed their names count too. A job's dump is not the job's own writing, and counts neither against its
+//! limit nor as filling the disk. Nor does what the node prepares for its image count against its limit.
 
 mod full_disk;
 
@@ -27,7 +27,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use self::full_disk::{FullDisk, Measurement};
 use crate::checkpoint::sizes;
 use crate::event::Event as DaemonEvent;
-use crate::launch::folder::{CHECKPOINT, DOORS, FALLBACK, JobDir};
+use crate::launch::folder::{CHECKPOINT, COMMANDS_AND_SOCKETS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::notice;
@@ -375,7 +375,7 @@ fn is_written_by_node(folder: &Path) -> bool {
     let is_of_step = folder.starts_with(own_container::FOLDER) && folder.iter().count() == 3;
     folder == Path::new(CHECKPOINT)
         || folder == Path::new(FALLBACK)
-        || folder == Path::new(DOORS)
+        || folder == Path::new(COMMANDS_AND_SOCKETS)
         || folder == Path::new(OWNED_LAYERS)
         || (is_of_step && folder.ends_with(OWNED_LAYERS))
 }

@@ -1,9 +1,9 @@
 //! The code of `gpund-shim`, which supervises one job, and the clean-up after a supervisor that was killed.
 
-mod door_files;
-mod errands;
+mod control_files;
 pub mod hooks;
 pub mod recover;
 pub mod socket;
 pub mod supervisor;
+mod transfers;
 pub mod workspace;

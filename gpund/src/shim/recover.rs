@@ -15,7 +15,7 @@ use super::{socket, supervisor};
 use crate::checkpoint::waiting_dump;
 use crate::container::hostroot::mount_points;
 use crate::launch::folder::{JobDir, is_missing_or_torn, read_json};
-use crate::launch::parcel::Parcel;
+use crate::launch::pending_upload::PendingUpload;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
 use crate::sys::cgroup::Cgroups;
@@ -101,8 +101,8 @@ pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanEr
 fn clean_after_power_cut(sys: &dyn Sys, dir: &JobDir) -> Result<ExitRecord, CleanError> {
     let record = power_cut_record(sys, dir.path()).map_err(CleanError::folder(dir))?;
     unmount_below(sys, &[dir.path()]).map_err(CleanError::left(dir))?;
-    if Parcel::unpacked(dir).is_labelled() && dir.workspace().exists() {
-        Parcel::pack(dir, DepotOccasion::Rescued).map_err(CleanError::folder(dir))?;
+    if PendingUpload::unpacked(dir).is_labelled() && dir.workspace().exists() {
+        PendingUpload::pack(dir, DepotOccasion::Rescued).map_err(CleanError::folder(dir))?;
     }
     // Without the launch, the runtime's state is looked for where a node normally keeps it.
     if let Some(node_dir) = dir.path().ancestors().nth(2) {
@@ -169,18 +169,18 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
 }
 
 fn is_announced(dir: &JobDir) -> bool {
-    let parcels = [Parcel::unpacked(dir), Parcel::packed(dir)];
-    parcels.iter().any(|parcel| parcel.attempt().is_ok_and(|attempt| attempt.files.ticket().is_some()))
+    let uploads = [PendingUpload::unpacked(dir), PendingUpload::packed(dir)];
+    uploads.iter().any(|upload| upload.attempt().is_ok_and(|attempt| attempt.files.ticket().is_some()))
 }
 
 /// Moves a sealed job's files into the node's outbox, unless its supervisor has done so.
 fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
-    let is_prepared = Parcel::unpacked(dir).path().exists();
-    // The supervisor of an earlier version prepares no parcel.
+    let is_prepared = PendingUpload::unpacked(dir).path().exists();
+    // The supervisor of an earlier version prepares no pending upload.
     if spec.sealed.is_none() || !spec.has_depot() || !(is_prepared || dir.workspace().exists()) {
         return Ok(());
     }
-    let has_files = dir.workspace().exists() || Parcel::unpacked(dir).path().join("workspace").exists();
+    let has_files = dir.workspace().exists() || PendingUpload::unpacked(dir).path().join("workspace").exists();
     let occasion = if !has_files || !dir.running().exists() {
         DepotOccasion::NotStarted
     } else if matches!(record.leaving, Some(Leaving::Saved { .. })) {
@@ -190,8 +190,8 @@ fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Res
     } else {
         DepotOccasion::Rescued
     };
-    Parcel::prepare(dir, spec)?;
-    Parcel::pack(dir, occasion)?;
+    PendingUpload::prepare(dir, spec)?;
+    PendingUpload::pack(dir, occasion)?;
     Ok(())
 }
 

@@ -17,23 +17,26 @@ use gpun_depot::error::DepotError;
 use gpun_depot::training::TRAINING_FOLDER;
 use gpun_proto::pb::DepotOccasion;
 
-use super::errands::Errands;
-pub(crate) use super::errands::was_killed;
+use super::transfers::Transfers;
+pub(crate) use super::transfers::was_killed;
 use crate::checkpoint::{self, JobContents, handover};
 use crate::container::data;
 use crate::container::helpers::HelperGroup;
 use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
-use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
+use crate::launch::pending_upload::{PendingUpload, UploadMark, running_attempt};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, ignore_not_found, tree};
 
-/// The exit code of `gpund-shim send` when it has sent only a part of the parcel.
+#[doc(hidden)]
+pub use crate::former::shim::workspace::*;
+
+/// The exit code of `gpund-shim send` when it has sent only a part of the pending upload.
 pub(crate) const SENT_PART: u8 = 75;
 
-/// The exit code of `gpund-shim send` when the depot has postponed the whole parcel.
+/// The exit code of `gpund-shim send` when the depot has postponed the whole pending upload.
 const SENT_NOTHING: u8 = 76;
 
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +47,7 @@ const EARLY_OUTPUT_WAIT: Duration = Duration::from_secs(5);
 /// How long a training's save waits for a depot that is away. It is enough for a controller's restart.
 const TRAINING_DEPOT_WAIT: Duration = Duration::from_secs(15);
 
-/// A parcel that takes longer to send is flushed to the node's disk meanwhile.
+/// A pending upload that takes longer to send is flushed to the node's disk meanwhile.
 const FLUSH_AFTER: Duration = Duration::from_secs(1);
 
 fn attempt_in(dir: &JobDir) -> io::Result<SealedAttempt> {
@@ -66,14 +69,14 @@ fn full_depot_as_shortage(error: io::Error) -> io::Error {
 
 fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
-    if spec.sealed.is_some() && Parcel::is_user_over_limit(spec.node_dir(), spec.user().0) {
+    if spec.sealed.is_some() && PendingUpload::is_user_over_limit(spec.node_dir(), spec.user().0) {
         let why = "its disk holds too many results of the user's earlier jobs, which the depot has not taken yet; \
                    `gpun workspace list` shows them";
         return Err(Shortage(why.to_owned()).into());
     }
     checkpoint::fetch(dir)?;
     let Some(slot) = spec.slot() else { return Ok(()) };
-    Parcel::prepare(dir, &spec)?;
+    PendingUpload::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
     let data: Vec<&Path> = spec.data_folders().iter().map(|folder| folder.path.as_path()).collect();
     attempt.files.note_mount_points(&data, spec.work_dir.as_path(), spec.identity.home.as_path())?;
@@ -93,13 +96,13 @@ fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
 }
 
 /// Sends the job's output while it runs, and starts the transfers of its files. Runs until it is killed.
-pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
+pub fn run_uploader(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     HelperGroup::Small.join(dir)?;
     let attempt = attempt_in(dir)?;
-    let mut errands = Errands::new(dir);
+    let mut transfers = Transfers::new(dir);
     let mut last_error = String::new();
     loop {
-        let Err(error) = send_output(&attempt, &mut errands);
+        let Err(error) = send_output(&attempt, &mut transfers);
         if error.to_string() != last_error {
             last_error = error.to_string();
             log(&last_error);
@@ -109,26 +112,26 @@ pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
 }
 
 /// Sends output until an error occurs.
-fn send_output(attempt: &SealedAttempt, errands: &mut Errands<'_>) -> io::Result<std::convert::Infallible> {
+fn send_output(attempt: &SealedAttempt, transfers: &mut Transfers<'_>) -> io::Result<std::convert::Infallible> {
     let mut uploader = attempt.open_output()?;
     loop {
-        // An errand that ends after the depot's answer may have done what that asks for, so it is collected before.
-        errands.collect()?;
-        errands.start_due(uploader.send_and_ask()?)?;
+        // A transfer that ends after the depot's answer may have done what that asks for, so it is collected before.
+        transfers.collect()?;
+        transfers.start_due(uploader.send_and_ask()?)?;
         std::thread::sleep(OUTPUT_INTERVAL);
     }
 }
 
-/// Returns the command that runs [`send_parcel`] in one of the node's groups for helpers.
+/// Returns the command that runs [`send_upload`] in one of the node's groups for helpers.
 pub(crate) fn send_command(
     shim: &Path,
-    parcel: &Parcel,
+    upload: &PendingUpload,
     patience: Duration,
     cgroup_parent: &str,
     group: HelperGroup,
 ) -> io::Result<Command> {
     let mut command = Command::new(shim);
-    command.arg(ShimMode::Send.word()).arg(parcel.path()).arg(patience.as_secs().to_string());
+    command.arg(ShimMode::Send.word()).arg(upload.path()).arg(patience.as_secs().to_string());
     command.env_clear().current_dir("/").stdin(Stdio::null());
     group.place(&mut command, cgroup_parent)?;
     Ok(command)
@@ -153,7 +156,7 @@ fn locate_training(spec: &LaunchSpec, state: &Path) -> io::Result<TrainingFolder
     Ok(TrainingFolder::locate(state, spec.work_dir.as_path(), spec.identity.home.as_path())?)
 }
 
-/// Checks that the parcel of an attempt that has ended will have the state folder of its training.
+/// Checks that the pending upload of an attempt that has ended will have the state folder of its training.
 pub(super) fn check_training_is_carried(dir: &JobDir, spec: &LaunchSpec, state: &Path) -> io::Result<()> {
     let folder = locate_training(spec, state)?;
     Ok(running_attempt(dir, spec, dir.path()).check_training_is_carried(&folder)?)
@@ -199,22 +202,22 @@ pub fn take_push(dir: &JobDir) -> io::Result<()> {
         .take_push(slot.user(), &|| cgroups.processes(&Linux, &group), &|| handover::is_under_way(dir))?)
 }
 
-/// Sends one round of a parcel, and removes the parcel if nothing is left. Waits at most `patience` for the depot.
-/// Returns the process's exit code.
-pub fn send_parcel(path: &Path, patience: Duration, log: fn(&str)) -> io::Result<u8> {
-    let parcel = Parcel::at(path.to_owned());
-    if parcel.age() > KEPT_FOR {
+/// Sends one round of a pending upload, and removes the pending upload if nothing is left. Waits at most `patience` for
+/// the depot. Returns the process's exit code.
+pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result<u8> {
+    let upload = PendingUpload::at(path.to_owned());
+    if upload.age() > KEPT_FOR {
         // The depot may miss this, but the last lines of the job's output have named the time limit already.
-        let _ = parcel.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned));
+        let _ = upload.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned));
         log("gpund-shim: its files were discarded");
-        return parcel.remove().map(|()| 0);
+        return upload.remove().map(|()| 0);
     }
-    let outcome = while_flushing(&parcel, || {
-        let attempt = parcel.attempt()?;
-        patiently(patience, || Ok(attempt.deposit(parcel.occasion()?)?))
+    let outcome = while_flushing(&upload, || {
+        let attempt = upload.attempt()?;
+        patiently(patience, || Ok(attempt.deposit(upload.occasion()?)?))
     });
     let code = match outcome {
-        Ok(DepositOutcome::Complete) => parcel.remove().map(|()| 0),
+        Ok(DepositOutcome::Complete) => upload.remove().map(|()| 0),
         Ok(DepositOutcome::Partial) => Ok(SENT_PART),
         Ok(DepositOutcome::Postponed) => Ok(SENT_NOTHING),
         Err(error) => Err(error),
@@ -223,21 +226,21 @@ pub fn send_parcel(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     if !path.exists() {
         return Ok(0);
     }
-    // The parcel stays on this node, as the only copy of what was not sent.
-    parcel.sync()?;
-    parcel.set_mark(ParcelMark::Waits)?;
+    // The pending upload stays on this node, as the only copy of what was not sent.
+    upload.sync()?;
+    upload.set_mark(UploadMark::Waits)?;
     code
 }
 
-/// Runs `send`, and flushes the parcel meanwhile if that takes long. The job is reported as ended by then, so its
-/// results must outlast a power cut.
-fn while_flushing<T>(parcel: &Parcel, send: impl FnOnce() -> T) -> T {
+/// Runs `send`, and flushes the pending upload meanwhile if that takes long. The job is reported as ended by then, so
+/// its results must outlast a power cut.
+fn while_flushing<T>(upload: &PendingUpload, send: impl FnOnce() -> T) -> T {
     let (sending, sent) = mpsc::channel::<()>();
-    let parcel = parcel.clone();
+    let upload = upload.clone();
     // A thread that cannot be started, or fails, leaves the flush for the end of the round.
     let _ = std::thread::Builder::new().spawn(move || {
         if sent.recv_timeout(FLUSH_AFTER) == Err(RecvTimeoutError::Timeout) {
-            let _ = parcel.sync();
+            let _ = upload.sync();
         }
     });
     let outcome = send();
@@ -267,8 +270,8 @@ fn append_line(dir: &JobDir, spec: &LaunchSpec, line: &str) {
     }
 }
 
-/// Sends the output of an attempt that has not started, because its parcel has none. The depot takes that only before
-/// the attempt's end is reported. A thread that hangs is left behind.
+/// Sends the output of an attempt that has not started, because its pending upload has none. The depot takes that only
+/// before the attempt's end is reported. A thread that hangs is left behind.
 pub(super) fn send_early_output(attempt: SealedAttempt) -> io::Result<()> {
     let (sender, outcome) = mpsc::channel();
     std::thread::Builder::new().spawn(move || {

@@ -6,11 +6,11 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use gpun_proto::outbox::{Inbox, Outbox};
+use gpun_proto::encryption::{Session, Side};
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep, X11Message, x11_message::Event};
-use gpun_proto::seal::{Session, Side};
+use gpun_proto::resend::{Inbox, ResendBuffer};
 use gpun_proto::step::{FrameReader, PIECE_BYTES, frame, is_remote};
 use tokio::io::{Interest, Ready};
 use tokio::net::UnixStream;
@@ -57,7 +57,7 @@ enum ConnectionState {
 pub struct SrunLink {
     stream: Option<UnixStream>,
     frames: FrameReader,
-    outbox: Outbox,
+    resend_buffer: ResendBuffer,
     inbox: Inbox,
     /// While there is no connection, the time at which srun counts as gone.
     reconnect_deadline: Instant,
@@ -72,7 +72,7 @@ impl SrunLink {
         let mut link = Self {
             stream: None,
             frames: FrameReader::default(),
-            outbox: Outbox::default(),
+            resend_buffer: ResendBuffer::default(),
             inbox: Inbox::default(),
             reconnect_deadline: Instant::now(),
             handovers,
@@ -87,7 +87,7 @@ impl SrunLink {
         Self {
             stream: None,
             frames: FrameReader::default(),
-            outbox: Outbox::again(saved.heard, saved.unheard.clone()),
+            resend_buffer: ResendBuffer::again(saved.heard, saved.unheard.clone()),
             inbox: Inbox::again(saved.taken),
             reconnect_deadline: Instant::now() + SILENCE_WAIT,
             handovers,
@@ -97,7 +97,7 @@ impl SrunLink {
 
     /// Stores the counters of both sides and the unacknowledged messages in `saved`.
     pub fn save(&mut self, saved: &mut SavedStep) {
-        (saved.heard, saved.unheard) = self.outbox.left();
+        (saved.heard, saved.unheard) = self.resend_buffer.left();
         saved.taken = self.inbox.tell();
     }
 
@@ -118,17 +118,17 @@ impl SrunLink {
 
     /// Queues a message, which [`SrunLink::turn`] sends.
     pub fn say(&mut self, message: &FromStep) {
-        self.outbox.say(frame(message));
+        self.resend_buffer.say(frame(message));
     }
 
     /// Returns false while too much is unacknowledged. Messages that can wait should then be held back.
     pub fn has_room(&self) -> bool {
-        self.outbox.has_room()
+        self.resend_buffer.has_room()
     }
 
     /// Returns true if srun has acknowledged every message.
     pub fn is_heard(&self) -> bool {
-        self.outbox.is_heard()
+        self.resend_buffer.is_heard()
     }
 
     /// Sends queued messages to srun until an event occurs. The future can be dropped at any time without a loss.
@@ -151,7 +151,7 @@ impl SrunLink {
             Ok(Some(_)) | Err(_) => return Some(SrunEvent::Gone),
         };
         if let FromSrun::Heard(count) = message {
-            return Some(if self.outbox.heard(count).is_ok() { SrunEvent::Room } else { SrunEvent::Gone });
+            return Some(if self.resend_buffer.heard(count).is_ok() { SrunEvent::Room } else { SrunEvent::Gone });
         }
         let input_bytes = match &message {
             FromSrun::Input(piece) => piece.bytes.len(),
@@ -159,7 +159,7 @@ impl SrunLink {
             _ => 0,
         };
         if let Some(count) = self.inbox.took(input_bytes) {
-            self.outbox.say_aside(frame(&FromStep { message: Some(ToSrun::Heard(count)) }));
+            self.resend_buffer.say_aside(frame(&FromStep { message: Some(ToSrun::Heard(count)) }));
         }
         Some(SrunEvent::Heard(message))
     }
@@ -172,14 +172,14 @@ impl SrunLink {
                 Err(_) => Some(SrunEvent::Gone),
             };
         };
-        let has_output = !self.outbox.rest().is_empty();
+        let has_output = !self.resend_buffer.rest().is_empty();
         let interest = if has_output { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         let ready = tokio::select! {
             ready = stream.ready(interest) => ready,
             // An srun that was asked to leave may be back before its disconnection is noticed.
             handover = self.handovers.next(), if !self.is_leaving => return self.on_handover(handover),
         };
-        match ready.and_then(|ready| transfer(stream, ready, &mut self.outbox, &mut self.frames)) {
+        match ready.and_then(|ready| transfer(stream, ready, &mut self.resend_buffer, &mut self.frames)) {
             Ok(ConnectionState::Open) => None,
             Ok(ConnectionState::Closed) | Err(_) if self.is_leaving => {
                 self.stream = None;
@@ -219,7 +219,7 @@ impl SrunLink {
     fn connect(&mut self, heard: u64, stream: UnixStream, session: Option<Session>) {
         let ready = StepReady { heard: self.inbox.tell(), tasks: Vec::new(), forwards_x11: true };
         let ready = frame(&FromStep { message: Some(ToSrun::Ready(ready)) });
-        if self.outbox.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
+        if self.resend_buffer.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
             self.frames = FrameReader::default();
             self.frames.open_with(session.and_then(|key| key.seal(Side::Client)));
             self.stream = Some(stream);
@@ -228,17 +228,17 @@ impl SrunLink {
     }
 }
 
-/// Writes from `outbox` and reads into `frames`, as far as that is possible without waiting.
+/// Writes from `resend` and reads into `frames`, as far as that is possible without waiting.
 fn transfer(
     stream: &UnixStream,
     ready: Ready,
-    outbox: &mut Outbox,
+    resend_buffer: &mut ResendBuffer,
     frames: &mut FrameReader,
 ) -> io::Result<ConnectionState> {
     let mut write_error = None;
-    if ready.is_writable() && !outbox.rest().is_empty() {
-        match stream.try_write(outbox.rest()) {
-            Ok(length) => outbox.wrote(length),
+    if ready.is_writable() && !resend_buffer.rest().is_empty() {
+        match stream.try_write(resend_buffer.rest()) {
+            Ok(length) => resend_buffer.wrote(length),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => write_error = Some(error),
         }

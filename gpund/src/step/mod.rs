@@ -5,7 +5,7 @@
 //!
 //! | module | runs in | duty |
 //! | --- | --- | --- |
-//! | [`keeper`] | gpund | admits connections, and reports the ends of steps |
+//! | [`manager`] | gpund | admits connections, and reports the ends of steps |
 //! | [`ahead`] | both | holds a step's process until it may begin |
 //! | [`grant`] | both | the CPUs and memory of a step |
 //! | [`record`] | both | a step's files, among them its end |
@@ -28,9 +28,9 @@ pub mod ahead;
 pub mod away;
 pub mod grant;
 mod image_settings;
-pub mod keeper;
 pub mod line;
 mod lineage;
+pub mod manager;
 pub mod own_container;
 mod placed;
 pub mod pmi;

@@ -4,7 +4,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, lchown};
 
-use gpun_init::{ACTIVATED_VARIABLE, Order, RUN_DIR, Task, door};
+use gpun_init::{ACTIVATED_VARIABLE, Order, RUN_DIR, Task, ssh_files};
 use gpun_proto::pb::{StepLaunch, StepTask};
 
 use super::image_settings::read_task;
@@ -19,7 +19,7 @@ static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gpun-ssh"));
 
 /// Returns the command line that runs the SSH program in a mode, `start` or `join`.
 fn command_line(mode: &str) -> Vec<Vec<u8>> {
-    vec![format!("{RUN_DIR}/{}", door::PROGRAM).into_bytes(), mode.into()]
+    vec![format!("{RUN_DIR}/{}", ssh_files::PROGRAM).into_bytes(), mode.into()]
 }
 
 /// Turns a launch into one task that joins the SSH server. Only the client's environment and key are kept.
@@ -45,7 +45,7 @@ pub(super) fn start_server(
     folder: &mut PipeFolder,
 ) -> io::Result<()> {
     install(dir, spec)?;
-    let key = format!("{}={}", door::KEY, to_hex(&launch.ssh_key)).into_bytes();
+    let key = format!("{}={}", ssh_files::KEY, to_hex(&launch.ssh_key)).into_bytes();
     let mut env = launch.environment.clone();
     env.retain(|entry| !entry.starts_with(format!("{ACTIVATED_VARIABLE}=").as_bytes()));
     let mut prolog = Vec::new();
@@ -79,8 +79,8 @@ fn install(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     // Two connections may arrive at once, each in a process of its own.
     let install_lock = File::open(dir.path())?;
     install_lock.lock()?;
-    let program = dir.run().join(door::PROGRAM);
-    let folder = dir.run().join(door::FOLDER);
+    let program = dir.run().join(ssh_files::PROGRAM);
+    let folder = dir.run().join(ssh_files::FOLDER);
     if fs::symlink_metadata(&folder).is_ok() {
         return Ok(());
     }

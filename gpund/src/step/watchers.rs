@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use gpun_proto::encryption::{Seal, Session, Side};
 use gpun_proto::pb::{
     FromStep, StepLeave, StepReady, ToStep, from_step::Message as ToSrun, to_step::Message as FromSrun,
 };
-use gpun_proto::seal::{Seal, Session, Side};
 use gpun_proto::step::{FrameReader, PIECE_BYTES, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;

@@ -7,7 +7,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Weak};
 
-use gpun_init::door;
+use gpun_init::ssh_files;
 use gpun_ssh::flow::{QueueReader, READ_BYTES, send};
 use nix::unistd::Pid;
 use russh::ChannelWriteHalf;
@@ -55,7 +55,7 @@ impl PendingChannel {
         request: &ProgramRequest<'_>,
         connection: Handle,
     ) -> io::Result<Weak<Pid>> {
-        let mut command = Command::new(node_file(door::PROGRAM));
+        let mut command = Command::new(node_file(ssh_files::PROGRAM));
         match request {
             ProgramRequest::Shell => {
                 // A leading `-` in its name makes it a login shell.

@@ -14,7 +14,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use gpun_init::door;
+use gpun_init::ssh_files;
 use rustix::process::getuid;
 
 /// All sessions share these parts of an editor's folder: programs, extensions and settings.
@@ -47,7 +47,7 @@ struct EditorFolder {
 /// nothing.
 pub fn share(home: &Path, job: String) {
     let mut editors = Vec::new();
-    for name in door::EDITORS {
+    for name in ssh_files::EDITORS {
         if is_own_mount(&home.join(name)) {
             editors.push(EditorFolder::new(home, name));
         }

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use gpun_init::{ACTIVATED_VARIABLE, Task, door};
+use gpun_init::{ACTIVATED_VARIABLE, Task, ssh_files};
 use rustix::process::{Resource, Rlimit, getrlimit, getuid, setrlimit};
 
 use crate::{editors, node_file, private_file};
@@ -15,7 +15,7 @@ use crate::{editors, node_file, private_file};
 /// The variables that are not passed on: the host key, and those that describe the login from which the job was
 /// submitted. A name that ends with `_` is a prefix.
 const STALE_VARIABLES: [&str; 13] = [
-    door::KEY,
+    ssh_files::KEY,
     "SSH_",
     "VSCODE_",
     "TMUX",
@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn variables_of_the_submitting_login_are_left_out() {
-        let names = ["SSH_AUTH_SOCK", "VSCODE_IPC_HOOK_CLI", "TERM", "TERMINFO", door::KEY, "SLURM_JOB_ID", "PATH"];
+        let names =
+            ["SSH_AUTH_SOCK", "VSCODE_IPC_HOOK_CLI", "TERM", "TERMINFO", ssh_files::KEY, "SLURM_JOB_ID", "PATH"];
         assert_eq!(
             names.into_iter().filter(|name| !is_stale(name)).collect::<Vec<_>>(),
             ["TERMINFO", "SLURM_JOB_ID", "PATH"]

@@ -59,5 +59,5 @@ fn node_file(name: &str) -> PathBuf {
 
 /// Returns the path of a file in the folder that only the job's user can open.
 fn private_file(name: &str) -> PathBuf {
-    node_file(gpun_init::door::FOLDER).join(name)
+    node_file(gpun_init::ssh_files::FOLDER).join(name)
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use gpun_init::door::{self, JobStay};
+use gpun_init::ssh_files::{self, JobStay};
 
 use crate::{node_file, terminal};
 
@@ -14,14 +14,14 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const WARNINGS_S: [u64; 2] = [600, 120];
 
 /// The files with the node's notices: how the job came here or why it ends, and which processes could not be saved.
-const NOTICE_FILES: [&str; 2] = ["notice", door::ENDED];
+const NOTICE_FILES: [&str; 2] = ["notice", ssh_files::ENDED];
 
 fn read_node_file(name: &str) -> String {
     fs::read_to_string(node_file(name)).unwrap_or_default()
 }
 
 fn read_stay() -> Option<JobStay> {
-    JobStay::decode(&read_node_file(door::STAY))
+    JobStay::decode(&read_node_file(ssh_files::STAY))
 }
 
 /// Returns the text that a login shell begins with.

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gpun_init::door;
+use gpun_init::ssh_files;
 use gpun_ssh::flow;
 use russh::keys::{PrivateKey, ssh_key::private::Ed25519Keypair};
 use russh::server::Config;
@@ -24,7 +24,7 @@ use crate::{forward, join, news, node_file};
 /// The role `start`: starts the server unless it is running. The server gets a process group of its own, because
 /// process 1 takes this process for a task and signals its group.
 pub fn start() -> io::Result<()> {
-    let folder = File::open(node_file(door::FOLDER))?;
+    let folder = File::open(node_file(ssh_files::FOLDER))?;
     // Two connections may arrive at once.
     folder.lock()?;
     if std::os::unix::net::UnixStream::connect(join::server_socket()).is_ok() {
@@ -33,7 +33,12 @@ pub fn start() -> io::Result<()> {
     let _ = fs::remove_file(join::server_socket());
     // The socket is bound under the lock, so that the next `start` finds it even before the server runs.
     let listener = OwnedFd::from(std::os::unix::net::UnixListener::bind(join::server_socket())?);
-    Command::new(node_file(door::PROGRAM)).arg("serve").stdin(listener).current_dir("/").process_group(0).spawn()?;
+    Command::new(node_file(ssh_files::PROGRAM))
+        .arg("serve")
+        .stdin(listener)
+        .current_dir("/")
+        .process_group(0)
+        .spawn()?;
     Ok(())
 }
 
@@ -73,7 +78,7 @@ pub async fn serve() -> io::Result<()> {
 ///
 /// The seed is derived from the cluster's key and the user id, so clients see the same key in all of a user's jobs.
 fn host_key() -> Option<PrivateKey> {
-    let digits = std::env::var(door::KEY).ok()?;
+    let digits = std::env::var(ssh_files::KEY).ok()?;
     let mut seed = [0; 32];
     hex::decode_to_slice(digits.get(..64)?, &mut seed).ok()?;
     Some(Ed25519Keypair::from_seed(&seed).into())

@@ -19,10 +19,10 @@ use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{EndCause, EndOrder, SignalOrder};
 use gpun_core::node::Inventory;
 use gpun_core::{Attempt, JobId, TimeLimit, TimeMs};
-use gpun_proto::folders::BADGE_FILE;
+use gpun_proto::folders::CREDENTIAL_FILE;
 use gpun_proto::known::{Node, NodeStream};
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, node_link_server, to_node};
-use gpun_proto::trust::{Authority, Badge, MachineIdentity, MachineKey, Role, Tls};
+use gpun_proto::trust::{Authority, Credential, MachineIdentity, MachineKey, Role, Tls};
 use gpund::launcher::NodeSettings;
 use gpund::shim::recover::{self, NodePlaces};
 use gpund::sys::Linux;
@@ -151,7 +151,7 @@ impl FakeController {
     pub fn become_impostor(&mut self) {
         let dir = tempfile::tempdir().unwrap();
         let other_authority = Authority::open(&dir.path().join("key")).unwrap();
-        self.tls = issue_badge(&other_authority, Role::Controller, "1").tls().unwrap();
+        self.tls = issue_credential(&other_authority, Role::Controller, "1").tls().unwrap();
     }
 
     /// Starts serving. After a stop it uses the same port again.
@@ -359,7 +359,7 @@ async fn serve_node(
 }
 
 /// Creates a key for a machine, and has `authority` certify it.
-fn issue_badge(authority: &Authority, role: Role, name: &str) -> Badge {
+fn issue_credential(authority: &Authority, role: Role, name: &str) -> Credential {
     let key = MachineKey::new().unwrap();
     let who = MachineIdentity { role, name: name.to_owned(), key: key.public().unwrap() };
     key.certified(authority.public(), authority.certify(&who).unwrap().to_vec())
@@ -387,15 +387,17 @@ impl TestNode {
         cluster
     }
 
-    /// Creates a cluster whose `gpund` has a badge but is not started yet.
+    /// Creates a cluster whose `gpund` has a credential but is not started yet.
     pub fn without_node() -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests make containers and need root");
         let root = tempfile::Builder::new().prefix("gpun-cluster").tempdir_in("/var/tmp").unwrap();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let authority = Authority::open(&root.path().join("authority")).unwrap();
         fs::create_dir_all(root.path().join("nodes/n1")).unwrap();
-        issue_badge(&authority, Role::Submit, "n1").write(&root.path().join("nodes/n1").join(BADGE_FILE)).unwrap();
-        let controller = FakeController::new(issue_badge(&authority, Role::Controller, "1").tls().unwrap());
+        issue_credential(&authority, Role::Submit, "n1")
+            .write(&root.path().join("nodes/n1").join(CREDENTIAL_FILE))
+            .unwrap();
+        let controller = FakeController::new(issue_credential(&authority, Role::Controller, "1").tls().unwrap());
         let arguments = ["--cpus", "8", "--mem", "4000"].map(str::to_owned).to_vec();
         Self { root, controller, daemon: None, arguments }
     }

@@ -10,7 +10,7 @@ use super::tests::{document, job};
 use super::*;
 use crate::ledger::{Record, Saved};
 use crate::shimlink::ShimCommand;
-use crate::training::{Door, FitReport, FitState, RequestKind, Storage};
+use crate::training::{ControlDir, FitReport, FitState, RequestKind, Storage};
 use crate::{Act, Event, Node, Now};
 
 const KEY: Key = Key { job: JobId(7), attempt: Attempt(2) };
@@ -53,7 +53,7 @@ fn depart(job: &mut DesiredJob, departure: TrainingDeparture, after_s: u64) {
 struct Scene {
     node: Node<()>,
     job: DesiredJob,
-    door: Door,
+    control_dir: ControlDir,
     report: Option<FitReport>,
     second: u64,
     is_over: bool,
@@ -66,7 +66,7 @@ impl Scene {
         let mut scene = Self {
             node: Node::new(1, TimeMs(0), Vec::new(), 1),
             job: DesiredJob { training: Some(DesiredTraining::default()), ..job(KEY) },
-            door: Door::new(Storage::SharedFolder, runs_script, 0),
+            control_dir: ControlDir::new(Storage::SharedFolder, runs_script, 0),
             report: None,
             second: 0,
             is_over: false,
@@ -97,7 +97,7 @@ impl Scene {
     fn happen(&mut self, happening: Happening) {
         match happening {
             Rank(state) => {
-                let request = self.door.shown_request().map(|request| request.number);
+                let request = self.control_dir.shown_request().map(|request| request.number);
                 let saved_step = (state == FitState::Saved).then_some(self.second);
                 self.report = Some(FitReport { request, saved_step, ..FitReport::new(1, "fit", state) });
             }
@@ -109,7 +109,7 @@ impl Scene {
                 self.tell(Event::Sync(document(vec![self.job.clone()]), Vec::new()));
             }
             RestartLosingRequest => {
-                self.door.set_request(None);
+                self.control_dir.set_request(None);
                 self.start_daemon(self.node.ledger.saved(KEY).unwrap());
             }
         }
@@ -120,7 +120,7 @@ impl Scene {
             let Act::Order(_, command) = act else { continue };
             let word = match command {
                 ShimCommand::AskTraining(request) => {
-                    self.door.set_request(request);
+                    self.control_dir.set_request(request);
                     match request.map(|request| request.kind) {
                         Some(RequestKind::Keep) => "keep".to_owned(),
                         Some(RequestKind::Leave) => "leave".to_owned(),
@@ -145,8 +145,8 @@ impl Scene {
     /// Lets the node and the supervisor answer each other until both are at rest.
     fn settle(&mut self) {
         for _ in 0..10 {
-            self.door.observe(self.report.as_slice(), &BTreeSet::from([1]), self.second * 1000);
-            self.tell(Event::Training(KEY, Box::new(self.door.status().clone())));
+            self.control_dir.observe(self.report.as_slice(), &BTreeSet::from([1]), self.second * 1000);
+            self.tell(Event::Training(KEY, Box::new(self.control_dir.status().clone())));
             let (acts, _) = self.node.turn(self.now());
             self.carry_out(acts);
         }

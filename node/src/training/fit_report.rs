@@ -1,4 +1,4 @@
-//! The report that a rank writes into the door. It is the job's word, so all of it is checked or bounded.
+//! The report that a rank writes into the control directory. It is the job's word, so all of it is checked or bounded.
 
 use gpun_core::training::REASON_MAX;
 use serde::Deserialize;
@@ -35,7 +35,7 @@ impl FitState {
     }
 }
 
-/// The content of a file `reports/NAME.json` in the door. Unknown keys are ignored.
+/// The content of a file `reports/NAME.json` in the control directory. Unknown keys are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct FitReport {
     pub protocol: u32,
@@ -108,7 +108,7 @@ impl FitReport {
     }
 }
 
-/// Returns true if a file of this name in the door's `reports` is a report.
+/// Returns true if a file of this name in the control directory's `reports` is a report.
 pub fn is_report_file(name: &str) -> bool {
     name.strip_suffix(".json").is_some_and(|stem| is_name(stem, FILE_NAME_MAX))
 }

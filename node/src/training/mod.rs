@@ -1,14 +1,14 @@
 //! The node's side of `--checkpoint=training`: it asks a job's training loops to save themselves, and reads their
 //! answers.
 //!
-//! A *fit* is one training loop, and a *rank* one of its processes. Node and ranks talk through a folder, the *door*.
-//! The agent decides when to make a [`Request`]. The job's supervisor writes it into the door, and passes the ranks'
-//! [`FitReport`]s to a [`Door`], which sums them up as a [`TrainingStatus`]. The agent's next decision and the reports
-//! to the controller follow from that status.
+//! A *fit* is one training loop, and a *rank* one of its processes. Node and ranks talk through a folder, the *control
+//! directory*. The agent decides when to make a [`Request`]. The job's supervisor writes it into the control directory,
+//! and passes the ranks' [`FitReport`]s to a [`ControlDir`], which sums them up as a [`TrainingStatus`]. The agent's
+//! next decision and the reports to the controller follow from that status.
 //!
 //! Request and status are both complete states, so either may be sent again after a restart of the daemon.
 
-mod door;
+mod control_dir;
 mod fit_report;
 pub(crate) mod reporter;
 #[cfg(test)]
@@ -18,8 +18,11 @@ use gpun_core::Attempt;
 use gpun_core::training::{FitId, LeaveAnswer, PartTraining, ProblemKind, TrainingProblem, TrainingSave};
 use serde::{Deserialize, Serialize};
 
-pub use door::{AwaitedFit, Door, Storage};
+pub use control_dir::{AwaitedFit, ControlDir, Storage};
 pub use fit_report::{FitReport, FitState, REPORT_BYTES_MAX, is_report_file};
+
+#[doc(hidden)]
+pub use crate::former::training::*;
 
 /// The reason that is reported if the node has stopped waiting for an answer.
 const WHY_LATE: &str = "it did not reach the end of a step and save within the time allowed";
@@ -51,7 +54,7 @@ impl Request {
         (u64::from(attempt.0 % (1 << 21)) << 32) | u64::from(count)
     }
 
-    /// Returns the content of the door's file `request`.
+    /// Returns the content of the control directory's file `request`.
     pub fn line(&self) -> String {
         let word = match self.kind {
             RequestKind::Keep => "keep",

@@ -13,10 +13,10 @@ fn request(kind: RequestKind) -> Option<Request> {
     Some(Request { number: NUMBER, kind, saves: 3 })
 }
 
-fn asked(storage: Storage, kind: RequestKind) -> Door {
-    let mut door = Door::new(storage, true, 0);
-    door.set_request(request(kind));
-    door
+fn asked(storage: Storage, kind: RequestKind) -> ControlDir {
+    let mut control_dir = ControlDir::new(storage, true, 0);
+    control_dir.set_request(request(kind));
+    control_dir
 }
 
 fn training(pid: u32, fit: &str) -> FitReport {
@@ -33,12 +33,12 @@ fn failed(pid: u32, fit: &str) -> FitReport {
 }
 
 /// The processes 1 and 2 are alive.
-fn observe(door: &mut Door, reports: &[FitReport], now_ms: u64) {
-    door.observe(reports, &BTreeSet::from([1, 2]), now_ms);
+fn observe(control_dir: &mut ControlDir, reports: &[FitReport], now_ms: u64) {
+    control_dir.observe(reports, &BTreeSet::from([1, 2]), now_ms);
 }
 
-fn saved_step(door: &Door) -> Option<u64> {
-    door.status().saved.map(|save| save.step)
+fn saved_step(control_dir: &ControlDir) -> Option<u64> {
+    control_dir.status().saved.map(|save| save.step)
 }
 
 #[test]
@@ -63,11 +63,11 @@ fn a_request_is_answered_when_every_living_rank_has_answered_it() {
     ];
     for (what, reports, answer, step) in rows {
         for kind in [RequestKind::Keep, RequestKind::Leave] {
-            let mut door = asked(Storage::SharedFolder, kind);
-            observe(&mut door, &reports, 1_000);
-            assert_eq!((door.status().answer, saved_step(&door)), (answer, step), "{what}");
-            assert_eq!(door.shown_request().is_some(), answer.is_none() || kind == RequestKind::Leave, "{what}");
-            assert_eq!(door.status().answered_saves, if answer.is_some() { 3 } else { 0 }, "{what}");
+            let mut control_dir = asked(Storage::SharedFolder, kind);
+            observe(&mut control_dir, &reports, 1_000);
+            assert_eq!((control_dir.status().answer, saved_step(&control_dir)), (answer, step), "{what}");
+            assert_eq!(control_dir.shown_request().is_some(), answer.is_none() || kind == RequestKind::Leave, "{what}");
+            assert_eq!(control_dir.status().answered_saves, if answer.is_some() { 3 } else { 0 }, "{what}");
         }
     }
 }
@@ -82,24 +82,24 @@ fn the_answer_to_a_leave_follows_new_fits_and_outlasts_the_ranks() {
         (vec![failed(1, "a")], vec![saved(1, "a", 20)], Some(LeaveAnswer::Unsaved)),
     ];
     for (first, second, leave) in rows {
-        let mut door = asked(Storage::SharedFolder, RequestKind::Leave);
-        observe(&mut door, &first, 1_000);
-        observe(&mut door, &second, 2_000);
-        assert_eq!(door.status().report(false).leave, leave, "{first:?} {second:?}");
-        assert_eq!(door.clone().close(&second, 3_000).status().report(false).leave, leave);
-        door.set_request(None);
-        assert_eq!(door.status().report(true).leave, None);
+        let mut control_dir = asked(Storage::SharedFolder, RequestKind::Leave);
+        observe(&mut control_dir, &first, 1_000);
+        observe(&mut control_dir, &second, 2_000);
+        assert_eq!(control_dir.status().report(false).leave, leave, "{first:?} {second:?}");
+        assert_eq!(control_dir.clone().close(&second, 3_000).status().report(false).leave, leave);
+        control_dir.set_request(None);
+        assert_eq!(control_dir.status().report(true).leave, None);
     }
 }
 
 #[test]
 fn a_late_answer_is_reported_as_a_failure_with_the_previous_save() {
-    let mut door = Door::new(Storage::SharedFolder, true, 0);
+    let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
     let periodic = [FitReport { request: Some(0), ..saved(1, "a", 10) }];
-    observe(&mut door, &periodic, 5_000);
-    door.set_request(request(RequestKind::Leave));
-    observe(&mut door, &periodic, 9_000);
-    let report = door.close(&periodic, 60_000).status().report(true);
+    observe(&mut control_dir, &periodic, 5_000);
+    control_dir.set_request(request(RequestKind::Leave));
+    observe(&mut control_dir, &periodic, 9_000);
+    let report = control_dir.close(&periodic, 60_000).status().report(true);
     assert_eq!(report.leave, Some(LeaveAnswer::Unsaved));
     assert_eq!(report.problem, Some(problem(ProblemKind::SaveFailed, WHY_LATE)));
     assert_eq!(report.saved.map(|save| (save.step, save.ran_s)), Some((10, 5)));
@@ -111,51 +111,51 @@ fn resumed_at_10(saved_step: u64) -> [FitReport; 1] {
 
 #[test]
 fn what_was_loaded_or_restored_is_no_save_of_this_attempt() {
-    let mut door = Door::new(Storage::SharedFolder, true, 0);
+    let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
     let loading = FitReport { saved_step: Some(10), ..training(1, "a") };
-    observe(&mut door, &[loading], 500);
-    observe(&mut door, &resumed_at_10(10), 1_000);
-    assert_eq!((saved_step(&door), door.status().resumed_step), (None, Some(10)));
+    observe(&mut control_dir, &[loading], 500);
+    observe(&mut control_dir, &resumed_at_10(10), 1_000);
+    assert_eq!((saved_step(&control_dir), control_dir.status().resumed_step), (None, Some(10)));
 
-    let mut door = Door::new(Storage::SharedFolder, true, 0);
-    door.inherit(&resumed_at_10(20));
-    observe(&mut door, &resumed_at_10(20), 1_000);
-    assert_eq!((saved_step(&door), door.status().resumed_step), (None, None));
-    door.set_paused(true, 2_000);
-    door.set_paused(false, 7_000);
-    observe(&mut door, &resumed_at_10(30), 9_000);
-    assert_eq!(door.status().saved.map(|save| (save.step, save.ran_s)), Some((30, 4)));
+    let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
+    control_dir.inherit(&resumed_at_10(20));
+    observe(&mut control_dir, &resumed_at_10(20), 1_000);
+    assert_eq!((saved_step(&control_dir), control_dir.status().resumed_step), (None, None));
+    control_dir.set_paused(true, 2_000);
+    control_dir.set_paused(false, 7_000);
+    observe(&mut control_dir, &resumed_at_10(30), 9_000);
+    assert_eq!(control_dir.status().saved.map(|save| (save.step, save.ran_s)), Some((30, 4)));
 }
 
 #[test]
 fn a_sealed_jobs_save_counts_only_in_the_depot() {
     let rows = [(Ok(()), Some(20), LeaveAnswer::Saved), (Err("no room".to_owned()), None, LeaveAnswer::Unsaved)];
     for (result, step, leave) in rows {
-        let mut door = asked(Storage::Depot, RequestKind::Leave);
-        observe(&mut door, &[saved(1, "a", 20)], 1_000);
-        let before = door.status().report(false);
+        let mut control_dir = asked(Storage::Depot, RequestKind::Leave);
+        observe(&mut control_dir, &[saved(1, "a", 20)], 1_000);
+        let before = control_dir.status().report(false);
         assert_eq!((before.saved, before.leave, before.answered_saves), (None, None, 0));
-        assert_eq!(door.status().answer, Some(Answer::Saved), "the job need not be kept alive");
+        assert_eq!(control_dir.status().answer, Some(Answer::Saved), "the job need not be kept alive");
 
-        door.record_delivery(door.status().undelivered.unwrap(), result.clone());
-        let after = door.status().report(false);
-        assert_eq!((saved_step(&door), after.leave, after.answered_saves), (step, Some(leave), 3));
+        control_dir.record_delivery(control_dir.status().undelivered.unwrap(), result.clone());
+        let after = control_dir.status().report(false);
+        assert_eq!((saved_step(&control_dir), after.leave, after.answered_saves), (step, Some(leave), 3));
         assert_eq!(after.problem.map(|problem| problem.reason), result.err());
     }
 }
 
 #[test]
 fn a_failed_delivery_is_reported_until_another_save_has_arrived() {
-    let mut door = asked(Storage::Depot, RequestKind::Keep);
-    observe(&mut door, &[saved(1, "a", 20)], 1_000);
-    door.record_delivery(door.status().undelivered.unwrap(), Err("no room".to_owned()));
+    let mut control_dir = asked(Storage::Depot, RequestKind::Keep);
+    observe(&mut control_dir, &[saved(1, "a", 20)], 1_000);
+    control_dir.record_delivery(control_dir.status().undelivered.unwrap(), Err("no room".to_owned()));
 
-    door.set_request(Some(Request { number: NUMBER + 1, kind: RequestKind::Keep, saves: 3 }));
-    observe(&mut door, &[FitReport { request: Some(NUMBER + 1), ..saved(1, "a", 30) }], 2_000);
-    assert_eq!(door.status().failure.as_deref(), Some("no room"));
+    control_dir.set_request(Some(Request { number: NUMBER + 1, kind: RequestKind::Keep, saves: 3 }));
+    observe(&mut control_dir, &[FitReport { request: Some(NUMBER + 1), ..saved(1, "a", 30) }], 2_000);
+    assert_eq!(control_dir.status().failure.as_deref(), Some("no room"));
 
-    door.record_delivery(door.status().undelivered.unwrap(), Ok(()));
-    assert_eq!((door.status().failure.as_deref(), saved_step(&door)), (None, Some(30)));
+    control_dir.record_delivery(control_dir.status().undelivered.unwrap(), Ok(()));
+    assert_eq!((control_dir.status().failure.as_deref(), saved_step(&control_dir)), (None, Some(30)));
 }
 
 #[test]
@@ -163,8 +163,8 @@ fn fits_have_finished_only_if_their_ranks_said_so() {
     let done = FitReport::new(1, "a", FitState::Done);
     let rows = [(vec![], false), (vec![done.clone()], true), (vec![done, training(2, "b")], false)];
     for (reports, expected) in rows {
-        let door = Door::new(Storage::SharedFolder, true, 0).close(&reports, 1_000);
-        assert_eq!(door.have_all_fits_finished(), expected, "{reports:?}");
+        let control_dir = ControlDir::new(Storage::SharedFolder, true, 0).close(&reports, 1_000);
+        assert_eq!(control_dir.have_all_fits_finished(), expected, "{reports:?}");
     }
 }
 
@@ -173,7 +173,7 @@ fn the_last_report_counts_the_fits_that_were_interrupted() {
     let done = FitReport::new(1, "a", FitState::Done);
     let rows = [(vec![done], 0), (vec![training(1, "a"), training(2, "a")], 1)];
     for (reports, expected) in rows {
-        let last = Door::new(Storage::SharedFolder, true, 0).close(&reports, 1_000).status().report(false);
+        let last = ControlDir::new(Storage::SharedFolder, true, 0).close(&reports, 1_000).status().report(false);
         assert_eq!((last.live_fits, last.leave), (expected, None), "{reports:?}");
     }
 }
@@ -193,10 +193,10 @@ fn a_fit_that_has_not_reported_its_end_is_live_in_the_last_report() {
         (Some(AwaitedFit::Any), vec![done("b")], 0),
     ];
     for (awaited, reports, expected) in rows {
-        let mut door = Door::new(Storage::SharedFolder, true, 0);
-        door.expect_saves(awaited);
-        observe(&mut door, &reports, 500);
-        assert_eq!(door.close(&[], 1_000).status().live_fits, expected, "{awaited:?} {reports:?}");
+        let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
+        control_dir.expect_saves(awaited);
+        observe(&mut control_dir, &reports, 500);
+        assert_eq!(control_dir.close(&[], 1_000).status().live_fits, expected, "{awaited:?} {reports:?}");
     }
 }
 
@@ -204,9 +204,9 @@ fn a_fit_that_has_not_reported_its_end_is_live_in_the_last_report() {
 fn a_reason_beside_a_loaded_save_says_that_the_state_is_incomplete() {
     let explained = FitReport { resumed_step: Some(5), reason: Some("why".to_owned()), ..training(1, "a") };
     for (saved_step, expected) in [(Some(5), ProblemKind::Incomplete), (None, ProblemKind::NotLoaded)] {
-        let mut door = Door::new(Storage::SharedFolder, true, 0);
-        observe(&mut door, &[FitReport { saved_step, ..explained.clone() }], 500);
-        assert_eq!(door.status().report(false).problem.map(|problem| problem.kind), Some(expected));
+        let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
+        observe(&mut control_dir, &[FitReport { saved_step, ..explained.clone() }], 500);
+        assert_eq!(control_dir.status().report(false).problem.map(|problem| problem.kind), Some(expected));
     }
 }
 
@@ -262,11 +262,11 @@ proptest! {
 
 #[test]
 fn a_step_is_reported_with_the_fit_that_it_belongs_to() {
-    let mut door = Door::new(Storage::SharedFolder, true, 0);
+    let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
     for (name, step) in [("finished", 5000), ("second", 300)] {
         let report = FitReport { resumed_step: Some(step), saved_step: Some(step + 1), ..training(1, name) };
-        door.observe(&[report], &[1].into(), 0);
-        let part = door.status().report(false);
+        control_dir.observe(&[report], &[1].into(), 0);
+        let part = control_dir.status().report(false);
         let fit = Some(gpun_core::training::FitId::of(name));
         assert_eq!((part.resumed_step, part.resumed_fit, part.saved_fit), (Some(step), fit, fit));
     }

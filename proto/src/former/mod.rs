@@ -1,6 +1,8 @@
 //! Names and items that released versions had, so that programs written against them still compile. New code does not
 //! use them.
 
+pub use crate::{encryption as seal, preamble as errand, resend as outbox};
+
 pub mod hpack;
 
 pub mod admission {
@@ -10,8 +12,9 @@ pub mod admission {
     };
 }
 
-pub mod errand {
-    pub use crate::errand::{NodeUser as Local, receive_errand as errand_of};
+pub mod preamble {
+    pub use crate::preamble::{NodeUser as Local, receive_preamble as errand_of};
+    pub use crate::preamble::{Preamble as Errand, receive_preamble as receive_errand};
 }
 
 pub mod file {
@@ -42,7 +45,23 @@ pub mod token {
 }
 
 pub mod trust {
+    pub use crate::trust::Credential as Badge;
     pub use crate::trust::{
         MachineIdentity as Who, MachineKey as Key, RemoteStream as Far, bridge as carry, dial_to_join as reach,
     };
+}
+
+pub mod resend {
+    pub use crate::resend::ResendBuffer as Outbox;
+}
+
+pub mod folders {
+    pub use crate::folders::CREDENTIAL_FILE as BADGE_FILE;
+}
+
+impl crate::caller::UserSocket {
+    #[doc(hidden)]
+    pub fn errand(self, caller: &gpun_core::authz::Caller) -> crate::preamble::Preamble {
+        self.preamble(caller)
+    }
 }

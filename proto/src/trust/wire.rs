@@ -42,7 +42,7 @@ pub enum Purpose {
     Node,
     /// Traffic between controllers, and users' connections that other machines pass on.
     Peer,
-    /// A machine asks to join, and so has no badge yet.
+    /// A machine asks to join, and so has no credential yet.
     Join,
 }
 
@@ -154,8 +154,8 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Returns a configuration without a certificate, for a machine that has no badge of this cluster or must not show
-    /// it.
+    /// Returns a configuration without a certificate, for a machine that has no credential of this cluster or must not
+    /// show it.
     pub fn stranger(cluster: PublicKey) -> io::Result<Self> {
         Self::new(&TrustedKeys::of(cluster), None)
     }
@@ -163,12 +163,12 @@ impl Tls {
     #[expect(deprecated, reason = "the other provider needs cmake, and the tree has this one for all that it sends")]
     pub(super) fn new(
         keys: &TrustedKeys,
-        badge: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+        credential: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     ) -> io::Result<Self> {
         let provider = Arc::new(ring::default_provider());
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
         let client = client.map_err(io::Error::other)?.with_root_certificates(root_store(&keys.present));
-        let Some((chain, key)) = badge else {
+        let Some((chain, key)) = credential else {
             return Ok(Self::of(TlsConfigs { client: Arc::new(client.with_no_client_auth()), server: None }));
         };
         let client = client.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(io::Error::other)?;
@@ -351,13 +351,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::super::{Authority, Badge, MachineKey};
+    use super::super::{Authority, Credential, MachineKey};
     use super::*;
 
     /// This timeout is reached only if a test hangs.
     const HANG: Duration = Duration::from_secs(120);
 
-    fn badge(authority: &Authority, role: Role, name: &str) -> (Badge, MachineIdentity) {
+    fn credential(authority: &Authority, role: Role, name: &str) -> (Credential, MachineIdentity) {
         let key = MachineKey::new().unwrap();
         let who = MachineIdentity { role, name: name.to_owned(), key: key.public().unwrap() };
         let certificate = authority.certify(&who).unwrap();
@@ -389,8 +389,8 @@ mod tests {
     async fn both_sides_mark_a_connection_that_is_dialled_for_the_background() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::open(&dir.path().join("key")).unwrap();
-        let controller = badge(&authority, Role::Controller, "1").0.tls().unwrap();
-        let node = badge(&authority, Role::Provider, "lab").0.tls().unwrap();
+        let controller = credential(&authority, Role::Controller, "1").0.tls().unwrap();
+        let node = credential(&authority, Role::Provider, "lab").0.tls().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         for class in [TrafficClass::Normal, TrafficClass::Background] {
@@ -410,11 +410,11 @@ mod tests {
     async fn machines_know_each_other_and_nobody_else() {
         let dir = tempfile::tempdir().unwrap();
         let [ours, theirs] = ["ours", "theirs"].map(|name| Authority::open(&dir.path().join(name)).unwrap());
-        let (controller, _) = badge(&ours, Role::Controller, "1");
+        let (controller, _) = credential(&ours, Role::Controller, "1");
         let file = dir.path().join("badge");
         controller.write(&file).unwrap();
-        let controller = Badge::read(&file).unwrap().tls().unwrap();
-        let (node, who) = badge(&ours, Role::Provider, "gpu_box-1.lab");
+        let controller = Credential::read(&file).unwrap().tls().unwrap();
+        let (node, who) = credential(&ours, Role::Provider, "gpu_box-1.lab");
         let node = node.tls().unwrap();
         let stranger = || Tls::stranger(ours.public()).unwrap();
 
@@ -425,7 +425,7 @@ mod tests {
         for purpose in [Purpose::Node, Purpose::Peer] {
             meet(stranger(), controller.clone(), purpose).await.unwrap_err();
         }
-        let (foreign, _) = badge(&theirs, Role::Controller, "1");
+        let (foreign, _) = credential(&theirs, Role::Controller, "1");
         let foreign = foreign.tls().unwrap();
         meet(foreign.clone(), controller.clone(), Purpose::Peer).await.unwrap_err();
         let refused = meet(node.clone(), foreign, Purpose::Node).await.unwrap_err();
@@ -456,7 +456,7 @@ mod tests {
         let leaked = leaked.certified(second.public(), first.certify(&who).unwrap().to_vec()).tls().unwrap();
         meet(leaked, controller(2), Purpose::Peer).await.unwrap_err();
 
-        let (away, who) = badge(&first, Role::Provider, "n1");
+        let (away, who) = credential(&first, Role::Provider, "n1");
         let tls = away.tls().unwrap();
         assert_eq!(meet(tls.clone(), controller(3), Purpose::Node).await.unwrap().who.as_ref(), Some(&who));
         tls.replace(&away.renewed(third.public(), third.certify(&who).unwrap().to_vec()).tls().unwrap());
@@ -471,7 +471,7 @@ mod tests {
         let authority = Authority::open(&path).unwrap();
         assert_eq!(Authority::open(&path).unwrap().public(), authority.public());
         assert_eq!(PublicKey::parse(&authority.public().to_string()), Some(authority.public()));
-        let controller = badge(&authority, Role::Controller, "1").0.tls().unwrap();
+        let controller = credential(&authority, Role::Controller, "1").0.tls().unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap().to_string();

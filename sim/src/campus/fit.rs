@@ -12,7 +12,7 @@ pub(super) const RANK_PID: u32 = 2;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Rank {
-    /// The request in the door of the rank's node.
+    /// The request in the control directory of the rank's node.
     request: Option<Request>,
     /// The number of the last request that the rank has answered.
     answered: Option<u64>,

@@ -9,7 +9,7 @@ use gpun_node::{
     ledger,
     phase::{Chip, ExitKind, ExitRecord, Leaving},
     shimlink::ShimCommand,
-    training::{Door, Storage, TrainingStatus},
+    training::{ControlDir, Storage, TrainingStatus},
 };
 
 use super::{
@@ -61,8 +61,8 @@ struct Container {
     started: Option<Ms>,
     pause: Option<Pause>,
     /// Set from the start of a job with `--checkpoint=training`.
-    door: Option<Door>,
-    /// The last status of the door that the node has received.
+    control_dir: Option<ControlDir>,
+    /// The last status of the control directory that the node has received.
     reported: Option<TrainingStatus>,
 }
 
@@ -78,20 +78,21 @@ impl Container {
 
     fn set_frozen(&mut self, key: Key, is_frozen: bool, programs: &mut Programs, now: Ms) {
         programs.set_frozen(key, is_frozen, now);
-        if let Some(door) = &mut self.door {
-            door.set_paused(is_frozen, now);
+        if let Some(control_dir) = &mut self.control_dir {
+            control_dir.set_paused(is_frozen, now);
         }
     }
 
-    /// Passes the door's request to the rank on `node`, and its report back. Returns the door's status if that is new.
+    /// Passes the control directory's request to the rank on `node`, and its report back. Returns the control
+    /// directory's status if that is new.
     fn exchange(&mut self, key: Key, node: NodeId, programs: &mut Programs, now: Ms) -> Option<TrainingStatus> {
-        let door = self.door.as_mut()?;
-        programs.show_request(key, node, door.shown_request(), now);
-        door.observe(programs.report(key, node).as_slice(), &BTreeSet::from([RANK_PID]), now);
-        if self.reported.as_ref() == Some(door.status()) {
+        let control_dir = self.control_dir.as_mut()?;
+        programs.show_request(key, node, control_dir.shown_request(), now);
+        control_dir.observe(programs.report(key, node).as_slice(), &BTreeSet::from([RANK_PID]), now);
+        if self.reported.as_ref() == Some(control_dir.status()) {
             return None;
         }
-        self.reported = Some(door.status().clone());
+        self.reported = Some(control_dir.status().clone());
         self.reported.clone()
     }
 
@@ -223,12 +224,12 @@ impl Host {
     }
 
     fn start(&mut self, key: Key, programs: &mut Programs, now: Ms) {
-        let Some(Container { launch, door, .. }) = self.containers.get_mut(&key) else { return };
+        let Some(Container { launch, control_dir, .. }) = self.containers.get_mut(&key) else { return };
         if launch.runs_script {
             programs.start(key, launch.program.clone(), launch.resume, now);
         }
         if launch.program.files.training_step.is_some() {
-            *door = Some(Door::new(Storage::SharedFolder, launch.runs_script, now));
+            *control_dir = Some(ControlDir::new(Storage::SharedFolder, launch.runs_script, now));
         }
         self.handle(Event::Running { key, started: wall(now), since_ms: now }, now);
     }
@@ -238,7 +239,9 @@ impl Host {
         let Some(container) = self.containers.remove(&key) else { return };
         let last_report = programs.report(key, self.id);
         container.leave_program(key, programs, now);
-        let training = container.door.map(|door| Box::new(door.close(last_report.as_slice(), now).status().clone()));
+        let training = container
+            .control_dir
+            .map(|control_dir| Box::new(control_dir.close(last_report.as_slice(), now).status().clone()));
         let exit = exit_record(key, ExitKind::Exited, (0, signal), container.started.map(wall), wall(now));
         self.handle(Event::Ended(key, ExitRecord { leaving, training, ..exit }), now);
         self.handle(Event::Closed(key), now);
@@ -267,7 +270,8 @@ impl Host {
             Act::Launch(key, launch, _) => {
                 let takes = launch.resume.and(launch.save_takes).unwrap_or(0);
                 let pause = Some(Pause { reason: PauseReason::Restore, since: now, until: now + takes });
-                self.containers.insert(key, Container { launch, started: None, pause, door: None, reported: None });
+                self.containers
+                    .insert(key, Container { launch, started: None, pause, control_dir: None, reported: None });
             }
             Act::Order(key, command) => self.obey(key, command, programs, now),
             Act::Forget(key, as_of) => self.handle(Event::Forgotten(key, as_of), now),
@@ -291,8 +295,8 @@ impl Host {
                 }
             }
             ShimCommand::AskTraining(request) => {
-                if let Some(door) = &mut container.door {
-                    door.set_request(request);
+                if let Some(control_dir) = &mut container.control_dir {
+                    control_dir.set_request(request);
                 }
             }
             _ => {}

@@ -261,7 +261,7 @@ impl Programs {
         }
     }
 
-    /// Shows the rank on `node` the request that is in its door.
+    /// Shows the rank on `node` the request that is in its control directory.
     pub fn show_request(&mut self, key: Key, node: NodeId, request: Option<Request>, now: Ms) {
         let fit = self.running.get(&key).and_then(|program| program.fit.as_ref());
         if fit.is_none_or(|fit| fit.request_on(node) == request) {

@@ -2,7 +2,7 @@
 
 use gpun_core::{
     command::{Act, JobRef},
-    depot::{DepotEvent, DepotKeeper},
+    depot::{DepotEvent, DepotPrimary},
     job::{Hold, Job, JobState, SignalScope},
     machine::Role,
 };
@@ -69,9 +69,9 @@ impl Draw<'_> {
 
     fn depot_event(&self) -> DepotEvent {
         let job = self.job_id(|job| job.spec.is_sealed());
-        let previous_term = self.state.depot_keeper().map_or(0, |keeper| keeper.term);
-        let keeper =
-            DepotKeeper { controller: self.below(4).into(), term: previous_term + 1, previous_term, cluster: 1 };
+        let previous_term = self.state.depot_primary().map_or(0, |primary| primary.term);
+        let primary =
+            DepotPrimary { controller: self.below(4).into(), term: previous_term + 1, previous_term, cluster: 1 };
         variant!(self, DepotEvent {
             3 Image => DepotEvent::Image(self.digest()),
             3 Copied => DepotEvent::Copied(job, self.digest(), self.amount()),
@@ -79,7 +79,7 @@ impl Draw<'_> {
             1 Kept => DepotEvent::Kept(job, self.text()),
             1 Failed => DepotEvent::Failed(job, self.text()),
             1 Held => DepotEvent::Held(job, self.text()),
-            1 Keeper => DepotEvent::Keeper(keeper),
+            1 Keeper => DepotEvent::Keeper(primary),
             1 FolderLost => DepotEvent::FolderLost(job, self.data_folder(), self.text()),
             1 CheckpointOutdated => DepotEvent::CheckpointOutdated(job, self.digest()),
             1 TrainingDiscarded => DepotEvent::TrainingDiscarded(job),

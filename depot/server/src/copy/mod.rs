@@ -5,7 +5,7 @@
 //!
 //! | module | duty |
 //! | --- | --- |
-//! | [`mark`] | whose the copy is, and whether the depot's folder has all that the copy has |
+//! | [`fencing_token`] | whose the copy is, and whether the depot's folder has all that the copy has |
 //! | [`recall`] | fetches what the folder lacks, first that which a request needs |
 //! | [`reader`] | fetches single files that a running depot has lost |
 //! | [`session`], [`pass`], [`prune`] | write to the copy, and later remove from it |
@@ -14,8 +14,8 @@
 //! Nothing is written to the copy or removed from it until the folder has all of it. So an empty or outdated folder
 //! cannot erase it.
 
+mod fencing_token;
 mod layout;
-mod mark;
 mod pass;
 mod prune;
 mod reader;
@@ -31,14 +31,14 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use gpun_core::{State, TimeMs, depot::DepotKeeper, version};
+use gpun_core::{State, TimeMs, depot::DepotPrimary, version};
 use gpun_depot::error::DepotError;
 use gpun_proto::pb::DepotCopyState;
 use parking_lot::Mutex;
 
 pub use self::recall::Recall;
 use self::{
-    mark::{MARK_KEY, Mark},
+    fencing_token::{FencingToken, TOKEN_KEY},
     reader::CopyAccess,
     recall::RecallRun,
     remote::Remote,
@@ -55,10 +55,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after the copy could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A keeper that hands the depot over keeps serving until its copy lags by less than this.
+/// A primary that hands the depot over keeps serving until its copy lags by less than this.
 const PAUSE_BELOW_LAG_MS: u64 = 10_000;
 
-/// How long a keeper that hands the depot over waits for its removal before it serves again.
+/// How long a primary that hands the depot over waits for its removal before it serves again.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The time that requests get to finish after a pause has begun.
@@ -67,7 +67,7 @@ const LAST_REQUESTS_MS: u64 = 1000;
 /// A controller's right to serve the depot.
 #[derive(Clone, Copy)]
 struct Lease {
-    /// See [`DepotKeeper::term`].
+    /// See [`DepotPrimary::term`].
     term: u64,
     until: Instant,
     /// The lease also ends by the wall clock, because an [`Instant`] does not advance in a suspended machine.
@@ -88,7 +88,7 @@ struct Pause {
 }
 
 #[derive(Default)]
-struct Standing {
+struct CopyStatus {
     lease: Option<Lease>,
     /// The term for which the depot's folder has been made ready.
     prepared_term: Option<u64>,
@@ -105,39 +105,39 @@ pub struct Copier {
     options_file: Option<PathBuf>,
     /// The depot's folder.
     root: PathBuf,
-    standing: Mutex<Standing>,
+    status: Mutex<CopyStatus>,
 }
 
 impl Copier {
     /// Returns `None` if the settings name no copy. Nothing is read or written yet.
     pub fn new(settings: &Settings, root: PathBuf) -> Option<Self> {
         let location = settings.copy.clone()?;
-        Some(Self { location, options_file: settings.copy_options_file.clone(), root, standing: Mutex::default() })
+        Some(Self { location, options_file: settings.copy_options_file.clone(), root, status: Mutex::default() })
     }
 
-    fn mark_path(&self) -> PathBuf {
-        self.root.join(MARK_KEY)
+    fn token_path(&self) -> PathBuf {
+        self.root.join(TOKEN_KEY)
     }
 
     /// Lets this controller serve the depot until that time, unless the term ends before.
     pub fn grant_lease(&self, term: u64, until: Instant) {
         let left = until.saturating_duration_since(Instant::now());
         let Some(until_by_wall_clock) = SystemTime::now().checked_add(left) else { return };
-        self.standing.lock().lease = Some(Lease { term, until, until_by_wall_clock });
+        self.status.lock().lease = Some(Lease { term, until, until_by_wall_clock });
     }
 
-    /// Returns the state's record of the keeper, if this controller has a lease for it.
-    fn lease_holder(&self, state: &State) -> Option<DepotKeeper> {
-        let lease = self.standing.lock().lease.filter(Lease::is_valid)?;
-        state.depot_keeper().filter(|keeper| keeper.term == lease.term)
+    /// Returns the state's record of the primary, if this controller has a lease for it.
+    fn lease_holder(&self, state: &State) -> Option<DepotPrimary> {
+        let lease = self.status.lock().lease.filter(Lease::is_valid)?;
+        state.depot_primary().filter(|primary| primary.term == lease.term)
     }
 
     /// Fails if this controller has lost its lease, or the depot its folder.
-    fn check_lease(&self, state: &State, keeper: DepotKeeper) -> io::Result<()> {
-        if self.lease_holder(state) != Some(keeper) {
+    fn check_lease(&self, state: &State, primary: DepotPrimary) -> io::Result<()> {
+        if self.lease_holder(state) != Some(primary) {
             return Err(io::Error::other("this controller is not sure that it still keeps the depot"));
         }
-        if !self.mark_path().exists() {
+        if !self.token_path().exists() {
             return Err(io::Error::other("the depot's folder has been lost"));
         }
         Ok(())
@@ -145,14 +145,14 @@ impl Copier {
 
     /// Fails with `Unavailable` unless the depot may serve a request or report to the leader now.
     pub fn check_open(&self, state: &State) -> Result<(), DepotError> {
-        // Until a keeper is recorded, nobody can take the depot over.
-        let Some(keeper) = state.depot_keeper() else { return Ok(()) };
-        let checked = self.check_lease(state, keeper);
-        let standing = self.standing.lock();
+        // Until a primary is recorded, nobody can take the depot over.
+        let Some(primary) = state.depot_primary() else { return Ok(()) };
+        let checked = self.check_lease(state, primary);
+        let status = self.status.lock();
         let why = match checked {
             Err(error) => error.to_string(),
-            Ok(()) if standing.prepared_term != Some(keeper.term) => "the depot is reading its copy".to_owned(),
-            Ok(()) if standing.pause.is_some_and(|pause| Instant::now() < pause.until) => {
+            Ok(()) if status.prepared_term != Some(primary.term) => "the depot is reading its copy".to_owned(),
+            Ok(()) if status.pause.is_some_and(|pause| Instant::now() < pause.until) => {
                 "the depot is moving to another controller".to_owned()
             }
             Ok(()) => return Ok(()),
@@ -162,42 +162,42 @@ impl Copier {
 
     /// Fills in what `gpun status` shows of the copy.
     pub fn describe(&self, state: &State, shown: &mut DepotCopyState) {
-        let standing = self.standing.lock();
+        let status = self.status.lock();
         shown.location.clone_from(&self.location);
-        shown.complete_ms = standing.complete.map(|complete| complete.0);
-        shown.is_recalling = standing.is_recalling;
+        shown.complete_ms = status.complete.map(|complete| complete.0);
+        shown.is_recalling = status.is_recalling;
         // During a recall the last problem is one that has passed.
-        if !standing.is_recalling {
-            shown.problem = standing.problem.clone().unwrap_or_default();
+        if !status.is_recalling {
+            shown.problem = status.problem.clone().unwrap_or_default();
         }
-        if state.depot_keeper().is_none() && state.entry_version() < version::PROJECTS {
+        if state.depot_primary().is_none() && state.entry_version() < version::PROJECTS {
             shown.problem = "it begins when all controllers run this version".to_owned();
         }
     }
 
     /// Advances the handover of the depot, and returns true once the depot has stopped and the copy is complete.
     pub fn hand_over(&self) -> bool {
-        let mut standing = self.standing.lock();
+        let mut status = self.status.lock();
         let now = clock_now();
-        let (Some(complete), None) = (standing.complete, &standing.problem) else { return false };
-        let since = match standing.pause {
+        let (Some(complete), None) = (status.complete, &status.problem) else { return false };
+        let since = match status.pause {
             Some(pause) if Instant::now() < pause.until => pause.since,
             _ if now.0.saturating_sub(complete.0) < PAUSE_BELOW_LAG_MS => now,
             _ => return false,
         };
-        standing.pause = Some(Pause { since, until: Instant::now() + PAUSE_MAX });
+        status.pause = Some(Pause { since, until: Instant::now() + PAUSE_MAX });
         complete.0 >= since.0.saturating_add(LAST_REQUESTS_MS)
     }
 
     /// Notes why the copy does not advance, or that it does. Each change is logged.
     fn set_problem(&self, problem: Option<String>) {
-        let mut standing = self.standing.lock();
-        match (&standing.problem, &problem) {
+        let mut status = self.status.lock();
+        match (&status.problem, &problem) {
             (None, Some(why)) => tracing::warn!(why, "cannot update the depot's copy; retrying"),
             (Some(_), None) => tracing::info!("the depot's copy is being updated again"),
             _ => {}
         }
-        standing.problem = problem;
+        status.problem = problem;
     }
 
     /// Keeps the copy up to date whenever this controller keeps the depot. This never returns.
@@ -207,11 +207,11 @@ impl Copier {
             remote::warn_about_options(file);
         }
         loop {
-            let Some(keeper) = self.lease_holder(&depot.cluster.state()) else {
+            let Some(primary) = self.lease_holder(&depot.cluster.state()) else {
                 thread::sleep(POLL_INTERVAL);
                 continue;
             };
-            match self.open(depot, keeper) {
+            match self.open(depot, primary) {
                 Ok(session) => session.run(),
                 Err(error) => {
                     self.set_problem(Some(error.to_string()));
@@ -224,80 +224,83 @@ impl Copier {
     /// Claims the copy, and returns once the depot's folder has all that the copy has.
     ///
     /// The depot serves from the moment at which it knows what the copy has, or that the copy cannot be reached.
-    pub fn open<'a>(&'a self, depot: &'a Depot, keeper: DepotKeeper) -> io::Result<CopySession<'a>> {
-        let local = self.prepare_folder(depot, keeper)?;
-        let claimed = self.claim(depot, keeper, local);
-        self.standing.lock().prepared_term = Some(keeper.term);
-        let (remote, mark, recall) = claimed?;
+    pub fn open<'a>(&'a self, depot: &'a Depot, primary: DepotPrimary) -> io::Result<CopySession<'a>> {
+        let local = self.prepare_folder(depot, primary)?;
+        let claimed = self.claim(depot, primary, local);
+        self.status.lock().prepared_term = Some(primary.term);
+        let (remote, token, recall) = claimed?;
         if let Some(recall) = recall {
-            let recalled = recall.finish(depot, &|| self.check_lease(&depot.cluster.state(), keeper));
+            let recalled = recall.finish(depot, &|| self.check_lease(&depot.cluster.state(), primary));
             depot.store.recall.set(None);
-            self.standing.lock().is_recalling = false;
+            self.status.lock().is_recalling = false;
             recalled?;
         }
-        self.check_lease(&depot.cluster.state(), keeper)?;
-        mark.write_local(&self.mark_path())?;
+        self.check_lease(&depot.cluster.state(), primary)?;
+        token.write_local(&self.token_path())?;
         self.set_problem(None);
-        Ok(CopySession::new(depot, self, keeper, remote, mark))
+        Ok(CopySession::new(depot, self, primary, remote, token))
     }
 
-    /// Drops what the depot remembers of an earlier term or of a folder that is lost. Returns the folder's mark.
-    fn prepare_folder(&self, depot: &Depot, keeper: DepotKeeper) -> io::Result<Mark> {
-        let path = self.mark_path();
-        let found = Mark::read_local(&path)?;
-        let is_prepared = self.standing.lock().prepared_term == Some(keeper.term);
-        if let Some(mark) = found
+    /// Drops what the depot remembers of an earlier term or of a folder that is lost. Returns the folder's fencing
+    /// token.
+    fn prepare_folder(&self, depot: &Depot, primary: DepotPrimary) -> io::Result<FencingToken> {
+        let path = self.token_path();
+        let found = FencingToken::read_local(&path)?;
+        let is_prepared = self.status.lock().prepared_term == Some(primary.term);
+        if let Some(token) = found
             && is_prepared
         {
-            return Ok(mark);
+            return Ok(token);
         }
-        self.standing.lock().prepared_term = None;
+        self.status.lock().prepared_term = None;
         depot.jobs.reread_records()?;
-        let Some(mark) = found else {
-            in_folder(&path, || Mark::default().write_local(&path))?;
-            return Ok(Mark::default());
+        let Some(token) = found else {
+            in_folder(&path, || FencingToken::default().write_local(&path))?;
+            return Ok(FencingToken::default());
         };
         // A folder that was in use in this term need not wait for the copy.
-        if mark.term == keeper.term {
-            self.standing.lock().prepared_term = Some(keeper.term);
+        if token.term == primary.term {
+            self.status.lock().prepared_term = Some(primary.term);
         }
-        Ok(mark)
+        Ok(token)
     }
 
-    /// Puts a new mark into the copy. If the folder had another mark than the copy, this also begins a recall.
+    /// Puts a new fencing token into the copy. If the folder had another fencing token than the copy, this also begins
+    /// a recall.
     fn claim(
         &self,
         depot: &Depot,
-        keeper: DepotKeeper,
-        local: Mark,
-    ) -> io::Result<(Arc<Remote>, Mark, Option<Arc<RecallRun>>)> {
+        primary: DepotPrimary,
+        local: FencingToken,
+    ) -> io::Result<(Arc<Remote>, FencingToken, Option<Arc<RecallRun>>)> {
         let access = &depot.store.recall.access;
         *access.lock() = CopyAccess::Unreachable;
         let remote = Arc::new(Remote::open(&self.location, self.options_file.as_deref(), &self.root)?);
-        let found = Mark::read_remote(&remote)?;
+        let found = FencingToken::read_remote(&remote)?;
         if let Some(found) = found
-            && let Err(refusal) = found.check_claim(keeper)
+            && let Err(refusal) = found.check_claim(primary)
         {
             *access.lock() = CopyAccess::Absent;
             return Err(refusal);
         }
         *access.lock() = CopyAccess::Open { remote: remote.clone(), root: self.root.clone() };
-        // Reading the mark may have outlasted the lease.
-        self.check_lease(&depot.cluster.state(), keeper)?;
-        let mark = Mark::new(keeper);
-        mark.write_remote(&remote)?;
+        // Reading the fencing token may have outlasted the lease.
+        self.check_lease(&depot.cluster.state(), primary)?;
+        let token = FencingToken::new(primary);
+        token.write_remote(&remote)?;
         if found == Some(local) {
-            return Ok((remote, mark, None));
+            return Ok((remote, token, None));
         }
-        if found.is_none() && local != Mark::default() {
+        if found.is_none() && local != FencingToken::default() {
             tracing::warn!(copy = %self.location, "the depot's copy has vanished, and is made again");
         }
         let recall = Arc::new(RecallRun::begin(&depot.store, remote.clone(), self.root.clone())?);
         depot.store.recall.set(Some(recall.clone()));
-        let mut standing = self.standing.lock();
-        // A copy without a mark is new or was lost, so it is shown as incomplete, and not as the depot's source.
-        standing.is_recalling = found.is_some();
-        standing.complete = None;
-        Ok((remote, mark, Some(recall)))
+        let mut status = self.status.lock();
+        // A copy without a fencing token is new or was lost, so it is shown as incomplete, and not as the depot's
+        // source.
+        status.is_recalling = found.is_some();
+        status.complete = None;
+        Ok((remote, token, Some(recall)))
     }
 }

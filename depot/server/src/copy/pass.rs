@@ -101,7 +101,7 @@ impl CopySession<'_> {
         let outdated = Mutex::new(Vec::new());
         let lacking = self.find_lacking(folders)?;
         if lacking.iter().any(|folder| !folder.names.is_empty()) || !records.is_empty() {
-            self.renew_marks()?;
+            self.renew_tokens()?;
             self.upload_files(&lacking, &outdated)?;
             self.remote.flush()?;
             in_parallel(records.iter(), |(job, record)| self.upload_record(*job, record, &outdated))?;

@@ -102,7 +102,7 @@ impl CopySession<'_> {
             }
         }
         if !removable.is_empty() {
-            self.renew_marks()?;
+            self.renew_tokens()?;
         }
         // The records are removed first, so that none is left without its files.
         let (records, files): (Vec<_>, Vec<_>) =

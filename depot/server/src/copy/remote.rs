@@ -30,7 +30,7 @@ const PARTS_MAX: u64 = 10_000;
 /// The memory of all transfers together.
 const BUFFERS_KIB: u32 = 48 << 10;
 
-/// The size of the largest object that is read whole: a record or the mark.
+/// The size of the largest object that is read whole: a record or the fencing token.
 const READ_WHOLE_MAX_BYTES: u64 = 16 << 20;
 
 /// How many transfers [`in_parallel`] runs at once.

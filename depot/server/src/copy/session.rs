@@ -14,10 +14,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{TimeMs, depot::DepotKeeper};
+use gpun_core::{TimeMs, depot::DepotPrimary};
 use parking_lot::Mutex;
 
-use super::{Copier, POLL_INTERVAL, mark::Mark, pass::UserMemory, remote::Remote};
+use super::{Copier, POLL_INTERVAL, fencing_token::FencingToken, pass::UserMemory, remote::Remote};
 use crate::{Depot, clock_now};
 
 /// The time between two passes over the files of a user who writes.
@@ -26,8 +26,8 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// How many users' files are copied at once.
 const USERS_AT_ONCE: usize = 4;
 
-/// How often the copy's mark is checked. That also shows whether the copy can be reached.
-const MARK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the copy's fencing token is checked. That also shows whether the copy can be reached.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The time between two prunings of a user's objects. An object is removed by the second that finds it unneeded.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
@@ -58,9 +58,9 @@ pub struct CopySession<'a> {
     pub(super) depot: &'a Depot,
     pub(super) copier: &'a Copier,
     pub(super) remote: Arc<Remote>,
-    keeper: DepotKeeper,
-    /// The mark that this session has written last.
-    mark: Mutex<Mark>,
+    primary: DepotPrimary,
+    /// The fencing token that this session has written last.
+    token: Mutex<FencingToken>,
     is_over: AtomicBool,
     queue: Mutex<VecDeque<QueuedUser>>,
     progress: Mutex<BTreeMap<u32, UserProgress>>,
@@ -70,16 +70,16 @@ impl<'a> CopySession<'a> {
     pub(super) fn new(
         depot: &'a Depot,
         copier: &'a Copier,
-        keeper: DepotKeeper,
+        primary: DepotPrimary,
         remote: Arc<Remote>,
-        mark: Mark,
+        token: FencingToken,
     ) -> Self {
         Self {
             depot,
             copier,
             remote,
-            keeper,
-            mark: Mutex::new(mark),
+            primary,
+            token: Mutex::new(token),
             is_over: AtomicBool::new(false),
             queue: Mutex::default(),
             progress: Mutex::default(),
@@ -91,35 +91,35 @@ impl<'a> CopySession<'a> {
         if self.is_over.load(Ordering::SeqCst) {
             return Err(io::Error::other("the copy is being compared with the depot again"));
         }
-        let checked = self.copier.check_lease(&self.depot.cluster.state(), self.keeper);
+        let checked = self.copier.check_lease(&self.depot.cluster.state(), self.primary);
         checked.inspect_err(|_| self.is_over.store(true, Ordering::SeqCst))
     }
 
-    /// Ends the session. The next one begins with a recall, because the marks then differ.
+    /// Ends the session. The next one begins with a recall, because the fencing tokens then differ.
     pub(super) fn end_for_recall(&self) -> io::Result<()> {
-        let _mark = self.mark.lock();
+        let _token = self.token.lock();
         self.is_over.store(true, Ordering::SeqCst);
-        Mark::new(self.keeper).write_local(&self.copier.mark_path())
+        FencingToken::new(self.primary).write_local(&self.copier.token_path())
     }
 
-    /// Ends the session unless both marks are `written`.
-    fn check_marks(&self, written: Mark) -> io::Result<()> {
-        let marks = [Mark::read_remote(&self.remote)?, Mark::read_local(&self.copier.mark_path())?];
-        if marks != [Some(written); 2] {
+    /// Ends the session unless both fencing tokens are `written`.
+    fn check_tokens(&self, written: FencingToken) -> io::Result<()> {
+        let tokens = [FencingToken::read_remote(&self.remote)?, FencingToken::read_local(&self.copier.token_path())?];
+        if tokens != [Some(written); 2] {
             self.is_over.store(true, Ordering::SeqCst);
         }
         self.check()
     }
 
-    /// Checks that the copy is still this session's, and renews both marks.
-    pub(super) fn renew_marks(&self) -> io::Result<()> {
-        let mut mark = self.mark.lock();
-        self.check_marks(*mark)?;
-        let new = Mark::new(self.keeper);
+    /// Checks that the copy is still this session's, and renews both fencing tokens.
+    pub(super) fn renew_tokens(&self) -> io::Result<()> {
+        let mut token = self.token.lock();
+        self.check_tokens(*token)?;
+        let new = FencingToken::new(self.primary);
         new.write_remote(&self.remote)?;
-        *mark = new;
+        *token = new;
         self.check()?;
-        new.write_local(&self.copier.mark_path())
+        new.write_local(&self.copier.token_path())
     }
 
     /// Copies until the session is over.
@@ -138,17 +138,17 @@ impl<'a> CopySession<'a> {
     /// Queues the users who are new, and reports how far the copy is.
     fn supervise(&self) {
         let mut listed = None;
-        let mut mark_checked = Instant::now();
-        let mut mark_problem = None;
+        let mut token_checked = Instant::now();
+        let mut token_problem = None;
         while self.check().is_ok() {
             let now = clock_now();
             self.queue_new_users(listed);
             listed = Some(now);
-            self.report(now, mark_problem.as_ref());
-            if mark_problem.is_some() || mark_checked.elapsed() > MARK_CHECK_INTERVAL {
-                let mark = self.mark.lock();
-                mark_problem = self.check_marks(*mark).err().map(|error| error.to_string());
-                mark_checked = Instant::now();
+            self.report(now, token_problem.as_ref());
+            if token_problem.is_some() || token_checked.elapsed() > TOKEN_CHECK_INTERVAL {
+                let token = self.token.lock();
+                token_problem = self.check_tokens(*token).err().map(|error| error.to_string());
+                token_checked = Instant::now();
             }
             thread::sleep(PASS_INTERVAL / 4);
         }
@@ -165,14 +165,14 @@ impl<'a> CopySession<'a> {
         }
     }
 
-    fn report(&self, listed: TimeMs, mark_problem: Option<&String>) {
+    fn report(&self, listed: TimeMs, token_problem: Option<&String>) {
         let progress = self.progress.lock();
         // `None` is the least, so the result is unknown until each user has had a pass.
         let complete = progress.values().map(|user| user.complete).chain([Some(listed)]).min().flatten();
         if complete.is_some() {
-            self.copier.standing.lock().complete = complete;
+            self.copier.status.lock().complete = complete;
         }
-        let problem = mark_problem.or_else(|| progress.values().find_map(|user| user.problem.as_ref()));
+        let problem = token_problem.or_else(|| progress.values().find_map(|user| user.problem.as_ref()));
         self.copier.set_problem(problem.cloned());
     }
 

@@ -125,7 +125,7 @@ impl JobFiles {
     }
 
     /// Fails with `Unavailable` unless the depot has the workspace. If it has lost it, or has given it up when the job
-    /// ended, it asks the porter to send it again.
+    /// ended, it asks the sync agent to send it again.
     fn await_workspace(&mut self, job: &Job) -> Result<(), DepotError> {
         let is_named = job.spec.workspace.as_ref().is_some_and(|workspace| workspace.list.is_some());
         if !is_named {
@@ -141,7 +141,7 @@ impl JobFiles {
         Err(unavailable("the job's workspace is being sent to the depot again"))
     }
 
-    /// Asks the porter to send the job's image again, because the depot has lost it.
+    /// Asks the sync agent to send the job's image again, because the depot has lost it.
     pub fn request_image(&mut self, image: Digest) {
         self.activity.lost_copy =
             Some(DepotCopy { expected: image.0.to_vec(), is_image: true, ..DepotCopy::default() });
@@ -150,7 +150,7 @@ impl JobFiles {
     /// Makes a new copy of the workspace the job's base. Files of earlier runs that are not at home stay for a pull,
     /// except a saved training, from which the job resumes.
     pub(super) fn take_copy(&mut self, list: Digest) -> Result<(), DepotError> {
-        self.adopt_held()?;
+        self.adopt_pinned()?;
         let mut earlier = Vec::new();
         let mut training = FileList::default();
         if self.record.holds_files {

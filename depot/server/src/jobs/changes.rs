@@ -1,4 +1,4 @@
-//! Wakes the porters and pulls of one user when one of that user's jobs may have work for them.
+//! Wakes the sync agents and pulls of one user when one of that user's jobs may have work for them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ struct ChangeCounter {
     changed: Condvar,
 }
 
-/// Counts changes for each user, so that one job's output does not make everybody's porter look at all its jobs.
+/// Counts changes for each user, so that one job's output does not make everybody's sync agent look at all its jobs.
 #[derive(Default)]
 pub(super) struct UserChanges(Mutex<BTreeMap<u32, Arc<ChangeCounter>>>);
 
@@ -42,9 +42,9 @@ mod tests {
     fn a_change_wakes_only_its_own_user() {
         let changes = UserChanges::default();
         std::thread::scope(|scope| {
-            let porter = scope.spawn(|| changes.wait(1, 0, Duration::from_secs(120)));
+            let sync_agent = scope.spawn(|| changes.wait(1, 0, Duration::from_secs(120)));
             changes.notify(1);
-            assert_eq!(porter.join().unwrap(), 1);
+            assert_eq!(sync_agent.join().unwrap(), 1);
         });
         assert_eq!(changes.wait(2, 0, Duration::ZERO), 0);
     }

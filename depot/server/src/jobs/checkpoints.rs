@@ -12,7 +12,7 @@ use std::{
 };
 
 use gpun_core::{Digest, checkpoint::Checkpoint, job::Job};
-use gpun_depot::{attempt::HOLDS, error::DepotError};
+use gpun_depot::{attempt::PINS, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
     vault::{CHUNKS, LISTS, public_name},
@@ -27,7 +27,7 @@ use crate::{
 /// A checkpoint of which the depot has a later one.
 pub struct OlderCheckpoint {
     list: PathBuf,
-    /// The chunks and the hold that nothing else needs.
+    /// The chunks and the pin that nothing else needs.
     own_objects: HashMap<Digest, PathBuf>,
 }
 
@@ -70,7 +70,7 @@ impl JobFiles {
         let newest_time = fs::metadata(newest_list)?.modified()?;
         let mut own_objects = HashMap::new();
         visit_references(&list, |name| {
-            for path in [CHUNKS, HOLDS].map(|kind| self.objects_folder(kind).join(name.to_string())) {
+            for path in [CHUNKS, PINS].map(|kind| self.objects_folder(kind).join(name.to_string())) {
                 if fs::metadata(&path).and_then(|object| object.modified()).is_ok_and(|used| used < newest_time) {
                     own_objects.insert(name, path);
                 }
@@ -84,8 +84,8 @@ impl JobFiles {
 
     /// Returns the most that the removal of a checkpoint frees.
     pub fn bytes_of(&self, older: &OlderCheckpoint) -> u64 {
-        let has_hold = older.files().any(|path| path.starts_with(self.objects_folder(HOLDS)));
-        let held_bytes = if has_hold { bytes_below(&self.folder.join("files")) } else { 0 };
+        let has_pin = older.files().any(|path| path.starts_with(self.objects_folder(PINS)));
+        let held_bytes = if has_pin { bytes_below(&self.folder.join("files")) } else { 0 };
         older.files().map(|path| bytes_below(path)).fold(held_bytes, u64::saturating_add)
     }
 
@@ -97,7 +97,7 @@ impl JobFiles {
             ignore_not_found(fs::remove_file(path))?;
             self.store.quota.release(self.key.uid, bytes);
         }
-        self.collect_after_hold(context)
+        self.collect_after_pin(context)
     }
 }
 

@@ -31,7 +31,7 @@ use crate::{
     store::{entries, in_folder, name_of, read_list},
 };
 
-/// The conclusions from a job's lists. The plan is kept in memory, because a porter asks every second.
+/// The conclusions from a job's lists. The plan is kept in memory, because a sync agent asks every second.
 pub struct DeliveryPlan {
     /// A hash of all that the plan was computed from.
     inputs: blake3::Hash,
@@ -386,7 +386,7 @@ impl JobFiles {
         };
         removable.retain(|content| !kept.contains(content));
         if !self.record.is_released {
-            self.spare_held(&mut removable)?;
+            self.spare_pinned(&mut removable)?;
         }
         for content in removable {
             self.remove_contents(content)?;

@@ -1,4 +1,4 @@
-//! Hands a job's tasks to a porter or a pull, records what they have done, and decides when the job is over.
+//! Hands a job's tasks to a sync agent or a pull, records what they have done, and decides when the job is over.
 //!
 //! A job that has ended is completing until one of these holds, and its last lines are at home:
 //!
@@ -7,7 +7,7 @@
 //! | its results and output are at home | delivered | what was withheld waits for a pull |
 //! | its results are too large, or cannot be written for a minute | kept | they wait for a pull |
 //! | some have had no room in the depot for a minute, or never can | kept | they come when they fit |
-//! | its node or its porter has been away for `deliver_within_s` | kept | they come when it is back |
+//! | its node or its sync agent has been away for `deliver_within_s` | kept | they come when it is back |
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ use gpun_proto::pb::{
 };
 
 use super::{
-    JobContext, JobFiles, PorterProblem,
+    JobContext, JobFiles, SyncAgentProblem,
     contents::Garbage,
     record::{AttemptRecord, DeliveryRecord},
     successors::is_copy_due,
@@ -41,7 +41,7 @@ const PATIENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a pull waits for a node to begin sending. Nodes ask at least every 15 seconds.
 const NODE_ANSWER_WAIT: Duration = Duration::from_secs(30);
 
-/// The bounds on what porters report: how many lines a job keeps, and how many characters of each.
+/// The bounds on what sync agents report: how many lines a job keeps, and how many characters of each.
 const NOTES_MAX: usize = 120;
 const NOTE_MAX_CHARS: usize = 1000;
 
@@ -53,7 +53,7 @@ pub struct Claimant {
     pub version: ClientVersion,
 }
 
-/// The generation of the protocol that a porter, pull or node speaks. It follows from the kind of its request.
+/// The generation of the protocol that a sync agent, pull or node speaks. It follows from the kind of its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ClientVersion {
     /// The client knows only the tasks `Copy`, `Output` and `Files`, and deposits no snapshots.
@@ -70,7 +70,7 @@ pub enum Work {
     Nothing,
 }
 
-impl PorterProblem {
+impl SyncAgentProblem {
     /// Notes a failure, and keeps the time of the first one in the series.
     fn record(slot: &mut Option<Self>, text: &str) {
         let first = slot.take().map_or_else(Instant::now, |problem| problem.first);
@@ -95,7 +95,8 @@ impl JobContext<'_> {
 
     /// Returns how long a job stays completing while nothing advances.
     fn patience(&self) -> Duration {
-        // This stays below `deliver_within_s`, so that a porter's own problem is reported before the job is overdue.
+        // This stays below `deliver_within_s`, so that a sync agent's own problem is reported before the job is
+        // overdue.
         PATIENCE_MAX.min(Duration::from_secs(self.settings.deliver_within_s / 2))
     }
 }
@@ -188,7 +189,7 @@ impl JobFiles {
     fn output_tasks(&self, context: JobContext<'_>, claimant: Claimant) -> Result<Vec<DepotTask>, DepotError> {
         let is_backing_off =
             self.activity.output_problem.as_ref().is_some_and(|problem| problem.is_backing_off(context.patience()));
-        // While the job has not ended, only the porter writes its output.
+        // While the job has not ended, only the sync agent writes its output.
         let is_due = if claimant.is_pull { context.has_ended() } else { !is_backing_off };
         if !is_due {
             return Ok(Vec::new());
@@ -383,7 +384,7 @@ impl JobFiles {
         } else {
             return Ok(Some(DepotEvent::Delivered(job.id)));
         };
-        // This is reached at each of the porter's checks, and each piece of news costs an entry in the log.
+        // This is reached at each of the sync agent's checks, and each piece of news costs an entry in the log.
         let is_known =
             matches!(&job.undelivered, Some(Undelivered::Kept(_))) && self.activity.told_kept.as_ref() == Some(&why);
         self.activity.told_kept = Some(why.clone());
@@ -486,7 +487,7 @@ impl JobFiles {
             What::Send(copy) if !copy.data_folder.is_empty() => return self.folder_sent(context, &copy, &done),
             What::Copy(_) | What::Send(_) => return self.copy_done(context, &done),
             What::Output(_) if !done.problem.is_empty() => {
-                PorterProblem::record(&mut self.activity.output_problem, &done.problem);
+                SyncAgentProblem::record(&mut self.activity.output_problem, &done.problem);
             }
             What::Output(piece) => {
                 if !done.begun {
@@ -495,7 +496,7 @@ impl JobFiles {
                 self.piece_done(&piece, &done)?;
             }
             What::Files(_) | What::Delivery(_) if !done.problem.is_empty() => {
-                PorterProblem::record(&mut self.activity.files_problem, &done.problem);
+                SyncAgentProblem::record(&mut self.activity.files_problem, &done.problem);
                 if let Some(problem) =
                     self.activity.files_problem.take_if(|problem| problem.has_lasted(context.patience()))
                 {
@@ -503,7 +504,7 @@ impl JobFiles {
                     self.save()?;
                 }
             }
-            // A porter of version 20 reports the merge and the end of the task together.
+            // A sync agent of version 20 reports the merge and the end of the task together.
             What::Files(files) => {
                 let diversions = self.record.diversions.clone();
                 let merged = DepotMerged {
@@ -528,8 +529,8 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Handles the porter's answer to [`JobFiles::copy_task`]. The copy is the job's first, a refresh, or replaces a
-    /// lost one.
+    /// Handles the sync agent's answer to [`JobFiles::copy_task`]. The copy is the job's first, a refresh, or replaces
+    /// a lost one.
     fn copy_done(&mut self, context: JobContext<'_>, done: &DepotDone) -> Result<Option<DepotEvent>, DepotError> {
         let Some(job) = context.job else { return Ok(None) };
         let list: Option<Digest> = if done.problem.is_empty() { Some(name(&done.list)?) } else { None };

@@ -1,5 +1,5 @@
-//! Has the porter send again what a starting job needs and the depot has lost: a data folder, or a part of its image
-//! or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
+//! Has the sync agent send again what a starting job needs and the depot has lost: a data folder, or a part of its
+//! image or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
 //!
 //! The messages about lost results are here too. A node removes its files once the depot has confirmed them, and a
 //! depot that has lost that fact cannot tell whether the node still has them.
@@ -41,7 +41,8 @@ impl JobFiles {
         )
     }
 
-    /// Asks the porter for the folder to which the missing file `wanted` belongs. Returns false if it belongs to none.
+    /// Asks the sync agent for the folder to which the missing file `wanted` belongs. Returns false if it belongs to
+    /// none.
     pub fn request_lost(&mut self, job: &Job, wanted: Digest) -> bool {
         let Some(copy) = self.copy_with(job, wanted) else { return false };
         self.activity.lost_copy.get_or_insert(copy);
@@ -80,7 +81,7 @@ impl JobFiles {
         without_list
     }
 
-    /// Handles the porter's answer about a data folder. If that is not as it was submitted, the job is held.
+    /// Handles the sync agent's answer about a data folder. If that is not as it was submitted, the job is held.
     pub(super) fn folder_sent(
         &mut self,
         context: JobContext<'_>,
@@ -92,7 +93,7 @@ impl JobFiles {
         let Some(folder) = job.spec.data_folders().iter().find(|folder| folder.path == copy.data_folder) else {
             return Ok(None);
         };
-        // The path and the porter's words come last, because a long reason is cut.
+        // The path and the sync agent's words come last, because a long reason is cut.
         let lost = "the depot no longer has its data folder";
         let release = format!("`scontrol release {}`", self.label());
         let path = &folder.path;

@@ -1,16 +1,16 @@
 //! Tracks the output and files of sealed jobs until they are at home.
 //!
 //! A job's files pass through the depot in four steps. Each ends with a [record](record::JobRecord) on disk, so the
-//! node, the porter and the depot itself may be killed at any moment:
+//! node, the sync agent and the depot itself may be killed at any moment:
 //!
 //! 1. The node deposits a snapshot: lists of the job's files, and the contents that the depot lacks ([`snapshots`]).
-//! 2. The depot derives the list that the user's folder should become ([`target`]), and a porter merges to it
+//! 2. The depot derives the list that the user's folder should become ([`target`]), and a sync agent merges to it
 //!    ([`delivery`]).
 //! 3. Contents that are at home are removed, which makes room for what the node could not send yet ([`contents`]).
 //! 4. The job's last lines name what is not at home ([`status`]), and the leader hears that the job is over.
 //!
 //! A job's folder holds `note` (the record), `stream-0` and `stream-1` ([`output`]), `files/` (contents and lists) and
-//! `vault/` (checkpoints, and their [`holds`]).
+//! `vault/` (checkpoints, and their [`pins`]).
 
 mod attempts;
 mod changes;
@@ -18,9 +18,9 @@ mod checkpoints;
 mod contents;
 mod copied;
 mod delivery;
-mod holds;
 mod lost;
 mod output;
+mod pins;
 mod push;
 mod push_lists;
 mod record;
@@ -130,7 +130,7 @@ impl<'a> JobContext<'a> {
 }
 
 /// A task that keeps failing at home.
-struct PorterProblem {
+struct SyncAgentProblem {
     text: String,
     first: Instant,
     last: Instant,
@@ -139,7 +139,7 @@ struct PorterProblem {
 /// The part of a job's delivery state that is kept only in memory.
 #[derive(Default)]
 struct JobActivity {
-    /// A porter or a pull has the job's tasks.
+    /// A sync agent or a pull has the job's tasks.
     is_claimed: bool,
     /// How many connections are sending a snapshot.
     open_uploads: u32,
@@ -149,12 +149,13 @@ struct JobActivity {
     wants_restore: bool,
     /// The time since which the next attempt has been waiting for the files of the one before.
     awaits_earlier: Option<Instant>,
-    /// A workspace, image or data folder that the depot no longer has. A node waits until the porter has sent it again.
+    /// A workspace, image or data folder that the depot no longer has. A node waits until the sync agent has sent it
+    /// again.
     lost_copy: Option<DepotCopy>,
     refresh: Option<RefreshRequest>,
     push: Option<PushRequest>,
-    output_problem: Option<PorterProblem>,
-    files_problem: Option<PorterProblem>,
+    output_problem: Option<SyncAgentProblem>,
+    files_problem: Option<SyncAgentProblem>,
     /// When a snapshot or a delivery last brought something new.
     last_progress: Option<Instant>,
     /// The last reason that the leader was given for files that wait.
@@ -305,7 +306,7 @@ impl JobTable {
         })
     }
 
-    /// Reads the records that are in memory again, because the folder has been lost or another keeper has used it.
+    /// Reads the records that are in memory again, because the folder has been lost or another primary has used it.
     pub fn reread_records(&self) -> io::Result<()> {
         let slots: Vec<_> = self.loaded.lock().values().cloned().collect();
         for slot in slots {
@@ -324,7 +325,7 @@ impl JobTable {
         keys
     }
 
-    /// Wakes a user's porters and pulls that wait.
+    /// Wakes a user's sync agents and pulls that wait.
     pub fn notify(&self, uid: u32) {
         self.changes.notify(uid);
     }

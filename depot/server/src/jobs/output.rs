@@ -1,4 +1,4 @@
-//! Stores a job's output, and hands it to the porter piece by piece.
+//! Stores a job's output, and hands it to the sync agent piece by piece.
 //!
 //! Streams 0 and 1 are the job's output and errors, in files that mirror the node's. Stream 2 is the depot's own *last
 //! lines*, which tell the user about the job's files. It is kept in the record, and is appended to the job's errors at
@@ -212,10 +212,10 @@ impl JobFiles {
         Ok(pieces)
     }
 
-    /// Returns the next undelivered bytes of a stream. A piece that a porter has begun is repeated with the same
+    /// Returns the next undelivered bytes of a stream. A piece that a sync agent has begun is repeated with the same
     /// length.
     fn next_piece(&self, number: usize, stream: &StreamRecord) -> io::Result<DepotOutput> {
-        // The porter compares a repeated piece with the file, in which others may have appended behind it.
+        // The sync agent compares a repeated piece with the file, in which others may have appended behind it.
         let longest = if stream.tried_at.is_some() { stream.tried.min(PIECE_BYTES) } else { PIECE_BYTES };
         let length = self.stream_length(number).saturating_sub(stream.delivered).min(longest) as usize;
         let bytes = if number == LAST_LINES_STREAM {
@@ -236,8 +236,8 @@ impl JobFiles {
         })
     }
 
-    /// Records a porter's report on a piece. With `done.begun`, the porter has written nothing yet and only announces
-    /// where it will append.
+    /// Records a sync agent's report on a piece. With `done.begun`, the sync agent has written nothing yet and only
+    /// announces where it will append.
     pub(super) fn piece_done(&mut self, piece: &DepotOutput, done: &DepotDone) -> io::Result<()> {
         let number = piece.stream as usize;
         // An earlier attempt's piece has been cut off again, unless it was appended.

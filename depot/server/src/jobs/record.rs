@@ -203,7 +203,7 @@ pub struct DeliveryRecord {
     /// The list that the folder is being merged to.
     #[prost(bytes = "vec", tag = "1")]
     pub target: Vec<u8>,
-    /// The files are on disk at home, and the porter has still to remove its journal.
+    /// The files are on disk at home, and the sync agent has still to remove its journal.
     #[prost(bool, tag = "2")]
     pub is_merged: bool,
     /// The job runs, and its files come home at an interval, so the next delivery replaces these without a copy.

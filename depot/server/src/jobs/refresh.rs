@@ -1,9 +1,9 @@
 //! Brings changes at home, such as corrected code, into a job that its user has requeued.
 //!
-//! The porter sends a new copy of the workspace. A path that the job has not touched since it was sent or pulled takes
-//! its entry from that copy, in all of the job's lists at once. The job then seems to have been sent that version, so
-//! no later merge undoes the change. All other paths stay as the job has left them, because a program that requeues
-//! itself continues from them.
+//! The sync agent sends a new copy of the workspace. A path that the job has not touched since it was sent or pulled
+//! takes its entry from that copy, in all of the job's lists at once. The job then seems to have been sent that
+//! version, so no later merge undoes the change. All other paths stay as the job has left them, because a program that
+//! requeues itself continues from them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -23,8 +23,8 @@ use prost::Message;
 use super::{JobFiles, record::JobRecord, status::first_and_more};
 use crate::{returned, store::read_list};
 
-/// How long an attempt waits until a porter begins to send the copy.
-const PORTER_WAIT: Duration = Duration::from_secs(60);
+/// How long an attempt waits until a sync agent begins to send the copy.
+const SYNC_AGENT_WAIT: Duration = Duration::from_secs(60);
 
 /// How long an attempt waits for the copy in all. Its node stops waiting after ten minutes.
 const SENDING_WAIT: Duration = Duration::from_secs(420);
@@ -36,7 +36,7 @@ const NAMED_MAX: usize = 50;
 pub(super) struct RefreshRequest {
     attempt: Attempt,
     since: Instant,
-    /// The copy, or why the porter cannot send it.
+    /// The copy, or why the sync agent cannot send it.
     answer: Option<Result<HomeCopy, String>>,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct RefreshRequest {
 #[derive(Clone, Copy)]
 struct HomeCopy {
     list: Digest,
-    /// The porter has left out files that it should have sent, such as earlier results without room in the quota.
+    /// The sync agent has left out files that it should have sent, such as earlier results without room in the quota.
     has_gaps: bool,
 }
 
@@ -59,14 +59,14 @@ struct HomeChanges {
 }
 
 impl JobFiles {
-    /// Returns true while the job's present attempt waits for the porter to send a new copy.
+    /// Returns true while the job's present attempt waits for the sync agent to send a new copy.
     pub(super) fn awaits_refresh(&self, job: &Job) -> bool {
         let request = self.activity.refresh.as_ref();
         job.holds_resources()
             && request.is_some_and(|request| request.attempt == job.attempt && request.answer.is_none())
     }
 
-    /// Records the porter's answer: the list of the copy, or why it cannot be sent.
+    /// Records the sync agent's answer: the list of the copy, or why it cannot be sent.
     pub(super) fn refresh_sent(&mut self, answer: Result<Digest, String>, has_gaps: bool) {
         if let Some(request) = &mut self.activity.refresh {
             request.answer = Some(answer.map(|list| HomeCopy { list, has_gaps }));
@@ -125,7 +125,7 @@ impl JobFiles {
         if let Some(answer) = request.answer {
             return Ok(answer);
         }
-        let longest = if self.activity.is_claimed { SENDING_WAIT } else { PORTER_WAIT };
+        let longest = if self.activity.is_claimed { SENDING_WAIT } else { SYNC_AGENT_WAIT };
         if request.since.elapsed() > longest {
             return Ok(Err("this machine did not send them in time".to_owned()));
         }

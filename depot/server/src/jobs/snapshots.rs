@@ -3,7 +3,7 @@
 //! A deposit is a *round* of three requests. The node asks whether the snapshot is wanted ([`JobFiles::admit`]). It
 //! sends the lists, and learns which contents the depot lacks ([`JobFiles::needs`]). It sends those that fit into the
 //! quota, and then the snapshot itself ([`JobFiles::deposit`]). Files without room stay on the node and are recorded as
-//! *unsent*. A later round brings them, once the porter has made room.
+//! *unsent*. A later round brings them, once the sync agent has made room.
 //!
 //! The node may belong to another lab. Its lists, sizes and texts are checked or cut before they are used.
 

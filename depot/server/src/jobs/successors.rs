@@ -52,7 +52,7 @@ impl JobFiles {
         Ok(returned::remember(&self.store, self.key.uid, Path::new(self.record.workspace()), &written, &deleted)?)
     }
 
-    /// Keeps the porter's lines on the files that a copy of the workspace lacks, for the job's last lines.
+    /// Keeps the sync agent's lines on the files that a copy of the workspace lacks, for the job's last lines.
     pub(super) fn note_gaps_of_copy(&mut self, done: &DepotDone) -> Result<(), DepotError> {
         if done.notes.is_empty() {
             return Ok(());

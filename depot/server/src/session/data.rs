@@ -195,7 +195,7 @@ fn contents_of_data(store: &BlobStore, job: &Job) -> HashSet<Digest> {
     let mut contents = HashSet::new();
     for folder in job.spec.distinct_data_folders() {
         let path = store.file(job.owner.uid, folder.list);
-        // The contents of a list that the copy lacks too count as missing, and the porter is asked for them.
+        // The contents of a list that the copy lacks too count as missing, and the sync agent is asked for them.
         let _ = store.recall_lost(&path);
         let _ = visit_list(&path, |name| {
             if contents.len() < most {

@@ -16,8 +16,8 @@ impl Session<'_> {
         if matches!(ask, Ask::CopyState(_) | Ask::HandOver(_)) { Ok(()) } else { self.depot.check_open() }
     }
 
-    /// Returns the refusal of a file that the depot lacks. A starting job's node is told to wait if the porter can send
-    /// the file again.
+    /// Returns the refusal of a file that the depot lacks. A starting job's node is told to wait if the sync agent can
+    /// send the file again.
     pub(super) fn explain_missing(&self, name: Digest) -> DepotError {
         let Ok(job) = self.running_sealed(&self.depot.cluster.state()) else { return missing() };
         if job.run.as_ref().is_some_and(|run| run.launched.is_some()) {
@@ -67,8 +67,8 @@ impl Session<'_> {
 
     /// Completes the copy before the controller with this number is removed, if that is this one.
     pub(super) fn hand_over(&self, controller: u64) -> DepotCopyState {
-        let is_keeper = controller == self.depot.cluster.own_number();
-        let is_handed_over = is_keeper && self.depot.copier.as_ref().is_some_and(|copier| copier.hand_over());
+        let is_primary = controller == self.depot.cluster.own_number();
+        let is_handed_over = is_primary && self.depot.copier.as_ref().is_some_and(|copier| copier.hand_over());
         DepotCopyState { is_handed_over, ..self.copy_state() }
     }
 }

@@ -49,7 +49,7 @@ use super::{
     traffic::MeteredStream,
 };
 
-/// How long a client may be silent. A porter is silent while it merges, and a node while it hashes.
+/// How long a client may be silent. A sync agent is silent while it merges, and a node while it hashes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How often a request that waits looks at the cluster's state.
@@ -134,7 +134,7 @@ struct Session<'a> {
     image_blobs: HashSet<Digest>,
     /// The folder whose latest list was last asked for.
     folder: Option<PathBuf>,
-    /// The jobs whose tasks this porter has.
+    /// The jobs whose tasks this sync agent has.
     claimed: Vec<JobKey>,
     /// This session's entry in [`Depot::uploads`].
     upload: Option<FolderUpload>,
@@ -275,7 +275,7 @@ impl<'a> Session<'a> {
             Ask::Attempt(attempt) => Reply::with_message(&self.open_deposit(attempt)?),
             Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),
             Ask::Deposit(snapshot) => self.deposit(&snapshot)?.into(),
-            Ask::Held(hold) => Reply::with_message(&self.check_hold(name(&hold)?)?),
+            Ask::Held(pin) => Reply::with_message(&self.check_pin(name(&pin)?)?),
             Ask::Unchanged(_) => self.deposit_nothing()?.into(),
             Ask::Push(push) => Reply::with_message(&self.push(push)?),
             Ask::TakePush(_) => Reply::with_message(&self.take_push()?),

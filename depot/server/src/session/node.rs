@@ -152,8 +152,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Lets the node fetch an image. If the depot has lost the job's own image, it asks the porter or the registry for
-    /// it again, and the node must retry.
+    /// Lets the node fetch an image. If the depot has lost the job's own image, it asks the sync agent or the registry
+    /// for it again, and the node must retry.
     pub(super) fn open_image(&mut self, digest: Digest) -> Result<(), DepotError> {
         let job = self.reader_of_image(&self.depot.cluster.state(), digest)?;
         match job.spec.image.as_ref().filter(|image| image.digest == digest) {
@@ -167,7 +167,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Checks that the depot has an image file that the user has sent. If not, it asks the porter for it.
+    /// Checks that the depot has an image file that the user has sent. If not, it asks the sync agent for it.
     fn await_sent_image(&self, job: &Job, image: Digest) -> Result<(), DepotError> {
         if self.depot.store.has_or_recalls(&self.depot.store.file(job.owner.uid, image)) {
             return Ok(());
@@ -253,7 +253,7 @@ impl Session<'_> {
             files.begin(context, &job, &AttemptStart { lengths, promises_snapshot })?;
             Ok(reply(files))
         });
-        // The porter is woken after a failure too, because the attempt may be waiting for it to send the workspace.
+        // The sync agent is woken after a failure too, because the attempt may be waiting for it to send the workspace.
         self.depot.jobs.notify(job.owner.uid);
         begun
     }

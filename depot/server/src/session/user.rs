@@ -1,4 +1,4 @@
-//! Handles the requests of users: images, the folders that they send, and the work of their porters and pulls.
+//! Handles the requests of users: images, the folders that they send, and the work of their sync agents and pulls.
 
 use std::{
     fs,
@@ -129,7 +129,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Lets other porters and pulls take the tasks of the jobs that this connection has claimed.
+    /// Lets other sync agents and pulls take the tasks of the jobs that this connection has claimed.
     pub(super) fn release_claims(&mut self) {
         for key in std::mem::take(&mut self.claimed) {
             let _ = self.depot.jobs.with(key, |files| {
@@ -178,19 +178,19 @@ impl Session<'_> {
         Ok(Vec::new())
     }
 
-    /// Waits for tasks for the caller's porter on `node`. The answer has none if none arose in time.
+    /// Waits for tasks for the caller's sync agent on `node`. The answer has none if none arose in time.
     pub(super) fn claim(&mut self, node: &str, version: ClientVersion) -> Result<DepotAnswer, DepotError> {
         self.release_claims();
         let claimant = Claimant { is_pull: false, version };
         let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
-            let tasks = session.take_porter_tasks(state, node, claimant)?;
+            let tasks = session.take_sync_agent_tasks(state, node, claimant)?;
             Ok((!tasks.is_empty()).then_some(tasks))
         })?;
         Ok(with_tasks(tasks.unwrap_or_default()))
     }
 
-    /// Claims the tasks of all of the caller's jobs whose porter is on `node`, as far as they fit into one answer.
-    fn take_porter_tasks(
+    /// Claims the tasks of all of the caller's jobs whose sync agent is on `node`, as far as they fit into one answer.
+    fn take_sync_agent_tasks(
         &mut self,
         state: &State,
         node: &str,
@@ -215,14 +215,14 @@ impl Session<'_> {
         Ok(tasks)
     }
 
-    /// Records a porter's report that a delivery is on disk at home.
+    /// Records a sync agent's report that a delivery is on disk at home.
     pub(super) fn merged(&mut self, merged: DepotMerged) -> Result<(), DepotError> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, merged.job_id)?;
         self.with_job(&state, key, |files, context| files.merged(context, merged))
     }
 
-    /// Records a porter's report on a task, and tells the leader if the job is affected.
+    /// Records a sync agent's report on a task, and tells the leader if the job is affected.
     pub(super) fn done(&mut self, mut done: DepotDone) -> Result<(), DepotError> {
         let Some(DepotTask { job_id, what: Some(what), .. }) = done.task.take() else {
             return Err(DepotError::Invalid("the report names no task".to_owned()));

@@ -1,5 +1,5 @@
 //! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them,
-//! except for the names at the beginning of each list, and for the holds, which name the contents that it must keep.
+//! except for the names at the beginning of each list, and for the pins, which name the contents that it must keep.
 
 use std::{
     fs::{self, File},
@@ -9,7 +9,7 @@ use std::{
 };
 
 use gpun_core::{Digest, State, job::Job};
-use gpun_depot::{attempt::HOLDS, client::name, error::DepotError};
+use gpun_depot::{attempt::PINS, client::name, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
     pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},
@@ -85,7 +85,7 @@ impl Session<'_> {
                 files.extend(paths_in(&kind_folder)?);
             }
             let job = self.running_sealed(&self.depot.cluster.state())?;
-            files.extend(self.depot.jobs.with_job(&job, |job_files| job_files.held_files())?);
+            files.extend(self.depot.jobs.with_job(&job, |job_files| job_files.pinned_files())?);
         }
         self.depot.store.flush_apart(&files)?;
         // The depot may have moved meanwhile, and must then not confirm the checkpoint.
@@ -98,17 +98,17 @@ impl Session<'_> {
         let bytes = bytes_below(&path);
         ignore_not_found(fs::remove_file(path))?;
         self.depot.store.quota.release(key.uid, bytes);
-        if object.kind == HOLDS {
-            self.with_job(&self.depot.cluster.state(), key, |files, context| files.collect_after_hold(context))?;
+        if object.kind == PINS {
+            self.with_job(&self.depot.cluster.state(), key, |files, context| files.collect_after_pin(context))?;
         }
         Ok(())
     }
 
-    /// Says which contents of one of its holds the connection's job cannot fetch.
-    pub(super) fn check_hold(&self, hold: Digest) -> Result<DepotHeld, DepotError> {
+    /// Says which contents of one of its pins the connection's job cannot fetch.
+    pub(super) fn check_pin(&self, pin: Digest) -> Result<DepotHeld, DepotError> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
-        let lacking = self.depot.jobs.with_job(&job, |files| files.lacking_in_hold(hold))?;
+        let lacking = self.depot.jobs.with_job(&job, |files| files.lacking_in_pin(pin))?;
         Ok(DepotHeld {
             lacking: lacking.into_iter().flat_map(|content| content.0).collect(),
             has_earlier_nodes: may_go_to_earlier_node(&state, &job),

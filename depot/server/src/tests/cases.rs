@@ -22,8 +22,8 @@ use gpun_depot::{
     error::DepotError,
     list,
     merge::Home,
-    porter::PullScope,
     send,
+    sync_agent::PullScope,
 };
 use gpun_proto::pb::{DepotBegin, DepotDone, DepotDue, DepotOccasion, depot_ask::Ask, depot_task::What};
 
@@ -48,7 +48,7 @@ pub(super) fn finish(world: &World, attempt: &SealedAttempt) {
 
 /// Runs the next job, which adds a letter to `checkpoints/last.pt`.
 fn run_next_epoch(world: &World) {
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     let attempt = world.start();
     let workspace = &attempt.files.workspace;
     assert!(!workspace.join("checkpoints/mine.pt").exists());
@@ -192,7 +192,7 @@ fn the_files_of_a_checkpoint_come_home_and_those_of_the_lost_machine_can_be_pull
 
     // The node is lost with a file that is newer than the checkpoint.
     world.apply(Command::NodeLost { node: world.job(job).run.unwrap().allocs[0].node });
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     assert_eq!((world.job(job).state, world.job(job).is_settled()), (JobState::NodeFail, true));
     assert_eq!(read(&world.workspace(), "e1.pt"), "1");
     assert!(world.output().contains("the last files of attempt 1 are still on lab"), "{}", world.output());
@@ -240,7 +240,7 @@ fn results_that_a_restart_may_have_torn_wait_for_a_pull() {
     // The node has restarted before the files were synced to its disk.
     world.with_depot(|| {
         attempt.deposit(DepotOccasion::EndedUnsynced).unwrap();
-        world.run_porter().unwrap();
+        world.run_sync_agent().unwrap();
     });
     assert!(!world.job(job).is_settled() && world.output().contains("lab restarted"), "{}", world.output());
 
@@ -262,14 +262,14 @@ fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
     // The folder is unchanged, so the waiting job gets it again.
     world.place();
     let second = world.attempt(waiting, 1);
-    start_with_help_of_porter(&world, &second);
+    start_with_help_of_sync_agent(&world, &second);
     assert_eq!(read(&second.files.workspace, "raw"), "data");
 
     // The depot is lost again. The results of the first job still come home from its node.
     let changed = world.submit(JobSpec::default());
     fs::remove_dir_all(world.path("depot")).unwrap();
     world.end(&attempt, EndKind::Exited);
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     assert!(world.job(running).is_returning(), "an empty depot does not count as delivered");
     world.deliver(&attempt);
     assert_eq!([read(&world.workspace(), "moved"), read(&world.workspace(), "raw")], ["data", ""]);
@@ -281,7 +281,7 @@ fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
     let third = world.attempt(changed, 1);
     world.with_depot(|| {
         if third.start(own_ids()).is_err() {
-            world.run_porter().unwrap();
+            world.run_sync_agent().unwrap();
         }
     });
     world.end(&third, EndKind::Ordered);
@@ -289,7 +289,7 @@ fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
     let held = world.job(changed);
     assert!(held.hold == Hold::User && held.reason_text.unwrap().contains("has changed since the job was submitted"));
     world.act(Act::Release(JobRef { job: changed, tasks: None, component: None }));
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     assert_eq!(read(&world.start().files.workspace, "moved"), "data");
 }
 
@@ -310,7 +310,7 @@ pub(super) fn print_and_deliver(world: &World, attempt: &SealedAttempt, text: &s
     fs::write(stream, fs::read_to_string(stream).unwrap_or_default() + text).unwrap();
     world.with_depot(|| {
         attempt.open_output().unwrap().send().unwrap();
-        world.run_porter().unwrap();
+        world.run_sync_agent().unwrap();
     });
 }
 
@@ -414,11 +414,11 @@ fn a_requeued_job_gets_what_was_done_to_its_pulled_files() {
     assert_eq!(paths.map(|path| read(&home, path)), ["", "job", "new", "old", "job", "mine"]);
 }
 
-/// Fetches the files of an attempt that can start only after the porter has sent the user's folder.
-fn start_with_help_of_porter(world: &World, attempt: &SealedAttempt) {
+/// Fetches the files of an attempt that can start only after the sync agent has sent the user's folder.
+fn start_with_help_of_sync_agent(world: &World, attempt: &SealedAttempt) {
     world.with_depot(|| {
         assert!(matches!(attempt.start(own_ids()), Err(DepotError::Unavailable(_))));
-        world.run_porter().unwrap();
+        world.run_sync_agent().unwrap();
         attempt.start(own_ids()).unwrap();
     });
 }
@@ -427,7 +427,7 @@ fn start_with_help_of_porter(world: &World, attempt: &SealedAttempt) {
 pub(super) fn start_after_requeue(world: &World, job: JobId) -> SealedAttempt {
     world.place();
     let attempt = world.attempt(job, world.job(job).attempt.0);
-    start_with_help_of_porter(world, &attempt);
+    start_with_help_of_sync_agent(world, &attempt);
     world.report_launch(&attempt);
     attempt
 }
@@ -503,8 +503,8 @@ fn a_full_quota_takes_the_copies_of_ended_jobs_and_not_those_of_waiting_ones() {
     assert_eq!(fs::read(world.start().files.workspace.join("input")).unwrap(), vec![2; 100_000]);
 }
 
-/// Does the tasks of a porter of version 20.
-fn run_old_porter(world: &World) -> std::io::Result<()> {
+/// Does the tasks of a sync agent of version 20.
+fn run_old_sync_agent(world: &World) -> std::io::Result<()> {
     let mut depot = Client::connect(&world.socket())?;
     while let Some(task) = depot.ask(Ask::Due(DepotDue { node: "home".into(), pull: 0 }))?.tasks.pop() {
         let mut done = DepotDone::default();
@@ -524,7 +524,7 @@ fn run_old_porter(world: &World) -> std::io::Result<()> {
 }
 
 #[test]
-fn a_node_a_porter_and_a_record_of_version_20_still_work() {
+fn a_node_a_sync_agent_and_a_record_of_version_20_still_work() {
     for has_old_record in [false, true] {
         let (_temp, world) = World::create();
         write(&world.workspace(), "input", "old");
@@ -549,9 +549,9 @@ fn a_node_a_porter_and_a_record_of_version_20_still_work() {
             // This record names attempt 1, two streams without files at home, and the list of results.
             let record = [&b"\x08\x01\x12\x00\x12\x00\x1a\x20"[..], &results.unwrap()].concat();
             fs::write(JobKey::of(&world.job(job)).folder(&world.open_depot().store).join("note"), record).unwrap();
-            world.with_depot(|| world.run_porter()).unwrap();
+            world.with_depot(|| world.run_sync_agent()).unwrap();
         } else {
-            world.with_depot(|| run_old_porter(&world)).unwrap();
+            world.with_depot(|| run_old_sync_agent(&world)).unwrap();
         }
         assert_eq!([read(&world.workspace(), "input"), read(&world.workspace(), "result")], ["old", "new"]);
         assert!(world.state().job(job).unwrap().is_settled());

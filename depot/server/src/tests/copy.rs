@@ -10,7 +10,7 @@ use std::{
 use gpun_core::{
     Digest, JobId,
     command::{Act, EndKind},
-    depot::{DepotEvent, DepotKeeper, Undelivered},
+    depot::{DepotEvent, DepotPrimary, Undelivered},
     spec::JobSpec,
 };
 use gpun_depot::{
@@ -28,25 +28,25 @@ use crate::{
     settings::Settings,
 };
 
-const FIRST_KEEPER: DepotKeeper = DepotKeeper { controller: 1, term: 1, previous_term: 0, cluster: 7 };
+const FIRST_PRIMARY: DepotPrimary = DepotPrimary { controller: 1, term: 1, previous_term: 0, cluster: 7 };
 
-/// Runs `act` with a depot that has a copy in the folder `copy`, and a lease as the cluster's first keeper.
-fn as_keeper<T>(world: &World, act: impl FnOnce(&Depot, &Copier) -> T) -> T {
-    world.act(Act::Depot(DepotEvent::Keeper(FIRST_KEEPER)));
+/// Runs `act` with a depot that has a copy in the folder `copy`, and a lease as the cluster's first primary.
+fn as_primary<T>(world: &World, act: impl FnOnce(&Depot, &Copier) -> T) -> T {
+    world.act(Act::Depot(DepotEvent::Keeper(FIRST_PRIMARY)));
     let settings = Settings { copy: Some(world.path("copy").to_string_lossy().into_owned()), ..Settings::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let entered = runtime.enter();
     let depot = Depot::with_link(Box::new(world.clone()), world.path("depot"), settings, 0);
     drop(entered);
     let copier = depot.copier.as_ref().unwrap();
-    copier.grant_lease(FIRST_KEEPER.term, Instant::now() + Duration::from_secs(3600));
+    copier.grant_lease(FIRST_PRIMARY.term, Instant::now() + Duration::from_secs(3600));
     act(&depot, copier)
 }
 
 /// Fetches what the depot lacks, copies what is new, and then prunes this many times.
 fn synchronise(world: &World, prunings: usize) {
-    as_keeper(world, |depot, copier| -> io::Result<()> {
-        let session = copier.open(depot, FIRST_KEEPER)?;
+    as_primary(world, |depot, copier| -> io::Result<()> {
+        let session = copier.open(depot, FIRST_PRIMARY)?;
         let mut memory = UserMemory::new(0);
         assert!(session.copy_user(&mut memory)?);
         for _ in 0..prunings {
@@ -59,8 +59,8 @@ fn synchronise(world: &World, prunings: usize) {
 
 /// Runs `act` while a depot serves that has read its copy, or has tried to.
 fn with_copied_depot<T>(world: &World, act: impl FnOnce() -> T) -> T {
-    as_keeper(world, |depot, copier| {
-        let _session = copier.open(depot, FIRST_KEEPER);
+    as_primary(world, |depot, copier| {
+        let _session = copier.open(depot, FIRST_PRIMARY);
         world.while_serving(depot, None, act)
     })
 }
@@ -84,7 +84,7 @@ fn end_in_depot(world: &World, attempt: &SealedAttempt) {
 }
 
 fn assert_comes_home(world: &World, job: JobId) {
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     assert_eq!(fs::read_to_string(world.workspace().join("result")).unwrap(), "learned");
     assert!(world.output().starts_with("output\n") && world.job(job).is_settled(), "{}", world.output());
 }
@@ -107,7 +107,7 @@ fn results_that_wait_come_from_the_copy_into_an_empty_an_outdated_and_a_damaged_
             fs::rename(world.path("old"), world.path("depot")).unwrap();
         }
         if case == "damaged" {
-            // The marks still agree, so it is the pruning that notices the loss.
+            // The fencing tokens still agree, so it is the pruning that notices the loss.
             synchronise(&world, 1);
         }
         synchronise(&world, 2);
@@ -120,8 +120,8 @@ fn a_users_folders_are_read_only_after_a_write() {
     let (_temp, world) = World::create();
     world.submit(JobSpec::default());
     let attempt = world.start();
-    as_keeper(&world, |depot, copier| {
-        let session = copier.open(depot, FIRST_KEEPER).unwrap();
+    as_primary(&world, |depot, copier| {
+        let session = copier.open(depot, FIRST_PRIMARY).unwrap();
         let mut user = QueuedUser::new(0);
         let mut files_after_visit = || {
             session.visit(&mut user).unwrap();
@@ -152,7 +152,7 @@ fn a_depot_that_is_ahead_of_its_copy_keeps_its_record() {
 }
 
 #[test]
-fn what_a_copy_that_lags_lacks_comes_from_the_node_and_the_porter() {
+fn what_a_copy_that_lags_lacks_comes_from_the_node_and_the_sync_agent() {
     let (_temp, world) = World::create();
     write(&world.workspace(), "raw", "data");
     let running = world.submit(JobSpec::default());
@@ -168,7 +168,7 @@ fn what_a_copy_that_lags_lacks_comes_from_the_node_and_the_porter() {
     world.place();
     world.with_depot(|| {
         assert!(matches!(fetch(&world, waiting, raw), Err(DepotError::Unavailable(_))));
-        world.run_porter().unwrap();
+        world.run_sync_agent().unwrap();
         fetch(&world, waiting, raw).unwrap();
     });
 
@@ -206,7 +206,7 @@ fn results_that_a_running_depot_loses_stay_in_the_copy_and_are_read_there() {
     synchronise(&world, 0);
     fs::remove_dir_all(job_folder(&world, job).join("files")).unwrap();
     synchronise(&world, 2);
-    with_copied_depot(&world, || world.run_porter()).unwrap();
+    with_copied_depot(&world, || world.run_sync_agent()).unwrap();
     assert_comes_home(&world, job);
 }
 
@@ -226,14 +226,14 @@ fn a_waiting_job_gets_lost_files_from_the_copy_and_waits_while_that_is_unreadabl
 
     let mut object = DepotObject { kind: "chunks".to_owned(), name: raw.0.to_vec(), ..DepotObject::default() };
     object.set_act(ObjectAct::Get);
-    let mark = fs::read(world.path("copy/users/mark")).unwrap();
+    let token = fs::read(world.path("copy/users/mark")).unwrap();
     write(&world.path("copy"), "users/mark", "damaged");
     with_copied_depot(&world, || {
         let answer = Client::for_job(&world.socket(), job.0, 1).unwrap().ask(Ask::Object(object.clone()));
         assert!(matches!(answer.map_err(DepotError::from), Err(DepotError::Unavailable(_))));
     });
 
-    write(&world.path("copy"), "users/mark", mark);
+    write(&world.path("copy"), "users/mark", token);
     with_copied_depot(&world, || {
         fetch(&world, job, raw).unwrap();
         let answer = Client::for_job(&world.socket(), job.0, 1).unwrap().ask(Ask::Object(object));
@@ -248,8 +248,8 @@ fn an_empty_record_in_place_of_a_lost_one_does_not_replace_the_copys() {
     end_in_depot(&world, &world.start());
     synchronise(&world, 0);
     write(&job_folder(&world, job), "note", "");
-    as_keeper(&world, |depot, copier| {
-        let session = copier.open(depot, FIRST_KEEPER).unwrap();
+    as_primary(&world, |depot, copier| {
+        let session = copier.open(depot, FIRST_PRIMARY).unwrap();
         assert!(session.copy_user(&mut UserMemory::new(0)).is_err());
     });
     synchronise(&world, 0);
@@ -269,7 +269,7 @@ fn results_that_only_the_lost_depot_had_are_reported_as_lost() {
             synchronise(&world, 0);
         }
         world.open_depot().tell_leader(&world.state());
-        world.with_depot(|| world.run_porter()).unwrap();
+        world.with_depot(|| world.run_sync_agent()).unwrap();
         let undelivered = world.job(job).undelivered;
         let is_told = matches!(&undelivered, Some(Undelivered::Kept(why)) if why.contains("lost with the depot"));
         assert!(is_told, "{undelivered:?}");
@@ -277,17 +277,17 @@ fn results_that_only_the_lost_depot_had_are_reported_as_lost() {
 }
 
 #[test]
-fn a_keeper_serves_and_copies_only_while_it_has_its_lease_its_term_and_its_folder() {
+fn a_primary_serves_and_copies_only_while_it_has_its_lease_its_term_and_its_folder() {
     for case in ["lease", "term", "folder"] {
         let (_temp, world) = World::create();
         world.submit(JobSpec::default());
-        as_keeper(&world, |depot, copier| {
+        as_primary(&world, |depot, copier| {
             assert!(depot.check_open().is_err(), "it has not read the copy");
-            let session = copier.open(depot, FIRST_KEEPER).unwrap();
+            let session = copier.open(depot, FIRST_PRIMARY).unwrap();
             depot.check_open().unwrap();
-            let next = DepotKeeper { controller: 2, term: 2, previous_term: 1, ..FIRST_KEEPER };
+            let next = DepotPrimary { controller: 2, term: 2, previous_term: 1, ..FIRST_PRIMARY };
             match case {
-                "lease" => copier.grant_lease(FIRST_KEEPER.term, Instant::now()),
+                "lease" => copier.grant_lease(FIRST_PRIMARY.term, Instant::now()),
                 "term" => world.tell(&DepotEvent::Keeper(next)).unwrap(),
                 _ => fs::remove_file(world.path("depot/users/mark")).unwrap(),
             }
@@ -301,12 +301,12 @@ fn a_keeper_serves_and_copies_only_while_it_has_its_lease_its_term_and_its_folde
 #[test]
 fn another_clusters_copy_is_left_alone_and_holds_up_nothing() {
     let (_temp, world) = World::create();
-    let mark = r#"{"cluster":8,"term":1,"random":1}"#;
-    write(&world.path("copy"), "users/mark", mark);
-    as_keeper(&world, |depot, copier| {
-        let error = copier.open(depot, FIRST_KEEPER).err().unwrap();
+    let token = r#"{"cluster":8,"term":1,"random":1}"#;
+    write(&world.path("copy"), "users/mark", token);
+    as_primary(&world, |depot, copier| {
+        let error = copier.open(depot, FIRST_PRIMARY).err().unwrap();
         assert!(error.to_string().contains("belongs to another cluster"), "{error}");
         depot.check_open().unwrap();
     });
-    assert_eq!(fs::read_to_string(world.path("copy/users/mark")).unwrap(), mark);
+    assert_eq!(fs::read_to_string(world.path("copy/users/mark")).unwrap(), token);
 }

@@ -277,7 +277,7 @@ fn a_full_disk_takes_the_caches_and_nothing_that_a_job_needs_or_has_made() {
     assert!(depot.store.disk.describe().unwrap().is_full);
     assert_eq!(["needed", "second", "unused"].map(|text| stored(&world, text).exists()), [true, true, false]);
     assert!(depot.quota_holders(0).contains(&format!("job {held} (")));
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     assert_eq!(fs::read_to_string(world.workspace().join("result")).unwrap(), "only copy");
 }
 

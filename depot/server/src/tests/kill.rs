@@ -1,4 +1,4 @@
-//! Kills the node, the porter or the depot with SIGKILL, after a given number of system calls.
+//! Kills the node, the sync agent or the depot with SIGKILL, after a given number of system calls.
 //!
 //! The victim is this test program, started again with [`VICTIM_VARIABLE`]. One of its threads does the work, and the
 //! test counts that thread's system calls with `ptrace`. So no clean-up code runs, and the product needs no hooks.
@@ -11,7 +11,7 @@ use std::{
 };
 
 use gpun_core::JobId;
-use gpun_depot::{attempt::SealedAttempt, porter::PullScope};
+use gpun_depot::{attempt::SealedAttempt, sync_agent::PullScope};
 use gpun_proto::pb::DepotOccasion;
 use nix::{
     sys::{
@@ -36,8 +36,8 @@ const THREAD_PREFIX: &str = "thread ";
 pub enum ClientStep {
     /// The value is a [`DepotOccasion`].
     Deposit(i32),
-    /// The porter does all its tasks.
-    Porter,
+    /// The sync agent does all its tasks.
+    SyncAgent,
     Pull {
         all: bool,
     },
@@ -58,7 +58,7 @@ impl ClientStep {
     fn take(self, world: &World, attempt: &SealedAttempt) {
         match self {
             Self::Deposit(occasion) => drop(attempt.deposit(DepotOccasion::try_from(occasion).unwrap())),
-            Self::Porter => drop(world.run_porter()),
+            Self::SyncAgent => drop(world.run_sync_agent()),
             Self::Pull { all } => drop(world.pull(attempt, if all { PullScope::All } else { PullScope::Results })),
         }
     }

@@ -1,4 +1,4 @@
-//! Tests the path of a sealed job's files with the real code of the depot, the node and the porter.
+//! Tests the path of a sealed job's files with the real code of the depot, the node and the sync agent.
 //!
 //! The three are connected by sockets, on a cluster whose log is a file ([`world`]). [`cases`] and [`access`] test
 //! chosen situations. [`rules`] tests random ones, which it builds from [`operations`], [`kill`] and [`sent`].
@@ -8,10 +8,10 @@ mod cases;
 mod checkpoints;
 mod copy;
 mod data;
-mod holds;
 mod kill;
 mod operations;
 mod outliving;
+mod pins;
 mod rules;
 mod sent;
 mod successors;

@@ -27,7 +27,7 @@ use gpun_depot::{
     client::Depot as Client,
     error::DepotError,
     merge,
-    porter::PullScope,
+    sync_agent::PullScope,
 };
 use gpun_proto::pb::{DepotJobStatuses, DepotOccasion, DepotPushReport, depot_ask::Ask};
 
@@ -56,10 +56,10 @@ pub(super) fn own_process() -> Vec<i32> {
     vec![std::process::id() as i32]
 }
 
-/// Lets the node send a periodic snapshot, and the porter do what follows from it.
+/// Lets the node send a periodic snapshot, and the sync agent do what follows from it.
 fn round(world: &World, attempt: &SealedAttempt) -> DepositOutcome {
     let outcome = world.with_depot(|| attempt.deposit_round(&own_process)).unwrap();
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     outcome
 }
 

@@ -5,7 +5,7 @@
 //!
 //! A trial applies random operations in the job and at home, with random ignore files and quotas. It applies all of
 //! them to a third folder too, the *reference*, which shows what running the job at home would have left. The job may
-//! be pulled and evicted. The node, the porter and the depot are killed at random system calls.
+//! be pulled and evicted. The node, the sync agent and the depot are killed at random system calls.
 //!
 //! The user then submits a second and a third job by hand. Each must get what git tracks and what the jobs before it
 //! have returned, and nothing else that is ignored (see [`super::sent`]).
@@ -25,7 +25,7 @@ use std::{
 use gpun_core::{JobId, command::EndKind, spec::JobSpec};
 use gpun_depot::{
     attempt::{DepositOutcome, SealedAttempt},
-    porter::PullScope,
+    sync_agent::PullScope,
 };
 use gpun_proto::pb::DepotOccasion;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
@@ -307,7 +307,7 @@ impl Trial {
         self.attempt_with_kills(ClientStep::Deposit(DepotOccasion::Ended.into()));
         self.world.with_depot(|| self.attempt.deposit(DepotOccasion::Ended)).unwrap();
         let before = files_in(&self.world.workspace());
-        self.attempt_with_kills(ClientStep::Porter);
+        self.attempt_with_kills(ClientStep::SyncAgent);
         self.world.deliver(&self.attempt);
         self.note_delivery(&before);
         self.check_after_delivery();

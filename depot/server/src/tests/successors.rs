@@ -8,7 +8,7 @@ use gpun_core::{
     dependency::DependencyKind,
     spec::{ArrayRequest, JobSpec},
 };
-use gpun_depot::{client::Depot as Client, list, porter::PullScope, returned};
+use gpun_depot::{client::Depot as Client, list, returned, sync_agent::PullScope};
 
 use super::{
     cases::{finish, read, set_age, start_after_requeue, waiting_for},
@@ -110,7 +110,7 @@ fn the_oldest_results_stay_if_the_quota_is_too_small_and_are_named() {
     let (_temp, world) = ignoring_world();
     return_more_than_the_quota(&world);
     world.submit(waiting_for(DependencyKind::AfterOk, gpun_core::JobId(1)));
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     let attempt = world.start();
     assert_eq!(paths_in(&attempt.files.workspace), "3");
     finish(&world, &attempt);

@@ -18,7 +18,7 @@ use gpun_depot::{
     attempt::{DepositOutcome, SealedAttempt, TrainingFolder},
     client::Depot as Client,
     error::DepotError,
-    porter::PullScope,
+    sync_agent::PullScope,
 };
 use gpun_proto::pb::{DepotJobStatuses, DepotOccasion, depot_ask::Ask};
 
@@ -109,7 +109,7 @@ fn the_next_attempt_has_the_last_committed_save_and_nothing_of_it_comes_home() {
     // The state waits in the depot, and puts off no deletion at home.
     fs::remove_file(next.files.workspace.join("deleted")).unwrap();
     deposit(&world, &next, STATE).unwrap();
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     assert!(!home.join("deleted").exists() && !home.join(STATE).exists());
 
     // The node removes the state of a completed job, and the depot then offers no earlier one.

@@ -40,9 +40,8 @@ use gpun_depot::{
     attempt::{AttemptFiles, DepositOutcome, SealedAttempt},
     client::Depot as Client,
     error::DepotError,
-    outgoing,
-    porter::{Porter, PullReport, PullScope},
-    returned, send,
+    outgoing, returned, send,
+    sync_agent::{PullReport, PullScope, SyncAgent},
 };
 use gpun_proto::{decode, encode, pb::DepotOccasion};
 
@@ -78,7 +77,7 @@ impl ClusterLink for World {
         Ok(())
     }
 
-    fn keeper_elsewhere(&self) -> Option<String> {
+    fn primary_elsewhere(&self) -> Option<String> {
         None
     }
 
@@ -201,7 +200,7 @@ impl World {
         })
     }
 
-    /// Submits the workspace as `sbatch` does. The files of a job with a dependency are sent later, by the porter.
+    /// Submits the workspace as `sbatch` does. The files of a job with a dependency are sent later, by the sync agent.
     pub fn submit(&self, spec: JobSpec) -> JobId {
         self.submit_with_image(spec, Digest([1; 32]), 1)
     }
@@ -335,22 +334,22 @@ impl World {
         self.apply(Command::Act { who: ROOT, act });
     }
 
-    fn porter(&self) -> Result<Porter, DepotError> {
-        Porter::connect(&self.socket(), Some(&self.path("home")))
+    fn sync_agent(&self) -> Result<SyncAgent, DepotError> {
+        SyncAgent::connect(&self.socket(), Some(&self.path("home")))
     }
 
-    /// Does all that the porter has to do now. It needs a running depot.
-    pub fn run_porter(&self) -> Result<(), DepotError> {
-        self.porter()?.serve("home")
+    /// Does all that the sync agent has to do now. It needs a running depot.
+    pub fn run_sync_agent(&self) -> Result<(), DepotError> {
+        self.sync_agent()?.serve("home")
     }
 
-    /// Lets the node deposit an ended attempt's files and the porter bring them home, in turn, until neither has
+    /// Lets the node deposit an ended attempt's files and the sync agent bring them home, in turn, until neither has
     /// anything more to do.
     pub fn deliver(&self, attempt: &SealedAttempt) {
         let mut idle_rounds = 0;
         while idle_rounds < 2 {
             let outcome = self.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
-            self.with_depot(|| self.run_porter()).unwrap();
+            self.with_depot(|| self.run_sync_agent()).unwrap();
             idle_rounds = if outcome == DepositOutcome::Partial { 0 } else { idle_rounds + 1 };
         }
     }
@@ -371,7 +370,7 @@ impl World {
                     thread::sleep(Duration::from_millis(5));
                 }
             });
-            let report = self.porter().and_then(|mut porter| porter.pull(attempt.job_id, scope, &mut |_| {}));
+            let report = self.sync_agent().and_then(|mut agent| agent.pull(attempt.job_id, scope, &mut |_| {}));
             is_over.store(true, Ordering::SeqCst);
             report
         })

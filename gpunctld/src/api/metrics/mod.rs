@@ -59,7 +59,7 @@ pub async fn serve(
             let path = request.uri().path().to_owned();
             async move {
                 let shows_depot = matches!(path.as_str(), "/metrics" | "/metrics/depot");
-                let depot = if shows_depot { depot::ask_keeper(depot_socket).await } else { None };
+                let depot = if shows_depot { depot::ask_primary(depot_socket).await } else { None };
                 Ok::<_, Infallible>(answer(&path, &store, &volatile, depot.as_ref()))
             }
         });

@@ -14,7 +14,7 @@ use std::{
 };
 
 use gpun_proto::{
-    errand::{Errand, dial},
+    preamble::{Preamble, dial},
     trust::{RemoteStream, Tls},
 };
 use gpun_raft_store::{
@@ -66,7 +66,7 @@ struct PeerConnection {
 impl PeerConnection {
     async fn open(address: String, lane: Lane, tls: &Tls) -> io::Result<Self> {
         let key_replaced = Box::pin(tls.replaced());
-        let stream = timeout(DIAL_TIMEOUT, dial(&address, tls, &Errand::Messages)).await??;
+        let stream = timeout(DIAL_TIMEOUT, dial(&address, tls, &Preamble::Messages)).await??;
         Ok(Self { address, lane, stream, idle_since: Instant::now(), key_replaced })
     }
 
@@ -161,7 +161,7 @@ impl RaftTransport {
     }
 
     async fn stream_snapshot(&self, peer: &Member, mut chunks: SnapshotStream) -> Result<Bytes, TransportError> {
-        let mut stream = dial(&peer.addr, &self.tls, &Errand::Snapshot).await.map_err(unreachable)?;
+        let mut stream = dial(&peer.addr, &self.tls, &Preamble::Snapshot).await.map_err(unreachable)?;
         match exchange_snapshot(&mut stream, &mut chunks).await {
             Ok(answer) => decode_answer(answer),
             Err(error) => Err(TransportError::Failed(error.to_string())),

@@ -21,10 +21,10 @@
 //! A checkpoint needs the same number and model of GPUs, and the same driver. The module `obstacle` lists the jobs that
 //! are not tried at all.
 
-mod hold;
 mod memory;
 mod mover;
 mod obstacle;
+mod ptrace_stop;
 mod release;
 
 use std::io;

@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use super::hold::{detach_from_gpus, hold_and_thaw};
 use super::obstacle::{self, GpuHolder, GpuWorkload, ManagedMemory, is_stopped};
+use super::ptrace_stop::{detach_from_gpus, stop_and_thaw};
 use super::{
     MoveRecord, MoveStage, RESTORED_FILE, STAYS_VARIABLE, callers_time, driver_share, find_holders, is_off, log_file,
     memory, pair_gpus, record_file,
@@ -144,9 +144,9 @@ impl<'a> Mover<'a> {
     }
 
     /// Holds all threads of these processes except the restore threads, and thaws the job.
-    fn hold_and_thaw(&self, pids: &[i32], threads: &RestoreThreads) -> io::Result<()> {
+    fn stop_and_thaw(&self, pids: &[i32], threads: &RestoreThreads) -> io::Result<()> {
         let free_threads: Vec<i32> = threads.values().copied().collect();
-        hold_and_thaw(&self.cgroups, &self.spec.cgroup(), pids, &free_threads)
+        stop_and_thaw(&self.cgroups, &self.spec.cgroup(), pids, &free_threads)
     }
 
     /// Takes the job off its GPUs, and leaves it frozen.
@@ -164,7 +164,7 @@ impl<'a> Mover<'a> {
             self.call("Lock", |cuda| cuda.lock(pid, terms.lock_timeout()))?;
         }
         self.freeze()?;
-        self.hold_and_thaw(&pids, &threads)?;
+        self.stop_and_thaw(&pids, &threads)?;
 
         record.enter(MoveStage::Copying, self.dir)?;
         for &pid in threads.keys() {
@@ -201,7 +201,7 @@ impl<'a> Mover<'a> {
         self.cgroups.freeze_and_wait(&Linux, &self.spec.cgroup())?;
         let mut programs = self.members();
         programs.retain(|pid| pid_in_job(*pid).is_some_and(|job_pid| record.programs.contains(&job_pid)));
-        self.hold_and_thaw(&programs, &RestoreThreads::new())?;
+        self.stop_and_thaw(&programs, &RestoreThreads::new())?;
         std::thread::sleep(RETRY_INTERVAL);
         self.freeze()
     }
@@ -367,7 +367,7 @@ impl<'a> Mover<'a> {
         if record.stage == MoveStage::Arriving {
             self.restore_before_others_run(&pids, &threads, &record)?;
         } else {
-            self.hold_and_thaw(&pids, &threads)?;
+            self.stop_and_thaw(&pids, &threads)?;
             self.restore_programs(&pids, &record)?;
         }
         for (group, bytes) in &record.limits {
@@ -385,7 +385,7 @@ impl<'a> Mover<'a> {
         for &pid in pids {
             ProcessHandle::open(pid)?.signal(libc::SIGCONT)?;
         }
-        let restored = self.hold_and_thaw(pids, threads).and_then(|()| self.restore_programs(pids, record));
+        let restored = self.stop_and_thaw(pids, threads).and_then(|()| self.restore_programs(pids, record));
         let frozen = self.cgroups.freeze_and_wait(&Linux, &self.spec.cgroup());
         restored.and(frozen)?;
         // The processes are continued while frozen, so that no parent notices.

@@ -51,7 +51,7 @@ impl Supervisor<'_> {
         if !self.is_killed {
             self.wait_for_steps();
         }
-        self.close_door(&mut record);
+        self.close_control_dir(&mut record);
         // This is read first, because `record_leaving` clears `dumped_ms`.
         let is_unsaved = self.dumped_ms.is_none() && !self.is_eviction_withdrawn;
         let is_off_gpus = record.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_BACK_ON_GPU));

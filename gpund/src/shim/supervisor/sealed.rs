@@ -15,7 +15,7 @@ use crate::container::network::Network;
 use crate::container::runtime_error::last_line;
 use crate::launch::attempts::{end_cause, is_preempted};
 use crate::launch::error::PrepareError;
-use crate::launch::parcel::{Parcel, running_attempt};
+use crate::launch::pending_upload::{PendingUpload, running_attempt};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::SEALING_PROOF;
 use crate::shim::workspace;
@@ -166,9 +166,9 @@ impl Supervisor<'_> {
         let undelivered = record.training.as_ref().and_then(|status| status.undelivered);
         // This needs the files in the attempt's folder, from which the packing moves them.
         let carried = if undelivered.is_some() { self.check_training_is_carried() } else { Ok(()) };
-        let parcel = Parcel::pack(&self.dir, occasion).map_err(|error| error.to_string())?;
+        let upload = PendingUpload::pack(&self.dir, occasion).map_err(|error| error.to_string())?;
         if !is_announced {
-            return self.send_now(&parcel, OLD_DEPOT_WAIT);
+            return self.send_now(&upload, OLD_DEPOT_WAIT);
         }
         // The owner may switch the machine off as soon as the drain returns. After a preemption the machine stays, and
         // another job waits for these CPUs and GPUs. But a training's save counts only if it arrives before the report.
@@ -177,7 +177,7 @@ impl Supervisor<'_> {
         }
         // The daemon sends the rest later. The depot takes the files of a job that has ended only after the report, and
         // the job cannot run again before it has them.
-        let sent = if is_leaving { self.send_now(&parcel, EVICTED_WAIT) } else { Ok(()) };
+        let sent = if is_leaving { self.send_now(&upload, EVICTED_WAIT) } else { Ok(()) };
         if let Some(status) = &mut record.training
             && let Some(save) = undelivered
         {
@@ -223,10 +223,10 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Sends a parcel before the attempt's end is reported. The error says why some of it is left.
-    fn send_now(&self, parcel: &Parcel, patience: Duration) -> Result<(), String> {
+    /// Sends a pending upload before the attempt's end is reported. The error says why some of it is left.
+    fn send_now(&self, upload: &PendingUpload, patience: Duration) -> Result<(), String> {
         let shim = Path::new(OWN_PROGRAM);
-        let command = workspace::send_command(shim, parcel, patience, &self.spec.cgroup_parent, HelperGroup::Large);
+        let command = workspace::send_command(shim, upload, patience, &self.spec.cgroup_parent, HelperGroup::Large);
         let ran = command.and_then(|mut command| command.output()).map_err(|error| error.to_string())?;
         if ran.status.success() {
             return Ok(());

@@ -204,7 +204,7 @@ impl Supervisor<'_> {
         if self.is_restore() {
             let arguments = checkpoint::prepare_restore(self.sys, &self.dir, &self.spec)
                 .map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))?;
-            training::reopen_door(self.sys, &self.dir, &self.spec)
+            training::reopen_control_dir(self.sys, &self.dir, &self.spec)
                 .map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))?;
             Ok(arguments)
         } else {
@@ -292,7 +292,7 @@ impl Supervisor<'_> {
         // Without this file, a restarted gpund merely shows the wrong phase until it has reconnected.
         let _ = write_json(&self.dir.running(), &running, false);
         self.phase = Phase::Running(running);
-        self.open_door();
+        self.open_control_dir();
         if let Some(index) = self.early_exits.iter().position(|child| child.pid == init_pid) {
             let init = self.early_exits.swap_remove(index);
             self.child_ended(init);

@@ -1,5 +1,5 @@
-//! The supervisor's extra duties for a job with `--checkpoint=training`: it shows gpund's requests in the job's door,
-//! reads the ranks' reports, sends a sealed job's saves to the depot, and removes the saves that nobody
+//! The supervisor's extra duties for a job with `--checkpoint=training`: it shows gpund's requests in the job's control
+//! directory, reads the ranks' reports, sends a sealed job's saves to the depot, and removes the saves that nobody
 //! needs any more.
 
 use std::collections::BTreeSet;
@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use gpun_node::phase::{ExitKind, ExitRecord, Phase};
 use gpun_node::shimlink::Event;
-use gpun_node::training::{CommittedSave, Door, Request, Storage, TrainingStatus};
+use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
 
 use super::{Supervisor, has_succeeded, log};
 use crate::checkpoint::handover;
 use crate::launch::attempts::read_record;
 use crate::launch::shim_mode::ShimMode;
-use crate::shim::door_files::{self, DoorFiles, InnerPids};
+use crate::shim::control_files::{self, ControlFiles, InnerPids};
 use crate::sys::ReapedChild;
 use crate::sys::clock::boot_ms;
 
@@ -35,12 +35,12 @@ struct Delivery {
     save: CommittedSave,
 }
 
-/// The door of a running job.
+/// The control directory of a running job.
 pub(super) struct Trainings {
-    door: Door,
-    files: DoorFiles,
+    control_dir: ControlDir,
+    files: ControlFiles,
     pids: InnerPids,
-    /// The request that is in the door's file.
+    /// The request that is in the control directory's file.
     shown: Option<Request>,
     /// The status that gpund was last sent.
     announced: Option<TrainingStatus>,
@@ -50,41 +50,41 @@ pub(super) struct Trainings {
 }
 
 impl Trainings {
-    /// Brings the door's file into line with the request. One that cannot be shown counts as failed.
+    /// Brings the control directory's file into line with the request. One that cannot be shown counts as failed.
     fn show_request(&mut self) {
-        let request = self.door.shown_request();
+        let request = self.control_dir.shown_request();
         if request == self.shown {
             return;
         }
         match self.files.show(request) {
             Ok(()) => self.shown = request,
-            Err(error) => self.door.fail(&format!("its node cannot write the request: {error}"), boot_ms()),
+            Err(error) => self.control_dir.fail(&format!("its node cannot write the request: {error}"), boot_ms()),
         }
     }
 }
 
 impl Supervisor<'_> {
-    /// Begins to serve the door of a container that has started. The container of a step shares its job's.
-    pub(super) fn open_door(&mut self) {
+    /// Begins to serve the control directory of a container that has started. The container of a step shares its job's.
+    pub(super) fn open_control_dir(&mut self) {
         let Some(training) = &self.spec.training else { return };
         if self.spec.part.is_some() {
             return;
         }
         let storage = if self.spec.sealed.is_some() { Storage::Depot } else { Storage::SharedFolder };
-        let mut door = Door::new(storage, !self.spec.hold, boot_ms());
+        let mut control_dir = ControlDir::new(storage, !self.spec.hold, boot_ms());
         if training.has_saves {
-            door.expect_saves(training.awaited_fit);
+            control_dir.expect_saves(training.awaited_fit);
         }
-        let mut files = DoorFiles::new(&self.dir);
+        let mut files = ControlFiles::new(&self.dir);
         if self.is_restore() {
-            door.inherit(&files.read().reports);
+            control_dir.inherit(&files.read().reports);
             // The request is removed only now, because a rank may have had it open when it was dumped.
             if let Err(error) = files.show(None) {
                 log(&format!("cannot remove the request to save the training: {error}"));
             }
         }
         self.trainings = Some(Trainings {
-            door,
+            control_dir,
             files,
             pids: InnerPids::default(),
             shown: None,
@@ -99,7 +99,7 @@ impl Supervisor<'_> {
         let trainings = self.trainings.as_mut().ok_or("it does not run, or does not save its training")?;
         // The answer of a job that has been killed says what it has lost, and has to stay.
         if !self.is_killed {
-            trainings.door.set_request(request);
+            trainings.control_dir.set_request(request);
             trainings.show_request();
             trainings.next_reading_ms = 0;
         }
@@ -108,7 +108,7 @@ impl Supervisor<'_> {
 
     pub(super) fn note_pause(&mut self, is_paused: bool) {
         if let Some(trainings) = &mut self.trainings {
-            trainings.door.set_paused(is_paused, boot_ms());
+            trainings.control_dir.set_paused(is_paused, boot_ms());
         }
     }
 
@@ -126,15 +126,15 @@ impl Supervisor<'_> {
                 live_pids = trainings.pids.of(&self.cgroups.processes(self.sys, &self.spec.cgroup()));
             }
             if let Some(why) = &reading.gap {
-                trainings.door.fail(why, now_ms);
+                trainings.control_dir.fail(why, now_ms);
             }
-            trainings.door.observe(&reading.reports, &live_pids, now_ms);
+            trainings.control_dir.observe(&reading.reports, &live_pids, now_ms);
             trainings.show_request();
             // A dump may be copying the folder.
             if !handover::is_under_way(&self.dir) {
                 trainings.files.remove_dead(&live_pids);
             }
-            let status = trainings.door.status();
+            let status = trainings.control_dir.status();
             let is_awaited = status.request.is_some() && status.answer.is_none();
             trainings.next_reading_ms = boot_ms() + if is_awaited { ANSWER_INTERVAL_MS } else { IDLE_INTERVAL_MS };
         }
@@ -145,23 +145,23 @@ impl Supervisor<'_> {
 
     /// Returns the state of the job's trainings, if it has the option and runs.
     pub(super) fn training_event(&self) -> Option<Event> {
-        Some(Event::Training(Box::new(self.trainings.as_ref()?.door.status().clone())))
+        Some(Event::Training(Box::new(self.trainings.as_ref()?.control_dir.status().clone())))
     }
 
     /// Returns [`Supervisor::training_event`] if the state has changed since the last call.
     pub(in crate::shim) fn take_training_news(&mut self) -> Option<Event> {
         let trainings = self.trainings.as_mut()?;
-        if trainings.announced.as_ref() == Some(trainings.door.status()) {
+        if trainings.announced.as_ref() == Some(trainings.control_dir.status()) {
             return None;
         }
-        trainings.announced = Some(trainings.door.status().clone());
+        trainings.announced = Some(trainings.control_dir.status().clone());
         self.training_event()
     }
 
     /// Starts to send a sealed job's newest save to the depot. The save of a job that leaves travels with its files.
     fn update_delivery(&mut self) {
         let Some(trainings) = &self.trainings else { return };
-        let status = trainings.door.status();
+        let status = trainings.control_dir.status();
         if status.is_leaving() {
             return self.stop_delivery();
         }
@@ -173,7 +173,7 @@ impl Supervisor<'_> {
         let Some(trainings) = &mut self.trainings else { return };
         match spawned {
             Ok(pid) => trainings.delivery = Some(Delivery { pid, save }),
-            Err(error) => trainings.door.record_delivery(save, Err(error.reason)),
+            Err(error) => trainings.control_dir.record_delivery(save, Err(error.reason)),
         }
     }
 
@@ -194,18 +194,18 @@ impl Supervisor<'_> {
             (_, signal) => Err(format!("the process that sends it to the depot was killed by signal {signal}")),
         };
         if let Some(trainings) = &mut self.trainings {
-            trainings.door.record_delivery(delivery.save, result);
+            trainings.control_dir.record_delivery(delivery.save, result);
         }
         true
     }
 
     /// Puts the last state of the job's trainings into its exit record. No process of the job may be left.
-    pub(super) fn close_door(&mut self, record: &mut ExitRecord) {
+    pub(super) fn close_control_dir(&mut self, record: &mut ExitRecord) {
         self.stop_delivery();
         let Some(mut trainings) = self.trainings.take() else { return };
-        let door = trainings.door.close(&trainings.files.read().reports, boot_ms());
-        self.have_fits_finished = door.have_all_fits_finished();
-        record.training = Some(Box::new(door.status().clone()));
+        let control_dir = trainings.control_dir.close(&trainings.files.read().reports, boot_ms());
+        self.have_fits_finished = control_dir.have_all_fits_finished();
+        record.training = Some(Box::new(control_dir.status().clone()));
     }
 
     /// Returns true if the job's state folder is the default one, and holds nothing from which a training could go on.
@@ -241,7 +241,7 @@ impl Supervisor<'_> {
         let user = self.spec.identity.clone();
         let (finished, has_finished) = mpsc::channel();
         let spawned = std::thread::Builder::new().spawn(move || {
-            if let Err(error) = door_files::remove_state(state.as_path(), &user) {
+            if let Err(error) = control_files::remove_state(state.as_path(), &user) {
                 log(&format!("cannot remove {}: {error}", state.lossy()));
             }
             // The supervisor may have stopped waiting.

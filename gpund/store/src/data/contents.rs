@@ -23,7 +23,7 @@ use gpun_proto::pb::{DepotPosition, FileList, depot_ask::Ask};
 use gpund_sys::{Linux, Sys};
 
 use super::room::{Purpose, Room, STEP_BYTES, in_blocks};
-use super::user_folder::{Hold, UserFolder};
+use super::user_folder::{CachePin, UserFolder};
 use super::{Cache, OpenDepot};
 use crate::image::{collect, sync_file_system};
 
@@ -59,7 +59,7 @@ impl Content {
 pub struct HeldContents {
     user: UserFolder,
     // Fields are dropped in this order, and the excess can be removed only once it is no longer held.
-    _hold: Hold,
+    _hold: CachePin,
     _excess: Option<Excess>,
 }
 
@@ -126,7 +126,7 @@ impl Cache {
     pub fn fetch_list(&self, name: Digest, open_depot: &OpenDepot<'_>) -> io::Result<FileList> {
         self.create()?;
         let user = self.user();
-        let _hold = user.hold(std::iter::once(name))?;
+        let _hold = user.pin(std::iter::once(name))?;
         if !user.file(name).exists() {
             let _turn = user.take_turn()?;
             if !user.file(name).exists() {
@@ -147,10 +147,10 @@ impl Cache {
     }
 
     fn fetch_for_copying(&self, contents: &[Content], origin: &mut Origin<'_>) -> io::Result<HeldContents> {
-        let (hold, mut download) = self.begin_download(contents, Purpose::Copying)?;
+        let (pin, mut download) = self.begin_download(contents, Purpose::Copying)?;
         let result = download.run(origin);
         let excess = download.room.is_over_cap.then(|| Excess(self.clone()));
-        let held = HeldContents { user: self.user(), _hold: hold, _excess: excess };
+        let held = HeldContents { user: self.user(), _hold: pin, _excess: excess };
         result.map(|()| held)
     }
 
@@ -161,13 +161,13 @@ impl Cache {
         contents: &[Content],
         open_depot: &OpenDepot<'_>,
         patience: Duration,
-    ) -> io::Result<(Hold, Room<'_>)> {
-        let (hold, mut download) = self.begin_download(contents, Purpose::DataFolder)?;
+    ) -> io::Result<(CachePin, Room<'_>)> {
+        let (pin, mut download) = self.begin_download(contents, Purpose::DataFolder)?;
         let mut origin = Origin::Depot { open: open_depot, connection: None };
         loop {
             let before = download.remaining_bytes();
             match patiently(patience, || download.run(&mut origin)) {
-                Ok(()) => return Ok((hold, download.room)),
+                Ok(()) => return Ok((pin, download.room)),
                 // A long download may outlast the patience, so progress renews it.
                 Err(error) if is_passing(&error) && download.remaining_bytes() < before => {}
                 Err(error) => return Err(error),
@@ -175,11 +175,11 @@ impl Cache {
         }
     }
 
-    /// Holds the contents, and finds those that are missing.
-    fn begin_download(&self, contents: &[Content], purpose: Purpose) -> io::Result<(Hold, Download<'_>)> {
+    /// Pins the contents, and finds those that are missing.
+    fn begin_download(&self, contents: &[Content], purpose: Purpose) -> io::Result<(CachePin, Download<'_>)> {
         self.create()?;
         let user = self.user();
-        let hold = user.hold(contents.iter().map(|content| content.name))?;
+        let pin = user.pin(contents.iter().map(|content| content.name))?;
         let mut seen = HashSet::new();
         let mut missing = Vec::new();
         let mut present_bytes: u64 = 0;
@@ -197,7 +197,7 @@ impl Cache {
             }
         }
         let room = Room::new(self, purpose, present_bytes, expected_bytes)?;
-        Ok((hold, Download { missing, ..Download::new(self, room) }))
+        Ok((pin, Download { missing, ..Download::new(self, room) }))
     }
 }
 

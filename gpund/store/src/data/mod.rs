@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `users/UID/files/NAME` | a content that is verified and on the disk |
 //! | `users/UID/incoming/NAME` | a content that is being fetched, and is never trusted |
-//! | `users/UID/holds/RANDOM` | the names of contents that the collector spares while this file is locked |
+//! | `users/UID/pins/RANDOM` | the names of contents that the collector spares while this file is locked |
 //! | `users/UID/turn`, `queue` | the locks by which the user's fetches take turns |
 //! | `trees/UID-LIST-2/root` | a complete tree. Use files and leftovers are named as those of layers |
 //! | `trees/UID-LIST-2/attributes` | the layer above it, with each file's mode and time |

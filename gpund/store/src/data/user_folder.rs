@@ -15,7 +15,7 @@ use super::{cache_folder, create_private_folders, entries_of};
 
 const FILES: &str = "files";
 const INCOMING: &str = "incoming";
-const HOLDS: &str = "holds";
+const PINS: &str = "holds";
 
 /// The length of a content's name in hexadecimal digits. Earlier versions have left copies with longer names.
 const NAME_DIGITS: usize = 64;
@@ -25,12 +25,12 @@ pub(crate) struct UserFolder(PathBuf);
 
 /// Keeps the collector from removing some contents, also future ones, until it is dropped or its process ends.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct CachePin {
     path: PathBuf,
     _locked: File,
 }
 
-impl Drop for Hold {
+impl Drop for CachePin {
     fn drop(&mut self) {
         // The collector removes a file that is no longer locked.
         let _ = fs::remove_file(&self.path);
@@ -52,7 +52,7 @@ impl UserFolder {
     }
 
     pub(super) fn create(&self) -> io::Result<()> {
-        [FILES, INCOMING, HOLDS].iter().try_for_each(|name| create_private_folders(&self.0.join(name)))
+        [FILES, INCOMING, PINS].iter().try_for_each(|name| create_private_folders(&self.0.join(name)))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -74,21 +74,21 @@ impl UserFolder {
         Linux.lock_file(&self.0.join("turn"))
     }
 
-    /// Holds contents. One that exists afterwards stays as long as the hold.
-    pub(super) fn hold(&self, names: impl Iterator<Item = Digest>) -> io::Result<Hold> {
-        let holds = self.0.join(HOLDS);
-        let against_collector = File::open(&holds)?;
+    /// Pins contents. One that exists afterwards stays as long as the pin.
+    pub(super) fn pin(&self, names: impl Iterator<Item = Digest>) -> io::Result<CachePin> {
+        let pins = self.0.join(PINS);
+        let against_collector = File::open(&pins)?;
         against_collector.lock_shared()?;
-        let path = holds.join(format!("{:032x}", rand::random::<u128>()));
+        let path = pins.join(format!("{:032x}", rand::random::<u128>()));
         let mut file = File::create_new(&path)?;
         file.lock()?;
         file.write_all(&names.flat_map(|name| name.0).collect::<Vec<u8>>())?;
-        Ok(Hold { path, _locked: file })
+        Ok(CachePin { path, _locked: file })
     }
 
     /// Returns when contents were last held.
     pub fn last_used(&self) -> io::Result<SystemTime> {
-        fs::metadata(self.0.join(HOLDS))?.modified()
+        fs::metadata(self.0.join(PINS))?.modified()
     }
 
     fn stored(&self) -> impl Iterator<Item = (fs::DirEntry, Metadata)> + use<> {
@@ -103,12 +103,12 @@ impl UserFolder {
     /// Removes the loose contents that are not held, and for whose last use `is_due` returns true. Returns the space
     /// that has become free.
     pub fn remove_loose(&self, is_due: impl Fn(SystemTime) -> bool) -> io::Result<u64> {
-        let against_new_holds = match File::open(self.0.join(HOLDS)) {
+        let against_new_pins = match File::open(self.0.join(PINS)) {
             // The folder is just being made.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             other => other?,
         };
-        against_new_holds.lock()?;
+        against_new_pins.lock()?;
         let held = self.held_names()?;
         let mut freed_bytes = 0;
         for (entry, meta) in self.stored() {
@@ -124,10 +124,10 @@ impl UserFolder {
         Ok(freed_bytes)
     }
 
-    /// Reads the holds, and removes those whose process has ended.
+    /// Reads the pins, and removes those whose process has ended.
     fn held_names(&self) -> io::Result<HashSet<Digest>> {
         let mut held = HashSet::new();
-        for entry in fs::read_dir(self.0.join(HOLDS))? {
+        for entry in fs::read_dir(self.0.join(PINS))? {
             let path = entry?.path();
             let mut file = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gpun_core::Digest;
-use gpun_depot::attempt::ContentHold;
+use gpun_depot::attempt::ContentPin;
 use gpun_disk::Claim;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -58,13 +58,13 @@ impl ContentList {
         self.chunk_names().enumerate().map(|(index, name)| (name, size_at(index))).collect()
     }
 
-    /// Returns the hold of the contents that the list only names, or `None` if there are none.
-    pub fn hold(&self) -> io::Result<Option<ContentHold>> {
+    /// Returns the pin of the contents that the list only names, or `None` if there are none.
+    pub fn pin(&self) -> io::Result<Option<ContentPin>> {
         let mut contents = Vec::new();
         for entry in &self.entries {
             contents.extend(entry.named_content()?);
         }
-        Ok(if contents.is_empty() { None } else { Some(ContentHold::of(contents)) })
+        Ok(if contents.is_empty() { None } else { Some(ContentPin::of(contents)) })
     }
 
     /// Returns the files whose contents the list only names. `files` is as for [`ContentList::chunk_targets`].

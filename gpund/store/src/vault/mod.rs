@@ -16,7 +16,7 @@
 //! checkpoint. The nonce and the compressed, encrypted contents follow.
 //!
 //! In the depot, a list may also *name* a file's contents, which are then among the job's plain files there. It refers
-//! to a third kind of object, a *hold*, by which the depot knows to keep them (see `named_files`).
+//! to a third kind of object, a *pin*, by which the depot knows to keep them (see `named_files`).
 //!
 //! | module | job |
 //! | --- | --- |

@@ -138,7 +138,7 @@ pub(super) fn damaged() -> io::Error {
 
 /// The two parts of a stored object.
 pub(super) struct ObjectParts<'a> {
-    /// The public names of the chunks that the object refers to, and for a list the name of its hold and the hash of
+    /// The public names of the chunks that the object refers to, and for a list the name of its pin and the hash of
     /// its removal token. Everybody can read these.
     pub(super) references: Vec<Hash>,
     encrypted: &'a mut [u8],

@@ -14,7 +14,7 @@ use std::time::{Instant, SystemTime};
 
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use gpun_depot::attempt::HOLDS;
+use gpun_depot::attempt::PINS;
 use parking_lot::Mutex;
 
 use super::list::ContentList;
@@ -344,10 +344,10 @@ impl Vault {
         }
         let secret = SecretName::of(&LIST_SALT, &json);
         let mut references: Vec<Hash> = chunks.into_iter().collect();
-        let hold = self.runtime.block_on(self.store_hold(list))?;
+        let pin = self.runtime.block_on(self.store_pin(list))?;
         // No list may refer to a chunk that a power cut can still destroy.
         self.runtime.block_on(self.backend.flush_objects(CHUNKS, &references))?;
-        references.extend(hold);
+        references.extend(pin);
         // This reference names no chunk. By it, `direct` recognises who may remove the list.
         references.push(blake3::hash(&secret.removal_token()));
         let written = self.runtime.block_on(self.backend.written_at(LISTS, &secret.public_name()))?;
@@ -358,12 +358,12 @@ impl Vault {
         Ok(secret.to_hex())
     }
 
-    /// Stores the hold of a list that names contents, unless the vault has it, and returns its name.
-    async fn store_hold(&self, list: &ContentList) -> io::Result<Option<Hash>> {
-        let Some(hold) = list.hold()? else { return Ok(None) };
-        let name = Hash::from_bytes(hold.name().0);
-        if self.backend.written_at(HOLDS, &name).await?.is_none() {
-            self.backend.put(HOLDS, &name, hold.into_bytes()).await?;
+    /// Stores the pin of a list that names contents, unless the vault has it, and returns its name.
+    async fn store_pin(&self, list: &ContentList) -> io::Result<Option<Hash>> {
+        let Some(pin) = list.pin()? else { return Ok(None) };
+        let name = Hash::from_bytes(pin.name().0);
+        if self.backend.written_at(PINS, &name).await?.is_none() {
+            self.backend.put(PINS, &name, pin.into_bytes()).await?;
         }
         Ok(Some(name))
     }

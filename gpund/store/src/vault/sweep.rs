@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
-use gpun_depot::attempt::HOLDS;
+use gpun_depot::attempt::PINS;
 
 use super::secret::SecretName;
 use super::{CHUNKS, LISTS, SWEEP_MARKS, Vault};
@@ -64,7 +64,7 @@ impl Vault {
         }
         self.runtime.block_on(async {
             let referenced = self.remove_lists(|list, _| !kept.contains(list)).await?;
-            for kind in [CHUNKS, HOLDS] {
+            for kind in [CHUNKS, PINS] {
                 self.remove_unreferenced(kind, &referenced, |_| true).await?;
             }
             Ok(())

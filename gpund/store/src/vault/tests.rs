@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_depot::attempt::HOLDS;
+use gpun_depot::attempt::PINS;
 
 use super::secret::SecretName;
 use super::sweep::is_safe_from_sweep;
@@ -143,7 +143,7 @@ fn named_contents_are_held_as_long_as_their_checkpoint_and_not_stored() {
 
     let stored = store(&vault, &StoreRequest { named, ..StoreRequest::new(&from, &["workspace"], [1; 32]) });
     vault.keep_only(std::slice::from_ref(&stored.manifest)).unwrap();
-    assert_eq!((stored.bytes, count(&vault, CHUNKS), count(&vault, HOLDS)), (4, 0, 1));
+    assert_eq!((stored.bytes, count(&vault, CHUNKS), count(&vault, PINS)), (4, 0, 1));
 
     let fetched = vault.unpack(&FetchRequest::new(&stored.manifest, &to, None), |targets| {
         assert_eq!(targets.contents, [content]);
@@ -157,7 +157,7 @@ fn named_contents_are_held_as_long_as_their_checkpoint_and_not_stored() {
     assert!(vault.fetch(&stored.manifest, &refused, None).unwrap_err().to_string().contains("only the depot"));
 
     vault.keep_only(&[]).unwrap();
-    assert_eq!(count(&vault, HOLDS), 0);
+    assert_eq!(count(&vault, PINS), 0);
 }
 
 #[test]

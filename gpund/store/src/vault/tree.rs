@@ -93,7 +93,8 @@ pub enum EntryKind {
         /// The names of its chunks in order. A chunk of zeros has an empty name.
         chunks: Vec<String>,
     },
-    /// A regular file with so many holes that only its other chunks are listed. Earlier versions refuse a list with one.
+    /// A regular file with so many holes that only its other chunks are listed. Earlier versions refuse a list with
+    /// one.
     Sparse {
         size: u64,
         /// The ascending offsets of `chunks`, each divided by [`CHUNK_BYTES`].
@@ -243,7 +244,7 @@ fn is_in_data_folder(path: &Path) -> bool {
 
 fn is_in_node_folder(path: &Path) -> bool {
     // The folder of the job's SSH server is an exception, because the node never looks into it.
-    let ssh_folder = Path::new("run").join(gpun_init::door::FOLDER);
+    let ssh_folder = Path::new("run").join(gpun_init::ssh_files::FOLDER);
     !path.starts_with(ssh_folder) && NODE_FOLDERS.iter().any(|folder| path.starts_with(folder))
 }
 

@@ -1,4 +1,4 @@
-//! Reads and writes the files of a training job's door, and removes the job's saves when it has completed.
+//! Reads and writes the files of a training job's control directory, and removes the job's saves when it has completed.
 //!
 //! The job controls everything in `reports`. So no link is followed there, only regular files are opened, and their
 //! number and size are limited.
@@ -12,14 +12,14 @@ use std::path::Path;
 use gpun_node::training::{FitReport, REPORT_BYTES_MAX, Request, is_report_file};
 
 use crate::launch::folder::JobDir;
-use crate::launch::training::{DOOR, REPORTS, REQUEST};
+use crate::launch::training::{CONTROL_DIR, REPORTS, REQUEST};
 use crate::sys::identity::Identity;
 use crate::sys::{as_user, ignore_not_found, raw, tree};
 
 /// The most entries of `reports` that are looked at. Each rank on a node has one or two.
 const ENTRIES_MAX: usize = 1024;
 
-/// The reports that were in the door at one moment.
+/// The reports that were in the control directory at one moment.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     pub reports: Vec<FitReport>,
@@ -27,22 +27,22 @@ pub(super) struct Reading {
     pub gap: Option<String>,
 }
 
-/// The door of one attempt on the node's disk.
-pub(super) struct DoorFiles {
+/// The control directory of one attempt on the node's disk.
+pub(super) struct ControlFiles {
     dir: JobDir,
     /// The pid in each report of the last reading, by the file's name.
     last_read: BTreeMap<String, u32>,
 }
 
-impl DoorFiles {
+impl ControlFiles {
     pub(super) fn new(dir: &JobDir) -> Self {
         Self { dir: dir.clone(), last_read: BTreeMap::new() }
     }
 
     /// Writes or removes the file `request`.
     pub(super) fn show(&self, request: Option<Request>) -> io::Result<()> {
-        let door = self.open(Path::new(DOOR))?;
-        let file = raw::descriptor_path(&door).join(REQUEST);
+        let control_dir = self.open(Path::new(CONTROL_DIR))?;
+        let file = raw::descriptor_path(&control_dir).join(REQUEST);
         let Some(request) = request else { return ignore_not_found(fs::remove_file(file)) };
         // The new file is made outside the run folder, which a checkpoint may be copying.
         let new = self.dir.path().join("training-request.new");
@@ -55,7 +55,7 @@ impl DoorFiles {
     }
 
     fn open_reports(&self) -> io::Result<File> {
-        self.open(&Path::new(DOOR).join(REPORTS))
+        self.open(&Path::new(CONTROL_DIR).join(REPORTS))
     }
 
     /// Reads the reports. Files that do not follow the protocol are skipped.
@@ -168,17 +168,17 @@ mod tests {
 
     const REPORT: &str = r#"{"protocol": 1, "pid": 5, "fit": "a", "state": "training", "rank": 0, "new": [1]}"#;
 
-    fn door(temp: &tempfile::TempDir) -> (DoorFiles, std::path::PathBuf) {
+    fn control_dir(temp: &tempfile::TempDir) -> (ControlFiles, std::path::PathBuf) {
         let dir = JobDir::new(temp.path());
-        let reports = dir.run().join(DOOR).join(REPORTS);
+        let reports = dir.run().join(CONTROL_DIR).join(REPORTS);
         fs::create_dir_all(&reports).unwrap();
-        (DoorFiles::new(&dir), reports)
+        (ControlFiles::new(&dir), reports)
     }
 
     #[test]
     fn only_small_regular_files_that_follow_the_protocol_are_reports() {
         let temp = tempfile::tempdir().unwrap();
-        let (mut door, reports) = door(&temp);
+        let (mut control_dir, reports) = control_dir(&temp);
         let files = [
             ("good.json", REPORT.to_owned()),
             ("unfinished.tmp", REPORT.to_owned()),
@@ -192,29 +192,29 @@ mod tests {
         symlink("good.json", reports.join("link.json")).unwrap();
         nix::unistd::mkfifo(&reports.join("pipe.json"), Mode::S_IRWXU).unwrap();
         fs::create_dir(reports.join("folder.json")).unwrap();
-        let reading = door.read();
+        let reading = control_dir.read();
         assert_eq!((reading.reports, reading.gap), (vec![FitReport::new(5, "a", FitState::Training)], None));
 
-        door.remove_dead(&[5].into());
+        control_dir.remove_dead(&[5].into());
         assert!(reports.join("good.json").exists());
-        door.remove_dead(&[6].into());
+        control_dir.remove_dead(&[6].into());
         assert!(!reports.join("good.json").exists());
 
         for number in 0..ENTRIES_MAX {
             fs::write(reports.join(number.to_string()), "").unwrap();
         }
-        assert!(door.read().gap.is_some_and(|why| why.contains("more than 1024")));
+        assert!(control_dir.read().gap.is_some_and(|why| why.contains("more than 1024")));
     }
 
     #[test]
     fn a_request_is_one_line_until_it_is_withdrawn() {
         let temp = tempfile::tempdir().unwrap();
-        let (door, reports) = door(&temp);
+        let (control_dir, reports) = control_dir(&temp);
         let file = reports.with_file_name(REQUEST);
-        door.show(Some(Request { number: 12, kind: RequestKind::Leave, saves: 0 })).unwrap();
+        control_dir.show(Some(Request { number: 12, kind: RequestKind::Leave, saves: 0 })).unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "12 leave\n");
-        door.show(None).unwrap();
-        door.show(None).unwrap();
+        control_dir.show(None).unwrap();
+        control_dir.show(None).unwrap();
         assert!(!file.exists());
     }
 

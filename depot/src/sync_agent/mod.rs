@@ -1,5 +1,5 @@
-//! Does the work at home for a user's sealed jobs, as that user: writes their output, merges their files, and sends a workspace
-//! that the depot needs. The depot knows what is left to do, so a porter may be killed at any moment.
+//! Does the work at home for a user's sealed jobs, as that user: writes their output, merges their files, and sends a
+//! workspace that the depot needs. The depot knows what is left to do, so a sync agent may be killed at any moment.
 
 mod output;
 
@@ -24,6 +24,9 @@ use crate::{
     walk::{self, ListingPurpose},
 };
 
+#[doc(hidden)]
+pub use crate::former::sync_agent::*;
+
 /// The most lines about one delivery that are passed on.
 const NOTES_MAX: usize = 100;
 
@@ -35,12 +38,12 @@ const STATE_FOLDER: &str = ".local/state/gpunion";
 
 /// Does a user's tasks until the depot at that socket has none, and returns the lines for the user of a pull.
 pub fn work(socket: &Path, due: &DepotDue) -> io::Result<Vec<String>> {
-    let mut porter = Porter::connect(socket, std::env::home_dir().as_deref())?;
+    let mut sync_agent = SyncAgent::connect(socket, std::env::home_dir().as_deref())?;
     if due.pull == 0 {
-        porter.serve(&due.node)?;
+        sync_agent.serve(&due.node)?;
         return Ok(Vec::new());
     }
-    let mut report = porter.pull(due.pull, PullScope::Results, &mut |_| {})?;
+    let mut report = sync_agent.pull(due.pull, PullScope::Results, &mut |_| {})?;
     report.notes.extend(report.status.into_iter().flat_map(|status| status.lines));
     Ok(report.notes)
 }
@@ -64,15 +67,15 @@ pub struct PullReport {
     pub status: Option<DepotJobStatus>,
 }
 
-/// A porter's connection to the depot.
-pub struct Porter {
+/// A sync agent's connection to the depot.
+pub struct SyncAgent {
     socket: PathBuf,
     depot: Depot,
     state_folder: Option<PathBuf>,
     report: PullReport,
 }
 
-impl Porter {
+impl SyncAgent {
     /// Connects for the user whose home is given.
     pub fn connect(socket: &Path, home: Option<&Path>) -> Result<Self, DepotError> {
         let home = home.filter(|home| home.is_absolute() && home.is_dir());
@@ -219,7 +222,7 @@ impl Porter {
                 has_more_diversions,
             }))?;
         }
-        // The journal is removed only once the depot has recorded the merge. Otherwise a porter that is killed in
+        // The journal is removed only once the depot has recorded the merge. Otherwise a sync agent that is killed in
         // between would merge again, and append the same lines twice.
         merge::tidy(workspace, self.state_folder.as_deref(), task.job_id)?;
         Ok(DepotDone::default())

@@ -37,9 +37,9 @@ struct KnownFit {
     is_inherited: bool,
 }
 
-/// The state of the door of one attempt on one node. All times are by the boot clock.
+/// The state of the control directory of one attempt on one node. All times are by the boot clock.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct ControlDir {
     status: TrainingStatus,
     storage: Storage,
     /// The fits that had a report at the last observation.
@@ -64,8 +64,8 @@ pub enum AwaitedFit {
     Any,
 }
 
-impl Door {
-    /// Creates the door of an attempt that starts now.
+impl ControlDir {
+    /// Creates the control directory of an attempt that starts now.
     pub fn new(storage: Storage, runs_script: bool, now_ms: u64) -> Self {
         Self {
             status: TrainingStatus { runs_script, ..TrainingStatus::default() },
@@ -138,8 +138,8 @@ impl Door {
         self.has_finished_fit && !self.has_broken_fit && self.status.live_fits == 0
     }
 
-    /// Takes in all reports that are in the door. `live_pids` are the job's processes, listed after the reports were
-    /// read.
+    /// Takes in all reports that are in the control directory. `live_pids` are the job's processes, listed after the
+    /// reports were read.
     ///
     /// The report of a dead process still tells of its last save, but its fit is not waited for.
     pub fn observe(&mut self, reports: &[FitReport], live_pids: &BTreeSet<u32>, now_ms: u64) {

@@ -1,6 +1,6 @@
 //! Starts the transfers of a running sealed job's files, one at a time.
 //!
-//! Each runs in a child of the courier. So the job's output keeps flowing meanwhile, the memory of its lists is free
+//! Each runs in a child of the uploader. So the job's output keeps flowing meanwhile, the memory of its lists is free
 //! again afterwards, and its failure costs the job nothing.
 
 use std::io;
@@ -28,7 +28,7 @@ pub(crate) fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(libc::SIGKILL)
 }
 
-/// The last periodic snapshot, or the courier's start.
+/// The last periodic snapshot, or the uploader's start.
 #[derive(Clone, Copy)]
 struct LastRound {
     age: Duration,
@@ -38,7 +38,7 @@ struct LastRound {
 /// Chooses the next transfer. Those for which a user waits come first.
 ///
 /// A job that is being saved gets no push, which its checkpoint would lack, and no periodic snapshot.
-fn due_errand(requests: DepotRequests, last: LastRound, is_being_saved: bool) -> Option<ShimMode> {
+fn due_transfer(requests: DepotRequests, last: LastRound, is_being_saved: bool) -> Option<ShimMode> {
     if requests.has_push && !is_being_saved {
         return Some(ShimMode::Push);
     }
@@ -51,21 +51,21 @@ fn due_errand(requests: DepotRequests, last: LastRound, is_being_saved: bool) ->
     (last.age >= pause && !is_being_saved).then_some(ShimMode::Round)
 }
 
-struct RunningErrand {
+struct RunningTransfer {
     child: Child,
     mode: ShimMode,
     group: HelperGroup,
 }
 
-pub(super) struct Errands<'a> {
+pub(super) struct Transfers<'a> {
     dir: &'a JobDir,
-    running: Option<RunningErrand>,
+    running: Option<RunningTransfer>,
     /// The interval counts from the end of a round, so that slow rounds do not follow each other without a pause.
     round_ended: Instant,
     has_round_failed: bool,
 }
 
-impl<'a> Errands<'a> {
+impl<'a> Transfers<'a> {
     pub(super) fn new(dir: &'a JobDir) -> Self {
         Self { dir, running: None, round_ended: Instant::now(), has_round_failed: false }
     }
@@ -88,7 +88,7 @@ impl<'a> Errands<'a> {
     pub(super) fn start_due(&mut self, requests: DepotRequests) -> io::Result<()> {
         let last = LastRound { age: self.round_ended.elapsed(), has_failed: self.has_round_failed };
         if self.running.is_none()
-            && let Some(mode) = due_errand(requests, last, handover::is_under_way(self.dir))
+            && let Some(mode) = due_transfer(requests, last, handover::is_under_way(self.dir))
         {
             self.start(mode, HelperGroup::Small)?;
         }
@@ -100,7 +100,7 @@ impl<'a> Errands<'a> {
         raw::die_with_parent(&mut command);
         group.place(&mut command, &self.dir.read_launch()?.cgroup_parent)?;
         let child = command.arg(mode.word()).arg(self.dir.path()).spawn()?;
-        self.running = Some(RunningErrand { child, mode, group });
+        self.running = Some(RunningTransfer { child, mode, group });
         Ok(())
     }
 }
@@ -114,7 +114,7 @@ mod tests {
         let timed = DepotRequests { every: Some(Duration::from_secs(300)), ..DepotRequests::default() };
         let pulled = DepotRequests { wants_files: true, ..timed };
         let pushed = DepotRequests { has_push: true, ..pulled };
-        // The requests, the last round's age and whether it failed, whether the job is being saved → the errand.
+        // The requests, the last round's age and whether it failed, whether the job is being saved → the transfer.
         let rows = [
             (DepotRequests::default(), 9999, false, false, None),
             (timed, 299, false, false, None),
@@ -130,7 +130,7 @@ mod tests {
         ];
         for (requests, age_s, has_failed, is_being_saved, right) in rows {
             let last = LastRound { age: Duration::from_secs(age_s), has_failed };
-            assert_eq!(due_errand(requests, last, is_being_saved), right, "{requests:?} {age_s} {has_failed}");
+            assert_eq!(due_transfer(requests, last, is_being_saved), right, "{requests:?} {age_s} {has_failed}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The mark, a small file that is stored both in the copy and in the depot's folder.
+//! The fencing token, a small file that is stored both in the copy and in the depot's folder.
 //!
 //! Each write to the copy renews both. They are therefore equal only in the folder from which the copy was last
-//! written: not in an empty one, in a former keeper's, or in one that was put back from a snapshot of its disk.
+//! written: not in an empty one, in a former primary's, or in one that was put back from a snapshot of its disk.
 
 use std::{
     fs,
@@ -9,31 +9,31 @@ use std::{
     path::Path,
 };
 
-use gpun_core::depot::DepotKeeper;
+use gpun_core::depot::DepotPrimary;
 use gpun_proto::file;
 use serde::{Deserialize, Serialize};
 
 use super::remote::Remote;
 
-/// The mark is stored among the users' folders, so that it is lost together with them.
-pub const MARK_KEY: &str = "users/mark";
+/// The fencing token is stored among the users' folders, so that it is lost together with them.
+pub const TOKEN_KEY: &str = "users/mark";
 
-/// The default is the mark of a folder that has never been compared with the copy.
+/// The default is the fencing token of a folder that has never been compared with the copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
-    /// See [`DepotKeeper::cluster`].
+pub struct FencingToken {
+    /// See [`DepotPrimary::cluster`].
     cluster: u64,
-    /// See [`DepotKeeper::term`].
+    /// See [`DepotPrimary::term`].
     pub term: u64,
     random: u64,
 }
 
-impl Mark {
-    pub fn new(keeper: DepotKeeper) -> Self {
-        Self { cluster: keeper.cluster, term: keeper.term, random: rand::random() }
+impl FencingToken {
+    pub fn new(primary: DepotPrimary) -> Self {
+        Self { cluster: primary.cluster, term: primary.term, random: rand::random() }
     }
 
-    /// Reads a folder's mark. One that is damaged counts as the default.
+    /// Reads a folder's fencing token. One that is damaged counts as the default.
     pub fn read_local(path: &Path) -> io::Result<Option<Self>> {
         match fs::read(path) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or_default())),
@@ -48,29 +48,29 @@ impl Mark {
 
     pub fn read_remote(remote: &Remote) -> io::Result<Option<Self>> {
         // A power cut may leave a file of a folder empty.
-        let Some(bytes) = remote.read(MARK_KEY)?.filter(|bytes| !bytes.is_empty()) else { return Ok(None) };
+        let Some(bytes) = remote.read(TOKEN_KEY)?.filter(|bytes| !bytes.is_empty()) else { return Ok(None) };
         match serde_json::from_slice(&bytes) {
-            Ok(mark) => Ok(Some(mark)),
-            Err(error) => Err(io::Error::other(format!("its {MARK_KEY} is damaged; remove that file: {error}"))),
+            Ok(token) => Ok(Some(token)),
+            Err(error) => Err(io::Error::other(format!("its {TOKEN_KEY} is damaged; remove that file: {error}"))),
         }
     }
 
     pub fn write_remote(&self, remote: &Remote) -> io::Result<()> {
-        remote.write(MARK_KEY, serde_json::to_vec(self)?)
+        remote.write(TOKEN_KEY, serde_json::to_vec(self)?)
     }
 
-    /// Fails unless `keeper` may use the copy that has this mark.
-    pub fn check_claim(&self, keeper: DepotKeeper) -> io::Result<()> {
-        let owner = if self.cluster != keeper.cluster {
+    /// Fails unless `primary` may use the copy that has this fencing token.
+    pub fn check_claim(&self, primary: DepotPrimary) -> io::Result<()> {
+        let owner = if self.cluster != primary.cluster {
             "another cluster"
-        } else if self.term > keeper.term {
+        } else if self.term > primary.term {
             "a later keeper, as in a cluster that was restored from a backup of this one"
         } else {
             return Ok(());
         };
         Err(io::Error::other(format!(
             "it belongs to {owner}: give each cluster its own `copy` in [depot] of gpunion.toml. If the other one no \
-             longer runs, remove {MARK_KEY} from the copy"
+             longer runs, remove {TOKEN_KEY} from the copy"
         )))
     }
 }
@@ -79,16 +79,16 @@ impl Mark {
 mod tests {
     use super::*;
 
-    fn keeper(cluster: u64, term: u64) -> DepotKeeper {
-        DepotKeeper { controller: 1, term, previous_term: 0, cluster }
+    fn primary(cluster: u64, term: u64) -> DepotPrimary {
+        DepotPrimary { controller: 1, term, previous_term: 0, cluster }
     }
 
     #[test]
-    fn a_copy_is_refused_to_another_cluster_and_to_a_former_keeper() {
-        let mark = Mark::new(keeper(7, 50));
+    fn a_copy_is_refused_to_another_cluster_and_to_a_former_primary() {
+        let token = FencingToken::new(primary(7, 50));
         let rows = [(7, 50, None), (7, 60, None), (7, 40, Some("a later keeper")), (8, 60, Some("another cluster"))];
         for (cluster, term, words) in rows {
-            let refusal = mark.check_claim(keeper(cluster, term)).err().map(|error| error.to_string());
+            let refusal = token.check_claim(primary(cluster, term)).err().map(|error| error.to_string());
             assert_eq!(refusal.is_some(), words.is_some(), "{refusal:?}");
             assert!(refusal.unwrap_or_default().contains(words.unwrap_or_default()));
         }

@@ -1,19 +1,19 @@
 //! The files of a sealed job's ended attempt, while they are on their way to the depot.
 //!
-//! When an attempt ends, its workspace, home and output are moved into a *parcel* in the node's outbox. The attempt's
-//! own folder can then be removed and its CPUs and GPUs given to others. The parcel stays until the depot has all of
-//! it.
+//! When an attempt ends, its workspace, home and output are moved into a *pending upload* in the node's outbox. The
+//! attempt's own folder can then be removed and its CPUs and GPUs given to others. The pending upload stays until the
+//! depot has all of it.
 //!
-//! | name in a parcel | contents |
+//! | name in a pending upload | contents |
 //! | --- | --- |
-//! | `parcel.json` | [`ParcelLabel`] |
+//! | `parcel.json` | [`UploadLabel`] |
 //! | `workspace/`, `home/`, `stdout`, `stderr` | the job's files |
 //! | the name of a [`DepotOccasion`] | empty; says how the attempt ended, and its time says when |
-//! | `synced`, `waits`, `abandoned` | empty; see [`ParcelMark`] |
+//! | `synced`, `waits`, `abandoned` | empty; see [`UploadMark`] |
 //! | others | the notes of [`gpun_depot::attempt`] |
 //!
-//! The parcel's folder is created inside the attempt's when that starts. Packing then only renames files and creates
-//! empty ones, which also works on a disk that the job has filled.
+//! The pending upload's folder is created inside the attempt's when that starts. Packing then only renames files and
+//! creates empty ones, which also works on a disk that the job has filled.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -30,8 +30,8 @@ use super::attempts::boot_id;
 use super::folder::{JobDir, STREAMS, read_json, write_json};
 use super::spec::LaunchSpec;
 
-/// The parcel's folder in that of a running attempt.
-pub const PARCEL_FOLDER: &str = "parcel";
+/// The pending upload's folder in that of a running attempt.
+pub const UPLOAD_FOLDER: &str = "parcel";
 
 const LABEL_FILE: &str = "parcel.json";
 
@@ -44,9 +44,9 @@ const ENDINGS: [DepotOccasion; 5] = [
     DepotOccasion::Rescued,
 ];
 
-/// Says whose files a parcel holds, and to which depot they are sent.
+/// Says whose files a pending upload holds, and to which depot they are sent.
 #[derive(Serialize, Deserialize)]
-struct ParcelLabel {
+struct UploadLabel {
     job_id: u32,
     attempt: u32,
     uid: u32,
@@ -55,18 +55,18 @@ struct ParcelLabel {
     boot_id: String,
 }
 
-/// An empty file in a parcel that records a fact about it.
+/// An empty file in a pending upload that records a fact about it.
 #[derive(Clone, Copy)]
-pub enum ParcelMark {
+pub enum UploadMark {
     /// The files are known to be on disk.
     Synced,
     /// A round of sending has ended with files left over.
     Waits,
-    /// All parcels of the node together take more of the disk than they may.
+    /// All pending uploads of the node together take more of the disk than they may.
     OverLimit,
 }
 
-impl ParcelMark {
+impl UploadMark {
     fn file_name(self) -> &'static str {
         match self {
             Self::Synced => "synced",
@@ -76,9 +76,9 @@ impl ParcelMark {
     }
 }
 
-/// A parcel's folder, whether it exists or not.
+/// A pending upload's folder, whether it exists or not.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Parcel(PathBuf);
+pub struct PendingUpload(PathBuf);
 
 /// Describes a running attempt whose workspace and home lie in `files_in`: its own folder, or a checkpoint's copy.
 pub fn running_attempt(dir: &JobDir, spec: &LaunchSpec, files_in: &Path) -> SealedAttempt {
@@ -86,12 +86,12 @@ pub fn running_attempt(dir: &JobDir, spec: &LaunchSpec, files_in: &Path) -> Seal
         workspace: files_in.join("workspace"),
         home: files_in.join("home"),
         streams: dir.streams(),
-        notes: dir.path().join(PARCEL_FOLDER),
+        notes: dir.path().join(UPLOAD_FOLDER),
     };
     SealedAttempt { socket: spec.depot.clone(), job_id: spec.job_id, number: spec.attempt, uid: spec.user().0, files }
 }
 
-impl Parcel {
+impl PendingUpload {
     pub fn at(path: PathBuf) -> Self {
         Self(path)
     }
@@ -100,54 +100,54 @@ impl Parcel {
         &self.0
     }
 
-    /// Returns the parcels in a node's outbox.
+    /// Returns the pending uploads in a node's outbox.
     pub fn all(node_dir: &Path) -> Vec<Self> {
         let entries = fs::read_dir(node_dir.join(OUTBOX_FOLDER)).into_iter().flatten().flatten();
         entries.map(|entry| Self(entry.path())).collect()
     }
 
-    /// Returns whether a node's outbox is over its limit, and has a parcel of this user.
+    /// Returns whether a node's outbox is over its limit, and has a pending upload of this user.
     pub fn is_user_over_limit(node_dir: &Path, uid: u32) -> bool {
-        let is_of_user = |parcel: &Self| parcel.label().is_ok_and(|label| label.uid == uid);
-        Self::all(node_dir).iter().any(|parcel| parcel.has_mark(ParcelMark::OverLimit) && is_of_user(parcel))
+        let is_of_user = |upload: &Self| upload.label().is_ok_and(|label| label.uid == uid);
+        Self::all(node_dir).iter().any(|upload| upload.has_mark(UploadMark::OverLimit) && is_of_user(upload))
     }
 
-    pub fn clear_mark(&self, mark: ParcelMark) -> io::Result<()> {
+    pub fn clear_mark(&self, mark: UploadMark) -> io::Result<()> {
         ignore_not_found(fs::remove_file(self.0.join(mark.file_name())))
     }
 
-    /// Returns the parcel that an attempt has before it is packed.
+    /// Returns the pending upload that an attempt has before it is packed.
     pub fn unpacked(dir: &JobDir) -> Self {
-        Self(dir.path().join(PARCEL_FOLDER))
+        Self(dir.path().join(UPLOAD_FOLDER))
     }
 
-    /// Returns the parcel that an attempt has in the outbox once it is packed.
+    /// Returns the pending upload that an attempt has in the outbox once it is packed.
     pub fn packed(dir: &JobDir) -> Self {
         let node_dir = dir.path().ancestors().nth(2).unwrap_or(dir.path());
         Self(node_dir.join(OUTBOX_FOLDER).join(dir.path().file_name().unwrap_or_default()))
     }
 
-    /// Makes an attempt's empty parcel and the node's outbox, unless they exist.
+    /// Makes an attempt's empty pending upload and the node's outbox, unless they exist.
     pub fn prepare(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
-        let parcel = Self::unpacked(dir);
-        if parcel.is_labelled() {
+        let upload = Self::unpacked(dir);
+        if upload.is_labelled() {
             return Ok(());
         }
         let outbox = Self::packed(dir).0.with_file_name("");
-        for folder in [&parcel.0, &outbox] {
+        for folder in [&upload.0, &outbox] {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         }
-        let label = ParcelLabel {
+        let label = UploadLabel {
             job_id: spec.job_id,
             attempt: spec.attempt,
             uid: spec.user().0,
             depot: spec.depot.clone(),
             boot_id: boot_id(),
         };
-        write_json(&parcel.0.join(LABEL_FILE), &label, false)
+        write_json(&upload.0.join(LABEL_FILE), &label, false)
     }
 
-    fn label(&self) -> io::Result<ParcelLabel> {
+    fn label(&self) -> io::Result<UploadLabel> {
         read_json(&self.0.join(LABEL_FILE))
     }
 
@@ -155,29 +155,30 @@ impl Parcel {
         self.label().is_ok()
     }
 
-    /// Moves an attempt's files into its prepared parcel, and that into the outbox. It can be repeated after a crash.
+    /// Moves an attempt's files into its prepared pending upload, and that into the outbox. It can be repeated after a
+    /// crash.
     pub fn pack(dir: &JobDir, occasion: DepotOccasion) -> io::Result<Self> {
-        let parcel = Self::unpacked(dir);
-        File::create(parcel.0.join(occasion.as_str_name()))?;
+        let upload = Self::unpacked(dir);
+        File::create(upload.0.join(occasion.as_str_name()))?;
         if occasion != DepotOccasion::NotStarted {
             let folders = [dir.workspace(), dir.path().join("home")];
             for path in folders.into_iter().chain(dir.streams()) {
-                ignore_not_found(fs::rename(&path, parcel.0.join(path.file_name().unwrap_or_default())))?;
+                ignore_not_found(fs::rename(&path, upload.0.join(path.file_name().unwrap_or_default())))?;
             }
         }
-        // The label was written without a flush, and a parcel that has lost it cannot be sent.
-        File::open(parcel.0.join(LABEL_FILE))?.sync_all()?;
+        // The label was written without a flush, and a pending upload that has lost it cannot be sent.
+        File::open(upload.0.join(LABEL_FILE))?.sync_all()?;
         let mut packed = Self::packed(dir);
         // A cluster that was restored from a backup reuses job ids.
         while packed.0.exists() {
             packed.0.add_extension("again");
         }
-        fs::rename(&parcel.0, &packed.0)?;
+        fs::rename(&upload.0, &packed.0)?;
         File::open(packed.0.with_file_name(""))?.sync_all()?;
         Ok(packed)
     }
 
-    /// Returns the parcel's files and their owner, as the depot's client needs them.
+    /// Returns the pending upload's files and their owner, as the depot's client needs them.
     pub fn attempt(&self) -> io::Result<SealedAttempt> {
         let label = self.label()?;
         let files = AttemptFiles {
@@ -196,7 +197,7 @@ impl Parcel {
 
     /// Returns how the attempt ended, for the depot. The result also shows if a reboot may have torn the files.
     pub fn occasion(&self) -> io::Result<DepotOccasion> {
-        let may_be_torn = self.label()?.boot_id != boot_id() && !self.has_mark(ParcelMark::Synced);
+        let may_be_torn = self.label()?.boot_id != boot_id() && !self.has_mark(UploadMark::Synced);
         Ok(match self.ending().map(|(ending, _)| ending) {
             Some(DepotOccasion::Ended) if may_be_torn => DepotOccasion::EndedUnsynced,
             Some(DepotOccasion::Saved | DepotOccasion::Evicted) if may_be_torn => DepotOccasion::Rescued,
@@ -211,24 +212,25 @@ impl Parcel {
         metadata.and_then(|metadata| metadata.modified().ok()?.elapsed().ok()).unwrap_or_default()
     }
 
-    pub(crate) fn has_mark(&self, mark: ParcelMark) -> bool {
+    pub(crate) fn has_mark(&self, mark: UploadMark) -> bool {
         self.0.join(mark.file_name()).exists()
     }
 
-    pub fn set_mark(&self, mark: ParcelMark) -> io::Result<()> {
+    pub fn set_mark(&self, mark: UploadMark) -> io::Result<()> {
         File::create(self.0.join(mark.file_name())).map(drop)
     }
 
     /// Flushes the files to disk, unless the machine has restarted since the job ran and it is too late for that.
     pub fn sync(&self) -> io::Result<()> {
-        if !self.has_mark(ParcelMark::Synced) && self.label()?.boot_id == boot_id() {
+        if !self.has_mark(UploadMark::Synced) && self.label()?.boot_id == boot_id() {
             nix::unistd::syncfs(File::open(&self.0)?)?;
-            self.set_mark(ParcelMark::Synced)?;
+            self.set_mark(UploadMark::Synced)?;
         }
         Ok(())
     }
 
-    /// Moves the parcel into the node's trash before removing it, so that a part of it is never taken for the whole.
+    /// Moves the pending upload into the node's trash before removing it, so that a part of it is never taken for the
+    /// whole.
     pub fn remove(&self) -> io::Result<()> {
         let node_dir = self.0.ancestors().nth(2).ok_or(io::ErrorKind::InvalidInput)?;
         let trashed = node_dir.join(format!("trash/parcel-{:x}", rand::random::<u64>()));
@@ -252,18 +254,18 @@ mod tests {
             let dir = JobDir::new(node.path().join("jobs/7.2"));
             fs::create_dir_all(dir.workspace()).unwrap();
             fs::write(dir.workspace().join("result"), "kept").unwrap();
-            Parcel::prepare(&dir, &spec()).unwrap();
-            let parcel = Parcel::pack(&dir, ending).unwrap();
-            assert_eq!(Parcel::all(node.path()), std::slice::from_ref(&parcel));
-            assert_eq!(fs::read(parcel.attempt().unwrap().files.workspace.join("result")).unwrap(), b"kept");
-            assert_eq!(parcel.occasion().unwrap(), ending);
+            PendingUpload::prepare(&dir, &spec()).unwrap();
+            let upload = PendingUpload::pack(&dir, ending).unwrap();
+            assert_eq!(PendingUpload::all(node.path()), std::slice::from_ref(&upload));
+            assert_eq!(fs::read(upload.attempt().unwrap().files.workspace.join("result")).unwrap(), b"kept");
+            assert_eq!(upload.occasion().unwrap(), ending);
             if is_flushed {
-                parcel.set_mark(ParcelMark::Synced).unwrap();
+                upload.set_mark(UploadMark::Synced).unwrap();
             }
-            let label = ParcelLabel { boot_id: "earlier".to_owned(), ..parcel.label().unwrap() };
-            write_json(&parcel.0.join(LABEL_FILE), &label, false).unwrap();
-            parcel.sync().unwrap();
-            assert_eq!(parcel.occasion().unwrap(), expected);
+            let label = UploadLabel { boot_id: "earlier".to_owned(), ..upload.label().unwrap() };
+            write_json(&upload.0.join(LABEL_FILE), &label, false).unwrap();
+            upload.sync().unwrap();
+            assert_eq!(upload.occasion().unwrap(), expected);
         }
     }
 }

@@ -8,7 +8,7 @@ use gpun_core::{
     spec::JobSpec,
 };
 use gpun_depot::{
-    attempt::{ContentHold, HOLDS, SealedAttempt},
+    attempt::{ContentPin, PINS, SealedAttempt},
     client::{Depot as Client, Source, names},
     error::DepotError,
 };
@@ -29,9 +29,9 @@ pub(super) fn as_node<T>(world: &World, attempt: &SealedAttempt, act: impl FnOnc
     })
 }
 
-fn change_hold(client: &mut Client, act: Act, hold: &ContentHold, bytes: &[u8]) {
-    let name = hold.name().0.to_vec();
-    let object = DepotObject { act: act.into(), kind: HOLDS.to_owned(), name, size: bytes.len() as u64 };
+fn change_pin(client: &mut Client, act: Act, pin: &ContentPin, bytes: &[u8]) {
+    let name = pin.name().0.to_vec();
+    let object = DepotObject { act: act.into(), kind: PINS.to_owned(), name, size: bytes.len() as u64 };
     client.ask_with(Ask::Object(object), bytes).unwrap();
 }
 
@@ -42,25 +42,25 @@ fn can_fetch(client: &mut Client, text: &str) -> bool {
 #[test]
 fn a_hold_reaches_only_the_jobs_own_contents() {
     let (_temp, world) = World::create();
-    for (text, hold) in [("of another job", true), ("of this job", false)] {
+    for (text, pin) in [("of another job", true), ("of this job", false)] {
         write(&world.workspace(), "input", text);
-        world.submit(JobSpec { hold, ..JobSpec::default() });
+        world.submit(JobSpec { pin, ..JobSpec::default() });
     }
     let attempt = world.start();
     let own = content("of this job");
     let rows = [(own, true), ((own.0, 1), false), (content("of another job"), false), (content("of nobody"), false)];
     as_node(&world, &attempt, |client| {
         for (named, is_there) in rows {
-            let held = ContentHold::of([named]).store(client).unwrap();
+            let held = ContentPin::of([named]).store(client).unwrap();
             assert_eq!(names(&held.lacking).count(), usize::from(!is_there), "{named:?}");
         }
         assert!(!can_fetch(client, "of another job"));
     });
 
-    // Other bytes under the name of a hold do not vouch for its contents.
+    // Other bytes under the name of a pin do not vouch for its contents.
     as_node(&world, &attempt, |client| {
-        let foreign = ContentHold::of([content("of another job")]);
-        change_hold(client, Act::Put, &foreign, &ContentHold::of([own]).into_bytes());
+        let foreign = ContentPin::of([content("of another job")]);
+        change_pin(client, Act::Put, &foreign, &ContentPin::of([own]).into_bytes());
         assert!(matches!(foreign.check(client), Err(DepotError::Missing(_))));
     });
 }
@@ -70,8 +70,8 @@ fn held_contents_outlast_their_snapshot_and_go_with_the_hold() {
     let (_temp, world) = World::create();
     world.submit(JobSpec::default());
     let attempt = world.start();
-    let hold = ContentHold::of([content("first")]);
-    as_node(&world, &attempt, |client| hold.store(client).unwrap());
+    let pin = ContentPin::of([content("first")]);
+    as_node(&world, &attempt, |client| pin.store(client).unwrap());
     for text in ["first", "second version", "the third version", "latest"] {
         write(&attempt.files.workspace, "state", text);
         world.with_depot(|| attempt.deposit(DepotOccasion::Checkpoint)).unwrap();
@@ -79,7 +79,7 @@ fn held_contents_outlast_their_snapshot_and_go_with_the_hold() {
     assert!(!as_node(&world, &attempt, |client| can_fetch(client, "second version")));
     as_node(&world, &attempt, |client| {
         assert!(can_fetch(client, "first"));
-        change_hold(client, Act::Delete, &hold, &[]);
+        change_pin(client, Act::Delete, &pin, &[]);
         assert!(can_fetch(client, "latest"));
         assert!(!can_fetch(client, "first"));
     });
@@ -93,8 +93,8 @@ fn held_contents_outlast_a_new_copy_of_the_workspace() {
     world.place();
     let first = world.attempt(job, 1);
     world.with_depot(|| first.start(own_ids())).unwrap();
-    let hold = ContentHold::of([content("as submitted")]);
-    as_node(&world, &first, |client| hold.store(client).unwrap());
+    let pin = ContentPin::of([content("as submitted")]);
+    as_node(&world, &first, |client| pin.store(client).unwrap());
 
     // A job that the depot holds at its start gets a new copy when it is released.
     world.tell(&DepotEvent::Held(job, "its image is missing".to_owned())).unwrap();
@@ -102,9 +102,9 @@ fn held_contents_outlast_a_new_copy_of_the_workspace() {
     world.with_depot(|| first.deposit(DepotOccasion::NotStarted)).unwrap();
     write(&world.workspace(), "input", "changed at home");
     world.act(JobAct::Release(JobRef { job, tasks: None, component: None }));
-    world.with_depot(|| world.run_porter()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
     as_node(&world, &world.start(), |client| {
-        assert!(hold.check(client).unwrap().lacking.is_empty());
+        assert!(pin.check(client).unwrap().lacking.is_empty());
         assert!(can_fetch(client, "changed at home") && can_fetch(client, "as submitted"));
     });
 }
@@ -118,7 +118,7 @@ fn a_node_is_told_while_another_would_refuse_a_checkpoint_with_names() {
         let inventory =
             Inventory { runs_projects, ..Inventory::clone(&world.state().node_named("lab").unwrap().inventory) };
         world.apply(Command::RegisterNode { name: "lab".to_owned(), inventory: Box::new(inventory) });
-        let held = as_node(&world, &attempt, |client| ContentHold::of([]).check(client).unwrap());
+        let held = as_node(&world, &attempt, |client| ContentPin::of([]).check(client).unwrap());
         assert_eq!(held.has_earlier_nodes, !runs_projects);
     }
 }

@@ -1,9 +1,9 @@
 //! Keeps the contents that a job's checkpoints name instead of holding them.
 //!
-//! The depot cannot read a checkpoint. So the node stores a *hold* among the checkpoint's objects: the names and sizes
-//! of those contents. It deletes the hold with the last checkpoint that has it.
+//! The depot cannot read a checkpoint. So the node stores a *pin* among the checkpoint's objects: the names and sizes
+//! of those contents. It deletes the pin with the last checkpoint that has it.
 //!
-//! A hold comes from a lent machine, and grants nothing. It only keeps contents in the job's own folder from being
+//! A pin comes from a lent machine, and grants nothing. It only keeps contents in the job's own folder from being
 //! removed. Those that were sent from home stay while the job's base names them, and move into its folder when the
 //! base is replaced.
 
@@ -16,45 +16,45 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::{
-    attempt::{ContentHold, HOLDS},
+    attempt::{ContentPin, PINS},
     error::DepotError,
 };
 use gpun_proto::file::ignore_not_found;
 
 use super::{JobContext, JobFiles, contents::Garbage};
 
-/// Reads a hold. Returns `None` if the depot does not have it.
-fn read_hold(path: &Path) -> io::Result<Option<ContentHold>> {
+/// Reads a pin. Returns `None` if the depot does not have it.
+fn read_pin(path: &Path) -> io::Result<Option<ContentPin>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
     let mut bytes = Vec::new();
-    file.take(ContentHold::BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(Some(ContentHold::from_bytes(bytes)))
+    file.take(ContentPin::BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(Some(ContentPin::from_bytes(bytes)))
 }
 
 impl JobFiles {
-    /// Returns the contents of a hold that the job's node cannot fetch. The user's other files count as lacking, so the
+    /// Returns the contents of a pin that the job's node cannot fetch. The user's other files count as lacking, so the
     /// answer says nothing about them.
-    pub fn lacking_in_hold(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
-        // With the empty hold, a node asks whether it may name contents at all.
-        if name == ContentHold::of([]).name() {
+    pub fn lacking_in_pin(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
+        // With the empty pin, a node asks whether it may name contents at all.
+        if name == ContentPin::of([]).name() {
             return Ok(Vec::new());
         }
-        let hold_path = self.objects_folder(HOLDS).join(name.to_string());
-        let _ = self.store.recall_lost(&hold_path);
-        let stored = read_hold(&hold_path)?;
+        let pin_path = self.objects_folder(PINS).join(name.to_string());
+        let _ = self.store.recall_lost(&pin_path);
+        let stored = read_pin(&pin_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
-        let Some(hold) = stored.filter(|hold| hold.name() == name) else {
+        let Some(pin) = stored.filter(|pin| pin.name() == name) else {
             return Err(DepotError::Missing("the depot has lost the names of the checkpoint's files".to_owned()));
         };
-        self.rely_on(&hold_path)?;
+        self.rely_on(&pin_path)?;
         let sent = self.sent_contents();
         let mut lacking = Vec::new();
-        for (content, size) in hold.contents() {
-            let path = self.held_path(content, &sent);
-            // One lacking content makes the hold useless, so the depot's copy is not asked for any after it.
+        for (content, size) in pin.contents() {
+            let path = self.pinned_path(content, &sent);
+            // One lacking content makes the pin useless, so the depot's copy is not asked for any after it.
             if lacking.is_empty() {
                 let _ = self.store.recall_lost(&path);
             }
@@ -66,38 +66,38 @@ impl JobFiles {
     }
 
     /// Returns the files with the contents that the job's checkpoints name.
-    pub(crate) fn held_files(&self) -> Result<Vec<PathBuf>, DepotError> {
-        let mut held = HashSet::new();
-        self.visit_held(|content| {
-            held.insert(content);
+    pub(crate) fn pinned_files(&self) -> Result<Vec<PathBuf>, DepotError> {
+        let mut pinned = HashSet::new();
+        self.visit_pinned(|content| {
+            pinned.insert(content);
         })?;
         let sent = self.sent_contents();
-        Ok(held.into_iter().map(|content| self.held_path(content, &sent)).collect())
+        Ok(pinned.into_iter().map(|content| self.pinned_path(content, &sent)).collect())
     }
 
-    fn held_path(&self, content: Digest, sent: &HashSet<Digest>) -> PathBuf {
+    fn pinned_path(&self, content: Digest, sent: &HashSet<Digest>) -> PathBuf {
         if sent.contains(&content) { self.locate(content) } else { self.own_path(content) }
     }
 
     /// Takes the contents that a checkpoint names out of `unneeded`.
-    pub(super) fn spare_held(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
+    pub(super) fn spare_pinned(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
         if unneeded.is_empty() {
             return Ok(());
         }
-        self.visit_held(|content| {
+        self.visit_pinned(|content| {
             unneeded.remove(&content);
         })
     }
 
-    fn visit_held(&self, mut visit: impl FnMut(Digest)) -> io::Result<()> {
+    fn visit_pinned(&self, mut visit: impl FnMut(Digest)) -> io::Result<()> {
         // A folder that cannot be read must not count as empty.
-        let holds = match fs::read_dir(self.objects_folder(HOLDS)) {
+        let pins = match fs::read_dir(self.objects_folder(PINS)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             listed => listed?,
         };
-        for entry in holds {
-            let Some(hold) = read_hold(&entry?.path())? else { continue };
-            for (content, _) in hold.contents() {
+        for entry in pins {
+            let Some(pin) = read_pin(&entry?.path())? else { continue };
+            for (content, _) in pin.contents() {
                 visit(content);
             }
         }
@@ -105,18 +105,18 @@ impl JobFiles {
     }
 
     /// Links the base's contents that a checkpoint names into the job's folder. Call it before the base is replaced.
-    pub(super) fn adopt_held(&self) -> io::Result<()> {
+    pub(super) fn adopt_pinned(&self) -> io::Result<()> {
         let sent = self.sent_contents();
-        let mut unheld = sent.clone();
-        self.spare_held(&mut unheld)?;
-        for content in sent.difference(&unheld) {
+        let mut unpinned = sent.clone();
+        self.spare_pinned(&mut unpinned)?;
+        for content in sent.difference(&unpinned) {
             self.adopt(*content)?;
         }
         ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))
     }
 
-    /// Removes the contents that only a deleted hold has kept.
-    pub fn collect_after_hold(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+    /// Removes the contents that only a deleted pin has kept.
+    pub fn collect_after_pin(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         // A snapshot that is being sent has contents that no record names yet, and collects at its end.
         if self.activity.open_uploads > 0 {
             return Ok(());

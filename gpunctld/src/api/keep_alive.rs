@@ -1,4 +1,4 @@
-//! Serves clients that hold an allocation, such as `salloc`.
+//! Serves clients that keep an allocation alive, such as `salloc`.
 //!
 //! Such a client keeps one call open for as long as it lives, and receives each change of its job on it. The leader's
 //! loop is told when the call begins and ends, so that it can end an allocation whose client has exited.
@@ -32,14 +32,14 @@ use crate::{
 /// Longest time between two replies. Without them the connection would be closed as idle.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The state that all hold calls share.
-pub struct HoldCalls {
+/// The state that all such calls share.
+pub struct KeepAliveCalls {
     events: mpsc::Sender<LoopEvent>,
     stopping: watch::Receiver<bool>,
     next_id: Arc<AtomicU64>,
 }
 
-impl HoldCalls {
+impl KeepAliveCalls {
     /// `events` leads to the leader's loop. `stopping` turns true when the controller shuts down.
     pub fn new(events: mpsc::Sender<LoopEvent>, stopping: watch::Receiver<bool>) -> Self {
         Self { events, stopping, next_id: Arc::default() }
@@ -47,9 +47,9 @@ impl HoldCalls {
 }
 
 impl Service {
-    /// Holds an allocation until the returned stream is dropped. The stream reports each change of the job, and ends
-    /// with it.
-    pub async fn hold(
+    /// Keeps an allocation alive until the returned stream is dropped. The stream reports each change of the job, and
+    /// ends with it.
+    pub async fn keep_allocation(
         &self,
         caller: &Caller,
         id: JobId,
@@ -59,12 +59,12 @@ impl Service {
         if authorize(&state, caller, Call::HoldAllocation, Subject::Job(job)).is_err() {
             return Err(Error::Denied(format!("job {id} belongs to {}", job.owner.user)));
         }
-        let call = HoldId(self.holds.next_id.fetch_add(1, Ordering::Relaxed));
-        let events = self.holds.events.clone();
+        let call = HoldId(self.keep_alive.next_id.fetch_add(1, Ordering::Relaxed));
+        let events = self.keep_alive.events.clone();
         let _ = events.send(LoopEvent::Leader(gpun_control::Event::Held { job: id, call })).await;
 
         let (replies, stream) = mpsc::channel(1);
-        let stopping = self.holds.stopping.clone();
+        let stopping = self.keep_alive.stopping.clone();
         let mut watcher = JobWatcher {
             id,
             store: self.store.clone(),
@@ -81,7 +81,7 @@ impl Service {
     }
 }
 
-/// Follows a held job, and remembers what its client has been sent.
+/// Follows an allocation, and remembers what its client has been sent.
 struct JobWatcher {
     id: JobId,
     store: Store<StateMachine>,

@@ -1,4 +1,4 @@
-//! Holds threads of a job with ptrace while the driver's own thread in the same process works. The held threads
+//! Stops threads of a job with ptrace while the driver's own thread in the same process works. The stopped threads
 //! continue when this process exits.
 
 use std::{fs, io};
@@ -17,20 +17,20 @@ use crate::sys::{Linux, raw};
 const UNBLOCKED_SIGNALS: [i32; 8] =
     [libc::SIGILL, libc::SIGTRAP, libc::SIGBUS, libc::SIGFPE, libc::SIGSEGV, libc::SIGSYS, 32, 33];
 
-/// Holds all threads of these processes of a frozen job except `free_threads`, and thaws the job.
+/// Stops all threads of these processes of a frozen job except `free_threads`, and thaws the job.
 ///
 /// The free threads block signals from now on, and for good, so that a killed mover leaves nothing to undo. Otherwise
-/// they would run the program's handlers while the held threads have its locks and its GPU memory is away.
-pub(super) fn hold_and_thaw(cgroups: &Cgroups, group: &str, pids: &[i32], free_threads: &[i32]) -> io::Result<()> {
+/// they would run the program's handlers while the stopped threads have its locks and its GPU memory is away.
+pub(super) fn stop_and_thaw(cgroups: &Cgroups, group: &str, pids: &[i32], free_threads: &[i32]) -> io::Result<()> {
     // While the job is frozen, none of its processes can exit and leave its pid to another.
     let members = cgroups.processes(&Linux, group);
-    let mut held = Vec::new();
+    let mut stopped = Vec::new();
     for pid in pids.iter().filter(|pid| members.contains(pid)) {
         for entry in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
             let Ok(thread) = entry.file_name().to_string_lossy().parse() else { continue };
             let thread = Pid::from_raw(thread);
             match ptrace::seize(thread, Options::PTRACE_O_TRACESYSGOOD).and_then(|()| ptrace::interrupt(thread)) {
-                Ok(()) => held.push(thread),
+                Ok(()) => stopped.push(thread),
                 Err(Errno::ESRCH) => {}
                 Err(error) => {
                     let why = format!("cannot attach to its GPU program, as happens under a debugger: {error}");
@@ -40,7 +40,7 @@ pub(super) fn hold_and_thaw(cgroups: &Cgroups, group: &str, pids: &[i32], free_t
         }
     }
     cgroups.freeze(&Linux, group, false)?;
-    for thread in held {
+    for thread in stopped {
         let status = wait_for_stop(thread)?;
         if free_threads.contains(&thread.as_raw()) {
             release_without_signals(thread, status)?;
@@ -69,8 +69,8 @@ fn wait_for_stop(thread: Pid) -> io::Result<WaitStatus> {
     Ok(waitpid(thread, Some(WaitPidFlag::__WALL))?)
 }
 
-/// Makes a held process release the GPU devices that it has inherited by forking and cannot use. Its descriptors become
-/// `/dev/null`, and its mappings inaccessible memory.
+/// Makes a stopped process release the GPU devices that it has inherited by forking and cannot use. Its descriptors
+/// become `/dev/null`, and its mappings inaccessible memory.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn detach_from_gpus(holder: &GpuHolder) -> io::Result<()> {
     let mut injector = injection::SyscallInjector::begin(holder.pid)?;
@@ -106,7 +106,7 @@ mod injection {
     /// The bytes below the stack pointer that belong to the running function.
     const RED_ZONE_BYTES: u64 = 128;
 
-    /// Makes a held process execute system calls, with its own rights.
+    /// Makes a stopped process execute system calls, with its own rights.
     pub struct SyscallInjector {
         pid: Pid,
         memory: File,
@@ -155,7 +155,7 @@ mod injection {
             let registers = libc::user_regs_struct {
                 rip: self.instruction,
                 rax: number as u64,
-                // Otherwise the kernel would restart the system call in which the process was held.
+                // Otherwise the kernel would restart the system call in which the process was stopped.
                 orig_rax: u64::MAX,
                 rdi,
                 rsi,
@@ -178,8 +178,8 @@ mod injection {
             }
         }
 
-        /// Restores the registers, and leaves the process held as it was: at a stop after which the kernel restarts the
-        /// system call that it was in.
+        /// Restores the registers, and leaves the process stopped as it was: at a stop after which the kernel restarts
+        /// the system call that it was in.
         pub fn finish(mut self) -> io::Result<()> {
             ptrace::setregs(self.pid, self.saved_registers)?;
             self.resume_until(interrupt_and_continue, |status| matches!(status, WaitStatus::PtraceEvent(..)))?;

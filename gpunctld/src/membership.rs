@@ -100,7 +100,8 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
     Ok(())
 }
 
-/// Returns the request that records the file if that is due, and the file's base afterwards. All members read `version`.
+/// Returns the request that records the file if that is due, and the file's base afterwards. All members read
+/// `version`.
 pub fn settings_offer(
     leadership: &Leadership,
     cluster: &Path,

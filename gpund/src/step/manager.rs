@@ -26,7 +26,7 @@ use crate::launch::folder::JobDir;
 use crate::sys::probe;
 
 #[doc(hidden)]
-pub use crate::former::step::keeper::*;
+pub use crate::former::step::manager::*;
 
 /// How long a request waits for the document that lists its step. srun may hear of the step before the node does.
 const DOCUMENT_WAIT: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ struct WaitingRequest {
 
 /// Tracks the steps of all jobs on this node.
 #[derive(Default)]
-pub struct StepKeeper {
+pub struct StepManager {
     waiting: Vec<WaitingRequest>,
     /// The time at which each step was first listed while its job was running.
     listed_since: BTreeMap<StepKey, Instant>,
@@ -71,7 +71,7 @@ pub struct StepKeeper {
     broken: Vec<StepKey>,
 }
 
-/// The facts about the node that a [`StepKeeper`] needs.
+/// The facts about the node that a [`StepManager`] needs.
 pub struct NodeContext<'a> {
     /// Returns true if an attempt's container runs.
     pub runs: &'a dyn Fn(Key) -> bool,
@@ -93,8 +93,8 @@ impl NodeContext<'_> {
     }
 }
 
-impl StepKeeper {
-    /// Queues a request for the next [`StepKeeper::look`].
+impl StepManager {
+    /// Queues a request for the next [`StepManager::look`].
     pub fn ask(&mut self, request: StepRequest) {
         self.waiting.push(WaitingRequest { since: Instant::now(), request, process: None });
     }
@@ -122,7 +122,7 @@ impl StepKeeper {
         std::mem::take(&mut self.broken)
     }
 
-    /// Makes the keeper report all unconfirmed ends again, after the stream to the controller was lost.
+    /// Makes the manager report all unconfirmed ends again, after the stream to the controller was lost.
     pub fn nothing_taken(&mut self) {
         self.told.nothing_taken();
     }

@@ -1,6 +1,7 @@
-//! Runs a *porter* for each user whose sealed jobs were submitted on this machine, while the controller asks for one.
+//! Runs a *sync agent* for each user whose sealed jobs were submitted on this machine, while the controller asks for
+//! one.
 //!
-//! A porter is a process of that user. It moves files between the user's folders and the depot, as
+//! A sync agent is a process of that user. It moves files between the user's folders and the depot, as
 //! [`gpun_depot::porter`] describes.
 
 use std::collections::BTreeMap;
@@ -21,12 +22,15 @@ use tokio::time::sleep;
 
 use crate::launch::shim_mode::ShimMode;
 
-/// The wait before a porter that has failed is started again.
+#[doc(hidden)]
+pub use crate::former::sync_agents::*;
+
+/// The wait before a sync agent that has failed is started again.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
-/// Starts and restarts the porters of a node.
+/// Starts and restarts the sync agents of a node.
 #[derive(Clone)]
-pub struct Porters {
+pub struct SyncAgents {
     /// The path of the `gpund-shim` program.
     pub shim: PathBuf,
     /// The path of the depot's socket.
@@ -35,8 +39,8 @@ pub struct Porters {
     pub node: String,
 }
 
-impl Porters {
-    /// Keeps a porter running for each user in `wanted`. A porter that has no more work exits by itself.
+impl SyncAgents {
+    /// Keeps a sync agent running for each user in `wanted`. A sync agent that has no more work exits by itself.
     pub async fn keep(self, mut wanted: Receiver<Vec<Owner>>) {
         let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
         loop {
@@ -51,7 +55,7 @@ impl Porters {
         }
     }
 
-    /// Runs one user's porter again and again while it is wanted. A failure that repeats is logged only once.
+    /// Runs one user's sync agent again and again while it is wanted. A failure that repeats is logged only once.
     async fn keep_one(self, uid: u32, wanted: Receiver<Vec<Owner>>) {
         let mut last_error = Vec::new();
         while let Some(owner) = find_user(&wanted, uid) {
@@ -64,7 +68,7 @@ impl Porters {
             };
             if error != last_error {
                 let why = String::from_utf8_lossy(&error);
-                tracing::warn!(user = owner.user, why = %why.trim_end(), "a porter has failed");
+                tracing::warn!(user = owner.user, why = %why.trim_end(), "cannot deliver the results of a user's sealed jobs; retrying");
                 last_error = error;
             }
             sleep(RESTART_DELAY).await;
@@ -98,17 +102,17 @@ pub(crate) fn become_user(name: &str, ids: &[u32]) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs a porter in this process: becomes the user, and works until there has been nothing to do for a while.
+/// Runs a sync agent in this process: becomes the user, and works until there has been nothing to do for a while.
 pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()> {
     let daemon = getppid();
     become_user(name, ids)?;
-    // Each of the porter's tasks brings a umask of its own.
+    // Each of the sync agent's tasks brings a umask of its own.
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
     // A change of user clears this setting, so it comes afterwards. The daemon may have exited in between.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     if getppid() != daemon {
         return Ok(());
     }
-    gpun_depot::porter::work(socket, &DepotDue { node: node.to_owned(), pull: 0 })?;
+    gpun_depot::sync_agent::work(socket, &DepotDue { node: node.to_owned(), pull: 0 })?;
     Ok(())
 }

@@ -7,7 +7,7 @@ use crate::State;
 /// Says which controller keeps the depot. Only a controller whose depot has a copy records itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct DepotKeeper {
+pub struct DepotPrimary {
     #[n(0)]
     pub controller: u64,
     /// A number that grows with each record. It is derived from the time, so it also grows over a restore from a
@@ -22,7 +22,7 @@ pub struct DepotKeeper {
     pub cluster: u64,
 }
 
-impl DepotKeeper {
+impl DepotPrimary {
     /// Returns true if this record was decided with `current` in view. Of two that were, only the first counts.
     pub(crate) fn follows(&self, current: Option<Self>) -> bool {
         self.previous_term == current.map_or(0, |current| current.term) && self.term > self.previous_term
@@ -30,8 +30,8 @@ impl DepotKeeper {
 }
 
 impl State {
-    /// Returns the last record of the depot's keeper. That controller may have left the cluster since.
-    pub fn depot_keeper(&self) -> Option<DepotKeeper> {
+    /// Returns the last record of the depot's primary. That controller may have left the cluster since.
+    pub fn depot_primary(&self) -> Option<DepotPrimary> {
         self.meta.depot_keeper
     }
 }
@@ -40,18 +40,18 @@ impl State {
 mod tests {
     use super::*;
 
-    fn keeper(previous_term: u64, term: u64) -> DepotKeeper {
-        DepotKeeper { controller: 1, term, previous_term, cluster: 7 }
+    fn primary(previous_term: u64, term: u64) -> DepotPrimary {
+        DepotPrimary { controller: 1, term, previous_term, cluster: 7 }
     }
 
     #[test]
     fn only_a_record_that_knows_the_current_one_replaces_it() {
         let rows = [
-            (None, keeper(0, 5), true),
-            (None, keeper(3, 5), false),
-            (Some(keeper(0, 5)), keeper(5, 9), true),
-            (Some(keeper(0, 5)), keeper(0, 9), false),
-            (Some(keeper(0, 5)), keeper(5, 5), false),
+            (None, primary(0, 5), true),
+            (None, primary(3, 5), false),
+            (Some(primary(0, 5)), primary(5, 9), true),
+            (Some(primary(0, 5)), primary(0, 9), false),
+            (Some(primary(0, 5)), primary(5, 5), false),
         ];
         for (current, next, follows) in rows {
             assert_eq!(next.follows(current), follows, "{next:?} after {current:?}");

@@ -1,14 +1,17 @@
 //! Lets a conversation outlive its connections (ADR 0006).
 //!
-//! The sender keeps each frame in an [`Outbox`] until the receiver acknowledges it. The receiver counts the frames that
-//! it has processed in an [`Inbox`], and reports that count from time to time and at the start of each connection. The
-//! sender then resends the rest, so every frame is processed once and in order.
+//! The sender keeps each frame in an [`ResendBuffer`] until the receiver acknowledges it. The receiver counts the
+//! frames that it has processed in an [`Inbox`], and reports that count from time to time and at the start of each
+//! connection. The sender then resends the rest, so every frame is processed once and in order.
 //!
 //! Frames are kept unencrypted and are sealed only as they are written, because each connection has its own key.
 
 use std::collections::VecDeque;
 
-use crate::{seal::Seal, step::BadFrame};
+use crate::{encryption::Seal, step::BadFrame};
+
+#[doc(hidden)]
+pub use crate::former::resend::*;
 
 /// Unacknowledged bytes at which the sender should hold back everything that can wait.
 pub const WINDOW_BYTES: usize = 1 << 20;
@@ -21,7 +24,7 @@ const ACK_AFTER_BYTES: usize = WINDOW_BYTES / 4;
 
 /// The sender's side: frames that are not written or not acknowledged yet.
 #[derive(Debug, Default)]
-pub struct Outbox {
+pub struct ResendBuffer {
     /// The frames that the receiver may lack, oldest first.
     unacked: VecDeque<Vec<u8>>,
     unacked_bytes: usize,
@@ -38,8 +41,8 @@ pub struct Outbox {
     seal: Option<Seal>,
 }
 
-impl Outbox {
-    /// Restores an outbox from the values that [`Self::left`] returned, when a saved job continues with its step.
+impl ResendBuffer {
+    /// Restores a resend buffer from the values that [`Self::left`] returned, when a saved job continues with its step.
     pub fn again(acked: u64, unacked: Vec<Vec<u8>>) -> Self {
         let unacked_bytes = unacked.iter().map(Vec::len).sum();
         // The receiver may have processed any of these frames.
@@ -79,7 +82,7 @@ impl Outbox {
     }
 
     /// Starts a new connection with `greeting`, and continues after the `heard` frames that the receiver has processed.
-    /// Everything after the greeting is encrypted with `seal`, if there is one.
+    /// Everything after the greeting is encrypted with `encryption`, if there is one.
     ///
     /// Fails if the receiver lacks frames that were already discarded, or claims frames that were never sent.
     pub fn begin(&mut self, greeting: Vec<u8>, heard: u64, seal: Option<Seal>) -> Result<(), BadFrame> {
@@ -170,8 +173,8 @@ impl Inbox {
 mod tests {
     use super::*;
     use crate::{
+        encryption::{Session, Side},
         pb::{FromStep, StepReady, TaskBytes, from_step::Message},
-        seal::{Session, Side},
         step::{FrameReader, frame},
     };
 
@@ -215,14 +218,14 @@ mod tests {
         let greeting = || frame(&FromStep { message: Some(Message::Ready(StepReady::default())) });
         for seed in 0..3000_u32 {
             let mut chance = blake3::Hasher::new().update(&seed.to_be_bytes()).finalize_xof();
-            let mut outbox = Outbox::default();
+            let mut resend_buffer = ResendBuffer::default();
             let mut reader = Reader::default();
             let mut to_say = sent.iter();
             // Every other conversation is encrypted, with a new key for each connection.
             let key = |number: u8| if seed % 2 == 0 { Session::read(&[number; 32]) } else { None };
             let seal = |key: Option<Session>| key.and_then(|key| key.seal(Side::Step));
             reader.key = key(0);
-            outbox.begin(greeting(), 0, seal(reader.key)).unwrap();
+            resend_buffer.begin(greeting(), 0, seal(reader.key)).unwrap();
             while reader.got.len() < sent.len() {
                 let mut die = [0; 2];
                 chance.fill(&mut die);
@@ -230,42 +233,42 @@ mod tests {
                 match what % 8 {
                     0 => {
                         if let Some(message) = to_say.next() {
-                            outbox.say(frame(message));
+                            resend_buffer.say(frame(message));
                         }
                     }
                     1 => {
-                        outbox.heard(reader.inbox.tell()).unwrap();
-                        outbox.say_aside(frame(&FromStep { message: Some(Message::Heard(1)) }));
+                        resend_buffer.heard(reader.inbox.tell()).unwrap();
+                        resend_buffer.say_aside(frame(&FromStep { message: Some(Message::Heard(1)) }));
                     }
                     // The connection breaks, and what was written last is lost.
                     2 => {
-                        let lost = outbox.rest().len().min(size.into());
-                        outbox.wrote(lost);
+                        let lost = resend_buffer.rest().len().min(size.into());
+                        resend_buffer.wrote(lost);
                         reader.frames = FrameReader::default();
                         reader.key = key(size);
-                        outbox.begin(greeting(), reader.inbox.tell(), seal(reader.key)).unwrap();
+                        resend_buffer.begin(greeting(), reader.inbox.tell(), seal(reader.key)).unwrap();
                     }
                     _ => {
-                        let rest = outbox.rest();
+                        let rest = resend_buffer.rest();
                         let bytes = rest.len().min(size.into());
                         reader.read(&rest[..bytes]);
-                        outbox.wrote(bytes);
+                        resend_buffer.wrote(bytes);
                     }
                 }
             }
             assert_eq!(reader.got, sent, "{seed}");
-            outbox.heard(reader.inbox.tell()).unwrap();
-            assert!(outbox.is_heard(), "{seed}");
+            resend_buffer.heard(reader.inbox.tell()).unwrap();
+            assert!(resend_buffer.is_heard(), "{seed}");
         }
     }
 
     #[test]
     fn what_was_never_said_was_not_heard() {
-        let mut outbox = Outbox::default();
-        outbox.say(frame(&output(1)));
-        assert_eq!(outbox.heard(1), Err(BadFrame), "nothing is written yet");
-        assert!(!outbox.rest().is_empty());
-        assert_eq!((outbox.heard(2), outbox.heard(1)), (Err(BadFrame), Ok(())));
-        assert_eq!(outbox.begin(Vec::new(), 0, None), Err(BadFrame), "it is not there any more");
+        let mut resend_buffer = ResendBuffer::default();
+        resend_buffer.say(frame(&output(1)));
+        assert_eq!(resend_buffer.heard(1), Err(BadFrame), "nothing is written yet");
+        assert!(!resend_buffer.rest().is_empty());
+        assert_eq!((resend_buffer.heard(2), resend_buffer.heard(1)), (Err(BadFrame), Ok(())));
+        assert_eq!(resend_buffer.begin(Vec::new(), 0, None), Err(BadFrame), "it is not there any more");
     }
 }

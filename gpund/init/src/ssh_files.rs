@@ -1,7 +1,7 @@
 //! The files in `/.gpun` through which the node and a job's SSH server cooperate.
 
 #[doc(hidden)]
-pub use crate::former::door::*;
+pub use crate::former::ssh_files::*;
 
 /// The name of the server's program.
 pub const PROGRAM: &str = "ssh";

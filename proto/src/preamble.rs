@@ -1,7 +1,7 @@
 //! The first bytes on a connection to a controller, which state its purpose. A node's own gRPC stream has none.
 //!
-//! TLS has already shown which machine dials. An errand is one byte for its kind. If it has a user, the uid and the gid
-//! follow in four big-endian bytes each, and then [`User::lent`] after one byte for its length.
+//! TLS has already shown which machine dials. A preamble is one byte for its kind. If it has a user, the uid and the
+//! gid follow in four big-endian bytes each, and then [`User::lent`] after one byte for its length.
 
 use std::{io, time::Duration};
 
@@ -19,15 +19,15 @@ use crate::{
 };
 
 #[doc(hidden)]
-pub use crate::former::errand::*;
+pub use crate::former::preamble::*;
 
-/// How long a peer may take to send its errand.
-pub(crate) const ERRAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a peer may take to send its preamble.
+pub(crate) const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before [`dial_any`] tries the next controller.
 const DIAL_STAGGER: Duration = Duration::from_millis(100);
 
-/// The first byte of each kind of [`Errand`].
+/// The first byte of each kind of [`Preamble`].
 mod tag {
     pub const MESSAGES: u8 = 1;
     pub const SNAPSHOT: u8 = 2;
@@ -43,7 +43,7 @@ mod tag {
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Errand {
+pub enum Preamble {
     /// Raft's messages, each with its answer.
     Messages,
     /// A snapshot of Raft's state.
@@ -87,7 +87,7 @@ impl From<User> for NodeUser {
     }
 }
 
-impl Errand {
+impl Preamble {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let (kind, user) = match self {
             Self::Messages => (tag::MESSAGES, None),
@@ -137,9 +137,9 @@ async fn read_user(from: &mut (impl AsyncRead + Unpin)) -> io::Result<User> {
     Ok(User { who, lent: if lent.is_empty() { None } else { Some(lent) } })
 }
 
-/// Dials a controller and sends the errand.
-pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<RemoteStream> {
-    Opening::Errand(errand.clone()).dial(address, tls).await
+/// Dials a controller and sends the preamble.
+pub async fn dial(address: &str, tls: &Tls, preamble: &Preamble) -> io::Result<RemoteStream> {
+    Opening::Errand(preamble.clone()).dial(address, tls).await
 }
 
 /// Dials the controllers at short intervals, and returns the first that answers, with its address. An unreachable one
@@ -147,7 +147,7 @@ pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<Remot
 pub async fn dial_any<'a>(
     addresses: &'a [String],
     tls: &Tls,
-    errand: &Errand,
+    preamble: &Preamble,
 ) -> io::Result<(&'a String, RemoteStream)> {
     // `select_ok` panics if it gets no future.
     if addresses.is_empty() {
@@ -156,15 +156,15 @@ pub async fn dial_any<'a>(
     let attempts = addresses.iter().zip(0..).map(|(address, position)| {
         Box::pin(async move {
             sleep(DIAL_STAGGER * position).await;
-            Ok((address, dial(address, tls, errand).await?))
+            Ok((address, dial(address, tls, preamble).await?))
         })
     });
     select_ok(attempts).await.map(|(first, _)| first)
 }
 
-/// Waits for the errand on a connection that TLS has accepted.
-pub async fn receive_errand(stream: &mut RemoteStream) -> io::Result<Errand> {
-    timeout(ERRAND_TIMEOUT, Errand::read(stream)).await?
+/// Waits for the preamble on a connection that TLS has accepted.
+pub async fn receive_preamble(stream: &mut RemoteStream) -> io::Result<Preamble> {
+    timeout(PREAMBLE_TIMEOUT, Preamble::read(stream)).await?
 }
 
 #[cfg(test)]
@@ -176,20 +176,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn errands_read_back() {
-        let all = [Errand::Messages, Errand::Snapshot, Errand::Calls(user(None)), Errand::Relay(user(Some("lab-1")))];
-        for errand in all.into_iter().chain([
-            Errand::Keys,
-            Errand::Terms,
-            Errand::Depot(user(None)),
-            Errand::SealedCalls(user(None)),
-            Errand::Http(Some(user(None))),
-            Errand::Http(None),
+    async fn preambles_read_back() {
+        let all =
+            [Preamble::Messages, Preamble::Snapshot, Preamble::Calls(user(None)), Preamble::Relay(user(Some("lab-1")))];
+        for preamble in all.into_iter().chain([
+            Preamble::Keys,
+            Preamble::Terms,
+            Preamble::Depot(user(None)),
+            Preamble::SealedCalls(user(None)),
+            Preamble::Http(Some(user(None))),
+            Preamble::Http(None),
         ]) {
-            assert_eq!(Errand::read(&mut &*errand.to_bytes()).await.unwrap(), errand);
+            assert_eq!(Preamble::read(&mut &*preamble.to_bytes()).await.unwrap(), preamble);
         }
         for wrong in [&[][..], &[29; 40], &[3, 0, 0, 0, 1, 0, 0, 0, 1, 9, b'a']] {
-            Errand::read(&mut &*wrong).await.unwrap_err();
+            Preamble::read(&mut &*wrong).await.unwrap_err();
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Writes a sealed job's output into its file at home.
 //!
-//! As in Slurm, the file is truncated at the start and then only appended to, so nothing that others write to it is overwritten.
-//! While the file holds just the job's output, a piece's offset shows whether it has been written. Otherwise the depot records where
-//! the file ended before each piece.
+//! As in Slurm, the file is truncated at the start and then only appended to, so nothing that others write to it is
+//! overwritten. While the file holds just the job's output, a piece's offset shows whether it has been written.
+//! Otherwise the depot records where the file ended before each piece.
 
 use std::{
     fs::{DirBuilder, File},
@@ -38,7 +38,8 @@ pub(super) fn deliver(
         let _ = merge::keep_output(path, state_folder, task.job_id);
     }
     if piece.tried_at.is_none() && (piece.append || !fits_at_offset(&file, &piece, bytes).map_err(with_path(path))?) {
-        // The depot remembers where the file ended, so that a porter that is killed now does not append the piece twice.
+        // The depot remembers where the file ended, so that a sync agent that is killed now does not append the piece
+        // twice.
         piece.tried_at = Some(length);
         let task = Some(DepotTask { what: Some(What::Output(piece.clone())), ..task.clone() });
         depot.ask(Ask::Done(DepotDone { task, begun: true, ..done.clone() }))?;
