@@ -1,5 +1,7 @@
 //! Names that released versions had, so that programs written against them still compile. New code does not use them.
 
+pub use crate::{long_parts as long, name_order as natural, node_search as cover};
+
 pub mod accounting {
     pub use crate::accounting::{
         AssociationChange as RuleChange, ExceededLimit as Policy, GroupUsage as Used, UsageGroup as Holder,

@@ -20,7 +20,7 @@
 //! | --- | --- |
 //! | [`id`], [`mod@unit`], [`index_set`], [`shared`] | ids, units, sets of numbers and shared values |
 //! | [`spec`], [`layout`], [`dependency`], [`need`] | a job's request, and the nodes that satisfy it |
-//! | [`demand`], [`capacity`], [`cover`], [`natural`] | what a request takes of one node and of several, and the order of nodes |
+//! | [`demand`], [`capacity`], [`node_search`], [`name_order`] | what a request takes of one node and of several, and the order of nodes |
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
 //! | [`node`], [`gpu`], [`cuda`], [`lending`] | nodes, their GPUs and drivers, and their owners' terms |
@@ -41,7 +41,7 @@
 //! | [`state`], [`apply`], [`check`] | the state, how an entry changes it, and its invariants |
 //! | [`authz`] | who may do what |
 //! | [`bounds`], [`footprint`] | size limits for one submission and for all jobs of a user |
-//! | [`long`] | the parts of a request that are kept on disk only |
+//! | [`long_parts`] | the parts of a request that are kept on disk only |
 //! | [`machine`], [`logins`] | the cluster's trusted machines, and logouts of the dashboard |
 //! | [`mail`], [`message`] | notifications about jobs, and messages to them |
 //! | [`cron`] | recurring jobs and their tables |
@@ -49,87 +49,41 @@
 //! | [`view`], [`stats`] | the records and counters that clients receive |
 //! | [`history`] | the records of ended jobs |
 //! | [`mirror`] | how records are kept on disk |
-mod access;
 pub mod accounting;
-pub mod advice;
 pub mod apply;
-pub mod arrival;
 pub mod authz;
-pub mod bounds;
-mod calendar;
-pub mod capacity;
-mod change;
 pub mod check;
-pub mod checkpoint;
-pub mod client;
-pub mod command;
-pub mod cover;
-pub mod cpus;
+mod cluster;
 pub mod cron;
-pub mod cuda;
-pub mod delivery;
-pub mod demand;
-pub mod dependency;
-pub mod depot;
-pub mod desired;
-mod feature;
-pub mod footprint;
 mod former;
-pub mod gpu;
-pub mod gpu_history;
-pub mod grace;
-pub mod history;
-pub mod id;
-pub mod index_set;
-pub mod interval;
-pub mod job;
-pub mod job_ref;
-pub mod layout;
-pub mod lending;
-pub mod logins;
-pub mod long;
-mod lots;
-mod lower;
-pub mod machine;
-pub mod mail;
-pub mod message;
-pub mod mirror;
-pub mod moves;
-pub mod natural;
-pub mod need;
-pub mod node;
-pub mod outcome;
-pub mod partition;
-pub mod preempt;
-pub mod prefetch;
-mod primary;
-pub mod priority;
-pub mod project;
-pub mod queue;
-pub mod quota;
-pub mod reboot;
-pub mod rehearsal;
-pub mod reservation;
-pub mod run;
-pub mod savable;
-pub mod session;
-pub mod settings;
-pub mod share;
-pub mod shared;
-pub mod shortage;
-pub mod spec;
+mod jobs;
+mod log;
+mod placement;
+mod reporting;
+mod requests;
+mod saving;
 pub mod state;
-pub mod stats;
 pub mod step;
-pub mod task_usage;
-pub mod tenant;
 #[doc(hidden)]
 pub mod testing;
-pub mod topology;
 pub mod training;
-pub mod unit;
-pub mod version;
-pub mod view;
+mod values;
+
+// The folders group the files by subject. A module's path does not name its folder: it is `gpun_core::job`.
+use cluster::{access, primary};
+pub use cluster::{
+    cpus, cuda, desired, gpu, lending, logins, machine, node, partition, reboot, reservation, settings, topology,
+};
+pub use jobs::{client, delivery, job, job_ref, mail, message, rehearsal, run, session};
+use log::{change, lower};
+pub use log::{command, mirror, outcome, version};
+pub use placement::{capacity, demand, need, node_search, preempt, prefetch, priority, queue, share, shortage, tenant};
+use placement::{feature, lots};
+pub use reporting::{gpu_history, history, stats, task_usage, view};
+pub use requests::{advice, bounds, dependency, depot, footprint, layout, long_parts, project, spec};
+pub use saving::{arrival, checkpoint, grace, interval, moves, quota, savable};
+use values::calendar;
+pub use values::{id, index_set, name_order, shared, unit};
 
 pub use command::{Command, Entry};
 pub use id::{AssocId, Attempt, Digest, JobId, NodeId, QosId, RequestId};
@@ -138,3 +92,6 @@ pub use outcome::{Outcome, Refusal};
 pub use shared::Shared;
 pub use state::State;
 pub use unit::{MemoryMib, TimeLimit, TimeMs};
+
+#[doc(hidden)]
+pub use crate::former::*;

@@ -5,7 +5,7 @@ use gpun_core::{
     JobId, Refusal,
     command::{Act, Blob, Identity, JobChange, Submit},
     job::Job,
-    long::LongParts,
+    long_parts::LongParts,
     mirror::{Table, decode, encode},
     settings::Settings,
     spec::JobSpec,

@@ -18,7 +18,7 @@ use crate::{
     trust::{Purpose, RemoteStream, Tls},
 };
 
-/// The first byte of [`Opening::PassedOn`]. Those of an [`Preamble`] are lower.
+/// The first byte of [`Opening::PassedOn`]. Those of a [`Preamble`] are lower.
 const PASSED_ON: u8 = 32;
 /// The only byte of [`Opening::LoginSocket`].
 const LOGIN_SOCKET: u8 = 33;
@@ -71,13 +71,13 @@ pub fn caller_from_controller(user: User) -> Caller {
     }
 }
 
-/// Returns the user of an [`Preamble::SealedCalls`]. The job's number takes the place of [`User::lent`], which
+/// Returns the user of a [`Preamble::SealedCalls`]. The job's number takes the place of [`User::lent`], which
 /// controllers before version 23 ignore there.
 pub fn sealed_job_as_user(who: Identity, job: JobId) -> User {
     User { who, lent: Some(job.0.to_string()) }
 }
 
-/// Returns the caller that a node means by the user of an [`Preamble::SealedCalls`].
+/// Returns the caller that a node means by the user of a [`Preamble::SealedCalls`].
 pub fn sealed_job_from_node(user: User, machine: String) -> Caller {
     let job = user.lent.and_then(|number| number.parse().ok()).map(JobId);
     Caller::SealedJob { user: user.who, machine, job }
@@ -113,7 +113,7 @@ impl Opening {
             return Ok(Self::LoginSocket);
         }
         if kind != PASSED_ON {
-            return Preamble::read(&mut [kind].as_slice().chain(from)).await.map(Self::Preamble);
+            return Preamble::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);
         }
         let socket = UserSocket::ALL.get(usize::from(from.read_u8().await?));
         let socket =

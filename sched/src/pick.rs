@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 use gpun_core::{
     TimeMs,
     capacity::{Capacity, choose_covering},
-    cover::{COVER_STEPS_MAX, Candidate, find_cover},
     demand::{NodeRole, greatest_where},
+    node_search::{COVER_STEPS_MAX, Candidate, find_cover},
 };
 
 use crate::{

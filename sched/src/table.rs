@@ -10,13 +10,13 @@ use std::{
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, State, TimeMs,
     capacity::Capacity,
-    cover::{COVER_STEPS_MAX, Candidate, JobPart, find_cover},
     demand::{NodeRole, greatest_where},
     index_set::Range,
     job::{GresAlloc, NodeAlloc},
     layout::GPU,
-    natural,
+    name_order,
     node::{Liveness, Node},
+    node_search::{COVER_STEPS_MAX, Candidate, JobPart, find_cover},
     tenant::Tenant,
 };
 
@@ -106,7 +106,7 @@ impl<'a> NodeTable<'a> {
         free_on: fn(&NodeSlot<'_>) -> FreeResources<'static>,
     ) -> Self {
         let mut nodes: Vec<&Node> = state.nodes().map(|node| &**node).collect();
-        nodes.sort_by(|a, b| natural::compare(&a.name, &b.name));
+        nodes.sort_by(|a, b| name_order::compare(&a.name, &b.name));
         let cpu_unit = state.settings().cpu_unit;
         let mut slots: Vec<NodeSlot<'_>> = nodes
             .into_iter()

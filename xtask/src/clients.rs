@@ -9,7 +9,7 @@ use gpun_testkit::shell::{self, is_root};
 
 use crate::context::Context;
 
-/// The virtual environment, in a place that ordinary users and their jobs can read. `e2e/tests/clients.rs` has the same
+/// The virtual environment, in a place that ordinary users and their jobs can read. `e2e/tests/slurm/clients.rs` has the same
 /// path.
 const VENV_DIR: &str = "/opt/gpunion-clients";
 /// The system's own interpreter, which jobs can run because they see `/usr`.

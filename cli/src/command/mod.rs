@@ -1,68 +1,32 @@
 //! Chooses the command from the program's name and arguments. Each command has its own file.
 
 mod as_user;
-mod bar;
-pub mod checkpoint;
-mod checkpoints;
 pub mod completion;
-pub mod controller;
-mod devices;
-pub mod doctor;
-pub mod down;
-pub mod drain;
-mod extend;
 pub mod help;
-pub mod import;
-mod install_links;
-mod invite;
-pub mod join;
-mod leave;
-mod login;
-pub mod machines;
 pub mod man;
-mod notebook;
-mod policy;
-mod publish;
-mod rehearse;
-mod report;
-mod restore;
-mod resume;
-pub mod sacct;
-pub mod sacctmgr;
-pub mod salloc;
-pub mod sattach;
-pub mod sbatch;
-pub mod sbcast;
-pub mod scancel;
-pub mod scontrol;
-mod scrontab;
-pub mod sdiag;
-mod seff;
-mod session;
-mod sim;
-pub mod sinfo;
-mod sprio;
-pub mod squeue;
-mod sreport;
-pub mod srun;
-mod ssh;
-mod ssh_config;
-mod sshare;
-pub mod sstat;
-pub mod status;
-mod take;
-mod token;
-mod top;
-pub mod up;
-mod web;
-pub mod why;
-mod workspace;
+mod operator;
+mod owner;
+mod slurm;
+mod user;
 
 use std::{ffi::OsString, path::Path};
 
 use clap::{Arg, ArgAction, FromArgMatches, Subcommand, builder::Styles};
 use gpun_compat as compat;
 
+use self::operator::{bar, install_links, invite, report, sim};
+pub use self::operator::{controller, down, import, machines, status, up};
+pub use self::owner::{doctor, drain, join};
+use self::owner::{leave, policy, resume, take};
+pub use self::slurm::{
+    sacct, sacctmgr, salloc, sattach, sbatch, sbcast, scancel, scontrol, sdiag, sinfo, squeue, srun, sstat,
+};
+use self::slurm::{scrontab, seff, sprio, sreport, sshare};
+pub use self::user::{checkpoint, why};
+use self::user::{
+    checkpoints, devices, extend, login, notebook, publish, rehearse, restore, session, ssh, ssh_config, token, top,
+    web, workspace,
+};
 use crate::{
     catalog::{Catalog, SlurmCommand},
     out::{Out, complain},

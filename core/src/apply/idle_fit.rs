@@ -11,13 +11,13 @@ use std::{
 use crate::{
     State,
     capacity::{Capacity, choose_covering},
-    cover::{COVER_STEPS_MAX, Candidate, find_cover},
     demand::{NodeDemand, NodeRole, NodeRoom},
     gpu::{GpuNeed, SHARD},
     layout::GPU,
-    natural,
+    name_order,
     need::NodeRequirements,
     node::Node,
+    node_search::{COVER_STEPS_MAX, Candidate, find_cover},
     partition::Partition,
     spec::JobSpec,
     topology::networks,
@@ -213,7 +213,7 @@ impl<'a> IdleFit<'a> {
     fn runs_of_neighbours(&self) -> Vec<Vec<&'a Node>> {
         let mut nodes: Vec<&Node> = self.state.nodes_of(self.partition).map(|node| &**node).collect();
         nodes.sort_by(|a, b| {
-            a.inventory.weight.cmp(&b.inventory.weight).then_with(|| natural::compare(&a.name, &b.name))
+            a.inventory.weight.cmp(&b.inventory.weight).then_with(|| name_order::compare(&a.name, &b.name))
         });
         nodes.split(|node| !self.is_usable(node)).map(<[_]>::to_vec).collect()
     }

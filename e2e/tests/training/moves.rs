@@ -8,7 +8,7 @@ use gpun_e2e::{
 };
 
 use super::{ALICE, LAST_SAVED_AT, SAVED_AT, TOML, TRAINING_ONLY, TrainingJob, drain, number_after, start_cluster};
-use crate::gpu_moves::certify;
+use crate::moves::gpu_moves::certify;
 
 /// Checks that a job resumes at the step that a report of its move has named, and that `gpun why` says so.
 #[track_caller]

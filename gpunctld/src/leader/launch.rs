@@ -16,7 +16,7 @@ use gpun_core::{
     gpu::SHARD,
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
-    long::LongParts,
+    long_parts::LongParts,
     mirror::Table,
     moves::{Course, MOVE_IS_LIKELY_CAUSE, Move},
     node::{Inventory, Node, signature},
@@ -27,7 +27,7 @@ use gpun_proto::pb;
 use gpun_raft_store::{MirrorError, MirrorRead};
 use thiserror::Error;
 
-use crate::log::long;
+use crate::log::long_parts;
 
 /// The reason why a launch cannot be assembled.
 #[derive(Debug, Error)]
@@ -145,7 +145,7 @@ fn read_blob(blobs: &dyn MirrorRead, job: JobId, digest: Digest) -> Result<Vec<u
 /// Reads the parts of a job's request that are kept outside the state. Returns `None` if the job has no such parts.
 fn read_long_parts(blobs: &dyn MirrorRead, job: &Job) -> Result<Option<LongParts>, AssembleError> {
     let Some(digest) = &job.spec.long else { return Ok(None) };
-    match long::read(blobs, digest) {
+    match long_parts::read(blobs, digest) {
         Ok(Some(parts)) => Ok(Some(parts)),
         Ok(None) => Err(AssembleError::BlobMissing(job.id)),
         Err(source) => Err(AssembleError::Blob { job: job.id, source }),

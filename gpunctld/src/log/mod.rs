@@ -3,5 +3,5 @@
 pub mod app;
 mod debug;
 pub mod freeing;
-pub mod long;
+pub mod long_parts;
 pub mod propose;

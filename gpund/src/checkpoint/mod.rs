@@ -40,71 +40,32 @@
 //! A job that runs on several nodes is not saved. Connections that lead out of the job are reset by a restore. The code
 //! that edits images depends on the file formats of CRIU 4. ADR 0011 explains the reasons.
 
-mod ahead;
-mod cached_files;
-mod carried;
-mod connections;
 mod criu;
-mod dump;
-mod earlier_nodes;
-mod entry_watch;
-pub(crate) mod fallback;
-mod first_addresses;
-pub(crate) mod forecast;
-mod foreign;
+pub(crate) mod files;
 pub mod gpu;
-mod handled_memory;
-pub(crate) mod handover;
-mod held;
-mod in_depot;
-mod injected_code;
-mod kept_ends;
-mod labels;
-mod live_memory;
-mod local_writes;
-mod lost_folders;
-mod mounts;
-mod named_files;
+pub(crate) mod memory;
 mod notes;
-mod optional;
-mod overlay_watches;
-mod page_server;
-mod page_stream;
-pub(crate) mod pages_in_memory;
-mod ports;
-mod restore;
-pub(crate) mod retention;
-mod salt;
-mod save;
-pub(crate) mod sizes;
+pub(crate) mod restoring;
+pub(crate) mod saving;
+pub(crate) mod sockets;
 pub(crate) mod stages;
-mod swrk;
-pub(crate) mod timing;
-mod unix_connections;
-mod unsavable;
-mod vault_room;
-mod view;
-pub(crate) mod waiting_dump;
-mod watches;
-pub(crate) mod write_watch;
-mod written;
 
-pub(crate) use ahead::announce_last_checkpoint;
-pub use ahead::copy_ahead;
-pub(crate) use cached_files::JobContents;
-pub use dump::{dump, resume_after_dump};
-pub(crate) use dump::{dump_time, dumped_bytes};
-pub(crate) use handled_memory::handled_bytes;
-pub use restore::{
+pub(crate) use memory::ahead::announce_last_checkpoint;
+pub use memory::ahead::copy_ahead;
+pub(crate) use memory::handled_memory::handled_bytes;
+pub(crate) use restoring::cached_files::JobContents;
+pub use restoring::restore::{
     EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, replicate, restore,
     restore_problem, stream_lengths, unmount_remains,
 };
-pub(crate) use restore::{may_have_resumed, may_have_resumed_before_error, needs_replica};
-pub use save::{
+pub(crate) use restoring::restore::{may_have_resumed, may_have_resumed_before_error, needs_replica};
+pub use saving::dump::{dump, resume_after_dump};
+pub(crate) use saving::dump::{dump_time, dumped_bytes};
+pub use saving::save::{
     PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, save_fallback,
     take_periodic, wait_for_cancel,
 };
-pub(crate) use unsavable::ended_processes;
+pub(crate) use saving::unsavable::ended_processes;
 
 pub use gpund_store::vault;
 use gpund_store::{criu_images as images, data, room};

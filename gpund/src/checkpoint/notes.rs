@@ -15,16 +15,19 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-use super::carried::{self, CarriedFile};
-use super::connections::{self, SavedSocket};
-use super::first_addresses::{self, FirstAddresses};
-use super::held::OpenFiles;
+use super::files::carried::{self, CarriedFile};
+use super::files::held::OpenFiles;
+use super::files::local_writes::LocalWrites;
+use super::files::view::{ContainerView, is_of_kernel};
+use super::files::written::{self, WrittenFile};
 use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
-use super::local_writes::LocalWrites;
-use super::unix_connections;
-use super::view::{ContainerView, is_of_kernel};
-use super::written::{self, WrittenFile};
-use super::{DumpPurpose, foreign, gpu, labels, lost_folders, mounts, optional, ports, watches};
+use super::sockets::connections::{self, SavedSocket};
+use super::sockets::first_addresses::{self, FirstAddresses};
+use super::sockets::unix_connections;
+use super::{
+    DumpPurpose, files::watches, gpu, restoring::foreign, restoring::labels, restoring::lost_folders,
+    restoring::mounts, restoring::optional, sockets::ports,
+};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::container::hostroot::is_system;
 use crate::container::search_paths::{SEEN_FILE, SearchPaths};

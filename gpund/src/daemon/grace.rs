@@ -17,8 +17,8 @@ use gpun_proto::EVICTION_GRACE_S;
 use gpun_proto::pb::OwnerAnswer;
 
 use super::{Daemon, NodeEvent};
-use crate::checkpoint::forecast::{SaveNeed, differs_notably};
-use crate::checkpoint::{dump_time, gpu, handled_bytes, handover, sizes, timing};
+use crate::checkpoint::saving::forecast::{SaveNeed, differs_notably};
+use crate::checkpoint::{dump_time, gpu, handled_bytes, saving::handover, saving::sizes, saving::timing};
 use crate::container::image;
 use crate::disk_use::DiskUse;
 use crate::launch::folder::JobDir;

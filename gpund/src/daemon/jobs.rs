@@ -15,7 +15,7 @@ use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::{Daemon, NodeEvent, cleanup, now};
-use crate::checkpoint::{fallback, waiting_dump};
+use crate::checkpoint::{saving::fallback, saving::waiting_dump};
 use crate::container::pids;
 use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;

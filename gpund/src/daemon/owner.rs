@@ -10,7 +10,7 @@ use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 
 use super::{Daemon, gpu_count};
-use crate::checkpoint::{dumped_bytes, gpu, waiting_dump};
+use crate::checkpoint::{dumped_bytes, gpu, saving::waiting_dump};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
 use crate::gpu::monitor::GpuFaults;

@@ -9,7 +9,7 @@ use gpun_node::agent::{Eviction, Held, Key, Stage};
 use gpun_proto::EVICTION_GRACE_S;
 
 use super::{Daemon, NodeEvent};
-use crate::checkpoint::{handover, sizes, waiting_dump};
+use crate::checkpoint::{saving::handover, saving::sizes, saving::waiting_dump};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

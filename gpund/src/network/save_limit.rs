@@ -7,8 +7,8 @@ use gpun_core::MemoryMib;
 use gpun_core::lending::LendingPolicy;
 use gpun_node::policy::grace_s;
 
-use crate::checkpoint::forecast::differs_notably;
-use crate::checkpoint::timing;
+use crate::checkpoint::saving::forecast::differs_notably;
+use crate::checkpoint::saving::timing;
 use crate::policy;
 
 /// How often the node's speeds are read again.

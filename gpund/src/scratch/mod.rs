@@ -25,7 +25,7 @@ use gpund_store::room::NodeStores;
 use tokio::sync::mpsc::UnboundedSender;
 
 use self::full_disk::{FullDisk, Measurement};
-use crate::checkpoint::sizes;
+use crate::checkpoint::saving::sizes;
 use crate::event::Event as DaemonEvent;
 use crate::launch::folder::{CHECKPOINT, COMMANDS_AND_SOCKETS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;

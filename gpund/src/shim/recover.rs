@@ -12,7 +12,7 @@ use gpun_proto::mountinfo;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{socket, supervisor};
-use crate::checkpoint::waiting_dump;
+use crate::checkpoint::saving::waiting_dump;
 use crate::container::hostroot::mount_points;
 use crate::launch::folder::{JobDir, is_missing_or_torn, read_json};
 use crate::launch::pending_upload::PendingUpload;

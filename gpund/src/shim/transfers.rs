@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use gpun_depot::attempt::DepotRequests;
 
-use crate::checkpoint::handover;
+use crate::checkpoint::saving::handover;
 use crate::container::helpers::HelperGroup;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;

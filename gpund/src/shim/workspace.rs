@@ -19,7 +19,7 @@ use gpun_proto::pb::DepotOccasion;
 
 use super::transfers::Transfers;
 pub(crate) use super::transfers::was_killed;
-use crate::checkpoint::{self, JobContents, handover};
+use crate::checkpoint::{self, JobContents, saving::handover};
 use crate::container::data;
 use crate::container::helpers::HelperGroup;
 use crate::launch::error::Shortage;

@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn each_ban_is_found_with_its_line_and_its_replacement() {
         for (path, source, line, word) in [
-            ("core/src/job.rs", "use std::time::{Duration, SystemTime};", 1, "stamped in the log entry"),
+            ("core/src/jobs/job.rs", "use std::time::{Duration, SystemTime};", 1, "stamped in the log entry"),
             ("sched/src/plan.rs", "\n\nlet t = Instant::now();", 3, "plan is given"),
             ("core/src/a.rs", "use std::{fmt, fs};", 1, "std::fs"),
             ("core/src/a.rs", "std::env::var(\"X\")", 1, "std::env"),
@@ -286,7 +286,7 @@ mod tests {
             ("sched/src/a.rs", "use std::collections::HashMap;", 1, "BTreeMap"),
             ("core/src/a.rs", "fn f(s: &HashSet<u8>) {}", 1, "BTreeSet"),
             ("core/src/state.rs", "struct A { b: f64 }", 1, "integers"),
-            ("core/src/job.rs", "f32", 1, "integers"),
+            ("core/src/jobs/job.rs", "f32", 1, "integers"),
             ("sched/src/plan.rs", "fn f(state: &mut State) {}", 1, "only apply"),
             ("core/src/a.rs", "let x = \"SLURM_JOB_ID\";", 1, "gpun-compat"),
             ("raft-store/src/log.rs", "println!(\"x\")", 1, "tracing"),

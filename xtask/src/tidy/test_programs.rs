@@ -1,7 +1,7 @@
 //! Checks that each file of tests belongs to its crate's test program.
 //!
-//! A crate with `tests/main.rs` has `autotests = false`, so cargo would silently skip a file that `main.rs` does not
-//! declare as a module.
+//! A crate with `tests/main.rs` has `autotests = false`, so cargo would silently skip a file that nothing
+//! declares as a module.
 
 use super::{Files, Finding};
 
@@ -10,24 +10,27 @@ pub fn check(files: &Files) -> Vec<Finding> {
     let mut found = Vec::new();
     for path in files.keys() {
         let Some((krate, file)) = path.split_once("/tests/") else { continue };
-        let Some(main) = files.get(&format!("{krate}/tests/main.rs")) else { continue };
-        let Some(module) = top_level_module(file) else { continue };
+        if file == "main.rs" || !files.contains_key(&format!("{krate}/tests/main.rs")) {
+            continue;
+        }
+        let Some((folder, module)) = folder_and_module(path) else { continue };
         let declaration = format!("mod {module};");
-        let is_declared = main.lines().any(|line| line == declaration);
+        let parents = ["/main.rs", "/mod.rs", ".rs"].into_iter().filter_map(|end| files.get(&format!("{folder}{end}")));
+        let is_declared = parents
+            .flat_map(|parent| parent.lines())
+            .any(|line| line.ends_with(&declaration) && !line.starts_with("//"));
         let manifest = files.get(&format!("{krate}/Cargo.toml"));
         let is_own_program = manifest.is_some_and(|manifest| manifest.contains(&format!("name = \"{module}\"")));
         if !is_declared && !is_own_program {
-            let message = format!("these tests never run: add `{declaration}` to {krate}/tests/main.rs");
+            let message = format!("these tests never run: add `{declaration}` to the root file of {folder}");
             found.push(Finding { path: path.clone(), line: 1, message });
         }
     }
     found
 }
 
-/// Returns the module that `main.rs` must declare for `file`, which is a path below `tests/`.
-fn top_level_module(file: &str) -> Option<&str> {
-    let module = file.strip_suffix("/mod.rs").or_else(|| file.strip_suffix(".rs"))?;
-    if module == "main" || module.contains('/') { None } else { Some(module) }
+fn folder_and_module(path: &str) -> Option<(&str, &str)> {
+    path.strip_suffix("/mod.rs").or_else(|| path.strip_suffix(".rs"))?.rsplit_once('/')
 }
 
 #[cfg(test)]
@@ -39,7 +42,7 @@ mod tests {
         let rows = [
             ("a/tests/listed.rs", 0),
             ("a/tests/listed/mod.rs", 0),
-            ("a/tests/listed/part.rs", 0),
+            ("a/tests/listed/part.rs", 1),
             ("a/tests/own.rs", 0),
             ("a/tests/data.txt", 0),
             ("b/tests/found_by_cargo.rs", 0),

@@ -25,7 +25,7 @@ use nix::{
     unistd::{Gid, Uid, setgid, setgroups, setuid},
 };
 
-use super::sbatch;
+use super::slurm::sbatch;
 use crate::out::complain;
 
 /// Runs the task on standard input, and returns the exit status.

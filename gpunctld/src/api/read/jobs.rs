@@ -18,7 +18,7 @@ use crate::{
         Error,
         service::{may_see, require_a_visible_job},
     },
-    log::long,
+    log::long_parts,
     users::UserDirectory,
 };
 
@@ -52,7 +52,7 @@ impl JobListing {
         let mut bytes = 0;
         for mut view in views {
             if self.request.long {
-                long::restore_long_parts(&*self.mirror, &mut view.job)?;
+                long_parts::restore_long_parts(&*self.mirror, &mut view.job)?;
             }
             let encoded = encode(&view);
             bytes += encoded.len();

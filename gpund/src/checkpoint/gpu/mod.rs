@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
-use super::{DumpPurpose, handover};
+use super::{DumpPurpose, saving::handover};
 use crate::container::bundle;
 use crate::container::runtime_error::last_line;
 use crate::gpu::driver_command;
@@ -326,7 +326,7 @@ pub(crate) fn adapt_launch(dir: &JobDir, spec: &mut LaunchSpec) -> io::Result<La
         record.limits.push((spec.cgroup(), bundle::memory_bytes(mib)));
         enlarged.limits.memory_mib = Some(mib.saturating_add(memory::host_bytes_for(record.gpu_bytes()) >> 20));
     }
-    record.arriving_bytes = super::dump::image_bytes(dir)?.saturating_sub(record.gpu_bytes());
+    record.arriving_bytes = super::saving::dump::image_bytes(dir)?.saturating_sub(record.gpu_bytes());
     memory::claim_host_memory(dir, spec, &mut record, MoveStage::Arriving)??;
     Ok(enlarged)
 }

@@ -11,8 +11,8 @@ use super::{
     MoveRecord, MoveStage, RESTORED_FILE, STAYS_VARIABLE, callers_time, driver_share, find_holders, is_off, log_file,
     memory, pair_gpus, record_file,
 };
-use crate::checkpoint::dump::{RETRY_INTERVAL, freeze, has_own_files};
-use crate::checkpoint::{DumpPurpose, handover, timing};
+use crate::checkpoint::saving::dump::{RETRY_INTERVAL, freeze, has_own_files};
+use crate::checkpoint::{DumpPurpose, saving::handover, saving::timing};
 use crate::container::gpus::kept_libraries;
 use crate::gpu::{Sampler, account, nvidia};
 use crate::launch::error::Shortage;

@@ -7,8 +7,8 @@ use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::Event;
 
 use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
-use crate::checkpoint::retention::{self, CHECKPOINTS_KEPT};
-use crate::checkpoint::{self, fallback, gpu, handover, waiting_dump};
+use crate::checkpoint::saving::retention::{self, CHECKPOINTS_KEPT};
+use crate::checkpoint::{self, gpu, saving::fallback, saving::handover, saving::waiting_dump};
 use crate::container::runtime_error::last_line;
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;

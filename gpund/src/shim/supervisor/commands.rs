@@ -8,7 +8,7 @@ use gpun_node::phase::{Leaving, Phase, Usage};
 use gpun_node::shimlink::{ShimCommand, Target};
 
 use super::{ChildTask, KILL_PATIENCE, Supervisor};
-use crate::checkpoint::{gpu, handover};
+use crate::checkpoint::{gpu, saving::handover};
 use crate::launch::folder::JobDir;
 use crate::step::own_container;
 use crate::step::record::StepFiles;

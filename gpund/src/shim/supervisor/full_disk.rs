@@ -7,7 +7,7 @@ use gpun_node::phase::{ExitKind, ExitRecord};
 use gpun_node::shimlink::ShimCommand;
 
 use super::{Supervisor, log};
-use crate::checkpoint::sizes::uses_node_disk;
+use crate::checkpoint::saving::sizes::uses_node_disk;
 use crate::launch::attempts::end_cause;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use gpun_init::Order;
 use gpun_node::phase::{ExitRecord, Leaving};
 
 use super::{ChildTask, GpuEviction, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild, log};
-use crate::checkpoint::{gpu, handover};
+use crate::checkpoint::{gpu, saving::handover};
 use crate::gpu::monitor;
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError};
 use crate::launch::shim_mode::ShimMode;

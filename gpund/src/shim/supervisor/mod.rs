@@ -55,7 +55,7 @@ use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
 use gpun_node::shimlink::Event;
 
-use crate::checkpoint::write_watch::WriteWatch;
+use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::container::runtime_error::last_line;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;

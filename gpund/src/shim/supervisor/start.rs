@@ -10,9 +10,9 @@ use gpun_node::phase::{Leaving, Phase, Running};
 
 use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
+use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
-use crate::checkpoint::write_watch::WriteWatch;
-use crate::checkpoint::{self, gpu, pages_in_memory};
+use crate::checkpoint::{self, gpu, memory::pages_in_memory};
 use crate::container::{self, direct, image, runtime_error, training};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
 use crate::launch::folder::write_json;

@@ -12,7 +12,7 @@ use gpun_node::shimlink::Event;
 use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
 
 use super::{Supervisor, has_succeeded, log};
-use crate::checkpoint::handover;
+use crate::checkpoint::saving::handover;
 use crate::launch::attempts::read_record;
 use crate::launch::shim_mode::ShimMode;
 use crate::shim::control_files::{self, ControlFiles, InnerPids};

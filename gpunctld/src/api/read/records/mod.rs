@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     api::{Error, service::may_see},
-    log::{long, propose::clock_now},
+    log::{long_parts, propose::clock_now},
     users::UserDirectory,
 };
 
@@ -243,7 +243,7 @@ impl RecordListing {
         }
         update_kept_files(&self.state, &*self.mirror, &mut record.view.job)?;
         if self.request.long {
-            long::restore_long_parts(&*self.mirror, &mut record.view.job)?;
+            long_parts::restore_long_parts(&*self.mirror, &mut record.view.job)?;
         }
         Ok(encode(&record))
     }

@@ -1,0 +1,17 @@
+//! Nodes, machines and the cluster's configuration.
+
+pub(crate) mod access;
+pub mod cpus;
+pub mod cuda;
+pub mod desired;
+pub mod gpu;
+pub mod lending;
+pub mod logins;
+pub mod machine;
+pub mod node;
+pub mod partition;
+pub(crate) mod primary;
+pub mod reboot;
+pub mod reservation;
+pub mod settings;
+pub mod topology;

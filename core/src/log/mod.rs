@@ -1,0 +1,8 @@
+//! Log entries, their results and versions, and the records on disk.
+
+pub(crate) mod change;
+pub mod command;
+pub(crate) mod lower;
+pub mod mirror;
+pub mod outcome;
+pub mod version;

@@ -1,0 +1,21 @@
+//! Controllers and machines: their start, their failures and their upgrades.
+
+mod clocks;
+pub mod controller_machines;
+pub mod controllers;
+mod disk_full;
+mod durability;
+mod faults;
+mod impaired;
+mod join;
+mod last_release;
+mod loads;
+mod memory;
+mod monitoring;
+mod nodes;
+mod power;
+mod released_stores;
+mod store_failure;
+mod up_down;
+mod upgrade;
+mod wire;

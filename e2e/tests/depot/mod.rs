@@ -1,0 +1,12 @@
+//! Sealed jobs and their files.
+
+mod apart;
+mod data;
+mod depot_disk;
+mod depot_traffic;
+pub mod lost_depot;
+mod project_hints;
+mod registry;
+mod running_files;
+mod sealed;
+mod workspace;

@@ -1,0 +1,165 @@
+//! Tests the campus login. curl takes the place of the site's proxy, and states the header on the login socket.
+
+use std::{fs, os::unix::fs::MetadataExt};
+
+use gpun_e2e::{
+    Account, Cluster, User, assert_safe, assert_safe_eq,
+    dashboard::{Client, ORIGIN, REST_TOML},
+    http::{Answered, request},
+};
+use gpun_proto::REST_SOCKET;
+use serde_json::json;
+
+use crate::cluster::controllers::{send_signal, wait_for_leader};
+
+/// Holds the socket and the new homes. Each test has a `/var/tmp` of its own.
+const FOLDER: &str = "/var/tmp/login";
+const SOCKET: &str = "/var/tmp/login/login.sock";
+const PROXY_UID: u32 = 2000;
+const CREATE: &str = concat!("create = '", env!("CARGO_MANIFEST_DIR"), "/../packaging/create-account'");
+
+/// Starts a cluster with `login_keys` added to `[login]`, and waits until the proxy's user has the socket.
+fn start_cluster(controllers: &str, login_keys: &str) -> Cluster {
+    fs::create_dir(FOLDER).unwrap();
+    fs::write("/etc/default/useradd", format!("HOME={FOLDER}\nCREATE_MAIL_SPOOL=no\n")).unwrap();
+    let toml = format!(
+        "{REST_TOML}rest_slurm_user = 'portal'\n\
+         [login]\nsocket = '{SOCKET}'\nproxy_user = '{PROXY_UID}'\nheader = 'X-Forwarded-Email'\n\
+         domain = 'example.edu'\nlogout_url = '/oauth2/sign_out'\n{login_keys}\n"
+    );
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000", "--controllers", controllers], &toml);
+    cluster.wait("the proxy has its socket", || fs::metadata(SOCKET).ok().filter(|file| file.uid() == PROXY_UID));
+    cluster
+}
+
+fn header_of(name: &str) -> String {
+    format!("X-Forwarded-Email: {name}@example.edu")
+}
+
+/// Asks for a campus login. `options` tell curl the socket and the header.
+fn ask_for_login(options: &[&str]) -> Answered {
+    let options = [options, &["--include"]].concat();
+    request(&format!("POST {ORIGIN}/gpunion/v1/login"), &options, Some(&json!({"campus": true})))
+}
+
+fn ask_through_proxy(name: &str) -> Answered {
+    ask_for_login(&["--unix-socket", SOCKET, "--header", &header_of(name)])
+}
+
+/// Sends a `GET` with a login, while the proxy names `name`.
+fn get_through_proxy(client: &Client, name: &str, path: &str) -> Answered {
+    client.send("GET", path, &["--unix-socket", SOCKET, "--header", &header_of(name)], None)
+}
+
+#[test]
+fn the_login_header_counts_only_on_the_proxys_socket() {
+    let cluster = start_cluster("1", "");
+    let alice = Account::new(&cluster, "alice", 2001);
+    Account::new(&cluster, "bob", 2002);
+    let header = header_of("alice");
+    let client = Client::of_answer(ORIGIN, &ask_through_proxy("alice"));
+    assert_eq!(get_through_proxy(&client, "alice", "me").json["user"], "alice");
+    assert_eq!(
+        get_through_proxy(&client, "alice", "login").json,
+        json!({"is_logged_in": true, "person": "alice@example.edu", "logout_url": "/oauth2/sign_out"})
+    );
+
+    // On the TCP port and on the users' socket, the header neither begins a login nor continues one.
+    let rest_socket = cluster.dir().join(REST_SOCKET).display().to_string();
+    for options in [vec!["--header", header.as_str()], vec!["--unix-socket", &rest_socket, "--header", &header]] {
+        assert_safe_eq!(ask_for_login(&options).status, 401, "{options:?}");
+        assert_safe_eq!(client.send("GET", "me", &options, None).status, 401, "{options:?}");
+        assert_safe_eq!(
+            client.send("GET", "login", &options, None).json,
+            json!({"is_logged_in": false, "person": null, "logout_url": null})
+        );
+    }
+
+    // On the proxy's socket, the header alone opens neither the dashboard nor the REST interface.
+    let proxied = ["--unix-socket", SOCKET, "--header", &header];
+    for line in ["GET gpunion/v1/me", "POST gpunion/v1/login", "GET slurm/v0.0.44/ping"] {
+        let line = line.replace(' ', &format!(" {ORIGIN}/"));
+        assert_safe_eq!(request(&line, &proxied, None).status, 401, "{line}");
+    }
+    assert_safe_eq!(ask_for_login(&[&proxied[..], &["--header", &header_of("bob")]].concat()).status, 401);
+
+    // The next person at this browser does not continue Alice's login.
+    assert_safe_eq!(get_through_proxy(&client, "bob", "me").status, 401);
+
+    // Only the proxy's user is served, even after somebody has opened the file to all.
+    let line = format!("curl --silent --unix-socket {SOCKET} --header '{header}' {ORIGIN}/gpunion/v1/login");
+    assert!(cluster.sh(User::Guest(PROXY_UID), &line).contains("alice@example.edu"));
+    assert_safe_eq!(alice.run(&line).out, "");
+    cluster.sh(User::Root, &format!("chmod 666 {SOCKET}"));
+    assert_safe_eq!(alice.run(&line).out, "");
+
+    cluster.sh(User::Root, "gpun bar alice; echo 'bob:!:::::::' >> /etc/shadow");
+    assert_eq!(ask_through_proxy("bob").status, 200);
+    cluster.sh(User::Root, "sed -i '/^bob:/s/:$/1:/' /etc/shadow");
+    for (name, word) in [("alice", "barred"), ("bob", "expired")] {
+        let refused = ask_through_proxy(name);
+        assert_safe!(refused.status == 403 && refused.text.contains(word), "{refused:?}");
+    }
+
+    // Without `create`, an unknown person is told what to do.
+    let refused = ask_through_proxy("newcomer");
+    assert_safe!(refused.status == 403 && refused.text.contains("Ask an operator"), "{refused:?}");
+}
+
+#[test]
+fn a_campus_login_is_never_root_a_system_account_or_an_operator() {
+    let cluster = start_cluster("1", CREATE);
+    let olga = Account::new(&cluster, "olga", 2001);
+    Account::new(&cluster, "gatekeeper", PROXY_UID);
+    for name in ["root", "ROOT", "daemon", "nobody", "gatekeeper", "portal"] {
+        let refused = ask_through_proxy(name);
+        assert_safe!(refused.status == 403 && refused.text.contains("system account"), "{name}: {refused:?}");
+    }
+    let foreign = ask_for_login(&["--unix-socket", SOCKET, "--header", "X-Forwarded-Email: olga@other.edu"]);
+    assert_safe_eq!(foreign.status, 403);
+    assert_safe!(!fs::read_to_string("/etc/passwd").unwrap().contains("\nportal:"));
+
+    // Olga's login ends when she becomes an operator.
+    let client = Client::of_answer(ORIGIN, &ask_through_proxy("olga"));
+    assert_eq!(get_through_proxy(&client, "olga", "me").status, 200);
+    cluster
+        .sh(User::Root, "sacctmgr -i add account staff; sacctmgr -i add user olga account=staff adminlevel=operator");
+    assert_safe_eq!(get_through_proxy(&client, "olga", "me").status, 401);
+    let refused = ask_through_proxy("olga");
+    assert_safe!(refused.status == 403 && refused.text.contains("gpun web"), "{refused:?}");
+
+    // A link still logs her in, also behind the proxy.
+    let linked = Client::log_in(&olga.sh("gpun web"));
+    assert_eq!(get_through_proxy(&linked, "olga", "me").json["user"], "olga");
+}
+
+#[test]
+fn a_first_login_creates_an_account_without_a_shell_whichever_controller_leads() {
+    let cluster = start_cluster("3", CREATE);
+
+    // The first controller keeps the socket while another becomes the leader.
+    let first = cluster.pid("ctl.pid");
+    send_signal("-STOP", first);
+    cluster.wait("another controller leads", || (wait_for_leader(&cluster) != 1).then_some(()));
+    send_signal("-CONT", first);
+    let answer =
+        cluster.wait("the login is passed on", || Some(ask_through_proxy("New.Comer")).filter(|got| got.status == 200));
+
+    let client = Client::of_answer(ORIGIN, &answer);
+    let me = get_through_proxy(&client, "New.Comer", "me").json;
+    let home = format!("{FOLDER}/new.comer");
+    assert_eq!((&me["user"], &me["home"]), (&json!("new.comer"), &json!(home)));
+    assert_safe_eq!(fs::metadata(&home).unwrap().mode() & 0o777, 0o700);
+    let entry = cluster.sh(User::Root, "getent passwd new.comer");
+    assert_safe!(entry.ends_with(":/usr/sbin/nologin\n"), "{entry}");
+
+    // useradd refuses the name of an existing group. Its message goes to the log, and not to the browser.
+    let failed = ask_through_proxy("shadow");
+    assert!(failed.status == 500 && failed.text.contains("could not be created"), "{failed:?}");
+    assert!(!failed.text.contains("useradd"), "{failed:?}");
+
+    // When the first controller dies, another takes over the socket.
+    cluster.kill("ctl.pid");
+    cluster.wait("the login continues", || (get_through_proxy(&client, "New.Comer", "me").status == 200).then_some(()));
+    cluster.start();
+}

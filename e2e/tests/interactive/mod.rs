@@ -1,0 +1,12 @@
+//! Sessions, the dashboard and the REST interface.
+
+mod campus_login;
+mod dashboard;
+mod dashboard_form;
+pub mod dashboard_lists;
+mod dashboard_pages;
+mod dashboard_usage;
+mod notebooks;
+mod rest;
+mod sessions;
+mod ssh;

@@ -1,0 +1,8 @@
+//! Jobs that leave a node and continue on another.
+
+mod drain;
+pub mod gpu_moves;
+mod node_disk;
+mod policy;
+mod servers;
+mod survive;

@@ -1,0 +1,17 @@
+//! Dumps a job and stores the dump, within the time and the room that there is.
+
+pub(super) mod dump;
+pub(super) mod earlier_nodes;
+pub(crate) mod fallback;
+pub(crate) mod forecast;
+pub(crate) mod handover;
+pub(super) mod in_depot;
+pub(crate) mod retention;
+pub(super) mod salt;
+pub(super) mod save;
+pub(crate) mod sizes;
+pub(super) mod swrk;
+pub(crate) mod timing;
+pub(super) mod unsavable;
+pub(super) mod vault_room;
+pub(crate) mod waiting_dump;

@@ -1,0 +1,51 @@
+//! Measures what a job's dump and its private folders take on the disk.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use gpund_store::room;
+
+use crate::checkpoint::{PRIVATE_FOLDERS, saving::fallback};
+use crate::container::scratch_folder;
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::tree::bytes_below;
+
+/// Returns the bytes that a dump in progress, and one that is set aside, take on the disk.
+///
+/// They will be free again soon, so the node ends no job to regain them.
+pub(crate) fn dump_bytes_on_disk(dir: &JobDir, spec: &LaunchSpec) -> u64 {
+    let in_progress = if room::is_dumping(spec) { bytes_below(&dir.checkpoint()) } else { 0 };
+    in_progress.saturating_add(bytes_below(&fallback::folder(dir)))
+}
+
+/// Returns the size of the files that a checkpoint of the job holds besides its memory.
+pub(crate) fn private_bytes(dir: &JobDir) -> u64 {
+    bytes_of_folders(dir, &PRIVATE_FOLDERS)
+}
+
+/// Returns whether a job is likely to write to the node's disk: it is sealed, or has something in its `/tmp`.
+pub(crate) fn uses_node_disk(dir: &JobDir) -> bool {
+    let has_entries = |name| fs::read_dir(dir.path().join(name)).is_ok_and(|mut entries| entries.next().is_some());
+    dir.workspace().exists() || ["tmp", "vartmp"].into_iter().any(has_entries)
+}
+
+fn bytes_of_folders(dir: &JobDir, folders: &[&str]) -> u64 {
+    folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add)
+}
+
+/// Returns the bytes that a copy of these folders of a job would take on the disk.
+pub(crate) fn copy_bytes(dir: &JobDir, folders: &[&str]) -> u64 {
+    let bytes = bytes_of_folders(dir, folders);
+    // The scratch folder is usually on another disk, with which the copy shares nothing.
+    if shares_blocks(dir) { bytes_below(&dir.path().join(scratch_folder::FOLDER)) } else { bytes }
+}
+
+/// Returns whether the file system copies a file without taking room, as Btrfs and XFS do.
+fn shares_blocks(dir: &JobDir) -> bool {
+    let trial = dir.path().join("reflink.trial");
+    let copied =
+        Command::new("cp").arg("--reflink=always").arg(dir.launch()).arg(&trial).stderr(Stdio::null()).status();
+    let _ = fs::remove_file(trial);
+    copied.is_ok_and(|status| status.success())
+}

@@ -1,0 +1,182 @@
+//! Keeps the dump of a sealed job that has left on this machine's disk while the depot is absent or full.
+//!
+//! A dump that waits is flushed and marked, and then outlasts a shutdown: its supervisor exits without an end, the next
+//! daemon starts a saver again, and the clean-up after the supervisor finds the checkpoint.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use gpun_depot::attempt::DUMP_WAITS_MARK;
+use gpun_node::phase::Leaving;
+
+use super::in_depot;
+use super::save::{last_saved, periodic_checkpoints};
+use crate::checkpoint::vault::is_unreachable;
+use crate::launch::attempts::read_record;
+use crate::launch::folder::{JobDir, read_json, write_json};
+use crate::launch::shim_mode::ShimMode;
+use crate::sys::{Linux, ignore_not_found, raw};
+
+/// Exists if the dump must not wait on this machine.
+const NO_WAIT_FILE: &str = "dump.nowait";
+
+const ABSENCE_WAIT: Duration = Duration::from_secs(7 * 86_400);
+const ROOM_WAIT_MIN: Duration = Duration::from_secs(60);
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(3600);
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// Why the depot does not take a dump now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    Absent,
+    /// Its disk or the user's quota is full.
+    NoRoom,
+}
+
+impl Obstacle {
+    /// Returns `None` for an error that no waiting mends.
+    pub(crate) fn of(error: &io::Error) -> Option<Self> {
+        if is_unreachable(error) {
+            return Some(Self::Absent);
+        }
+        (error.kind() == io::ErrorKind::QuotaExceeded).then_some(Self::NoRoom)
+    }
+}
+
+/// Returns the pause before the next try, or `None` if it is time to give up. `unsaved` is how long the job has run
+/// since its last checkpoint.
+fn next_pause(obstacle: Obstacle, waited: Duration, unsaved: Duration) -> Option<Duration> {
+    match obstacle {
+        Obstacle::Absent => (waited < ABSENCE_WAIT).then_some(PAUSE_MIN),
+        // The job could run meanwhile, so it waits no longer than it would need to do the work again. Each try fills the
+        // depot's disk once more, so they become rarer.
+        Obstacle::NoRoom => {
+            (waited < unsaved.clamp(ROOM_WAIT_MIN, ROOM_WAIT_MAX)).then_some((waited / 4).max(PAUSE_MIN))
+        }
+    }
+}
+
+/// The waits of one saver.
+pub(crate) struct DumpWait<'a> {
+    dir: &'a JobDir,
+    at_ms: u64,
+    /// The latest obstacle, and when it was first met.
+    obstacle: Option<(Obstacle, Instant)>,
+}
+
+impl<'a> DumpWait<'a> {
+    pub(crate) fn new(dir: &'a JobDir, at_ms: u64) -> Self {
+        Self { dir, at_ms, obstacle: None }
+    }
+
+    /// Sleeps until the next try is due. Returns false if the saver must stop trying.
+    pub(crate) fn pause(&mut self, obstacle: Obstacle) -> bool {
+        let since = self.obstacle.filter(|(last, _)| *last == obstacle).map_or_else(Instant::now, |(_, since)| since);
+        let is_first = self.obstacle.replace((obstacle, since)).is_none();
+        let Some(pause) = next_pause(obstacle, since.elapsed(), self.unsaved_time()) else { return false };
+        if is_first
+            && may_wait(self.dir)
+            && let Err(error) = self.flush_and_mark()
+        {
+            tracing::warn!(%error, "cannot mark a dump that waits; it does not outlast a shutdown");
+        }
+        let began = Instant::now();
+        while may_wait(self.dir) && began.elapsed() < pause {
+            std::thread::sleep(PAUSE_MIN);
+        }
+        may_wait(self.dir)
+    }
+
+    fn flush_and_mark(&self) -> io::Result<()> {
+        nix::unistd::syncfs(File::open(self.dir.path())?)?;
+        write_json(&mark_file(self.dir), &self.at_ms, true)?;
+        // With the dump safe, the saver need not hold up a shutdown.
+        raw::die_of_sigterm()
+    }
+
+    fn unsaved_time(&self) -> Duration {
+        // A training that saves itself loses little without the dump.
+        if self.dir.read_launch().is_ok_and(|spec| in_depot::training_save_count(self.dir, &spec) > 0) {
+            return Duration::ZERO;
+        }
+        let started_ms = self.dir.read_running().ok().flatten().map(|running| running.started_ms);
+        let saved_ms = periodic_checkpoints(self.dir).last().and_then(time_of);
+        Duration::from_millis(self.at_ms.saturating_sub(saved_ms.or(started_ms).unwrap_or(0)))
+    }
+}
+
+fn time_of(checkpoint: &Leaving) -> Option<u64> {
+    match checkpoint {
+        Leaving::Saved { at_ms, .. } => Some(*at_ms),
+        _ => None,
+    }
+}
+
+fn mark_file(dir: &JobDir) -> PathBuf {
+    dir.path().join(DUMP_WAITS_MARK)
+}
+
+/// Tells the job's saver, now or later, to give up instead of waiting.
+pub(crate) fn forbid(dir: &JobDir) -> io::Result<()> {
+    fs::write(dir.path().join(NO_WAIT_FILE), "")
+}
+
+/// A controller that has ordered the attempt's end would not use its checkpoint.
+fn may_wait(dir: &JobDir) -> bool {
+    !dir.path().join(NO_WAIT_FILE).exists() && read_record(dir).is_none_or(|record| record.wish.end.is_none())
+}
+
+/// Notes that the saver has given up.
+pub(crate) fn unmark(dir: &JobDir) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(mark_file(dir)))
+}
+
+/// Returns the checkpoint that has been made of a dump that had to wait.
+pub(crate) fn stored(dir: &JobDir) -> Option<Leaving> {
+    let at_ms: u64 = read_json(&mark_file(dir)).ok()?;
+    last_saved(&Linux, dir).filter(|saved| time_of(saved) == Some(at_ms))
+}
+
+/// Returns whether the job has a dump that is safe on this machine's disk, and has not reached the depot.
+pub(crate) fn exists(dir: &JobDir) -> bool {
+    mark_file(dir).exists() && stored(dir).is_none()
+}
+
+/// Starts a saver for a dump that has outlasted its supervisor, if the job has one. The saver holds the supervisor's
+/// lock, so nobody cleans up before it has ended.
+pub(crate) fn resume(dir: &JobDir, shim: &Path) -> io::Result<()> {
+    if !exists(dir) || dir.shim_alive()? {
+        return Ok(());
+    }
+    let at_ms: u64 = read_json(&mark_file(dir))?;
+    let mut command = dir.locked_command(shim)?;
+    command.arg(ShimMode::Save.word()).arg(dir.path()).arg(at_ms.to_string());
+    // The runtime collects the child's exit.
+    tokio::process::Command::from(command).spawn().map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dump_waits_for_room_as_long_as_its_work_took_within_limits() {
+        // The obstacle, the seconds waited and of unsaved work, and the next pause.
+        let rows = [
+            (Obstacle::Absent, 86_400, 5, Some(1)),
+            (Obstacle::Absent, 8 * 86_400, 5, None),
+            (Obstacle::NoRoom, 0, 5, Some(1)),
+            (Obstacle::NoRoom, 40, 5, Some(10)),
+            (Obstacle::NoRoom, 60, 5, None),
+            (Obstacle::NoRoom, 400, 600, Some(100)),
+            (Obstacle::NoRoom, 600, 600, None),
+            (Obstacle::NoRoom, 3600, 86_400, None),
+        ];
+        for (obstacle, waited_s, unsaved_s, expected) in rows {
+            let pause = next_pause(obstacle, Duration::from_secs(waited_s), Duration::from_secs(unsaved_s));
+            assert_eq!(pause, expected.map(Duration::from_secs), "{obstacle:?} {waited_s} {unsaved_s}");
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Makes the IP addresses of a moved job's first node lead to its current node (ADR 0011).
+//!
+//! Programs such as Ray remember their node's address, and later listen on it and connect to it. eBPF programs on the
+//! job's control group replace that address in `bind` and `connect`. A sealed job has the same address everywhere.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::ports::{self, state};
+use crate::checkpoint::images::{FILES_IMAGE, Image, file};
+use crate::launch::folder::{FIRST_ADDRESSES, JobDir, write_json};
+use crate::launch::spec::LaunchSpec;
+use crate::sys::cgroup::Cgroups;
+use crate::sys::ebpf::{CONTEXT, Hook, Instruction, exit_with, instruction, opcode};
+use crate::sys::{Linux, confine};
+
+/// A job can use any number of addresses and ports, and the kernel limits the length of a program.
+const ADDRESSES_MAX: usize = 16;
+const PORTS_MAX: usize = 1024;
+
+/// The offsets of fields in the kernel's `bpf_sock_addr`.
+mod field {
+    pub const IPV4: u16 = 4;
+    pub const IPV6: u16 = 8;
+    pub const PORT: u16 = 24;
+    pub const SOCKET_TYPE: u16 = 32;
+}
+
+/// The register through which the fields pass.
+const VALUE: u8 = 2;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct FirstAddresses {
+    addresses: BTreeSet<IpAddr>,
+    /// The ports on which other programs of that machine listened. Connections to these still go there.
+    other_ports: BTreeSet<u16>,
+}
+
+/// Returns the addresses for the notes of a dump: those from the job's checkpoint, or else this node's.
+pub(crate) fn record(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Option<FirstAddresses>> {
+    if spec.sealed.is_some() {
+        return Ok(None);
+    }
+    match fs::read(dir.path().join(FIRST_ADDRESSES)) {
+        Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    let files = Image::read(&dir.images().join(FILES_IMAGE))?;
+    let own: Vec<_> = files.parts(file::INET).filter_map(|socket| ports::bound_address(&socket)).collect();
+    let own_ports: BTreeSet<u16> = own.iter().filter(|socket| socket.is_listener).map(|socket| socket.port).collect();
+    // A machine with several networks has more addresses than the one by which other nodes reach it.
+    let used = own.iter().map(|socket| socket.address.to_canonical()).chain(spec.own_address());
+    let addresses: BTreeSet<IpAddr> =
+        used.filter(|address| !address.is_loopback() && !address.is_unspecified()).collect();
+    let listeners = ports::read_tcp_table().into_iter().filter(|entry| entry.state == state::LISTEN);
+    let open_ports = listeners.filter(|entry| !entry.local.ip().is_loopback()).map(|entry| entry.local.port());
+    Ok(Some(FirstAddresses {
+        addresses: addresses.into_iter().filter(|address| !ports::is_foreign(*address)).take(ADDRESSES_MAX).collect(),
+        other_ports: open_ports.filter(|port| !own_ports.contains(port)).take(PORTS_MAX).collect(),
+    }))
+}
+
+/// Redirects those of the addresses that this machine does not have. Returns a notice for the user if it cannot.
+pub(crate) fn redirect(first: &FirstAddresses, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Option<String>> {
+    // A sealed job's notes come from another lab.
+    if spec.sealed.is_some() {
+        return Ok(None);
+    }
+    write_json(&dir.path().join(FIRST_ADDRESSES), first, false)?;
+    let foreign: Vec<IpAddr> = first.addresses.iter().copied().filter(|address| ports::is_foreign(*address)).collect();
+    let Some(example) = foreign.first() else { return Ok(None) };
+    let failure = attach_programs(&foreign, &first.other_ports, spec).err();
+    Ok(failure.map(|error| format!("the job's first address {example} does not lead to this node: {error}")))
+}
+
+fn attach_programs(foreign: &[IpAddr], other_ports: &BTreeSet<u16>, spec: &LaunchSpec) -> io::Result<()> {
+    let group = Cgroups::detect(&Linux)?.v2_folder(&spec.cgroup());
+    let group = group.ok_or_else(|| io::Error::other("cgroup v2 is not mounted"))?;
+    // The runtime uses a group that exists, so the programs are in place before the job runs.
+    fs::create_dir_all(&group)?;
+    for hook in [Hook::Bind4, Hook::Bind6, Hook::Connect4, Hook::Connect6] {
+        confine::attach_program(&group, hook, &program(hook, foreign, other_ports, spec.own_address()))?;
+    }
+    Ok(())
+}
+
+/// Returns the program that replaces each `foreign` address by the one that the job's listeners have got for it.
+fn program(hook: Hook, foreign: &[IpAddr], other_ports: &BTreeSet<u16>, own: Option<IpAddr>) -> Vec<Instruction> {
+    let allow = exit_with(1);
+    let mut program = Vec::new();
+    if matches!(hook, Hook::Connect4 | Hook::Connect6) {
+        // The first machine may be a name server, and nothing tells its UDP ports from the job's.
+        program.extend(if_equal(field::SOCKET_TYPE, &[libc::SOCK_DGRAM as u32], &allow));
+        for port in other_ports {
+            program.extend(if_equal(field::PORT, &[port.to_be().into()], &allow));
+        }
+    }
+    for address in foreign {
+        let (offset, old) = match (hook, *address) {
+            (Hook::Bind4 | Hook::Connect4, IpAddr::V4(_)) => (field::IPV4, *address),
+            (Hook::Bind4 | Hook::Connect4, IpAddr::V6(_)) => continue,
+            // gRPC and Java reach IPv4 addresses through IPv6 sockets.
+            (_, IpAddr::V4(address)) => (field::IPV6, address.to_ipv6_mapped().into()),
+            (_, IpAddr::V6(_)) => (field::IPV6, *address),
+        };
+        let mut replace = Vec::new();
+        for (offset, word) in (offset..).step_by(4).zip(ports::address_words(ports::listening_address(old, own))) {
+            replace.push(instruction(opcode::SET, VALUE, 0, 0, word));
+            replace.push(instruction(opcode::STORE, CONTEXT, VALUE, offset, 0));
+        }
+        replace.extend(allow);
+        program.extend(if_equal(offset, &ports::address_words(old), &replace));
+    }
+    program.extend(allow);
+    program
+}
+
+/// Returns instructions that run `then` if the context has these words at `offset`, and otherwise skip it.
+fn if_equal(offset: u16, words: &[u32], then: &[Instruction]) -> Vec<Instruction> {
+    let mut block = Vec::new();
+    for (offset, word) in (offset..).step_by(4).zip(words) {
+        let remaining = 2 * words.len() + then.len() - block.len() - 2;
+        block.push(instruction(opcode::LOAD, VALUE, CONTEXT, offset, 0));
+        block.push(instruction(opcode::SKIP_UNLESS_EQUAL, VALUE, 0, remaining as u16, *word));
+    }
+    block.extend(then);
+    block
+}
