@@ -6,6 +6,8 @@
 //! consults no user directory unless it needs to. It calls the controller through the blocking client in
 //! [`gpun_proto::quick`].
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 mod catalog;
 pub mod cluster;
 pub mod command;

@@ -71,6 +71,7 @@ impl Out {
 
 /// Prints `text` and a newline to standard error, without control characters. A failure to write is ignored.
 pub fn complain(text: &str) {
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = io::stderr().write_all(format!("{}\n", printable_lines(text)).as_bytes());
 }
 

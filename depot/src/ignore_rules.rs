@@ -9,6 +9,7 @@ use std::{
     rc::Rc,
 };
 
+use gpun_proto::log::Discard as _;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
 
 use crate::error::with_path;
@@ -78,7 +79,7 @@ impl IgnoreRules {
         let mut builder = GitignoreBuilder::new(folder);
         for line in decode_text(&bytes).split(['\r', '\n']) {
             // As in git, a malformed pattern matches nothing.
-            let _ = builder.add_line(Some(file.to_owned()), line);
+            builder.add_line(Some(file.to_owned()), line).log_err();
         }
         let patterns = builder.build().map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         Ok(Self(Some(Rc::new(IgnoreLayer { patterns, below: self.clone() }))))

@@ -16,6 +16,8 @@
 //! | [`sync_agent`], [`merge`] | a job's output and files arrive in its user's folder |
 //! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 pub mod attempt;
 #[cfg(feature = "bucket")]
 pub mod bucket;

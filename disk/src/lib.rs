@@ -3,6 +3,8 @@
 //! [`Account`] says how much room a writer has, and [`make_room`] what gives way if that is too little. Neither does
 //! any I/O. A [`Claim`] applies them to a real disk, and shows the machine's other processes what it has been promised.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 mod account;
 mod claim;
 mod promises;

@@ -14,6 +14,8 @@
 //! | `proxy` | one request, from the browser to the job |
 //! | `tunnel` | one SSH connection for each job |
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 mod apps;
 mod headers;
 mod proxy;
@@ -33,6 +35,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Parser;
 use gpun_proto::http::TlsAcceptor;
+use gpun_proto::log::Discard as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
@@ -94,7 +97,7 @@ async fn serve(options: Options) -> anyhow::Result<Infallible> {
     let address = listener.local_addr()?;
     let site = Site::parse(&options.url, address.port())?;
     ensure!(tls.is_none() || site.is_secure, "--url must begin with https:// when a certificate is given");
-    let _ = gpun_proto::admission::raise_file_limit();
+    gpun_proto::admission::raise_file_limit().warn_err("cannot raise the limit of open files");
 
     let (socket, apps) = match &options.private {
         Some(folder) => {
@@ -118,7 +121,7 @@ async fn serve(options: Options) -> anyhow::Result<Infallible> {
 
 /// Ends a private proxy together with the command that started it, which holds the other end of standard input.
 fn exit_at_end_of_input() {
-    let _ = std::io::stdin().read_to_end(&mut Vec::new());
+    std::io::stdin().read_to_end(&mut Vec::new()).log_err();
     std::process::exit(0)
 }
 
@@ -134,7 +137,7 @@ async fn accept_browsers(
             tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             continue;
         };
-        let _ = stream.set_nodelay(true);
+        stream.set_nodelay(true).log_err();
         let gate = gate.clone();
         let tls = tls.clone();
         tokio::spawn(async move {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gpun_proto::log::Discard as _;
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderName, LOCATION, REFRESH, SET_COOKIE};
@@ -65,7 +66,7 @@ impl Gate {
         let mut server = hyper::server::conn::http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(128 << 10);
         // A browser that disconnects is not an error.
-        let _ = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
+        server.serve_connection(TokioIo::new(stream), service).with_upgrades().await.log_err();
     }
 
     async fn answer(self: &Arc<Self>, mut request: Request<Incoming>) -> Response {

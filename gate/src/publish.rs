@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{Publish, PublishAgain, Published};
 use gpun_proto::step::{FrameReader, GATE_SOCKET, frame, with_short_path};
 use nix::unistd::{Uid, User};
@@ -37,7 +38,7 @@ impl PublishSocket {
         let is_in_use = gpun_proto::gate::is_listening(folder);
         ensure!(!is_in_use, "another proxy is already listening on {}", path.display());
         // A proxy that has ended leaves its socket behind. If that cannot be removed, `bind` reports it.
-        let _ = fs::remove_file(&path);
+        fs::remove_file(&path).log_err();
         let listener =
             with_short_path(&path, UnixListener::bind).with_context(|| format!("cannot create {}", path.display()))?;
         fs::set_permissions(&path, Permissions::from_mode(mode))?;

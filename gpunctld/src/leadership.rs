@@ -36,6 +36,7 @@ use gpun_core::{
 };
 use gpun_proto::{
     DEPOT_SOCKET, MESSAGE_MAX_BYTES,
+    log::Discard as _,
     meter::Metered,
     pb::{
         controller_server::ControllerServer, lists_server::ListsServer, members_server::MembersServer,
@@ -49,6 +50,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Server, server::Router};
+use tracing::Instrument as _;
 
 use crate::{
     api::{
@@ -104,6 +106,23 @@ pub struct Leadership {
     pub services: watch::Sender<Option<LeaderServices>>,
 }
 
+/// Returns once this member leads. Until then, it logs each change of the leader.
+#[tracing::instrument(name = "follower", skip_all)]
+async fn follow(roles: &mut watch::Receiver<Role>) -> Result<(), watch::error::RecvError> {
+    let mut leader = None;
+    loop {
+        let role = roles.wait_for(|role| role.is_leader || role.leader != leader).await?.clone();
+        if role.is_leader {
+            return Ok(());
+        }
+        leader = role.leader;
+        match &leader {
+            Some(leader) => tracing::info!(term = role.term, controller = leader.node_id, "a leader has been elected"),
+            None => tracing::info!(term = role.term, "no leader is known"),
+        }
+    }
+}
+
 impl Leadership {
     /// Serves as leader whenever this member is elected, until `stopping` is set.
     ///
@@ -113,7 +132,7 @@ impl Leadership {
         let mut role = self.store.watch_role();
         loop {
             tokio::select! {
-                elected = role.wait_for(|role| role.is_leader) => if elected.is_err() {
+                elected = follow(&mut role) => if elected.is_err() {
                     // The store has failed. `serve` notices that too, and reports the reason.
                     return std::future::pending().await;
                 },
@@ -140,6 +159,7 @@ impl Leadership {
     }
 
     /// Starts all of the leader's work. Returns `None` if the lead is lost before the configuration is recorded.
+    #[tracing::instrument(name = "leader", skip_all, fields(term = role.borrow().term))]
     async fn start_term(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<Term>> {
         let proposer = Proposer::start(self.store.clone(), self.config.log_batch_max);
         tokio::select! {
@@ -159,17 +179,22 @@ impl Leadership {
             self.config.mailer.clone().map(Mailer::start),
         );
         let (stop, _) = watch::channel(false);
-        let mut term =
-            Term { stop, event_loop: tokio::spawn(shell.run(inbox)), tasks: JoinSet::new(), servers: JoinSet::new() };
-        term.tasks.spawn(send_ticks(self.store.clone(), events.clone()));
+        let mut term = Term {
+            stop,
+            event_loop: tokio::spawn(shell.run(inbox).in_current_span()),
+            tasks: JoinSet::new(),
+            servers: JoinSet::new(),
+        };
+        term.tasks.spawn(send_ticks(self.store.clone(), events.clone()).in_current_span());
         volatile.stats.reset(&self.store.view().view);
         if let Some(address) = self.config.metrics_address {
             let depot_socket = Path::new(&self.about.cluster_dir).join(DEPOT_SOCKET);
-            term.tasks.spawn(metrics::serve(address, self.store.clone(), volatile.clone(), depot_socket));
+            term.tasks
+                .spawn(metrics::serve(address, self.store.clone(), volatile.clone(), depot_socket).in_current_span());
         }
-        term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()));
-        term.tasks.spawn(audit::run(self.store.clone(), proposer.clone()));
-        term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()));
+        term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()).in_current_span());
+        term.tasks.spawn(audit::run(self.store.clone(), proposer.clone()).in_current_span());
+        term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()).in_current_span());
 
         let services = self.start_servers(&mut term, proposer, volatile, events);
         self.services.send_replace(Some(services));
@@ -210,7 +235,7 @@ impl Leadership {
         let service = GrpcService(GuardedService::new(service));
 
         let (http, http_connections) = mpsc::channel(1);
-        term.tasks.spawn(http::serve(service.0.clone(), http_connections, self.limits));
+        term.tasks.spawn(http::serve(service.0.clone(), http_connections, self.limits).in_current_span());
 
         let (users, user_connections) = mpsc::channel(1);
         let router = user_router(service.clone(), volatile.clone());
@@ -332,7 +357,7 @@ impl Term {
         // Nodes' streams never end by themselves. Aborting the loop drops their last senders, which ends them.
         self.event_loop.abort();
         self.tasks.shutdown().await;
-        let _ = tokio::time::timeout(STOP_TIMEOUT, self.join_servers()).await;
+        tokio::time::timeout(STOP_TIMEOUT, self.join_servers()).await.log_err();
     }
 
     async fn join_servers(&mut self) {
@@ -394,5 +419,5 @@ async fn send_ticks(store: Store<StateMachine>, events: mpsc::Sender<LoopEvent>)
 
 /// Waits until the flag is true or its sender is dropped.
 async fn wait_until_set(flag: &mut watch::Receiver<bool>) {
-    let _ = flag.wait_for(|is_set| *is_set).await;
+    flag.wait_for(|is_set| *is_set).await.ignore_closed();
 }

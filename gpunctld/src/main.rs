@@ -5,6 +5,8 @@
 //! out what [`gpun_control`] decides. Only an applied entry of the [`log`] changes the cluster's state. One member
 //! keeps the [`depot`]. A site's [`filter`] sees each job before it is proposed.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 mod api;
 mod config;
 mod depot;
@@ -94,6 +96,7 @@ fn main() -> ExitCode {
 fn check_config(dir: &Path) -> ExitCode {
     let Err(error) = config::Config::read(dir) else { return ExitCode::SUCCESS };
     // The exit status reports the failure even if stderr is closed.
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = writeln!(std::io::stderr(), "{error:#}");
     ExitCode::FAILURE
 }

@@ -16,7 +16,9 @@ use gpun_core::{
     version,
 };
 use gpun_proto::{
-    encode, folders, pb, peers,
+    encode, folders,
+    log::Discard as _,
+    pb, peers,
     quick::{BlockingClient, CallError},
 };
 use gpun_raft_store::{Member, Store};
@@ -180,7 +182,7 @@ async fn ask_leader<T: Send + 'static>(
     let cluster = cluster.to_owned();
     let (sender, answer) = oneshot::channel();
     std::thread::Builder::new().spawn(move || {
-        let _ = sender.send(peers::ask(&cluster, &addresses, call));
+        sender.send(peers::ask(&cluster, &addresses, call)).ignore_closed();
     })?;
     answer.await.map_err(std::io::Error::other)?
 }

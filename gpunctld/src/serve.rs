@@ -19,6 +19,7 @@ use gpun_proto::{
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
     http::TlsAcceptor,
+    log::Discard as _,
     sockets::{SocketsLock, show_liveness},
     step::RELAY_SOCKET,
     trust::Tls,
@@ -172,13 +173,13 @@ async fn serve_until_stopped(
     tracing::info!(is_removed, "stopping; jobs keep running");
     // The files are removed first: once the listeners are closed, a node's daemon may take over these names.
     for name in [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET] {
-        let _ = fs::remove_file(dir.join(name));
+        fs::remove_file(dir.join(name)).log_err();
     }
     tasks.shutdown().await;
     stop.send_replace(true);
     leading.await?;
     store.shutdown().await;
-    let _ = fs::remove_file(dir.join(PID_FILE));
+    fs::remove_file(dir.join(PID_FILE)).log_err();
     if is_removed {
         folders::retire_controller(cluster, number).context("cannot move the removed controller's files aside")?;
     }

@@ -66,6 +66,7 @@ impl DiskUse {
             let begun = Instant::now();
             let bytes = measure(&folder);
             let rest = REST_MIN.max(begun.elapsed() * REST_FACTOR);
+            #[expect(clippy::let_underscore_must_use, reason = "the first value stays")]
             let _ = result.set(Measurement { bytes, next_due: Instant::now() + rest });
         });
         if spawned.is_err() {

@@ -12,6 +12,7 @@ use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::training::TrainingStatus;
 use gpun_proto::admission::ConnectionPermit;
 use gpun_proto::encryption::Session;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{self, FromNode, FromStep, OwnerAnswer, StepHello, from_step, owner_ask};
 use gpun_proto::step::frame;
 use tokio::sync::mpsc::UnboundedSender;
@@ -99,7 +100,7 @@ impl OwnerRequest {
     /// Sends a request to the daemon's loop, and waits for the answer. Fails if the daemon is stopping.
     pub async fn send(events: &UnboundedSender<Event>, uid: u32, ask: owner_ask::Ask) -> io::Result<OwnerAnswer> {
         let (answer, answered) = oneshot::channel();
-        let _ = events.send(Event::Owner(Self { uid, ask, answer }));
+        events.send(Event::Owner(Self { uid, ask, answer })).ignore_closed();
         answered.await.map_err(io::Error::other)
     }
 }
@@ -148,8 +149,8 @@ impl StepRequest {
     fn turn_away(self, message: from_step::Message) {
         let message = FromStep { message: Some(message) };
         // This blocks the daemon's loop, which a client that does not read must not hold up.
-        let _ = self.stream.set_write_timeout(Some(Duration::from_secs(1)));
-        let _ = io::Write::write_all(&mut &self.stream, &frame(&message));
+        self.stream.set_write_timeout(Some(Duration::from_secs(1))).log_err();
+        io::Write::write_all(&mut &self.stream, &frame(&message)).log_err();
     }
 }
 

@@ -19,6 +19,8 @@
 //! | [`launch`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
 //! | [`sys`] | system calls, cgroups and facts about the machine |
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 pub mod checkpoint;
 pub mod config;
 pub mod container;

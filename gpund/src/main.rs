@@ -1,5 +1,7 @@
 //! The node daemon's program: reads its configuration, opens its sockets, and starts its tasks.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::net::TcpListener;
@@ -15,6 +17,7 @@ use gpun_core::node::Inventory;
 use gpun_disk::start_room;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, raise_file_limit};
 use gpun_proto::folders::{CLUSTER_KEY_FILE, CREDENTIAL_FILE};
+use gpun_proto::log::Discard as _;
 use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
 use gpun_proto::trust::{Credential, Tls};
 use gpund::checkpoint::vault::Vault;
@@ -136,6 +139,7 @@ impl Subtask {
 fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word.to_str().is_some_and(Subtask::has_subcommand)) {
         let Err(error) = Subtask::parse().run() else { return ExitCode::SUCCESS };
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(std::io::stderr(), "{error:#}");
         return ExitCode::FAILURE;
     }
@@ -172,10 +176,10 @@ fn shim() -> Result<PathBuf> {
 /// sessions at a hard limit of 8 MiB of locked memory. Without `CAP_SYS_RESOURCE` the limits stay as they are.
 fn lift_hard_limits() {
     for resource in [Resource::RLIMIT_MEMLOCK, Resource::RLIMIT_STACK] {
-        let _ = getrlimit(resource).and_then(|(soft, _)| setrlimit(resource, soft, RLIM_INFINITY));
+        getrlimit(resource).and_then(|(soft, _)| setrlimit(resource, soft, RLIM_INFINITY)).log_err();
     }
     // A job that does not inherit its submitter's limit gets this one, and InfiniBand needs all of it.
-    let _ = getrlimit(Resource::RLIMIT_MEMLOCK).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard));
+    getrlimit(Resource::RLIMIT_MEMLOCK).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard)).log_err();
 }
 
 /// Everything that is prepared before the asynchronous runtime starts.
@@ -232,11 +236,11 @@ fn run(args: &Args, file_limit: u64) -> Result<()> {
     runtime.block_on(serve(setup, ConnectionLimiter::new(ConnectionLimits::for_files(file_limit))))?;
 
     for path in socket_paths {
-        let _ = fs::remove_file(path);
+        fs::remove_file(path).log_err();
     }
     // Blocking work that is still under way is not waited for. The next start finds what it had left to do.
     runtime.shutdown_background();
-    let _ = fs::remove_file(node_dir.join("gpund.pid"));
+    fs::remove_file(node_dir.join("gpund.pid")).log_err();
     tracing::info!("stopped; jobs keep running");
     Ok(())
 }
@@ -474,7 +478,7 @@ fn stop_on_signal(events: UnboundedSender<Event>) -> io::Result<()> {
                 _ = hangup.recv() => {}
             }
         }
-        let _ = events.send(Event::Stop);
+        events.send(Event::Stop).ignore_closed();
     });
     Ok(())
 }

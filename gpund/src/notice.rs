@@ -51,7 +51,7 @@ pub(crate) fn append_in_background(spec: &LaunchSpec, text: String) {
     let spec = spec.clone();
     let started = std::thread::Builder::new().name("gpun-notice".into()).spawn(move || {
         if let Err(error) = append(&spec, &text) {
-            tracing::info!(job = spec.container_id(), %error, "cannot append to the job's standard error");
+            tracing::info!(job = spec.job_id, %error, "cannot append to the job's standard error");
         }
     });
     if let Err(error) = started {

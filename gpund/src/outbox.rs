@@ -141,6 +141,8 @@ impl UploadTries {
     /// Schedules the next round after one has ended.
     fn note_round(&mut self, upload: &PendingUpload, end: RoundEnd) {
         let path = upload.path().display();
+        let attempt = upload.path().file_name().unwrap_or_default();
+        let _transfer = tracing::info_span!("transfer", job = %attempt.display()).entered();
         if end.was_killed && self.group == HelperGroup::Small {
             tracing::warn!(%path, "the sender of a job's files was killed; retrying without a memory limit");
             self.group = HelperGroup::Large;

@@ -6,6 +6,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
 use tokio::sync::oneshot;
 
 use crate::launch::folder::JobDir;
@@ -49,7 +50,7 @@ async fn sample_in_thread(mut sampler: Sampler) -> Option<Sampler> {
     let sample = move || {
         sampler.sample();
         // Nobody waits if the job has ended meanwhile.
-        let _ = sender.send(sampler);
+        sender.send(sampler).ignore_closed();
     };
     thread::Builder::new().spawn(sample).ok()?;
     receiver.await.ok()

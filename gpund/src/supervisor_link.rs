@@ -11,6 +11,7 @@ use std::time::Duration;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitRecord, Phase};
 use gpun_node::shimlink::{Event as ShimMessage, Request, ShimCommand};
+use gpun_proto::log::Discard as _;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -36,6 +37,9 @@ const EVICTION_NOTICE_WAIT: Duration = Duration::from_secs(1);
 /// The wait before reconnecting to a supervisor that is alive but does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How many of the last lines of `shim.log` are copied into the daemon's log.
+const MESSAGES_LOGGED_MAX: usize = 20;
+
 /// Follows the supervisor of one attempt.
 pub struct SupervisorWatcher {
     pub key: Key,
@@ -51,6 +55,7 @@ pub struct SupervisorWatcher {
 
 impl SupervisorWatcher {
     /// Runs until the job's end has been reported and the supervisor has exited.
+    #[tracing::instrument(name = "attempt", skip_all, fields(job = %self.key))]
     pub async fn run(self, mut commands: UnboundedReceiver<ShimCommand>) {
         let child = self.start_if_needed().await;
         let sampling = tokio::spawn(crate::sampler::follow(self.dir.clone()));
@@ -58,7 +63,7 @@ impl SupervisorWatcher {
             match self.relay(&mut commands).await {
                 Ok(true) => break,
                 Ok(false) => {}
-                Err(error) => tracing::debug!(job = %self.key, %error, "the supervisor is not responding"),
+                Err(error) => tracing::debug!(%error, "the supervisor is not responding"),
             }
             if let Some(exit) = self.recover_exit().await {
                 self.report_phase(Phase::Ended(exit)).await;
@@ -70,7 +75,7 @@ impl SupervisorWatcher {
         if let Some(mut child) = child
             && let Err(error) = child.wait().await
         {
-            tracing::warn!(job = %self.key, %error, "cannot wait for the supervisor");
+            tracing::warn!(%error, "cannot wait for the supervisor");
         }
         self.report(ShimEvent::Closed);
     }
@@ -81,14 +86,14 @@ impl SupervisorWatcher {
         // The check of the job's user may wait for a directory server. After a failure, `run` finds no supervisor and
         // records the end.
         run_blocking(move || start_supervisor(&dir, &shim)).await.unwrap_or_else(|error| {
-            tracing::error!(job = %self.key, %error, "cannot start the supervisor");
+            tracing::error!(%error, "cannot start the supervisor");
             None
         })
     }
 
     fn report(&self, event: ShimEvent) {
         // Sending fails only if the daemon is stopping.
-        let _ = self.news.send(Event::Job(self.key, event));
+        self.news.send(Event::Job(self.key, event)).ignore_closed();
     }
 
     /// Connects to the supervisor, and relays events and commands until it closes the connection. Returns true if it
@@ -120,7 +125,7 @@ impl SupervisorWatcher {
                     line.push(b'\n');
                     if let Err(error) = writer.write_all(&line).await {
                         // The supervisor may have closed the connection after a last event that is still unread.
-                        tracing::debug!(job = %self.key, %error, "a command did not reach the supervisor");
+                        tracing::debug!(%error, "a command did not reach the supervisor");
                         takes_commands = false;
                     }
                 }
@@ -134,20 +139,21 @@ impl SupervisorWatcher {
             ShimMessage::Saved(saved) => self.report(ShimEvent::Saved(saved)),
             ShimMessage::NotSaved { why, is_past: true } => self.report(ShimEvent::PastFailure(why)),
             ShimMessage::NotSaved { why, is_past: false } => {
-                tracing::info!(job = %self.key, why, "cannot save the job");
+                tracing::info!(why, "cannot save the job");
                 self.report(ShimEvent::NotSaved(why));
             }
             ShimMessage::Paused { since_ms } => self.report(ShimEvent::Paused(since_ms)),
             ShimMessage::AwaitsEpilog { script_end } => self.report(ShimEvent::AwaitsEpilog(script_end)),
             ShimMessage::Training(status) => self.report(ShimEvent::Training(status)),
             ShimMessage::Done { seq, error: Some(error), .. } => {
-                tracing::warn!(job = %self.key, seq, error, "the supervisor could not carry out a command");
+                tracing::warn!(seq, error, "the supervisor could not carry out a command");
             }
             ShimMessage::Done { error: None, .. } => {}
         }
     }
 
     async fn report_phase(&self, phase: Phase) {
+        self.log_phase(&phase);
         // The notices are written first, so that they are in the output when the job is shown as ended.
         if let Phase::Ended(exit) = &phase {
             if exit.oom && !self.oom_notice.is_empty() {
@@ -155,17 +161,32 @@ impl SupervisorWatcher {
             }
             if let Some(text) = attempts::end_notice(&self.dir, exit) {
                 // The machine's owner must not wait for a file server that hangs.
-                let _ = timeout(EVICTION_NOTICE_WAIT, self.append_notice(text)).await;
+                timeout(EVICTION_NOTICE_WAIT, self.append_notice(text)).await.log_err();
             }
         }
         self.report(ShimEvent::Phase(phase));
+    }
+
+    fn log_phase(&self, phase: &Phase) {
+        match phase {
+            Phase::Creating => {}
+            Phase::Running(running) => tracing::info!(pid = running.init_pid, "the container runs"),
+            Phase::Ended(exit) => {
+                // The attempt's folder, with these messages in it, is removed soon.
+                let messages = self.dir.log_from(0);
+                for line in messages.lines().skip(messages.lines().count().saturating_sub(MESSAGES_LOGGED_MAX)) {
+                    tracing::info!(line, "from the supervisor");
+                }
+                tracing::info!(kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
+            }
+        }
     }
 
     async fn append_notice(&self, text: String) {
         let dir = self.dir.clone();
         let appended = spawn_blocking(move || notice::append(&dir.read_launch()?, &text)).await;
         if let Ok(Err(error)) = appended {
-            tracing::info!(job = %self.key, %error, "cannot append to the job's standard error");
+            tracing::info!(%error, "cannot append to the job's standard error");
         }
     }
 
@@ -173,7 +194,7 @@ impl SupervisorWatcher {
     async fn recover_exit(&self) -> Option<ExitRecord> {
         let dir = self.dir.clone();
         run_blocking(move || exit_from_folder(&dir)).await.unwrap_or_else(|error| {
-            tracing::error!(job = %self.key, %error, "cannot clean up after a lost supervisor; trying again");
+            tracing::error!(%error, "cannot clean up after a lost supervisor; trying again");
             None
         })
     }

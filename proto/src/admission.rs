@@ -17,6 +17,8 @@ use std::{
     time::Duration,
 };
 
+use crate::log::Discard as _;
+
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -166,7 +168,7 @@ impl ConnectionLimiter {
                 Ok(pass) => return (stream, pass),
                 Err(refused) => {
                     // This cannot block: nothing has been sent yet, so the socket has room for a few bytes.
-                    let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal(&refused.to_string())));
+                    stream.into_std().and_then(|mut stream| stream.write_all(&refusal(&refused.to_string()))).log_err();
                 }
             }
         }

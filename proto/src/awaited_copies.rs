@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use crate::log::Discard as _;
+
 /// The records of one node.
 #[derive(Clone, Debug)]
 pub struct AwaitedCopies {
@@ -35,13 +37,13 @@ impl AwaitedCopies {
 
     /// Failure is ignored, because a record that stays only makes `gpun leave` wait.
     pub fn remove(&self, list: &str) {
-        let _ = fs::remove_file(self.folder.join(list));
+        fs::remove_file(self.folder.join(list)).log_err();
     }
 
     /// Removes the records of a job that has a newer checkpoint. Failure is ignored as in [`AwaitedCopies::remove`].
     pub fn remove_job(&self, job: u32) {
         for file in self.files_of(job) {
-            let _ = fs::remove_file(file);
+            fs::remove_file(file).log_err();
         }
     }
 

@@ -12,6 +12,7 @@ use std::{
 
 use nix::sys::socket::{setsockopt, sockopt};
 
+use crate::log::Discard as _;
 use crate::step::SOCKET_FOLDER;
 
 /// The traffic class of IP whose DSCP is 1, "lower effort" (RFC 8622).
@@ -43,13 +44,13 @@ impl TrafficClass {
             return;
         }
         // An IPv6 socket may have an IPv4 peer, so both marks are set.
-        let _ = setsockopt(socket, sockopt::Ipv4Tos, &LOWER_EFFORT);
-        let _ = setsockopt(socket, sockopt::Ipv6TClass, &LOWER_EFFORT);
+        setsockopt(socket, sockopt::Ipv4Tos, &LOWER_EFFORT).log_err();
+        setsockopt(socket, sockopt::Ipv6TClass, &LOWER_EFFORT).log_err();
         // The priority comes after the marks, because `IP_TOS` resets it.
-        let _ = setsockopt(socket, sockopt::Priority, &BULK_PRIORITY);
+        setsockopt(socket, sockopt::Priority, &BULK_PRIORITY).log_err();
         // Naming any other control would make the kernel load a module on the owner's machine.
         if let Some(control) = yielding_control(&fs::read_to_string(LOADED_CONTROLS_FILE).unwrap_or_default()) {
-            let _ = setsockopt(socket, sockopt::TcpCongestion, &OsString::from(control));
+            setsockopt(socket, sockopt::TcpCongestion, &OsString::from(control)).log_err();
         }
     }
 

@@ -22,6 +22,8 @@ use crate::{
 const PASSED_ON: u8 = 32;
 /// The only byte of [`Opening::LoginSocket`].
 const LOGIN_SOCKET: u8 = 33;
+/// The first byte of [`Opening::JobLog`].
+const JOB_LOG: u8 = 34;
 
 /// The sockets that users have in the cluster's folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +94,8 @@ pub enum Opening {
     PassedOn(UserSocket, Caller),
     /// A controller passes on HTTP from the site's login proxy. A version without `[login]` closes the connection.
     LoginSocket,
+    /// The leader asks another controller for its lines about a job, which come as one frame.
+    JobLog(JobId),
 }
 
 impl Opening {
@@ -99,6 +103,7 @@ impl Opening {
         match self {
             Self::Errand(preamble) => preamble.to_bytes(),
             Self::LoginSocket => vec![LOGIN_SOCKET],
+            Self::JobLog(job) => [&[JOB_LOG], &job.0.to_be_bytes()[..]].concat(),
             Self::PassedOn(socket, caller) => {
                 // The length fits in one byte, because a machine's name has at most 64 bytes.
                 let caller = encode(caller);
@@ -111,6 +116,9 @@ impl Opening {
         let kind = from.read_u8().await?;
         if kind == LOGIN_SOCKET {
             return Ok(Self::LoginSocket);
+        }
+        if kind == JOB_LOG {
+            return Ok(Self::JobLog(JobId(from.read_u32().await?)));
         }
         if kind != PASSED_ON {
             return Preamble::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);

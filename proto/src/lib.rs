@@ -22,6 +22,8 @@
 //! | [`http`], [`token`], [`gate`] | TLS for browsers, JSON Web Tokens, and the client of the web proxy |
 //! | [`mod@file`], [`log`], [`gres`], [`mountinfo`] | helpers that daemons and commands share |
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 pub mod admission;
 pub mod awaited_copies;
 pub mod background;

@@ -10,7 +10,7 @@ use tokio::{
 };
 use tonic::Streaming;
 
-use crate::{pb::Relayed, step::PIECE_BYTES};
+use crate::{log::Discard as _, pb::Relayed, step::PIECE_BYTES};
 
 /// Sends what the socket delivers, followed by a piece that marks the end. An error of the socket counts as its end.
 pub async fn send<T>(mut socket: impl AsyncRead + Unpin, call: Sender<T>, wrap: fn(Relayed) -> T) -> io::Result<()> {
@@ -29,9 +29,9 @@ pub async fn send<T>(mut socket: impl AsyncRead + Unpin, call: Sender<T>, wrap: 
 pub async fn receive(call: &mut Streaming<Relayed>, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
     while let Some(piece) = call.message().await.map_err(io::Error::other)? {
         // If the socket's peer has left, `send` notices it.
-        let _ = socket.write_all(&piece.bytes).await;
+        socket.write_all(&piece.bytes).await.log_err();
         if piece.end {
-            let _ = socket.shutdown().await;
+            socket.shutdown().await.log_err();
             return Ok(());
         }
     }

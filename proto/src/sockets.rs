@@ -27,6 +27,7 @@ use tokio::{
 use crate::{
     CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET,
     file::ignore_not_found,
+    log::Discard as _,
     step::{RELAY_SOCKET, with_short_path},
 };
 
@@ -80,7 +81,7 @@ impl SocketsLock {
 impl Drop for SocketsLock {
     fn drop(&mut self) {
         // Closing is not enough while a child between fork and exec has the file too.
-        let _ = self.file.unlock();
+        self.file.unlock().log_err();
     }
 }
 

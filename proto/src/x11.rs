@@ -166,6 +166,10 @@ impl Tunnel {
     /// Reads and writes the sockets until there is a message for the other side.
     pub fn next_message(&mut self) -> Option<X11Message> {
         // The events are only cleared, because every socket is tried.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the caller looks at each source again, also after a signal"
+        )]
         let _ = self.changes.wait(&mut [EpollEvent::empty(); CONNECTIONS_MAX], PollTimeout::ZERO);
         let mut numbers: Vec<u32> = self.connections.keys().copied().collect();
         let served = numbers.partition_point(|number| *number <= self.last_served);

@@ -259,6 +259,7 @@ impl<A: Apply> Store<A> {
     ///
     /// The replay reads files that the checks at the start do not. Raft publishes its reason only once it has stopped.
     async fn abandon_open(&self, path: PathBuf, error: OpenError) -> OpenError {
+        #[expect(clippy::let_underscore_must_use, reason = "the error of the opening is the one to report")]
         let _ = self.inner.raft.shutdown().await;
         let running_state = self.inner.raft.metrics().borrow_watched().running_state.clone();
         let Err(Fatal::StorageError(cause)) = running_state else { return error };
@@ -423,6 +424,7 @@ impl<A: Apply> Store<A> {
         let tasks = std::mem::take(&mut *self.inner.tasks.lock());
         for task in tasks {
             task.abort();
+            #[expect(clippy::let_underscore_must_use, reason = "the task has been told to end")]
             let _ = task.await;
         }
         if let Err(error) = self.inner.raft.shutdown().await {

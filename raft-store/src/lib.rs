@@ -53,6 +53,7 @@
 //! - *A message reaches the wrong member.* Each message names its cluster and its recipient. (`serve`)
 //! - *An upgrade changes the stored format.* The encoding is our own, and tests pin its bytes. (`codec`)
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by a panic"))]
 
 mod adopt;

@@ -66,6 +66,7 @@ impl Reserve {
             *held += more;
         } else {
             // A partial allocation would take space that `held` does not count.
+            #[expect(clippy::let_underscore_must_use, reason = "the next refill tries again")]
             let _ = file.set_len(*held);
         }
     }

@@ -168,6 +168,7 @@ fn run_reader(db: &Db, meta_sender: oneshot::Sender<io::Result<SnapshotMeta>>, o
     let (meta, slot) = match read_meta(db, &snapshot) {
         Ok(found) => found,
         Err(error) => {
+            #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
             let _ = meta_sender.send(Err(error));
             return;
         }

@@ -171,6 +171,7 @@ impl DiskSpace {
     pub(crate) fn note_failed_write(&self) {
         // 0 would mean that no write has failed. Only the first failure of a series sets the time.
         let now = self.now_ms().max(1);
+        #[expect(clippy::let_underscore_must_use, reason = "the first value stays")]
         let _ = self.stuck_since_ms.compare_exchange(0, now, Ordering::SeqCst, Ordering::SeqCst);
         self.measure();
         self.make_room(self.limits.resume);

@@ -181,6 +181,7 @@ fn notify(waiter: Waiter, result: &io::Result<()>, tail: Option<&LogTail>) {
         }
         Waiter::Channel(sender) => {
             // The receiver is dropped when Raft is shut down.
+            #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
             let _ = sender.send(result);
         }
     }

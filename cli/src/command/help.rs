@@ -72,6 +72,7 @@ const AUDIENCES: [Audience; 3] = [
             "invite",
             "machines",
             "bar",
+            "logs",
             "controller",
             "report",
             "sim",

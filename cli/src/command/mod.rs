@@ -14,7 +14,7 @@ use std::{ffi::OsString, path::Path};
 use clap::{Arg, ArgAction, FromArgMatches, Subcommand, builder::Styles};
 use gpun_compat as compat;
 
-use self::operator::{bar, install_links, invite, report, sim};
+use self::operator::{bar, install_links, invite, logs, report, sim};
 pub use self::operator::{controller, down, import, machines, status, up};
 pub use self::owner::{doctor, drain, join};
 use self::owner::{leave, policy, resume, take};
@@ -104,6 +104,7 @@ enum OwnCommand {
     Join(join::Options),
     Leave(leave::Options),
     Bar(bar::Options),
+    Logs(logs::Options),
     Machines(machines::Options),
     InstallLinks(install_links::Options),
     Completion(completion::Options),
@@ -145,6 +146,7 @@ impl OwnCommand {
             Self::Invite(options) => invite::run(options, out),
             Self::Join(options) => join::run(options, out),
             Self::Leave(options) => leave::run(options, out),
+            Self::Logs(options) => logs::run(options, out),
             Self::Bar(options) => bar::run(options, out),
             Self::Machines(options) => machines::run(options, out),
             Self::InstallLinks(options) => install_links::run(options, out),

@@ -382,6 +382,10 @@ impl Allocation {
             if let Some(signals) = signals {
                 fds.push(PollFd::new(signals.as_fd(), PollFlags::POLLIN));
             }
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the caller looks at each source again, also after a signal"
+            )]
             let _ = poll(&mut fds, timeout);
             if let Some(number) = signals.and_then(read_interrupting_signal) {
                 return WaitOutcome::Signal(number);
@@ -485,7 +489,9 @@ struct UpdateSender {
 impl UpdateSender {
     fn send(&self, update: Update) {
         // The receiver is only dropped when the process is about to exit.
+        #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
         let _ = self.sender.send(update);
+        #[expect(clippy::let_underscore_must_use, reason = "a full pipe wakes its reader too")]
         let _ = (&self.wakeup_writer).write_all(&[1]);
     }
 }

@@ -57,11 +57,14 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
     // The output is read on a thread, because a read from a pipe has no timeout.
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
+        #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
         let _ = sender.send(read_login_output(stdout));
     });
     let output = receiver.recv_timeout(limit);
     // The shell has either printed everything or run out of time.
+    #[expect(clippy::let_underscore_must_use, reason = "the process may have ended")]
     let _ = child.kill();
+    #[expect(clippy::let_underscore_must_use, reason = "the process may have ended")]
     let _ = child.wait();
     let bytes = match output {
         Ok(Ok(bytes)) => bytes,

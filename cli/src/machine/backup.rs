@@ -67,6 +67,7 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
         (folder, fetched)
     };
     let packed = copied.and_then(|()| pack(&dir, &database_copy, destination));
+    #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
     let _ = fs::remove_dir_all(&database_copy);
     let destination = destination.display();
     let ArchiveSize { files, bytes } = packed.with_context(|| format!("cannot write {destination}"))?;
@@ -86,6 +87,7 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
 
 /// Copies the database of the leader, which may be on another machine, into `folder`.
 fn fetch_database(client: &mut BlockingClient, folder: &Path) -> anyhow::Result<()> {
+    #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
     let _ = fs::remove_dir_all(folder);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut result = Ok(());
@@ -108,6 +110,7 @@ fn append_part(folder: &Path, part: &pb::BackupPart) -> anyhow::Result<()> {
 fn pack(dir: &Path, database_copy: &Path, destination: &Path) -> anyhow::Result<ArchiveSize> {
     let partial = destination.with_extension("part");
     // An existing file may be readable by others, and the archive contains the cluster's key.
+    #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
     let _ = fs::remove_file(&partial);
     let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&partial)?;
     let mut archive = tar::Builder::new(BufWriter::new(file));
@@ -157,9 +160,11 @@ pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     check_has_no_state(&dir)?;
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir)?;
     let staging = dir.join("restoring");
+    #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
     let _ = fs::remove_dir_all(&staging);
     fs::DirBuilder::new().mode(0o700).create(&staging)?;
     if let Err(error) = unpack(archive, &staging) {
+        #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
         let _ = fs::remove_dir_all(&staging);
         return Err(error.context(format!("{} is not a complete backup", archive.display())));
     }

@@ -224,6 +224,7 @@ pub(crate) fn replace(dir: &Path, number: &str) -> anyhow::Result<u64> {
     );
     for other in local.into_iter().filter(|other| *other != number) {
         // A failure is ignored, because the remaining controllers may be a majority.
+        #[expect(clippy::let_underscore_must_use, reason = "a majority is enough, and the next call fails without one")]
         let _ = ControllerProcess::start(dir, other).and_then(|mut process| process.wait_until_listening());
     }
     remove_local_member(dir, number)?;

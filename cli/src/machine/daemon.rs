@@ -199,6 +199,7 @@ impl Daemon {
     pub fn ask_to_end(&self) -> Option<Pid> {
         let pid = self.pid()?;
         // The call fails if the process has just exited, which is the goal anyway.
+        #[expect(clippy::let_underscore_must_use, reason = "the process may have ended")]
         let _ = kill(pid, Signal::SIGTERM);
         Some(pid)
     }

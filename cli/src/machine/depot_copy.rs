@@ -26,6 +26,7 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
     let (sender, answer) = mpsc::channel();
     thread::Builder::new().spawn(move || {
         let connected = Depot::connect(&socket).map_err(DepotError::from);
+        #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
         let _ = sender.send(connected.and_then(|mut depot| depot.call::<DepotCopyState>(request)));
     })?;
     answer.recv_timeout(ANSWER_WAIT).map_err(|_| DepotError::Unavailable("the depot does not answer".to_owned()))?

@@ -16,6 +16,7 @@ impl Progress {
     /// Replaces the line with `text`.
     pub fn say(&self, text: &str) {
         if self.is_enabled {
+            #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = write!(stderr(), "\r\x1b[K{text}...");
         }
     }
@@ -23,6 +24,7 @@ impl Progress {
     /// Clears the line.
     pub fn done(&self) {
         if self.is_enabled {
+            #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = write!(stderr(), "\r\x1b[K");
         }
     }

@@ -86,6 +86,7 @@ pub(crate) fn ask_briefly<T: Send + 'static>(
     thread::spawn(move || {
         if let Ok(mut client) = controller::connect_to(&dir, Duration::ZERO) {
             // The command may have stopped waiting.
+            #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
             let _ = sender.send(ask(&mut client));
         }
     });

@@ -26,6 +26,7 @@ pub fn replace_in(document: &str, catalog: &Catalog) -> anyhow::Result<String> {
 fn format_list(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (command, slurm_names) in SUBMIT_COMMANDS {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = write!(text, "\n### {command}\n\n");
         text.push_str(&format_command(&catalog.flags(command).unwrap_or_default(), slurm_names));
     }
@@ -49,6 +50,7 @@ fn format_command(flags: &[&Flag], slurm_names: &[&str]) -> String {
     }
     let mut text = format!("Done: {}.\n\n", supported.join(", "));
     if !extensions.is_empty() {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = write!(text, "Besides Slurm's own: {}.\n\n", extensions.join(", "));
     }
     text.push_str("| option | what happens |\n| --- | --- |\n");

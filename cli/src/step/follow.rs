@@ -123,6 +123,7 @@ pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>
             Ok(StepLocation::JobWaits) => {
                 seemed_gone = false;
                 has_left_node = true;
+                #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
                 let _ = updates.send(SearchUpdate::JobWaits);
                 false
             }
@@ -136,6 +137,7 @@ pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>
             Err(_) => !has_left_node,
         };
         if should_connect && let Ok(reconnection) = endpoint.connect() {
+            #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
             let _ = updates.send(SearchUpdate::Connected(reconnection));
             return;
         }

@@ -55,10 +55,12 @@ pub fn watch_only(signals: &[Signal]) -> nix::Result<SignalFd> {
 /// for the next reader. Other signals that arrived before it are discarded.
 pub fn sleep_unless_ended(signals: &SignalFd, duration: Duration) -> Option<i32> {
     let timeout = PollTimeout::try_from(duration).unwrap_or(PollTimeout::MAX);
+    #[expect(clippy::let_underscore_must_use, reason = "the caller looks at each source again, also after a signal")]
     let _ = poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], timeout);
     while let Ok(Some(info)) = signals.read_signal() {
         let signal = Signal::try_from(info.ssi_signo as i32).ok()?;
         if matches!(signal, Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP | Signal::SIGQUIT) {
+            #[expect(clippy::let_underscore_must_use, reason = "these calls fail only for an invalid signal")]
             let _ = raise(signal);
             return Some(signal as i32);
         }
@@ -73,7 +75,9 @@ pub(crate) fn before_interrupt(last_words: impl FnOnce() + Send + 'static) -> ni
     thread::spawn(move || {
         if interrupt.wait().is_ok() {
             last_words();
+            #[expect(clippy::let_underscore_must_use, reason = "these calls fail only for an invalid signal")]
             let _ = interrupt.thread_unblock();
+            #[expect(clippy::let_underscore_must_use, reason = "these calls fail only for an invalid signal")]
             let _ = raise(Signal::SIGINT);
         }
     });

@@ -148,6 +148,7 @@ impl Streams {
         let complete_length = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
         let mut labelled = Vec::with_capacity(complete_length + 16);
         for line in pending[..complete_length].split_inclusive(|byte| *byte == b'\n') {
+            #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
             let _ = write!(labelled, "{task:>width$}: ");
             labelled.extend_from_slice(line);
         }

@@ -25,6 +25,7 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
+        #[expect(clippy::let_underscore_must_use, reason = "the terminal may have closed")]
         let _ = tcsetattr(io::stdin().as_fd(), SetArg::TCSADRAIN, &self.original);
     }
 }

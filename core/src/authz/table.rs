@@ -139,6 +139,7 @@ rights_table! {
     PinImage        Yes           No            No            PlainJobHere  No         No      "have the depot fetch an image"
     MoveJobFiles    Root          No            No            MachineRoot   No         No      "fetch and deposit the files of a node's jobs"
     BarUsers        Operator      No            No            No            No         No      "bar users, or see who is barred"
+    ReadLogs        Operator      No            No            No            No         No      "read the daemons' logs about a job"
 }
 
 impl Call {

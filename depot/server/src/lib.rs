@@ -30,6 +30,10 @@
 //! | [`traffic`] | how many bytes its connections have carried |
 //! | [`settings`] | `[depot]` of `gpunion.toml` |
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
+use gpun_proto::log::Discard as _;
+
 mod collector;
 mod copy;
 mod data;
@@ -223,6 +227,7 @@ impl Depot {
     /// Reports on the jobs that wait for the depot, and removes unused files at intervals, for ever.
     pub async fn run(self: Arc<Self>) {
         for check in 1.. {
+            #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
             let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
             let state = self.cluster.state();
             let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
@@ -243,7 +248,7 @@ impl Depot {
                     tracing::warn!(%error, "cannot remove unused files from the depot");
                 }
             });
-            let _ = checked.await;
+            checked.await.warn_err("the depot's check of its jobs has failed; retrying later");
         }
     }
 

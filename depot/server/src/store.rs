@@ -29,7 +29,7 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
-use gpun_proto::{file::ignore_not_found, pb::FileList};
+use gpun_proto::{file::ignore_not_found, log::Discard as _, pb::FileList};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
 
@@ -82,7 +82,7 @@ impl NewFile {
     /// Has the kernel begin to write the file to the disk, so that a later flush has less to wait for.
     pub(super) fn start_writeback(&self) {
         // The advice only saves time.
-        let _ = posix_fadvise(&self.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        posix_fadvise(&self.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).log_err();
     }
 
     /// Moves the file to its final path. This does not flush it.
@@ -93,7 +93,7 @@ impl NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        fs::remove_file(&self.path).log_err();
     }
 }
 

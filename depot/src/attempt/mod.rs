@@ -20,6 +20,7 @@ use std::{
 
 use gpun_proto::{
     file,
+    log::Discard as _,
     pb::{
         DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotBegin, DepotOccasion, DepotSnapshot, DepotStart,
         FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
@@ -248,7 +249,7 @@ impl SealedAttempt {
         // A checkpoint's files are a copy, whose stamps are of no use later. A failed write is ignored, because
         // the index only saves hashing the files again.
         if occasion != DepotOccasion::Checkpoint {
-            let _ = self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec());
+            self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
         }
         let snapshot = upload.send(&mut depot)?;
         Ok(if is_whole(&snapshot) {

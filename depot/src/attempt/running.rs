@@ -7,6 +7,7 @@ use std::{
     path::Path,
 };
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{
     DepotAdmission, DepotNothing, DepotOccasion, DepotPushOrder, DepotPushOutcome, DepotUnsentFile, FileList,
     depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
@@ -130,8 +131,8 @@ impl SealedAttempt {
             seen: FileList::default(),
         };
         reader.read_files(&mut upload, &self.files.read_list_note(INDEX_FILE))?;
-        let _ = self.files.write_note(BUSY_FILE, &reader.seen.encode_to_vec());
-        let _ = self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec());
+        self.files.write_note(BUSY_FILE, &reader.seen.encode_to_vec()).log_err();
+        self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
         let snapshot = upload.send(&mut depot)?;
         Ok(RoundEnd::Sent { upload: Box::new(upload), is_whole: is_whole(&snapshot) })
     }

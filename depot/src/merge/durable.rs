@@ -9,6 +9,7 @@ use std::{
 };
 
 use gpun_proto::file::ignore_not_found;
+use gpun_proto::log::Discard as _;
 
 use crate::walk::open_plain;
 
@@ -69,7 +70,7 @@ pub(super) fn move_file(from: &Path, to: &Path, temporary: &Path) -> io::Result<
 pub(super) fn copy_durably(from: &Path, to: &Path, temporary: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_file(temporary))?;
     if let Err(error) = copy_file(from, temporary) {
-        let _ = fs::remove_file(temporary);
+        fs::remove_file(temporary).log_err();
         return Err(error);
     }
     fs::rename(temporary, to)?;

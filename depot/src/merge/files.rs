@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{DepotDiversion, FileEntry, file_entry::Kind};
 use nix::libc;
 
@@ -268,7 +269,7 @@ impl Merger<'_> {
         let folder = fs::metadata(slot.folder.path_of(b""))?;
         if folder.mode() & libc::S_ISGID != 0 {
             // A file that is created in such a folder gets its group. That fails if the user is not a member.
-            let _ = lchown(staged, None, Some(folder.gid()));
+            lchown(staged, None, Some(folder.gid())).log_err();
         }
         if entry.kind() == Kind::File {
             fs::set_permissions(staged, self.mode_for(entry, slot))?;
@@ -361,8 +362,8 @@ impl Merger<'_> {
         }
         io::copy(&mut ReaderAt(&source, append.from + written), &mut file)?;
         // Only the file's owner may set its time and mode.
-        let _ = file.set_modified(list::modified(entry).max(found.modified()?));
-        let _ = file.set_permissions(self.mode_for(entry, slot));
+        file.set_modified(list::modified(entry).max(found.modified()?)).log_err();
+        file.set_permissions(self.mode_for(entry, slot)).log_err();
         file.sync_all()?;
         fs::remove_file(staged)
     }

@@ -11,6 +11,7 @@ use std::{
     time::SystemTime,
 };
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FileEntry, file_entry::Kind};
 
 use super::{
@@ -246,7 +247,7 @@ impl<'a> Merger<'a> {
             let time =
                 times_at_home.get(&self.diversions.home_path(&folder.path)).map_or(of_job, |own| of_job.max(*own));
             // The folder may have been deleted here, or belong to another member of a group. Its files have arrived.
-            let _ = self.open_at_home(&folder.path).and_then(|opened| opened.set_modified(time));
+            self.open_at_home(&folder.path).and_then(|opened| opened.set_modified(time)).log_err();
         }
     }
 

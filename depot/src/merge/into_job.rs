@@ -20,6 +20,7 @@ use std::{
 
 use gpun_proto::{
     file::ignore_not_found,
+    log::Discard as _,
     pb::{DepotUnsentFile, FileEntry, FileList, file_entry::Kind},
 };
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
@@ -137,7 +138,7 @@ pub(crate) fn merge_into_job(order: &PushOrder<'_>, source: &mut dyn Source) -> 
     let merged = merger.run(source);
     let _rights = JobRights::take(order.owner)?;
     // A folder that is left is removed by the next push.
-    let _ = staging::remove(&merger.root.path_of(staging_name.as_bytes()));
+    staging::remove(&merger.root.path_of(staging_name.as_bytes())).log_err();
     merged?;
     let refused = merger.refused.into_iter();
     Ok(refused.map(|(path, why)| DepotUnsentFile { path: path.to_vec(), size: 0, problem: why.to_string() }).collect())

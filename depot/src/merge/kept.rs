@@ -14,6 +14,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gpun_proto::log::Discard as _;
+
 use super::{
     MergeOrder,
     durable::{PendingFlush, copy_durably, move_file},
@@ -122,7 +124,7 @@ pub(super) fn remove_expired(order: &MergeOrder<'_>) {
     if fs::symlink_metadata(&in_workspace).is_ok_and(|metadata| metadata.is_dir()) {
         remove_expired_in(&in_workspace, "job-");
         if fs::read_dir(&in_workspace).is_ok_and(|left| left.flatten().all(|one| one.file_name() == ".gitignore")) {
-            let _ = fs::remove_dir_all(&in_workspace);
+            fs::remove_dir_all(&in_workspace).log_err();
         }
     }
     remove_expired_in(order.workspace, STAGING_PREFIX);
@@ -140,7 +142,7 @@ fn remove_expired_in(parent: &Path, prefix: &str) {
         let Ok(metadata) = item.metadata() else { continue };
         let age = metadata.modified().ok().and_then(|modified| modified.elapsed().ok());
         if metadata.is_dir() && age.is_some_and(|age| age > KEPT_FOR) {
-            let _ = fs::remove_dir_all(item.path());
+            fs::remove_dir_all(item.path()).log_err();
         }
     }
 }

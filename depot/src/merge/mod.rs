@@ -17,6 +17,8 @@
 //!
 //! A [`push`] is the merge in the other direction. `into_job.rs` has its table.
 
+use gpun_proto::log::Discard as _;
+
 mod compare;
 mod decision;
 mod diversions;
@@ -123,7 +125,7 @@ pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Resu
     // A pull and the sync agent may merge tasks of one array at once. Where the file system has no such locks, both
     // proceed.
     let lock = File::open(order.workspace).map_err(with_path(order.workspace))?;
-    let _ = lock.lock();
+    lock.lock().log_err();
     let mut merger = Merger::begin(order, root, source)?;
     let times_at_home = merger.read_folder_times();
     merger.note_missing()?;

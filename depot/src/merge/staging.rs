@@ -12,6 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{DepotDiversion, FileEntry, file_entry::Kind};
 use prost::Message;
 
@@ -124,7 +125,7 @@ impl Staging {
     ) -> io::Result<Self> {
         let staged = fetch(folder, entries, source).and_then(|()| Self::begin_journal(folder, merge_id));
         if staged.is_err() {
-            let _ = remove(folder);
+            remove(folder).log_err();
         }
         staged
     }

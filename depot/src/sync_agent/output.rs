@@ -11,6 +11,7 @@ use std::{
     path::Path,
 };
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{DepotDone, DepotOutput, DepotTask, depot_ask::Ask, depot_task::What};
 
 use crate::{
@@ -35,7 +36,7 @@ pub(super) fn deliver(
     let replaces_file = piece.cut && piece.offset == 0 && !piece.append && length > 0;
     if let (true, Some(state_folder)) = (replaces_file, state_folder) {
         // The user has asked for this file to be overwritten, so a full or closed home must not hold up the output.
-        let _ = merge::keep_output(path, state_folder, task.job_id);
+        merge::keep_output(path, state_folder, task.job_id).log_err();
     }
     if piece.tried_at.is_none() && (piece.append || !fits_at_offset(&file, &piece, bytes).map_err(with_path(path))?) {
         // The depot remembers where the file ended, so that a sync agent that is killed now does not append the piece
@@ -47,7 +48,7 @@ pub(super) fn deliver(
     write_output(&file, &piece, bytes).and_then(|()| file.sync_data()).map_err(with_path(path))?;
     if length == 0 {
         // The file may be new. A folder that its user can only write cannot be opened for flushing.
-        let _ = File::open(path.parent().unwrap_or(path)).and_then(|folder| folder.sync_all());
+        File::open(path.parent().unwrap_or(path)).and_then(|folder| folder.sync_all()).log_err();
     }
     Ok(done)
 }

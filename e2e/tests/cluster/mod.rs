@@ -10,6 +10,7 @@ mod impaired;
 mod join;
 mod last_release;
 mod loads;
+mod logs;
 mod memory;
 mod monitoring;
 mod nodes;

@@ -45,6 +45,7 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
     (Call::MakeToken, &["Web/MakeToken", "Web/RevokeToken"]),
     (Call::BarUsers, &["Web/ListBarred"]),
+    (Call::ReadLogs, &["Members/ShowJobLog"]),
     (Call::MakeLoginLink, &["Web/MakeLink"]),
 ];
 

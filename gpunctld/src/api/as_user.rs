@@ -8,6 +8,7 @@ use std::{io, process::Stdio, sync::LazyLock, time::Duration};
 use gpun_core::{JobId, job::Owner};
 use gpun_proto::{
     AS_USER_PROGRAM, encode,
+    log::Discard as _,
     pb::{self, as_user::Task},
     step::frame,
 };
@@ -127,7 +128,7 @@ impl UserRunner {
             .spawn()?;
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
             // This fails only if the priority is lower already.
-            let _ = setpriority_process(Some(pid), NICE_VALUE);
+            setpriority_process(Some(pid), NICE_VALUE).log_err();
         }
         let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
@@ -156,8 +157,8 @@ impl UserProcess {
 /// Reads standard error to its end, and returns the first lines.
 async fn read_messages(mut errors: ChildStderr) -> Vec<String> {
     let mut bytes = Vec::new();
-    let _ = (&mut errors).take(MESSAGES_MAX_BYTES).read_to_end(&mut bytes).await;
-    let _ = tokio::io::copy(&mut errors, &mut tokio::io::sink()).await;
+    (&mut errors).take(MESSAGES_MAX_BYTES).read_to_end(&mut bytes).await.log_err();
+    tokio::io::copy(&mut errors, &mut tokio::io::sink()).await.log_err();
     String::from_utf8_lossy(&bytes).lines().map(|line| without_prefixes(line).to_owned()).collect()
 }
 

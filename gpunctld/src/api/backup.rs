@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb;
 use gpun_raft_store::Store;
 
@@ -30,7 +31,7 @@ pub(super) fn copy_state(store: &Store<StateMachine>, folder: &Path) -> io::Resu
     let name = format!("{}-{}", std::process::id(), NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
     let copy = folder.join(name);
     // An earlier process with the same pid may have left a folder of this name.
-    let _ = fs::remove_dir_all(&copy);
+    fs::remove_dir_all(&copy).log_err();
     store.checked_backup(&copy, StateMachine::default())?;
     Ok(copy.to_string_lossy().into_owned())
 }
@@ -75,7 +76,7 @@ impl BackupReader {
 
 impl Drop for BackupReader {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
+        fs::remove_dir_all(&self.folder).log_err();
     }
 }
 
@@ -85,7 +86,7 @@ fn remove_old_copies(folder: &Path, max_age: Duration) {
     for entry in entries.flatten() {
         let Ok(modified) = entry.metadata().and_then(|metadata| metadata.modified()) else { continue };
         if modified.elapsed().is_ok_and(|age| age >= max_age) {
-            let _ = fs::remove_dir_all(entry.path());
+            fs::remove_dir_all(entry.path()).log_err();
         }
     }
 }

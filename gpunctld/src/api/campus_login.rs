@@ -8,6 +8,7 @@ use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use gpun_core::command::Identity;
+use gpun_proto::log::Discard as _;
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::{Pid, User},
@@ -150,7 +151,7 @@ async fn run(mut command: Command, longest: Duration) -> anyhow::Result<()> {
     let child = command.spawn().context("it cannot be started")?;
     let group = child.id().context("it has no process id")?;
     let Ok(output) = timeout(longest, child.wait_with_output()).await else {
-        let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
+        killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL).log_err();
         bail!("it was killed after {} s", longest.as_secs());
     };
     let output = output?;

@@ -299,6 +299,11 @@ impl Members for GrpcService {
         Ok(Response::new(pb::SetLogLevelReply {}))
     }
 
+    async fn show_job_log(&self, request: Request<pb::ShowJobLogRequest>) -> GrpcResult<pb::JobLog> {
+        let (service, _) = self.permit(&request, Call::ReadLogs)?;
+        Ok(metered_response(service.job_log(request.into_inner()).await?))
+    }
+
     async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<Self::FetchBackupStream> {
         let (service, caller) = self.permit(&request, Call::ReadSecrets)?;
         Ok(stream_listing(service, service.fetch_backup(&caller).await?, connection_of(&request)))

@@ -18,7 +18,7 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_proto::{encode, pb};
+use gpun_proto::{encode, log::Discard as _, pb};
 use gpun_raft_store::Store;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
@@ -61,7 +61,7 @@ impl Service {
         }
         let call = HoldId(self.keep_alive.next_id.fetch_add(1, Ordering::Relaxed));
         let events = self.keep_alive.events.clone();
-        let _ = events.send(LoopEvent::Leader(gpun_control::Event::Held { job: id, call })).await;
+        events.send(LoopEvent::Leader(gpun_control::Event::Held { job: id, call })).await.ignore_closed();
 
         let (replies, stream) = mpsc::channel(1);
         let stopping = self.keep_alive.stopping.clone();
@@ -75,7 +75,7 @@ impl Service {
         };
         tokio::spawn(async move {
             watcher.send_changes(&replies, stopping).await;
-            let _ = events.send(LoopEvent::Leader(gpun_control::Event::Released { job: id, call })).await;
+            events.send(LoopEvent::Leader(gpun_control::Event::Released { job: id, call })).await.ignore_closed();
         });
         Ok(ReceiverStream::new(stream))
     }
@@ -124,7 +124,7 @@ impl JobWatcher {
             tokio::select! {
                 () = wait_until_true(&mut stopping) => {
                     // A stream that simply ended would tell the client that the job no longer exists.
-                    let _ = replies.send(Err(Error::Unavailable("the controller is stopping".to_owned()))).await;
+                    replies.send(Err(Error::Unavailable("the controller is stopping".to_owned()))).await.ignore_closed();
                     return;
                 }
                 changed = applied.changed() => if changed.is_err() { return },
@@ -158,7 +158,7 @@ impl JobWatcher {
 }
 
 async fn wait_until_true(flag: &mut watch::Receiver<bool>) {
-    let _ = flag.wait_for(|flag| *flag).await;
+    flag.wait_for(|flag| *flag).await.ignore_closed();
 }
 
 /// Returns whether a lent node has not accepted the job yet, or has just refused it. A refused job is placed

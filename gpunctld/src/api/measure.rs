@@ -18,7 +18,7 @@ use super::{Error, guard::require, service::Service};
 use crate::leader::event::LoopEvent;
 
 /// How long nodes may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Most parts of jobs, one for each job and node, that one request may measure.
 const PARTS_MAX: usize = 4096;

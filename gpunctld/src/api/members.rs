@@ -12,6 +12,7 @@ use gpun_core::{
 use gpun_proto::{
     decode,
     folders::CONTROLLERS_MAX,
+    log::Discard as _,
     pb,
     preamble::{Preamble, dial},
 };
@@ -217,7 +218,10 @@ impl Service {
         }
         // Controllers added by an earlier version have not reserved their numbers. A refusal only means that this
         // number is reserved already.
-        let _ = self.proposer.propose(Command::UseControllerNumber { number: highest_number(&status.members) }).await;
+        self.proposer
+            .propose(Command::UseControllerNumber { number: highest_number(&status.members) })
+            .await
+            .warn_err("cannot record a removed controller's number");
         Ok(())
     }
 
@@ -261,8 +265,8 @@ impl Service {
         self.store.change_voters(voters).await?;
         let addresses = self.store.members().await?.into_iter().map(|controller| controller.addr).collect();
         let (told, nodes_told) = oneshot::channel();
-        let _ = self.events.send(LoopEvent::OtherControllers { addresses, told }).await;
-        let _ = nodes_told.await;
+        self.events.send(LoopEvent::OtherControllers { addresses, told }).await.ignore_closed();
+        nodes_told.await.ignore_closed();
         Ok(())
     }
 

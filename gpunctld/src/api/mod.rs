@@ -12,6 +12,7 @@ mod filtering;
 pub mod grpc;
 pub mod guard;
 pub mod http;
+mod job_log;
 pub mod keep_alive;
 mod machines;
 mod measure;

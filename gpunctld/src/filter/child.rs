@@ -8,6 +8,7 @@ use std::{
     rc::Rc,
 };
 
+use gpun_proto::log::Discard as _;
 use minicbor::Decode;
 use nix::unistd::{alarm, dup2_stdin};
 
@@ -25,6 +26,7 @@ pub fn main() -> ExitCode {
     match serve() {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => ExitCode::SUCCESS,
         Err(error) => {
+            #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = writeln!(io::stderr(), "{NAME}: {error}");
             ExitCode::FAILURE
         }
@@ -37,7 +39,7 @@ fn serve() -> io::Result<std::convert::Infallible> {
     let socket = Rc::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
     dup2_stdin(File::open("/dev/null")?)?;
     // A script that loops must not do so at the controller's priority. This fails if that is already lower.
-    let _ = rustix::process::setpriority_process(None, 0);
+    rustix::process::setpriority_process(None, 0).log_err();
 
     let for_questions = socket.clone();
     let mut runner = ScriptRunner::new(Rc::new(move |topic: String, key: String| {

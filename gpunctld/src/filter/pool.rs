@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use gpun_proto::log::Discard as _;
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
@@ -153,7 +154,7 @@ impl Drop for FilterProcess {
     fn drop(&mut self) {
         // A process that has been waited for has no id, so no other process that got the same id is hit.
         if let Some(id) = self.child.id() {
-            let _ = killpg(Pid::from_raw(id as i32), Signal::SIGKILL);
+            killpg(Pid::from_raw(id as i32), Signal::SIGKILL).log_err();
         }
     }
 }

@@ -13,6 +13,7 @@ use std::{
 use anyhow::Context;
 use gpun_compat::{submit::mail, text::hostlist};
 use gpun_core::{State, job::Job, mail::Letter};
+use gpun_proto::log::Discard as _;
 use lettre::{
     AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor,
     message::{
@@ -206,7 +207,7 @@ fn retry_or_drop(mail: Mail, error: &anyhow::Error, retries: &mpsc::WeakSender<M
     {
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_secs(delay_s)).await;
-            let _ = queue.try_send(Mail { tries: mail.tries + 1, ..mail });
+            queue.try_send(Mail { tries: mail.tries + 1, ..mail }).warn_err("cannot queue a mail again; dropping it");
         });
     }
 }

@@ -22,6 +22,7 @@ use gpun_core::{
 use gpun_proto::{
     background::TrafficClass,
     decode,
+    log::Discard as _,
     log::with_causes,
     pb::{self, to_node},
 };
@@ -197,7 +198,7 @@ impl Shell {
             LoopEvent::Measured { node, measured } => {
                 if let Some(answers) = self.measurements.answer(&node, measured.number) {
                     // The channel has room for the answers of all nodes that were asked.
-                    let _ = answers.try_send((node, measured.steps));
+                    answers.try_send((node, measured.steps)).log_err();
                 }
             }
             LoopEvent::Ask { node, ask, answer } => self.send_dashboard_request(node, ask, answer),
@@ -205,7 +206,7 @@ impl Shell {
                 if let Some(waiter) = self.dashboard_requests.answer(&node, answer.number)
                     && let Some(answer) = answer.answer
                 {
-                    let _ = waiter.send(answer);
+                    waiter.send(answer).ignore_closed();
                 }
             }
             LoopEvent::AskChunkNames { node, request } => {
@@ -443,7 +444,7 @@ impl Shell {
             }
         }
         let recorder = self.recorders.entry(node).or_insert_with(|| spawn_recorder(node, self.proposer.clone()));
-        let _ = recorder.send(ReportBatch { number: message.number, reports, to_node: outlet.sender.clone() });
+        recorder.send(ReportBatch { number: message.number, reports, to_node: outlet.sender.clone() }).ignore_closed();
     }
 
     fn announce_members(&mut self) {
@@ -647,6 +648,9 @@ fn warn_if_notable(state: &State, command: &Command) {
                 node = node_name(state, *node),
                 "node silent; marking it down, its jobs are requeued or fail"
             );
+            for job in state.node(*node).iter().flat_map(|node| &node.taken.jobs) {
+                tracing::warn!(%job, node = node_name(state, *node), "its node is silent, and counts as lost");
+            }
         }
         Command::TurnBack { to } => {
             let ahead_s = state.now().since_s(*to);
@@ -676,13 +680,13 @@ async fn propose_plan(
         let job = progress.current_job();
         let fault = "the scheduler has failed on it".to_owned();
         super::audit::hold_job(&proposer, Command::HoldBrokenJob { job, fault }).await;
-        let _ = events.send(LoopEvent::Leader(ControlEvent::PlanFailed { number, job })).await;
+        events.send(LoopEvent::Leader(ControlEvent::PlanFailed { number, job })).await.ignore_closed();
         return;
     };
-    let _ = events.send(LoopEvent::Leader(ControlEvent::PlanMade { number })).await;
+    events.send(LoopEvent::Leader(ControlEvent::PlanMade { number })).await.ignore_closed();
     let refused = placements::propose(&proposer, plan.take_commands()).await;
     placements::record_refusals(&volatile, &mut plan, refused);
-    let _ = events.send(LoopEvent::Planned { number, plan }).await;
+    events.send(LoopEvent::Planned { number, plan }).await.ignore_closed();
 }
 
 #[cfg(test)]

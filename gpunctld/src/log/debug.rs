@@ -1,4 +1,4 @@
-//! Describes applied commands in the daemon's debug messages.
+//! Describes applied commands in the daemon's log.
 //!
 //! Commands hold scripts, environments and the digests of secrets. So a description has only a command's kind, and
 //! the fields that are named here.
@@ -8,18 +8,85 @@ use std::fmt::Debug;
 use gpun_core::{
     Command, NodeId, Outcome, State,
     command::{Act, JobEvent, JobReport, Placement},
+    depot::DepotEvent,
 };
+
+/// Logs the main events in the life of each job at the default level, where `gpun logs` finds them.
+pub(super) fn log_job_events(state: &State, commands: &[Command], outcomes: &[Outcome]) {
+    for applied in commands.iter().zip(outcomes) {
+        match applied {
+            (_, Outcome::Refused(_) | Outcome::EntryRefused { .. }) => {}
+            (Command::Submit(submit), Outcome::Submitted { job }) => {
+                tracing::info!(%job, uid = submit.owner.uid, "submitted")
+            }
+            (Command::Act { act: Act::Depot(event), .. }, _) => log_depot_event(event),
+            (Command::Act { who, act }, _) => {
+                if let Some(jobs) = act.jobs() {
+                    tracing::info!(job = %jobs.job, request = variant_name(act), uid = who.uid, "accepted a request");
+                }
+            }
+            (Command::Place(placement), _) => log_placement(state, placement),
+            (Command::PlaceTogether(placements), _) => placements.iter().for_each(|part| log_placement(state, part)),
+            (Command::Preempt(preempt), _) => {
+                for (job, ..) in &preempt.victims {
+                    tracing::info!(%job, by = %preempt.job, "preempted");
+                }
+            }
+            (Command::Report { node, reports }, _) => {
+                let node = node_name(state, *node);
+                reports.iter().for_each(|report| log_report(&node, report));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn log_placement(state: &State, placement: &Placement) {
+    // A task of an array gets its own id with its placement.
+    let task = placement.task.and_then(|task| state.array_task(placement.job, task));
+    let job = task.map_or(placement.job, |task| task.id);
+    let nodes: Vec<String> = placement.allocs.iter().map(|alloc| node_name(state, alloc.node)).collect();
+    tracing::info!(%job, nodes = nodes.join(","), "placed");
+}
+
+fn log_report(node: &str, JobReport { job, attempt, event }: &JobReport) {
+    match event {
+        JobEvent::Ended(end) => {
+            tracing::info!(%job, %attempt, node, how = ?end.how, why = end.text, "a node reports the end")
+        }
+        JobEvent::Saved(_) => tracing::info!(%job, %attempt, node, "a node reports a checkpoint"),
+        JobEvent::Stalled(Some(stall)) => {
+            tracing::info!(%job, %attempt, node, ?stall, "a node reports that the job waits")
+        }
+        _ => {}
+    }
+}
+
+fn log_depot_event(event: &DepotEvent) {
+    match event {
+        DepotEvent::Delivered(job) => tracing::info!(%job, "its files have been delivered"),
+        DepotEvent::Kept(job, why) => tracing::info!(%job, why, "its files wait in the depot"),
+        DepotEvent::Failed(job, why) => tracing::warn!(%job, why, "the depot has failed the job"),
+        DepotEvent::Held(job, why) | DepotEvent::FolderLost(job, _, why) => {
+            tracing::warn!(%job, why, "the depot cannot supply the job")
+        }
+        _ => {}
+    }
+}
+
+fn node_name(state: &State, id: NodeId) -> String {
+    state.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
+}
 
 /// Logs each command with its outcome. Ticks would hide the rest, so they have a lower level.
 pub(super) fn log_applied(state: &State, commands: &[Command], outcomes: &[Outcome]) {
-    let node_name = |id: NodeId| state.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone());
     for (command, outcome) in commands.iter().zip(outcomes) {
         if matches!(command, Command::Tick) {
             tracing::trace!("applied a tick");
             continue;
         }
         // These are fields, whose control characters are escaped, because a refusal may repeat a user's text.
-        let command = describe_command(command, &node_name);
+        let command = describe_command(command, &|id| node_name(state, id));
         let outcome = describe_outcome(outcome);
         tracing::debug!(command, outcome, "applied a command");
     }

@@ -10,6 +10,7 @@ use std::{
 
 use gpun_control::{LogClock, Now};
 use gpun_core::{Command, Entry, Outcome, TimeMs, mirror::encode};
+use gpun_proto::log::Discard as _;
 use gpun_raft_store::{ProposeError, Store};
 use parking_lot::Mutex;
 use tokio::{
@@ -19,7 +20,7 @@ use tokio::{
 
 use super::{
     app::{StateMachine, version_to_write},
-    debug::log_applied,
+    debug::{log_applied, log_job_events},
     freeing::frees_resources,
 };
 
@@ -123,7 +124,7 @@ impl Proposer {
         let (reply, outcome) = oneshot::channel();
         let bytes = encode(&command).len();
         // A closed queue drops the sender of the reply, which the receiver reports.
-        let _ = self.queue.send(Proposal { command, bytes, reply }).await;
+        self.queue.send(Proposal { command, bytes, reply }).await.ignore_closed();
         QueuedCommand(outcome)
     }
 }
@@ -199,7 +200,7 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
     for Proposal { mut command, reply, .. } in batch {
         // During an upgrade, a command that the older members cannot read is refused.
         if let Err(refusal) = command.lower_to(version) {
-            let _ = reply.send(Ok(Outcome::Refused(refusal)));
+            reply.send(Ok(Outcome::Refused(refusal))).ignore_closed();
             continue;
         }
         commands.push(command);
@@ -221,11 +222,12 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
     };
     match written {
         Ok((_, outcomes)) => {
+            log_job_events(&store.view().view, &entry.commands, &outcomes);
             if tracing::enabled!(tracing::Level::DEBUG) {
                 log_applied(&store.view().view, &entry.commands, &outcomes);
             }
             for (reply, outcome) in replies.into_iter().zip(outcomes) {
-                let _ = reply.send(Ok(outcome));
+                reply.send(Ok(outcome)).ignore_closed();
             }
         }
         // Each command is tried alone, so that one which is too large does not make the others fail.
@@ -236,7 +238,7 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
         }
         Err(error) => {
             for reply in replies {
-                let _ = reply.send(Err(error.clone()));
+                reply.send(Err(error.clone())).ignore_closed();
             }
         }
     }

@@ -30,6 +30,7 @@ use gpun_proto::{
     },
     caller::{Opening, UserSocket},
     known::{IdentifiedStream, Node, NodeStream, local_name},
+    log::{Discard as _, lines_about},
     preamble::{NodeUser, Preamble},
     quick,
     trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
@@ -168,7 +169,7 @@ impl Listeners {
             Ok(pass) => self.route(UserConnection { stream, destination, pass, is_passed_on: false }).await,
             Err(refused) => {
                 // No gate counts this connection, so it is closed without waiting for the client.
-                let _ = stream.write_all(&refusal(destination.protocol(), &refused.to_string())).await;
+                stream.write_all(&refusal(destination.protocol(), &refused.to_string())).await.log_err();
             }
         }
     }
@@ -219,6 +220,13 @@ impl Listeners {
         }
     }
 
+    /// Anybody can cause this warning, so its rate is limited. A peer that only hangs up does not count.
+    fn log_failed_handshake(&self, address: std::net::IpAddr, error: &io::Error) {
+        if error.kind() == io::ErrorKind::InvalidData && self.network_gate.should_tell() {
+            tracing::warn!(%address, %error, "the TLS handshake with a machine has failed; if it is ours, let it join again");
+        }
+    }
+
     /// Does the TLS handshake of a connection from the network, and serves it according to its purpose.
     async fn serve_machine(self: Arc<Self>, stream: TcpStream, pass: ConnectionPermit) -> io::Result<()> {
         let address = stream.peer_addr()?.ip().to_canonical();
@@ -228,7 +236,7 @@ impl Listeners {
         let handshake = ConnectionHandle::default();
         self.handshakes.lock().add(handshake.clone());
         let (mut stream, peer) = tokio::select! {
-            welcomed = self.keys.tls.welcome(stream) => welcomed?,
+            welcomed = self.keys.tls.welcome(stream) => welcomed.inspect_err(|error| self.log_failed_handshake(address, error))?,
             () = handshake.hung_up() => return Ok(()),
         };
         handshake.trust();
@@ -260,6 +268,10 @@ impl Listeners {
                     served = self.serve_controller(preamble, stream) => served,
                     () = key_outdated => Ok(()),
                 }
+            }
+            Opening::JobLog(job) if is_controller => {
+                stream.write_all(&gpun_proto::step::frame(&lines_about(job.0, None).await?)).await?;
+                stream.shutdown().await
             }
             _ if !is_controller && !is_admitted(&self.store, &machine) => Err(not_permitted()),
             Opening::Errand(Preamble::Terms) if !is_controller => self.announce_terms(stream).await,
@@ -537,7 +549,7 @@ fn refusal(socket: UserSocket, why: &str) -> Vec<u8> {
 async fn refuse(mut stream: UnixStream, destination: &Destination, why: &str) {
     let protocol = destination.protocol();
     // A client that has left needs no answer.
-    let _ = stream.write_all(&refusal(protocol, why)).await;
+    stream.write_all(&refusal(protocol, why)).await.log_err();
     if protocol == UserSocket::Rest {
         http::close(stream).await;
     }

@@ -17,6 +17,7 @@ use gpun_proto::{
     admission::Peer,
     decode,
     known::Node,
+    log::Discard as _,
     pb::{self, from_node, node_link_server::NodeLink, to_node},
     pieces::is_paced,
     step::RELAYED_MAX,
@@ -106,7 +107,7 @@ impl NodeService {
         tokio::spawn(async move {
             if let Err(status) = session.run(from_node, to_node).await {
                 tracing::warn!(reason = status.message(), "a node's stream ended");
-                let _ = error_sender.send(status).await;
+                error_sender.send(status).await.ignore_closed();
             }
         });
         let messages = ReceiverStream::new(messages).map(Ok).chain(ReceiverStream::new(final_error).map(Err));

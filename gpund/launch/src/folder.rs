@@ -297,6 +297,9 @@ pub const FIRST_ADDRESSES: &str = "first-addresses.json";
 /// The folders in which the runtime's helpers look for programs.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// The log that all supervisors of a node and their helpers share, in the node's folder.
+pub const SUPERVISORS_LOG: &str = "supervisors.log";
+
 /// The most bytes that are read from the end of `shim.log`.
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 

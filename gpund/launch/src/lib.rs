@@ -3,6 +3,8 @@
 //!
 //! This crate is internal to gpund, which re-exports it as `launch`.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 pub mod attempts;
 pub mod error;
 pub mod folder;

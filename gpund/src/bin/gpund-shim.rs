@@ -6,25 +6,27 @@
 //! With a [`ShimMode`] as its first argument, the program instead does one task for a supervisor or for gpund. The last
 //! line that such a process prints when it fails is shown to the job's user.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 use std::env::ArgsOs;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use gpun_core::prefetch::ATTEMPT_AHEAD;
-use gpun_depot::client::Depot;
+use gpun_depot::{attempt::OUTBOX_FOLDER, client::Depot};
 use gpun_node::phase::ExitKind;
 use gpund::container::helpers::HelperGroup;
 use gpund::container::image::fetch::fetch_ahead;
 use gpund::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
-use gpund::launch::folder::JobDir;
+use gpund::launch::folder::{JobDir, SUPERVISORS_LOG};
 use gpund::launch::shim_mode::ShimMode;
 use gpund::launch::spec::LaunchSpec;
 use gpund::shim::supervisor::{self, Supervisor};
@@ -35,6 +37,7 @@ use gpund::sys::{self, Linux};
 use gpund::{checkpoint, gpu};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::stat::{Mode, umask};
+use tracing::span::EnteredSpan;
 
 /// The most memory that unpacking an image may take, in bytes.
 const UNPACK_MEMORY: u64 = 2 << 30;
@@ -90,14 +93,35 @@ fn parse_number(word: &OsString) -> Result<u64> {
     word.to_str().and_then(|word| word.parse().ok()).context("not a number")
 }
 
+/// Starts the log for the attempt in `folder`, and returns the attempt's span. Standard error cannot take the log,
+/// because its last line is shown to the job's user.
+fn start_log(folder: &Path) -> Option<EnteredSpan> {
+    let attempts = folder.parent().filter(|parent| parent.ends_with("jobs") || parent.ends_with(OUTBOX_FOLDER))?;
+    // On a full disk the job goes on without this log.
+    gpun_proto::log::start_in_shared_file(&attempts.with_file_name(SUPERVISORS_LOG)).ok()?;
+    Some(tracing::info_span!("attempt", job = %folder.file_name()?.display()).entered())
+}
+
 fn run() -> Result<()> {
     let mut args = std::env::args_os();
     let first = args.nth(1).context("usage: gpund-shim JOB_FOLDER; gpund starts it")?;
     let Some(mode) = first.to_str().and_then(|word| ShimMode::from_str(word, false).ok()) else {
         ensure!(args.next().is_none(), "unknown mode {}", first.display());
+        let _attempt = start_log(first.as_ref());
         return supervise(JobDir::new(first));
     };
+    let folder = match mode {
+        // These have no attempt's folder, and the path of `Output` is a user's choice.
+        ShimMode::Pmix | ShimMode::Prefetch | ShimMode::Porter | ShimMode::Output => None,
+        // A restore hands descriptors to the runtime by their numbers.
+        ShimMode::Restore => None,
+        ShimMode::Gpu => std::env::args_os().nth(3),
+        _ => std::env::args_os().nth(2),
+    };
+    let _attempt = folder.and_then(|folder| start_log(folder.as_ref()));
+    let _task = tracing::info_span!("task", ?mode).entered();
     run_mode(ModeArguments { mode, rest: args })
+        .inspect_err(|error| tracing::warn!(why = format!("{error:#}"), "failed"))
 }
 
 fn run_mode(mut args: ModeArguments) -> Result<()> {

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use gpun_node::usage::JobCounters;
+use gpun_proto::log::Discard as _;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -123,8 +124,9 @@ fn record_search_paths(
     for pid in pids {
         let mut environment = Vec::new();
         // A process that has exited has no environment.
-        let _ = File::open(format!("/proc/{pid}/environ"))
-            .and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment));
+        File::open(format!("/proc/{pid}/environ"))
+            .and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment))
+            .log_err();
         paths.add(environment.split(|byte| *byte == 0));
     }
     paths.0.retain(|folder, _| {

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use gpun_proto::log::Discard as _;
 use serde::Serialize;
 
 use crate::launch::spec::LaunchSpec;
@@ -63,7 +64,7 @@ impl StageTimer {
         let start_ms = self.start_ms;
         let ms = Linux.now_ms().saturating_sub(start_ms);
         let record = StageRecord { job: spec.job_id, attempt: spec.attempt, stage, start_ms, ms, volume };
-        let _ = append(spec.node_dir(), &record);
+        append(spec.node_dir(), &record).log_err();
     }
 }
 
@@ -71,7 +72,7 @@ fn append(node_dir: &Path, record: &StageRecord) -> io::Result<()> {
     let path = node_dir.join(STAGES_FILE);
     if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > FILE_BYTES_MAX) {
         // Another job's process may have been quicker.
-        let _ = fs::rename(&path, node_dir.join(OLD_STAGES_FILE));
+        fs::rename(&path, node_dir.join(OLD_STAGES_FILE)).log_err();
     }
     let mut line = serde_json::to_vec(record)?;
     line.push(b'\n');

@@ -15,6 +15,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
 use serde_json::Value;
 
 use crate::launch::gpus::{GpuKind, GpuSet};
@@ -149,7 +150,7 @@ fn ensure_named(drivers: &Path, name: &str, files: &DriverFiles) -> io::Result<P
     tree::remove(&unfinished)?;
     if let Err(error) = copy_files(files, &unfinished) {
         // The disk may be full, and the next try removes whatever is left.
-        let _ = tree::remove(&unfinished);
+        tree::remove(&unfinished).log_err();
         return Err(error);
     }
     // Later jobs trust any folder that has the final name, so its files must survive a power cut first.

@@ -47,6 +47,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use gpun_init::{END_FILE_SIZE, Task};
+use gpun_proto::log::Discard as _;
 
 use crate::launch::error::{self, PrepareError};
 use crate::launch::folder::{JobDir, SALT};
@@ -209,7 +210,7 @@ pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
 pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     if matches!(spec.root, Root::Image(_)) {
         // The overlay exists only in the supervisor's mount namespace. In any other there is nothing to unmount.
-        let _ = sys.unmount(&dir.bundle().join("rootfs"));
+        sys.unmount(&dir.bundle().join("rootfs")).log_err();
         data::mounts::unmount(sys, dir, spec);
         image::remove_remains(sys, spec)?;
     }

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
 use nix::fcntl::OFlag;
 use nix::sched::{CloneFlags, setns};
 
@@ -164,7 +165,7 @@ impl Network {
     pub(crate) fn last_message(&self) -> Option<String> {
         let mut bytes = Vec::new();
         // The read fails once the pipe is empty, and keeps what it has got.
-        let _ = (&self.message_reader).take(MESSAGES_MAX_BYTES).read_to_end(&mut bytes);
+        (&self.message_reader).take(MESSAGES_MAX_BYTES).read_to_end(&mut bytes).log_err();
         let text = String::from_utf8_lossy(&bytes);
         let line = last_line(&text);
         (!line.is_empty()).then(|| line.to_owned())

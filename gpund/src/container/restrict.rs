@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::mountinfo;
 
 use super::hostroot::{Bind, LINKS_MAX, mount_points, read_mountinfo, without_dots};
@@ -69,7 +70,7 @@ fn split_by_answer(folders: &[PathBuf], timeout: Duration) -> (Vec<PathBuf>, Vec
         let (progress, reports) = mpsc::channel();
         let path = folder.clone();
         // Without its thread, a folder counts as one that answers.
-        let _ = std::thread::Builder::new().spawn(move || follow_links(path, &progress));
+        std::thread::Builder::new().spawn(move || follow_links(path, &progress)).log_err();
         probes.push((folder, reports));
     }
     let mut answered = Vec::new();
@@ -106,8 +107,9 @@ fn follow_links(mut path: PathBuf, progress: &Sender<PathBuf>) {
     for _ in 0..LINKS_MAX {
         let Some(next) = replace_first_link(&path) else { break };
         path = next;
-        let _ = progress.send(path.clone());
+        progress.send(path.clone()).ignore_closed();
     }
+    #[expect(clippy::let_underscore_must_use, reason = "the access itself triggers the mount")]
     let _ = fs::metadata(path.join("."));
 }
 

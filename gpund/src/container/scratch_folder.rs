@@ -8,6 +8,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
+
 use super::hostroot::Bind;
 use super::{check_target, fetched_folder};
 use crate::launch::error::{PrepareError, Shortage, on_node};
@@ -167,7 +169,7 @@ pub(crate) fn receive(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Res
 pub(crate) fn remove(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let Some(store) = store_of(sys, dir) else { return Ok(()) };
     // The bind exists only in the supervisor's mount namespace.
-    let _ = sys.unmount(&dir.path().join(FOLDER));
+    sys.unmount(&dir.path().join(FOLDER)).log_err();
     // An epilog may have removed the store, and a user may have made something else under its name since.
     if matches!(sys.only_root_changes(&store), Ok(true)) {
         sys.remove_tree(&store)?;

@@ -18,6 +18,7 @@ use gpun_core::prefetch::ATTEMPT_AHEAD;
 use gpun_disk::Need;
 use gpun_node::agent::Key;
 use gpun_node::moving::{JournalPosition, JournalReader};
+use gpun_proto::log::Discard as _;
 use gpun_proto::mountinfo;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
@@ -115,7 +116,7 @@ impl Daemon {
         let link = self.link.as_ref()?;
         let now = Instant::now();
         for expected in self.arrivals.jobs.values_mut().filter(|expected| expected.ask_at.is_some_and(|at| at <= now)) {
-            let _ = link.send(FromNode { message: Some(Message::AskChunkNames(expected.request())) });
+            link.send(FromNode { message: Some(Message::AskChunkNames(expected.request())) }).ignore_closed();
             expected.ask_at = Some(now + RUNNING_INTERVAL);
         }
         let next = self.arrivals.jobs.values().filter_map(|expected| expected.ask_at).min()?;
@@ -151,7 +152,7 @@ impl Daemon {
         if let Some(announcements) = expected.thread.as_ref().and_then(|thread| thread.announcements.as_ref()) {
             let names = names.iter().copied().map(Hash::from_bytes).collect();
             // A fetch that has failed takes no more names.
-            let _ = announcements.send(Announcement { usage, names });
+            announcements.send(Announcement { usage, names }).ignore_closed();
         }
     }
 
@@ -202,7 +203,7 @@ fn fetch_and_clean_up(
     }
     fetch.is_idle.store(true, Ordering::Relaxed);
     // Nothing is ever sent: this waits until the sender is dropped.
-    let _ = released.recv();
+    released.recv().ignore_closed();
     remove_spools(fetch.spool.path());
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use gpun_node::agent::{Cause, Key};
 use gpun_node::phase::{ExitKind, Leaving};
+use gpun_proto::log::Discard as _;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -52,13 +53,14 @@ pub(super) async fn clean_up_attempt(key: Key, folder: PathBuf, cause: Option<Ca
     /// Each clean-up takes a thread and holds a job's environment, and all tasks of an array may end together.
     static TURNS: Semaphore = Semaphore::const_new(16);
     let _turn = TURNS.acquire().await;
-    let _ = spawn_blocking(move || {
+    spawn_blocking(move || {
         if let Err(error) = release_checkpoints(&JobDir::new(&folder), cause) {
             tracing::warn!(job = %key, %error, "cannot release a job's old checkpoint; it expires after a month");
         }
         remove_folder(&folder);
     })
-    .await;
+    .await
+    .warn_err("cannot clean up after a job; the next start tries again");
 }
 
 fn remove_folder(folder: &Path) {

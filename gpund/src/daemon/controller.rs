@@ -7,6 +7,7 @@ use gpun_core::JobId;
 use gpun_core::desired::Desired;
 use gpun_node::agent::{Key, Warning};
 use gpun_node::ledger::{Arrived, Notices};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use tokio::time::Instant;
@@ -82,7 +83,7 @@ impl Daemon {
         };
         tokio::spawn(async move {
             let answer = dashboard.answer(request).await;
-            let _ = link.send(FromNode { message: Some(Message::Answer(answer)) });
+            link.send(FromNode { message: Some(Message::Answer(answer)) }).ignore_closed();
         });
     }
 
@@ -102,7 +103,7 @@ impl Daemon {
                 measured.steps = measure::with_gpus(&cgroups, &dir, &spec, &gpus);
             }
             // The controller asks again if the stream has closed.
-            let _ = link.send(FromNode { message: Some(Message::Measured(measured)) });
+            link.send(FromNode { message: Some(Message::Measured(measured)) }).ignore_closed();
         };
         tokio::spawn(async move { measuring.run(job, answer).await });
     }

@@ -12,6 +12,7 @@ use gpun_core::desired::Desired;
 use gpun_node::agent::Key;
 use gpun_node::moving::{ANNOUNCED_BYTES_MIN, JournalPosition, LEAD_MAX_S, MoveCause, OutgoingMove, lead_s};
 use gpun_node::shimlink::ShimCommand;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -209,7 +210,7 @@ impl Daemon {
             source_at: String::new(),
         };
         if let Some(link) = &self.link {
-            let _ = link.send(FromNode { message: Some(Message::ChunkNames(answer)) });
+            link.send(FromNode { message: Some(Message::ChunkNames(answer)) }).ignore_closed();
         }
     }
 

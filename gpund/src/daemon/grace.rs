@@ -14,6 +14,7 @@ use gpun_core::grace::SlowSave;
 use gpun_node::agent::{Held, Key, Stage};
 use gpun_node::shimlink::ShimCommand;
 use gpun_proto::EVICTION_GRACE_S;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::OwnerAnswer;
 
 use super::{Daemon, NodeEvent};
@@ -116,11 +117,14 @@ impl Daemon {
         self.grace.disk_tried = Some(Instant::now());
         let node_dir = self.site.node_dir.clone();
         // This is a plain thread, because the daemon would wait for a blocking task of tokio before it exits.
-        let _ = std::thread::Builder::new().name("disk-speed".to_owned()).spawn(move || {
-            if let Err(error) = timing::measure_unknown_disk(&node_dir) {
-                tracing::warn!(%error, "cannot measure the disk's speed; retrying in an hour");
-            }
-        });
+        std::thread::Builder::new()
+            .name("disk-speed".to_owned())
+            .spawn(move || {
+                if let Err(error) = timing::measure_unknown_disk(&node_dir) {
+                    tracing::warn!(%error, "cannot measure the disk's speed; retrying in an hour");
+                }
+            })
+            .log_err();
     }
 
     /// Tells a job once that it could not be saved in time, and keeps the controller's knowledge of that up to date.

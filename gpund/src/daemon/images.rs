@@ -11,6 +11,7 @@ use std::process::Stdio;
 use anyhow::ensure;
 use gpun_core::JobId;
 use gpun_core::prefetch::ImageFetch;
+use gpun_proto::log::Discard as _;
 use tokio::task::JoinHandle;
 
 use super::Daemon;
@@ -46,7 +47,7 @@ impl Daemon {
                 if let Err(error) = run_helper(command).await {
                     tracing::warn!(job = job.0, %error, "cannot fetch an image ahead; the job's launch tries again");
                 }
-                let _ = events.send(Event::ImageFetched(job));
+                events.send(Event::ImageFetched(job)).ignore_closed();
             });
             self.fetches.insert(job, task);
         }

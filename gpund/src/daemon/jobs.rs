@@ -11,6 +11,7 @@ use gpun_node::agent::Key;
 use gpun_node::ledger::{self, Record};
 use gpun_node::phase::{ExitKind, ExitRecord, Phase, Running};
 use gpun_node::shimlink::{ShimCommand, Target};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -87,7 +88,7 @@ impl Daemon {
     /// Sends a command, unless the supervisor has exited. In that case the job's end is on its way to the loop.
     pub(super) fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
         if let Some(supervisor) = self.supervisors.get(&key) {
-            let _ = supervisor.send(command);
+            supervisor.send(command).ignore_closed();
         }
     }
 

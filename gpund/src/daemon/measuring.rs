@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use gpun_core::JobId;
+use gpun_proto::log::Discard as _;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 
@@ -36,9 +37,10 @@ impl MeasuringTurns {
         let started = thread::Builder::new().spawn(move || {
             measure();
             drop(job_turn);
-            let _ = done.send(());
+            done.send(()).ignore_closed();
         });
         if started.is_ok() {
+            #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
             let _ = timeout(NODE_TURN_MAX, finished).await;
         }
     }

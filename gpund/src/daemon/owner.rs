@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gpun_core::TimeMs;
 use gpun_node::agent::{Eviction, Held, Key, Stage};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 
@@ -37,7 +38,7 @@ impl Daemon {
             Ask::Shutdown(drain) => self.shut_down(drain, uid).map(|()| self.owner_status()),
         };
         // The client may have disconnected.
-        let _ = request.answer.send(answer.unwrap_or_else(|reason| self.refusal(reason)));
+        request.answer.send(answer.unwrap_or_else(|reason| self.refusal(reason))).ignore_closed();
     }
 
     fn drain(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {

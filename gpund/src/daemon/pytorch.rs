@@ -9,6 +9,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::time::Duration;
 
 use gpun_node::agent::{Key, Stage};
+use gpun_proto::log::Discard as _;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Daemon;
@@ -64,7 +65,7 @@ impl Daemon {
                 for (key, dir) in due {
                     if runs_pytorch(&cgroups, &dir) {
                         // Sending fails only if the daemon is stopping.
-                        let _ = events.send(Event::RunsPyTorch(key));
+                        events.send(Event::RunsPyTorch(key)).ignore_closed();
                     }
                 }
             }));

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use blake3::Hash;
 use gpun_proto::awaited_copies::AwaitedCopies;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use gpun_proto::vault::STORED_JOBS_MAX;
@@ -56,7 +57,7 @@ impl Daemon {
         job_ids.truncate(STORED_JOBS_MAX);
         if !job_ids.is_empty() {
             // The request is repeated, so it may be lost with the stream.
-            let _ = link.send(FromNode { message: Some(Message::StoredJobs(pb::StoredJobs { job_ids })) });
+            link.send(FromNode { message: Some(Message::StoredJobs(pb::StoredJobs { job_ids })) }).ignore_closed();
         }
         Some(ASK_INTERVAL)
     }

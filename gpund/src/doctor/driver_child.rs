@@ -110,10 +110,12 @@ fn read_from_start(mut file: File) -> io::Result<String> {
 
 /// Calls the driver, and logs the call. Its name is logged first, so that a call that never returns is known.
 pub(super) fn traced<T, E: Display>(name: &str, call: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = write!(stderr(), "{name} ");
     let started = Instant::now();
     let result = call();
     let duration_ms = started.elapsed().as_millis();
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = match &result {
         Ok(_) => writeln!(stderr(), "{duration_ms} ok"),
         Err(error) => writeln!(stderr(), "{duration_ms} {error}"),

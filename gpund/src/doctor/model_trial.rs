@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use gpun_node::phase::Leaving;
 use gpun_node::shimlink::{ShimCommand, Target};
+use gpun_proto::log::Discard as _;
 
 use super::Finding;
 use super::driver_child::{DriverTask, parse_calls};
@@ -162,13 +163,14 @@ impl<'a> ModelTrial<'a> {
         work: impl FnOnce(&mut Self) -> Result<Success>,
     ) -> Result<(), CheckFailure> {
         let model = &gpu.chip.name;
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(stderr(), "{model} at {}: trying `{name}`", gpu.pci);
         self.report.begin(name);
         let earlier_calls = self.report.calls.len();
         let started = Instant::now();
         let result = work(self);
         self.report_mover_calls();
-        let _ = self.kill_leftovers();
+        self.kill_leftovers().log_err();
         let finding = match &result {
             Ok(Success { found, warning, untested }) => {
                 let passed = Finding::passed(name, format!("{model}: {found}"));
@@ -214,6 +216,7 @@ impl<'a> ModelTrial<'a> {
         self.end(job, ShimCommand::Signal { signal: libc::SIGKILL, to: Target::Script })?;
         let settle = self.settings.settle;
         let settle_s = settle.as_secs();
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(
             stderr(),
             "a restored program was killed; watching for {settle_s} s that the machine stays healthy"

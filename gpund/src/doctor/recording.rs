@@ -131,6 +131,7 @@ pub(super) fn print_nvidia_gpus(root: &Path) -> Result<()> {
 }
 
 fn print_key(key: &str, value: impl Display) {
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = writeln!(stdout(), "{key} = {}", value.to_string().replace(char::is_control, " "));
 }
 
@@ -142,6 +143,7 @@ fn print_answer<T: Display>(key: &str, name: &str, call: impl FnOnce() -> Result
 }
 
 fn print_gpu(nvml: &Nvml, index: u32) {
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = writeln!(stdout(), "\n[gpu]");
     let Ok(gpu) = traced("nvmlDeviceGetHandleByIndex", || nvml.device_by_index(index)) else {
         return print_key("lost", 1);
@@ -230,6 +232,7 @@ fn print_mig_instances(gpu: &NvmlDevice<'_>) {
         let Ok(instance) = traced("nvmlDeviceGetMigDeviceHandleByIndex", || gpu.mig_device_by_index(index)) else {
             continue;
         };
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(stdout(), "\n[mig]");
         print_identity_and_memory(&instance);
         print_key("index", index);

@@ -44,6 +44,7 @@ impl GpuReport {
         if self.machine.is_some()
             && let Ok(line) = serde_json::to_string(self)
         {
+            #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = writeln!(stdout(), "{line}");
         }
     }

@@ -14,6 +14,7 @@ use std::{fs, io, thread};
 
 use anyhow::{Result, bail, ensure};
 use gpun_proto::file::{ignore_not_found, replace_unsynced};
+use gpun_proto::log::Discard as _;
 use gpun_proto::step::SOCKET_FOLDER;
 use tokio::sync::watch;
 
@@ -108,6 +109,7 @@ pub fn watch(machine: &MachineConfig, cluster_dir: &Path) -> io::Result<watch::R
     let (offer, receiver) = watch::channel(false);
     let (trial_done, first_trial) = mpsc::channel();
     thread::Builder::new().name("sealing".to_owned()).spawn(move || watcher.run(&offer, &trial_done))?;
+    #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
     let _ = first_trial.recv_timeout(FIRST_TRIAL_WAIT);
     Ok(receiver)
 }
@@ -133,7 +135,7 @@ impl SealingWatcher {
             if *offer.borrow() != can_seal {
                 offer.send_replace(can_seal);
             }
-            let _ = trial_done.send(());
+            trial_done.send(()).ignore_closed();
             let finished = Instant::now();
             while self.evidence() == evidence && (can_seal || finished.elapsed() < RETRY_INTERVAL) {
                 thread::sleep(CHECK_INTERVAL);

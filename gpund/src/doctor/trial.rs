@@ -15,6 +15,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use gpun_core::node::Inventory;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb;
 
 use crate::config::MachineConfig;
@@ -77,9 +78,9 @@ pub(super) fn in_scratch_folder<T>(
     };
     let result = work(&plain_machine, &dir);
     let cleaned = clean(&dir).with_context(|| format!("cannot remove {}", dir.display()));
-    let _ = fs::remove_file(lock_path);
+    fs::remove_file(lock_path).log_err();
     if is_new {
-        let _ = fs::remove_dir(cluster_dir);
+        fs::remove_dir(cluster_dir).log_err();
     }
     let value = result?;
     cleaned?;
@@ -264,7 +265,7 @@ impl TrialJob {
 impl Drop for TrialJob {
     fn drop(&mut self) {
         // Whatever the job leaves is removed with the node's control group and folder.
-        let _ = self.shim.kill();
-        let _ = self.shim.wait();
+        self.shim.kill().log_err();
+        self.shim.wait().log_err();
     }
 }

@@ -18,6 +18,7 @@ use gpun_core::gpu::{GpuReading, GpuUsage};
 use gpun_core::{JobId, MemoryMib};
 use gpun_node::gpu_history::GpuRecorder;
 use gpun_node::shimlink::{Event, ShimCommand};
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::account::{self, GpuUsageTotals};
@@ -186,7 +187,7 @@ pub(crate) fn wait_until_empty(dir: &JobDir, given: &JobGpus) {
     let mut command = driver_command(Path::new("/proc/self/exe"), "empty", dir.path());
     if let Ok(mut waiter) = command.stdout(Stdio::null()).spawn() {
         // The extra second lets the child reach its own timeout, at which it names the process in the job's log.
-        let _ = wait_until(&mut waiter, Instant::now() + EMPTY_TIMEOUT + Duration::from_secs(1));
+        wait_until(&mut waiter, Instant::now() + EMPTY_TIMEOUT + Duration::from_secs(1)).log_err();
     }
 }
 
@@ -211,6 +212,7 @@ pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Com
     };
     std::thread::Builder::new().name("gpus".to_owned()).spawn(move || monitor.run(&shim))?;
     if may_wait {
+        #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
         let _ = started.recv_timeout(FIRST_SAMPLE_TIMEOUT);
     }
     Ok(())
@@ -266,7 +268,7 @@ impl GpuMonitor {
                 Err(_) => last_error = line.trim_start_matches("gpund-shim: ").to_owned(),
             }
         }
-        let _ = sampler.kill();
+        sampler.kill().log_err();
         reap_in_background(sampler);
         Err(io::Error::other(last_error))
     }
@@ -318,12 +320,12 @@ impl GpuMonitor {
         let can_run = !pids.is_empty() && !self.cgroups.is_frozen(&Linux, &job.spec.cgroup());
         let has_become_idle = totals.add(&shares, can_run, boot_ms(), self.idle.after_s);
         // Failures are ignored from here on, because the job may end at any moment.
-        let _ = write_json(&usage_file(&job.dir), &totals, false);
-        let _ = add_to_history(&job.dir, &shares);
+        write_json(&usage_file(&job.dir), &totals, false).log_err();
+        add_to_history(&job.dir, &shares).log_err();
         if let Some(reason) = faults.reason_to_leave(job.given) {
-            let _ = send_to_supervisor(&job.dir, ShimCommand::Evict { reason });
+            send_to_supervisor(&job.dir, ShimCommand::Evict { reason }).warn_err("cannot tell a job to leave its GPU");
         } else if has_become_idle {
-            let _ = warn_or_end_idle_job(job, self.idle);
+            warn_or_end_idle_job(job, self.idle).log_err();
         }
     }
 
@@ -407,7 +409,7 @@ impl GpuMonitor {
             *latest = newest;
         }
         if let Some(starting) = self.starting.take() {
-            let _ = starting.send(());
+            starting.send(()).ignore_closed();
         }
     }
 }
@@ -432,7 +434,7 @@ fn to_reading(position: u32, sample: &GpuSample) -> GpuReading {
 
 /// Waits for a child on a thread of its own, because one that hangs in the driver never exits.
 fn reap_in_background(mut child: Child) {
-    let _ = std::thread::Builder::new().spawn(move || child.wait());
+    std::thread::Builder::new().spawn(move || child.wait()).log_err();
 }
 
 fn warn_or_end_idle_job(job: &GpuJob<'_>, idle: IdleGpuPolicy) -> io::Result<()> {

@@ -1,5 +1,5 @@
 //! Answers the requests that the controller passes on from the dashboard: an owner's orders, a job's output and GPU
-//! use, and a link to a notebook.
+//! use, and a link to a notebook. It also answers `gpun logs`.
 //!
 //! The controller cannot speak for the owner by itself. It has to show a ticket, which this daemon has issued to an
 //! owner on its local socket.
@@ -14,14 +14,14 @@ use gpun_proto::pb::{
     ByTicket, NodeAnswer, NodeAsk, OwnerAnswer, OwnerLook, Publish, ReadGpuHistory, node_answer::Answer, node_ask,
     owner_ask::Ask,
 };
-use gpun_proto::{decode, encode, gate, token};
+use gpun_proto::{decode, encode, gate, log, token};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::event::{Event, OwnerRequest};
 use crate::gpu::monitor;
-use crate::launch::folder::JobDir;
+use crate::launch::folder::{JobDir, SUPERVISORS_LOG};
 use crate::output;
 use crate::sys::probe;
 
@@ -65,6 +65,9 @@ impl Dashboard {
             Some(node_ask::Ask::Owner(request)) => self.for_owner(request).await.map(Answer::Owner),
             Some(_) if turn.is_err() => Err(io::Error::other("it is busy; try again")),
             Some(node_ask::Ask::GpuHistory(request)) => self.gpu_history(&request).await,
+            Some(node_ask::Ask::JobLog(job)) => {
+                log::lines_about(job, Some(self.node_dir.join(SUPERVISORS_LOG))).await.map(Answer::JobLog)
+            }
             Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
             Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),
             Some(node_ask::Ask::App(request)) => self.link_to_app(request).await,

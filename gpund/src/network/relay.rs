@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use gpun_proto::background::TrafficClass;
 use gpun_proto::client::connect_link;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{OpenRelay, Relayed};
 use gpun_proto::relay;
 use gpun_proto::step::RELAYED_MAX;
@@ -39,7 +40,7 @@ pub async fn carry(controller: String, tls: Tls, request: OpenRelay, steps_at: S
         }
     }
     // From here on, closing the connection is an orderly end.
-    let _ = setsockopt(&step, Linger, &libc::linger { l_onoff: 0, l_linger: 0 });
+    setsockopt(&step, Linger, &libc::linger { l_onoff: 0, l_linger: 0 }).log_err();
 }
 
 async fn relay_both_ways(

@@ -18,7 +18,7 @@ use gpun_proto::folders::{self, CLUSTER_KEY_FILE, has_several_controllers};
 use gpun_proto::known::User;
 use gpun_proto::sockets::{SocketsLock, is_abandoned, set_aside_if_hung};
 use gpun_proto::trust::Authority;
-use gpun_proto::{CONTROLLER_SOCKET, pb, peers};
+use gpun_proto::{CONTROLLER_SOCKET, log::Discard as _, pb, peers};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
@@ -150,7 +150,7 @@ impl StandIn {
             }
             Err(error) => {
                 let why = format!("this machine's controller is down, and the cluster's key cannot be read: {error}");
-                let _ = stream.write_all(&(socket.refusal)(&why)).await;
+                stream.write_all(&(socket.refusal)(&why)).await.log_err();
             }
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FromStep, StepChallenge, StepHello, ToStep, from_step, to_step};
 use gpun_proto::step::{first_frame, frame, from_tcp, with_short_path};
 use tokio::io::AsyncWriteExt;
@@ -109,7 +110,7 @@ pub async fn serve_network(
 async fn submit(reading: impl Future<Output = io::Result<Option<StepRequest>>>, events: UnboundedSender<Event>) {
     match timeout(HELLO_WAIT, reading).await {
         Ok(Ok(Some(request))) => {
-            let _ = events.send(Event::Step(request));
+            events.send(Event::Step(request)).ignore_closed();
         }
         Ok(Ok(None)) => {}
         Ok(Err(error)) => tracing::debug!(%error, "cannot read a step request"),

@@ -18,7 +18,7 @@ use gpun_proto::known::{User, local_name};
 use gpun_proto::preamble::{NodeUser, Preamble, dial_any};
 use gpun_proto::step::RELAY_SOCKET;
 use gpun_proto::trust::Tls;
-use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, quick};
+use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, log::Discard as _, quick};
 use tokio::io::{AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
@@ -141,7 +141,7 @@ pub fn serve_guests(
             && spec.sealed.is_some()
         {
             // This fails for a job that is still being created, which links the sockets by itself.
-            let _ = sealed::link_sockets(&dir, &spec);
+            sealed::link_sockets(&dir, &spec).warn_err("cannot give a sealed job its sockets");
         }
     }
     Ok(())
@@ -180,7 +180,7 @@ pub(super) async fn identify_and_forward(
     match caller.map_err(io::Error::other).flatten() {
         Ok(caller) => forward(stream, &route, &(role.preamble)(caller.into()), role.refusal).await,
         Err(error) => {
-            let _ = stream.write_all(&(role.refusal)(&format!("cannot look up user id {uid}: {error}"))).await;
+            stream.write_all(&(role.refusal)(&format!("cannot look up user id {uid}: {error}"))).await.log_err();
         }
     }
 }
@@ -213,7 +213,7 @@ pub(super) async fn forward(
         }
         if begun.elapsed() > CONTROLLER_WAIT {
             let why = format!("no controller can be reached from this machine, at {}", controllers.join(", "));
-            let _ = stream.write_all(&refusal(&why)).await;
+            stream.write_all(&refusal(&why)).await.log_err();
             return;
         }
         sleep(RETRY_INTERVAL).await;

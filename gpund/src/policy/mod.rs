@@ -20,6 +20,7 @@ use gpun_node::agent::Key;
 use gpun_node::memory::{MachineMemory, MemoryGuard};
 use gpun_node::policy::{Decision, Hours, Sight, Tenant, WORKED_AT, decide, grace_s};
 use gpun_proto::folders::JOINED_FILE;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
@@ -181,7 +182,7 @@ impl Lender {
         }
         if broken > 0 {
             self.in_force.promises_broken = self.in_force.promises_broken.saturating_add(broken);
-            let _ = self.keep();
+            self.keep().warn_err("cannot store the owner's policy");
         }
     }
 

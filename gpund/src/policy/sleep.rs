@@ -4,6 +4,8 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
+
 use super::logins;
 
 /// The lock is taken at most this often, so that many short jobs do not each start a process.
@@ -40,7 +42,7 @@ impl SleepLock {
 
     pub(crate) fn release(&mut self) {
         if let Some(mut holder) = self.holder.take() {
-            let _ = holder.kill().and_then(|()| holder.wait());
+            holder.kill().and_then(|()| holder.wait()).log_err();
         }
     }
 }

@@ -400,9 +400,9 @@ fn order_end(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
 fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: &str) {
     if let Err(error) = order_end(dir, ShimCommand::Fail { reason: reason.to_owned() }) {
         // Usually the job has ended, and its files are being removed. If not, the next measurement finds it again.
-        return tracing::debug!(job = spec.container_id(), %error, "a job over its share of the disk was not ended");
+        return tracing::debug!(job = spec.job_id, %error, "a job over its share of the disk was not ended");
     }
-    tracing::warn!(job = spec.container_id(), reason, "ending a job because of its disk use");
+    tracing::warn!(job = spec.job_id, reason, "ending a job because of its disk use");
     let LaunchSpec { job_id: job, node_name: node, .. } = spec;
     let text = format!("{}: error: *** JOB {job} ON {node} ENDED AT {{time}}: {reason} ***", spec.signature());
     notice::append_in_background(spec, text);

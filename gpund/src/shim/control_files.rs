@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use gpun_node::training::{FitReport, REPORT_BYTES_MAX, Request, is_report_file};
+use gpun_proto::log::Discard as _;
 
 use crate::launch::folder::JobDir;
 use crate::launch::training::{CONTROL_DIR, REPORTS, REQUEST};
@@ -95,7 +96,7 @@ impl ControlFiles {
                 && let Ok(folder) = self.open_reports()
             {
                 // The job may have removed the file itself.
-                let _ = fs::remove_file(raw::descriptor_path(&folder).join(name));
+                fs::remove_file(raw::descriptor_path(&folder).join(name)).log_err();
             }
         }
     }
@@ -151,7 +152,7 @@ pub(super) fn remove_state(state: &Path, user: &Identity) -> io::Result<()> {
         let all_jobs = raw::open_below(&work_dir, Path::new(name), libc::O_DIRECTORY)?;
         tree::remove(&raw::descriptor_path(&all_jobs).join(job_name))?;
         // This fails while other jobs have saves there.
-        let _ = fs::remove_dir(raw::descriptor_path(&work_dir).join(name));
+        fs::remove_dir(raw::descriptor_path(&work_dir).join(name)).log_err();
         Ok(())
     });
     ignore_not_found(removed)

@@ -8,6 +8,7 @@ use std::time::Duration;
 use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase};
+use gpun_proto::log::Discard as _;
 use gpun_proto::mountinfo;
 use gpun_proto::pb::DepotOccasion;
 
@@ -107,7 +108,7 @@ fn clean_after_power_cut(sys: &dyn Sys, dir: &JobDir) -> Result<ExitRecord, Clea
     // Without the launch, the runtime's state is looked for where a node normally keeps it.
     if let Some(node_dir) = dir.path().ancestors().nth(2) {
         let container_id = format!("job_{}.{}", record.job_id, record.attempt);
-        let _ = sys.remove_tree(&node_dir.join("runc").join(container_id));
+        sys.remove_tree(&node_dir.join("runc").join(container_id)).log_err();
     }
     Ok(record)
 }
@@ -202,7 +203,7 @@ fn remove_remains(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitR
     if sys.kind(&state).is_ok() {
         let args = ["--root", &spec.runc_root.to_string_lossy(), "delete", "--force", &spec.container_id()];
         // This may fail for a half-made container. The steps below remove what it leaves.
-        let _ = sys.run(&spec.runc, &args.map(str::to_owned));
+        sys.run(&spec.runc, &args.map(str::to_owned)).log_err();
     }
     let unmounted = unmount_below(sys, &[dir.path(), &state]);
     let cgroups = Cgroups::detect(sys)?;

@@ -6,6 +6,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
 use gpun_node::shimlink::{Event, KnownExits, Request, ShimCommand};
+use gpun_proto::log::Discard as _;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::supervisor::Supervisor;
@@ -109,7 +110,7 @@ pub fn run(
     supervisor.remove_files();
     if let Some(removal) = removal {
         // The thread has logged its own failure.
-        let _ = removal.join();
+        removal.join().log_err();
     }
     Ok(())
 }
@@ -124,6 +125,10 @@ fn await_epilog_order(clients: &mut Vec<Client>, announcement: &Event) -> Option
         let mut fds: Vec<_> =
             clients.iter().map(|client| PollFd::new(client.stream.as_fd(), PollFlags::POLLIN)).collect();
         // After an interruption the reads find nothing, and the loop waits again.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the caller looks at each source again, also after a signal"
+        )]
         let _ = poll(&mut fds, left);
         let mut lines = Vec::new();
         clients.retain_mut(|client| {

@@ -15,6 +15,7 @@ use gpun_depot::attempt::{DepositOutcome, SealedAttempt, TrainingFolder};
 use gpun_depot::client::{is_passing, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::training::TRAINING_FOLDER;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::DepotOccasion;
 
 use super::transfers::Transfers;
@@ -208,7 +209,7 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     let upload = PendingUpload::at(path.to_owned());
     if upload.age() > KEPT_FOR {
         // The depot may miss this, but the last lines of the job's output have named the time limit already.
-        let _ = upload.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned));
+        upload.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned)).log_err();
         log("gpund-shim: its files were discarded");
         return upload.remove().map(|()| 0);
     }
@@ -238,11 +239,13 @@ fn while_flushing<T>(upload: &PendingUpload, send: impl FnOnce() -> T) -> T {
     let (sending, sent) = mpsc::channel::<()>();
     let upload = upload.clone();
     // A thread that cannot be started, or fails, leaves the flush for the end of the round.
-    let _ = std::thread::Builder::new().spawn(move || {
-        if sent.recv_timeout(FLUSH_AFTER) == Err(RecvTimeoutError::Timeout) {
-            let _ = upload.sync();
-        }
-    });
+    std::thread::Builder::new()
+        .spawn(move || {
+            if sent.recv_timeout(FLUSH_AFTER) == Err(RecvTimeoutError::Timeout) {
+                upload.sync().warn_err("cannot flush the job's files");
+            }
+        })
+        .log_err();
     let outcome = send();
     drop(sending);
     outcome
@@ -264,9 +267,11 @@ fn append_line(dir: &JobDir, spec: &LaunchSpec, line: &str) {
     let stderr_name = spec.stdio.stderr.as_path().file_name();
     if let Some(stream) = dir.streams().iter().find(|stream| stream.file_name() == stderr_name) {
         // A job that was ended before it started may have neither the file nor its folder.
-        let _ = stream.parent().map(fs::create_dir_all);
+        stream.parent().map(fs::create_dir_all).log_err();
         let opened = File::options().append(true).create(true).mode(0o600).open(stream);
-        let _ = opened.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
+        opened
+            .and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()))
+            .warn_err("cannot add a line to the job's output");
     }
 }
 
@@ -275,7 +280,9 @@ fn append_line(dir: &JobDir, spec: &LaunchSpec, line: &str) {
 pub(super) fn send_early_output(attempt: SealedAttempt) -> io::Result<()> {
     let (sender, outcome) = mpsc::channel();
     std::thread::Builder::new().spawn(move || {
-        let _ = sender.send(attempt.open_output().and_then(|mut uploader| uploader.send()).map_err(io::Error::from));
+        sender
+            .send(attempt.open_output().and_then(|mut uploader| uploader.send()).map_err(io::Error::from))
+            .ignore_closed();
     })?;
     outcome.recv_timeout(EARLY_OUTPUT_WAIT).map_err(io::Error::other)??;
     Ok(())

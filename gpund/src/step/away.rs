@@ -19,6 +19,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -271,6 +272,6 @@ impl DumperConnection {
     pub async fn tell(&mut self, saved: &SavedStep) {
         let mut line = serde_json::to_vec(saved).unwrap_or_default();
         line.push(b'\n');
-        let _ = self.0.write_all(&line).await;
+        self.0.write_all(&line).await.log_err();
     }
 }

@@ -14,6 +14,7 @@ use gpun_core::desired::{Desired, DesiredStep};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_node::agent::Key;
 use gpun_node::told::{StepKey, Told};
+use gpun_proto::log::Discard as _;
 use gpun_proto::step::{BEING_SAVED, knows_secret};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
@@ -321,7 +322,7 @@ fn start_step(
         if let Err(error) = child.wait().await {
             tracing::warn!(job = %key, step = number, %error, "cannot wait for a step's process");
         }
-        let _ = events.send(Event::StepOver(key, number));
+        events.send(Event::StepOver(key, number)).ignore_closed();
     });
     Ok(connection)
 }

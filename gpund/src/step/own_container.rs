@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpun_node::phase::Running;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{StepContainer, StepLaunch};
 use tokio::process::{Child, Command};
 
@@ -94,10 +95,10 @@ impl OwnContainer {
     pub async fn close(mut self) {
         let Some(mut supervisor) = self.supervisor.take() else { return };
         if let Ok(init) = hold_init(&self.running) {
-            let _ = init.signal(libc::SIGKILL);
+            init.signal(libc::SIGKILL).log_err();
         }
-        let _ = supervisor.wait().await;
-        let _ = tree::remove(self.dir.path());
+        supervisor.wait().await.log_err();
+        tree::remove(self.dir.path()).log_err();
     }
 }
 

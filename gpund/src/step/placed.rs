@@ -9,6 +9,7 @@ use std::time::Duration;
 use gpun_init::Order;
 use gpun_node::phase::Running;
 use gpun_node::usage::{TaskCounters, TaskId};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::StepBind;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -224,7 +225,7 @@ impl<'a> Placement<'a> {
 
     pub(super) fn remove_cgroup(&self) {
         if self.init.is_alive() {
-            let _ = self.cgroups.remove(&Linux, &self.step_cgroup);
+            self.cgroups.remove(&Linux, &self.step_cgroup).log_err();
         }
     }
 

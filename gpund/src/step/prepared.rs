@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use gpun_init::STEP_TASKS;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FromStep, StepLaunch};
 use gpun_proto::step::INPUT_WINDOW;
 use tokio::net::UnixListener;
@@ -242,7 +243,7 @@ impl PreparedStep {
         // A dump that asks from here on is told to try again, instead of waiting for an answer.
         drop(inputs.pause_requests);
         running.close_streams();
-        let _ = tasks_ended_sender.send(());
+        tasks_ended_sender.send(()).ignore_closed();
         // srun may send more, but no task is left to act on it.
         let mut from_srun = inputs.from_srun;
         tokio::spawn(async move { while from_srun.recv().await.is_some() {} });
@@ -321,6 +322,7 @@ fn start_pmi(launch: &StepLaunch, sockets: Vec<(u32, UnixListener)>) -> Option<P
 async fn wait_for_srun(mut conversation: JoinHandle<()>, init: &ContainerInit) {
     while timeout(DRAIN_WAIT, &mut conversation).await.is_err() {
         if !init.is_alive() {
+            #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
             let _ = timeout(READ_WAIT, &mut conversation).await;
             conversation.abort();
             return;

@@ -18,6 +18,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use gpun_node::usage::TaskCounters;
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use crate::launch::folder::{read_json, write_json};
@@ -202,7 +203,7 @@ impl StepFiles {
     pub fn remove(&self) {
         for extension in [END, SOCKET, TASKS, LEFT, USED, KILLED, SSH, LOCK] {
             // A file that stays is removed with the job's folder.
-            let _ = fs::remove_file(self.path(extension));
+            fs::remove_file(self.path(extension)).log_err();
         }
     }
 

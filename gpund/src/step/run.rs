@@ -16,6 +16,7 @@ use anyhow::{Context, Result, bail};
 use gpun_core::Digest;
 use gpun_node::phase::Running;
 use gpun_proto::encryption::Session;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepLaunch};
@@ -128,7 +129,7 @@ fn record_end(files: &StepFiles, outcome: &Result<StepEnd>, started_ms: u64) -> 
 
 /// Writes one line for the process that started this one.
 fn tell_parent(text: &str) {
-    let _ = io::stdout().write_all(format!("{}\n", text.replace('\n', " ")).as_bytes());
+    io::stdout().write_all(format!("{}\n", text.replace('\n', " ")).as_bytes()).log_err();
 }
 
 async fn serve_restored(dir: &JobDir, step: u32, saved: SavedStep, files: &StepFiles) -> Result<StepEnd> {
@@ -234,7 +235,7 @@ async fn receive_launch(link: &mut SrunLink) -> Result<StepLaunch> {
 async fn refuse(link: &mut SrunLink, spec: &LaunchSpec, error: &io::Error) -> Result<StepEnd> {
     let why = format!("cannot start the step on {}: {error}", spec.node_name);
     link.say(&FromStep { message: Some(ToSrun::Refused(why.clone())) });
-    let _ = timeout(DRAIN_WAIT, flush(link)).await;
+    timeout(DRAIN_WAIT, flush(link)).await.log_err();
     bail!(why);
 }
 

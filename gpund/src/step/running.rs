@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use gpun_init::Order;
 use gpun_node::agent::Cause;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepSignal, TaskBytes, TaskEnded, TaskStarted};
@@ -183,7 +184,7 @@ impl RunningStep<'_> {
                 }
                 Some(message) = inputs.from_watchers.recv() => {
                     // A watcher has no window for input, and loses what does not fit.
-                    let _ = self.on_message(message);
+                    self.on_message(message).log_err();
                 }
                 event = next_pmi_event(&mut self.pmi) => self.on_pmi_event(event),
                 () = x11::serve(&mut self.display), if !self.is_paused => {}
@@ -197,7 +198,7 @@ impl RunningStep<'_> {
     }
 
     fn send(&self, message: ToSrun) {
-        let _ = self.to_srun.send(FromStep { message: Some(message) });
+        self.to_srun.send(FromStep { message: Some(message) }).ignore_closed();
     }
 
     fn run_checks(&mut self, status: &StatusSocket) {
@@ -265,20 +266,22 @@ impl RunningStep<'_> {
             PauseRequest::Stand(answer) => {
                 let verdict = self.check_can_pause().and_then(|()| self.close_windows());
                 self.is_paused = verdict.is_ok();
-                let _ = answer.send(verdict);
+                answer.send(verdict).ignore_closed();
             }
             PauseRequest::Tell(answer) => {
                 self.read_waiting_status(status);
                 self.was_saved = true;
                 self.record_saved_usage();
-                let _ = answer.send(SavedStep {
-                    grant: self.placement.grant.clone(),
-                    tasks: self.tasks.iter().map(TrackedTask::save).collect(),
-                    end: self.end.clone(),
-                    terminal: self.terminal_number(),
-                    display: self.display.as_ref().map(|display| display.state),
-                    ..SavedStep::default()
-                });
+                answer
+                    .send(SavedStep {
+                        grant: self.placement.grant.clone(),
+                        tasks: self.tasks.iter().map(TrackedTask::save).collect(),
+                        end: self.end.clone(),
+                        terminal: self.terminal_number(),
+                        display: self.display.as_ref().map(|display| display.state),
+                        ..SavedStep::default()
+                    })
+                    .ignore_closed();
             }
             PauseRequest::GoOn => self.is_paused = false,
         }
@@ -458,7 +461,7 @@ impl RunningStep<'_> {
             FromSrun::Signal(signal) => self.on_signal(&signal),
             FromSrun::Resize(size) => {
                 if let Some(terminal) = &self.terminal {
-                    let _ = task::resize(&terminal.0, &size);
+                    task::resize(&terminal.0, &size).log_err();
                 }
             }
             FromSrun::Fenced(joined) => {

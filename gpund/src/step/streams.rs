@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::{FromStep, TaskBytes};
 use gpun_proto::step::PIECE_BYTES;
@@ -146,7 +147,7 @@ pub(super) async fn forward_input(
                 if written.is_ok()
                     && let Some(data) = data.upgrade()
                 {
-                    let _ = data.send(FromStep { message: Some(ToSrun::InputTaken(task)) }).await;
+                    data.send(FromStep { message: Some(ToSrun::InputTaken(task)) }).await.ignore_closed();
                 }
                 valve.uncount_input();
                 written

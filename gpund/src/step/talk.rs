@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FromStep, StepDone, from_step::Message as ToSrun, to_step::Message as FromSrun};
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver};
 use tokio::sync::oneshot;
@@ -52,7 +53,7 @@ impl Conversation {
             tokio::select! {
                 event = self.link.turn() => match event {
                     SrunEvent::Heard(message) => {
-                        let _ = self.from_srun.send(message).await;
+                        self.from_srun.send(message).await.ignore_closed();
                     }
                     // Output that had to wait for srun does not count as late.
                     SrunEvent::Room => last_activity = Instant::now(),
@@ -134,7 +135,7 @@ impl Conversation {
             sleep(POLL_INTERVAL).await;
         }
         drop(closed_valve);
-        let _ = self.pause_requests.send(PauseRequest::GoOn).await;
+        self.pause_requests.send(PauseRequest::GoOn).await.ignore_closed();
         self.link.expect_back();
         self.watchers.expect_back();
         Ok(())
@@ -173,7 +174,7 @@ impl Conversation {
         while let Ok(event) = timeout_at(deadline, self.link.turn()).await {
             match event {
                 SrunEvent::Heard(message) => {
-                    let _ = self.from_srun.send(message).await;
+                    self.from_srun.send(message).await.ignore_closed();
                 }
                 SrunEvent::Left => return Ok(true),
                 SrunEvent::Gone => return Err(SrunGone),
@@ -198,7 +199,7 @@ impl Conversation {
     async fn describe_step(&mut self, dumper: &mut DumperConnection) {
         while dumper.asks().await {
             let (answer, answered) = oneshot::channel();
-            let _ = self.pause_requests.send(PauseRequest::Tell(answer)).await;
+            self.pause_requests.send(PauseRequest::Tell(answer)).await.ignore_closed();
             let Ok(mut saved) = answered.await else { return };
             // CRIU leaves the contents of these pipes to their reader.
             let unread = self.valve.drain_outputs();

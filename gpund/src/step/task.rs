@@ -8,6 +8,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use gpun_init::{RUN_DIR, STEP_TASKS, STEPS, Task};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{StepLaunch, StepTask, WindowSize};
 use gpun_proto::step::with_short_path;
 use nix::sys::stat::Mode;
@@ -126,7 +127,7 @@ impl PipeFolder {
     pub(super) fn close_unused_outputs(&self) {
         for path in &self.created {
             if path.extension().is_some_and(|stream| stream == "out" || stream == "err") {
-                let _ = open_as_writer(path);
+                open_as_writer(path).log_err();
             }
         }
     }
@@ -136,7 +137,7 @@ impl Drop for PipeFolder {
     fn drop(&mut self) {
         for path in &self.created {
             // The end of the job may have removed the entry already.
-            let _ = fs::remove_file(path);
+            fs::remove_file(path).log_err();
         }
     }
 }

@@ -6,6 +6,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
+use gpun_proto::log::Discard as _;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use tokio::net::UnixListener;
@@ -45,8 +46,8 @@ impl Terminal {
             for _ in 0..OFFERS_MAX {
                 let Ok((stream, _)) = socket.accept().await else { return };
                 let control = [ControlMessage::ScmRights(&[master.as_raw_fd()])];
-                let _ =
-                    sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(b"t")], &control, MsgFlags::MSG_NOSIGNAL, None);
+                sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(b"t")], &control, MsgFlags::MSG_NOSIGNAL, None)
+                    .log_err();
             }
         });
         Ok(())

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use gpun_proto::encryption::{Seal, Session, Side};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{
     FromStep, StepLeave, StepReady, ToStep, from_step::Message as ToSrun, to_step::Message as FromSrun,
 };
@@ -93,7 +94,7 @@ impl Watchers {
             if self.list.is_empty() { None } else { Some(MissedFrames { frames: Vec::new(), resumed: None }) };
         let leave = frame(&FromStep { message: Some(ToSrun::Leave(StepLeave {})) });
         for watcher in self.list.drain(..) {
-            let _ = watcher.try_send(leave.clone());
+            watcher.try_send(leave.clone()).log_err();
         }
     }
 
@@ -132,9 +133,9 @@ impl Watchers {
         // The channel has room for all that is sent here.
         let (watcher, queue) = channel(WAITING_MAX + backlog.len());
         let ready = StepReady { heard: 0, tasks: self.ranks.clone(), forwards_x11: false };
-        let _ = watcher.try_send(frame(&FromStep { message: Some(ToSrun::Ready(ready)) }));
+        watcher.try_send(frame(&FromStep { message: Some(ToSrun::Ready(ready)) })).log_err();
         for frame in backlog {
-            let _ = watcher.try_send(frame);
+            watcher.try_send(frame).log_err();
         }
         self.list.push(watcher);
         tokio::spawn(serve_watcher(stream, session, queue, self.to_step.clone()));

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gpun_init::RUN_DIR;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::{FromStep, X11Message, x11_message::Event};
 use gpun_proto::x11::{CONNECTIONS_MAX, Cookie, FAMILY_WILD, Tunnel, authority_entry, message, socket_path};
@@ -117,7 +118,7 @@ struct DisplaySocket {
 impl Drop for DisplaySocket {
     fn drop(&mut self) {
         // A socket that stays is removed with the job's `/tmp`.
-        let _ = self.folder.remove(self.number);
+        self.folder.remove(self.number).log_err();
     }
 }
 
@@ -227,16 +228,17 @@ impl Display {
         }
         drop(permit);
         tokio::select! {
-            ready = self.changes.readable() => {
-                ready.ok()?;
-                // This clears the readiness. The next turn tries every socket.
-                let _ = self.changes.try_io(|| Err::<(), io::Error>(ErrorKind::WouldBlock.into()));
-            }
-            accepted = accept(self.socket.as_ref()) => match accepted {
-                Ok(stream) => self.accepted = Some(stream),
-                Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
-            },
-        }
+                    ready = self.changes.readable() => {
+                        ready.ok()?;
+                        // This clears the readiness. The next turn tries every socket.
+                        #[expect(clippy::let_underscore_must_use, reason = "this error only clears the readiness")]
+        let _ = self.changes.try_io(|| Err::<(), io::Error>(ErrorKind::WouldBlock.into()));
+                    }
+                    accepted = accept(self.socket.as_ref()) => match accepted {
+                        Ok(stream) => self.accepted = Some(stream),
+                        Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
+                    },
+                }
         Some(())
     }
 

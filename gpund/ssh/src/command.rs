@@ -199,12 +199,15 @@ async fn report_exit(
         && let Some(signal) = status.signal()
     {
         let name = signals::name_of(signal);
+        #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
         let _ =
             connection.exit_signal_request(output.id(), name, status.core_dumped(), String::new(), String::new()).await;
         // A killed program gets an exit status too, because OpenSSH's client and others ignore the signal's name.
         code = Some(128 + signal);
     }
+    #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
     let _ = output.exit_status(code.map_or(UNKNOWN_EXIT_STATUS, i32::unsigned_abs)).await;
+    #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
     let _ = output.eof().await;
     output.close().await.map_err(io::Error::other)
 }
@@ -212,8 +215,10 @@ async fn report_exit(
 /// The role `run`: starts a session, and replaces this process by a program. `args` are the program, the name by which
 /// it is called, and its arguments. Returns only on failure.
 pub fn exec_in_new_session(mut args: impl Iterator<Item = OsString>) -> io::Error {
+    #[expect(clippy::let_underscore_must_use, reason = "the command also runs without a controlling terminal")]
     let _ = rustix::process::setsid();
     // This makes standard input the controlling terminal, and fails if it is a pipe.
+    #[expect(clippy::let_underscore_must_use, reason = "the command also runs without a controlling terminal")]
     let _ = rustix::process::ioctl_tiocsctty(io::stdin());
     let program = args.next().unwrap_or_default();
     let name = args.next().unwrap_or_default();

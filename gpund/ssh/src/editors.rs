@@ -59,6 +59,10 @@ pub fn share(home: &Path, job: String) {
         editor.link();
     }
     // If the thread cannot be started, each session downloads its own server.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "without the shared copy, the editor downloads its server again"
+    )]
     let _ = std::thread::Builder::new().spawn(move || {
         loop {
             std::thread::sleep(SCAN_INTERVAL);
@@ -97,12 +101,20 @@ impl EditorFolder {
     fn link(&self) {
         for name in SHARED_PARTS {
             let stored = self.store.join(name);
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "without the shared copy, the editor downloads its server again"
+            )]
             let _ = fs::create_dir_all(&stored).and_then(|()| symlink(&stored, self.own.join(name)));
         }
         for version in names_in(&self.stored_servers()).filter(|name| !is_staging(name)) {
             let own = self.own_servers().join(&version);
             let stored = self.stored_servers().join(&version);
             if fs::create_dir_all(&own).and_then(|()| symlink(stored, own.join("server"))).is_err() {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "without the shared copy, the editor downloads its server again"
+                )]
                 let _ = fs::remove_dir(own);
             }
         }
@@ -126,9 +138,17 @@ impl EditorFolder {
         }
         // The name is the job's, because other sessions may be copying into the store at the same time.
         let staging = self.stored_servers().join(format!("{job}{STAGING_SUFFIX}"));
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "without the shared copy, the editor downloads its server again"
+        )]
         let _ = fs::remove_dir_all(&staging);
         // The rename also fails if another session has stored this version meanwhile.
         if copy_tree(server, &staging).and_then(|()| fs::rename(&staging, stored)).is_err() {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "without the shared copy, the editor downloads its server again"
+            )]
             let _ = fs::remove_dir_all(&staging);
         }
         self.remove_old_servers();
@@ -144,11 +164,19 @@ impl EditorFolder {
             if !is_staging(&name) {
                 complete.push((modified, path));
             } else if modified.elapsed().is_ok_and(|age| age > STAGING_AGE_MAX) {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "without the shared copy, the editor downloads its server again"
+                )]
                 let _ = fs::remove_dir_all(path);
             }
         }
         complete.sort();
         for (_, path) in complete.iter().rev().skip(SERVERS_MAX) {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "without the shared copy, the editor downloads its server again"
+            )]
             let _ = fs::remove_dir_all(path);
         }
     }

@@ -37,6 +37,7 @@ pub async fn serve() -> io::Result<()> {
     )
     .await;
     // `run` only spawns the task that serves, and the process must not exit before that has ended.
+    #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
     let _ = served.await;
     Ok(())
 }

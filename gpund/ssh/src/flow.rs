@@ -94,6 +94,7 @@ impl QueueWriter {
         let cost = (bytes.len() + PIECE_OVERHEAD_BYTES).min(QUEUED_BYTES_MAX) as u32;
         let Ok(channel_room) = self.channel_room.clone().acquire_many_owned(cost).await else { return };
         let Ok(connection_room) = self.connection_room.clone().acquire_many_owned(cost).await else { return };
+        #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
         let _ = self.pieces.send(QueuedPiece { bytes, _channel_room: channel_room, _connection_room: connection_room });
     }
 }
@@ -138,18 +139,22 @@ impl FlowControl {
         let (stream_reader, mut stream_writer) = tokio::io::split(stream);
         let (input, closed) = self.read(output.id(), channel_reader);
         let to_stream = async {
+            #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
             let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(READ_BYTES, input), &mut stream_writer).await;
+            #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
             let _ = stream_writer.shutdown().await;
         };
         let to_channel = async {
             tokio::select! {
-                sent = send(stream_reader, &output, false) => {
-                    let _ = if sent.is_ok() { output.eof().await } else { output.close().await };
-                }
-                _ = closed => {}
-            }
+                            sent = send(stream_reader, &output, false) => {
+                                #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
+            let _ = if sent.is_ok() { output.eof().await } else { output.close().await };
+                            }
+                            _ = closed => {}
+                        }
         };
         tokio::join!(to_stream, to_channel);
+        #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
         let _ = output.close().await;
     }
 

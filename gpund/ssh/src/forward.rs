@@ -78,6 +78,7 @@ impl ForwardingListener {
         let port = u32::from(listener.local_addr()?.port());
         let task = tokio::spawn(async move {
             while let Ok((stream, from)) = listener.accept().await {
+                #[expect(clippy::let_underscore_must_use, reason = "the peer may have closed the connection")]
                 let _ = stream.set_nodelay(true);
                 let opened =
                     client.channel_open_forwarded_tcpip(&address, port, from.ip().to_string(), from.port().into());
@@ -117,6 +118,7 @@ impl Drop for ForwardingListener {
     fn drop(&mut self) {
         self.task.abort();
         if let Some(socket_file) = &self.socket_file {
+            #[expect(clippy::let_underscore_must_use, reason = "the socket may be gone")]
             let _ = std::fs::remove_file(socket_file);
         }
     }

@@ -61,6 +61,7 @@ impl LoginEnvironment {
         let folder = start_folder(home, Path::new(OsStr::from_bytes(&task.work_dir)));
         let shell = choose_shell(variables.get(OsStr::new("SHELL")).map(PathBuf::from));
         let runtime_dir = private_file("run");
+        #[expect(clippy::let_underscore_must_use, reason = "the login works without it")]
         let _ = fs::DirBuilder::new().mode(0o700).create(&runtime_dir);
 
         variables.insert("SHELL".into(), shell.clone().into());
@@ -116,6 +117,7 @@ fn shell_of(accounts: &str, uid: u32) -> Option<PathBuf> {
 fn raise_open_files_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum.map(|maximum| maximum.min(OPEN_FILES_LIMIT));
+    #[expect(clippy::let_underscore_must_use, reason = "the login works without it")]
     let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 

@@ -9,6 +9,8 @@
 //! | `run` | starts a session, takes the terminal if there is one, and executes a user's command |
 //! | `sftp` | the subsystem, on its standard streams |
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 mod command;
 mod connection;
 mod editors;

@@ -30,6 +30,7 @@ pub fn start() -> io::Result<()> {
     if std::os::unix::net::UnixStream::connect(join::server_socket()).is_ok() {
         return Ok(());
     }
+    #[expect(clippy::let_underscore_must_use, reason = "the socket may be gone")]
     let _ = fs::remove_file(join::server_socket());
     // The socket is bound under the lock, so that the next `start` finds it even before the server runs.
     let listener = OwnedFd::from(std::os::unix::net::UnixListener::bind(join::server_socket())?);

@@ -48,6 +48,7 @@ impl Terminal {
     pub fn resize(&self, columns: u32, rows: u32) {
         let ws_col = u16::try_from(columns).unwrap_or(u16::MAX);
         let ws_row = u16::try_from(rows).unwrap_or(u16::MAX);
+        #[expect(clippy::let_underscore_must_use, reason = "the terminal may have closed")]
         let _ = termios::tcsetwinsize(&self.master, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 });
     }
 
@@ -113,6 +114,7 @@ pub fn write_to_all(text: &str) {
         if let Ok(terminal) =
             rustix::fs::open(entry.path(), OFlags::WRONLY | OFlags::NONBLOCK | OPEN_FLAGS, Mode::empty())
         {
+            #[expect(clippy::let_underscore_must_use, reason = "the terminal may have closed")]
             let _ = rustix::io::write(terminal, text.as_bytes());
         }
     }

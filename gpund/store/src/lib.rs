@@ -9,6 +9,8 @@
 //!
 //! Nothing here starts, mounts or saves a job. This crate is internal to gpund.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 pub mod criu_images;
 pub mod data;
 mod former;

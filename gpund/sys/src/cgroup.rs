@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gpun_node::phase::Usage;
+use gpun_proto::log::Discard as _;
 use gpun_proto::mountinfo;
 
 use crate::{Sys, ensure_dir, ensure_dirs, fuse, ignore_not_found, raw};
@@ -424,7 +425,7 @@ impl Cgroups {
         while is_meant() {
             if let Some(folder) = &v2_folder {
                 // Since Linux 5.14, this one write kills all processes, even those that are forking.
-                let _ = sys.write(&folder.join("cgroup.kill"), b"1");
+                sys.write(&folder.join("cgroup.kill"), b"1").log_err();
             }
             let pids = processes_below(sys, &folders);
             if pids.is_empty() {
@@ -436,7 +437,7 @@ impl Cgroups {
             }
             // Frozen processes cannot fork while they are killed one by one.
             if let Some(freezer) = &v1_freezer {
-                let _ = sys.write(&freezer.join("freezer.state"), b"FROZEN");
+                sys.write(&freezer.join("freezer.state"), b"FROZEN").log_err();
             }
             sys.kill_all(&|| processes_below(sys, &folders));
             if let Some(freezer) = &v1_freezer {
@@ -491,7 +492,7 @@ fn move_processes(sys: &dyn Sys, from: &[PathBuf], to: &Path, is_selected: &dyn 
         }
         for pid in pids {
             // The process may have ended meanwhile.
-            let _ = sys.write(&to.join("cgroup.procs"), pid.to_string().as_bytes());
+            sys.write(&to.join("cgroup.procs"), pid.to_string().as_bytes()).log_err();
         }
     }
 }
@@ -523,7 +524,7 @@ fn collect_processes(sys: &dyn Sys, folder: &Path, pids: &mut Vec<i32>) {
 
 /// Thaws a group of v1 and its descendants. A killed process does not die while its group or an ancestor is frozen.
 fn thaw_recursively(sys: &dyn Sys, folder: &Path) {
-    let _ = sys.write(&folder.join("freezer.state"), b"THAWED");
+    sys.write(&folder.join("freezer.state"), b"THAWED").log_err();
     for child in children(sys, folder) {
         thaw_recursively(sys, &child);
     }

@@ -13,6 +13,7 @@ use std::ptr::{null, null_mut};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
 use libloading::Library;
 
 #[doc(hidden)]
@@ -115,7 +116,7 @@ impl CallTrace {
     /// Opens the file anew each time, so that a checkpoint finds no descriptor of it.
     fn append(&self, text: &str) {
         if let Ok(mut file) = File::options().create(true).append(true).open(&self.file) {
-            let _ = file.write_all(text.as_bytes());
+            file.write_all(text.as_bytes()).log_err();
         }
     }
 

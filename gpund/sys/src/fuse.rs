@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::mountinfo;
 
 use super::Sys;
@@ -26,7 +27,7 @@ pub fn abort_own_mounts(sys: &dyn Sys, pids: &[i32]) {
             let file = Path::new(CONNECTIONS).join(number.to_string()).join("abort");
             if fs::metadata(&file).is_ok_and(|metadata| metadata.uid() == uid) {
                 // The connection may have ended meanwhile.
-                let _ = sys.write(&file, b"1");
+                sys.write(&file, b"1").log_err();
             }
         }
     }

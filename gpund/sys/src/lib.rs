@@ -5,6 +5,8 @@
 //!
 //! This crate is internal to gpund, which re-exports it as `sys`.
 
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 pub mod budget;
 pub mod cgroup;
 pub mod clock;

@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
 use gpun_init::Order;
+use gpun_proto::log::Discard as _;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
@@ -329,7 +330,7 @@ impl Sys for Linux {
             let still_listed: BTreeSet<i32> = list().into_iter().collect();
             for (pid, process) in &opened {
                 if still_listed.contains(pid) {
-                    let _ = process.signal(libc::SIGKILL);
+                    process.signal(libc::SIGKILL).log_err();
                 }
             }
         }

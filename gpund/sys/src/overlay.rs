@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
 use nix::mount::{MntFlags, MsFlags, umount2};
 
 use super::Overlay;
@@ -206,7 +207,7 @@ fn mount_on_changed_layers(overlay: &Overlay, folder: &Path, owners: &OwnerMap) 
 
 fn detach(mount_point: &Path) {
     // Nothing is mounted there if an earlier step has failed.
-    let _ = umount2(mount_point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+    umount2(mount_point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).log_err();
 }
 
 /// Mounts an overlay whose lower layers are in `folder` under the names 0, 1, 2 and so on. With such names, even

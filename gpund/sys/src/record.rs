@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gpun_init::Order;
+use gpun_proto::log::Discard as _;
 
 use super::budget::Budget;
 use super::device::Device;
@@ -316,7 +317,7 @@ impl Sys for RecordingSys {
 
     fn kill_all(&self, list: &dyn Fn() -> Vec<i32>) {
         for pid in list() {
-            let _ = self.kill(pid, libc::SIGKILL);
+            self.kill(pid, libc::SIGKILL).log_err();
         }
     }
 

@@ -13,6 +13,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 /// The first id of slot 0. All slots are above the ids of systemd's containers and of sssd's mapping, and below 2^31.
@@ -91,7 +92,7 @@ pub fn release(is_gone: impl Fn(&Path) -> bool) {
     for entry in entries.flatten() {
         let is_slot = entry.file_name().as_encoded_bytes().starts_with(LINK_PREFIX.as_bytes());
         if is_slot && fs::read_link(entry.path()).is_ok_and(|job_dir| is_gone(&job_dir)) {
-            let _ = fs::remove_file(entry.path());
+            fs::remove_file(entry.path()).log_err();
         }
     }
 }
@@ -115,7 +116,7 @@ impl Slot {
             }
             let link = link_path(first);
             if is_stale(&link) {
-                let _ = fs::remove_file(&link);
+                fs::remove_file(&link).log_err();
             }
             match symlink(job_dir, link) {
                 Ok(()) => return Ok(Self { first, uid, gid }),

@@ -10,6 +10,7 @@ use tonic::{
 
 use super::CallError;
 use crate::MESSAGE_MAX_BYTES;
+use crate::log::Discard as _;
 
 /// Length of the prefix of a gRPC message: a flag for compression, and the message's length.
 const PREFIX_BYTES: usize = 5;
@@ -41,7 +42,7 @@ impl Call {
         let mut sender = sender.ready().await.map_err(CallError::of_http2)?;
         let (answer, mut stream) = sender.send_request(request, false).map_err(CallError::of_http2)?;
         // If the stream is closed already, the answer says why.
-        let _ = stream.send_data(body, true);
+        stream.send_data(body, true).log_err();
         let (head, stream) = answer.await.map_err(CallError::of_http2)?.into_parts();
         Ok(Self { headers: head.headers, stream, unread: BytesMut::new() })
     }

@@ -27,6 +27,7 @@ use tokio::{
 use tokio_util::io::InspectReader;
 
 use super::{CallError, GREETING_WAIT, error::parse_rejection};
+use crate::log::Discard as _;
 
 /// How much of an answer the controller may send before the caller has taken it, in bytes.
 const WINDOW_BYTES: u32 = 4 << 20;
@@ -121,7 +122,7 @@ fn record_first_bytes(first_bytes: &Mutex<Vec<u8>>, received: &[u8]) {
 fn explain_failure(error: CallError, socket: &UnixStream, first_bytes: &Mutex<Vec<u8>>) -> CallError {
     let mut sent = first_bytes.lock().clone();
     if sent.is_empty() {
-        let _ = socket.take(FIRST_BYTES_MAX as u64).read_to_end(&mut sent);
+        socket.take(FIRST_BYTES_MAX as u64).read_to_end(&mut sent).log_err();
     }
     parse_rejection(&sent).unwrap_or(error)
 }
@@ -142,7 +143,7 @@ async fn unanswered_ping(socket: &UnixStream, pings: Option<&mut PingPong>) {
     loop {
         sleep(GREETING_WAIT).await;
         // This fails while the ping of an earlier wait is outstanding, but the answer to that one serves as well.
-        let _ = pings.send_ping(Ping::opaque());
+        pings.send_ping(Ping::opaque()).log_err();
         let pong = poll_fn(|context| pings.poll_pong(context).map(drop));
         if let Either::Right(_) = select(pin!(pong), pin!(silence(socket, Some(PING_TIMEOUT)))).await {
             return;

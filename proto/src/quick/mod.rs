@@ -411,6 +411,10 @@ impl BlockingClient {
         hand_over, "Members/HandOver", HandOverRequest, HandOverReply
     );
     unary!(
+        /// Returns what one daemon has logged about a job.
+        show_job_log, "Members/ShowJobLog", ShowJobLogRequest, JobLog
+    );
+    unary!(
         /// Replaces the cluster's key.
         rekey, "Members/Rekey", RekeyRequest, RekeyReply
     );

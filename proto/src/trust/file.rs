@@ -11,6 +11,7 @@ pub fn write<const N: usize>(path: &Path, about: &str, values: [(&str, &[u8]); N
 pub fn text<'a>(about: &str, values: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
     let mut text = format!("# {about}\n");
     for (name, value) in values {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(text, "{name} {}", hex(value));
     }
     text

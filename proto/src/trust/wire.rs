@@ -23,6 +23,7 @@ use webpki::EndEntityCert;
 use super::authority::{CONTROLLER_DNS_NAME, parse_uri};
 use super::{MachineIdentity, PublicKey, Role};
 use crate::background::{SMALL_BUFFER_BYTES, TrafficClass};
+use crate::log::Discard as _;
 use crate::step::enable_keepalive;
 
 /// How long connecting and the TLS handshake may take.
@@ -338,7 +339,7 @@ pub(crate) fn dial_blocking(
     thread::Builder::new().name("carry".to_owned()).spawn(move || {
         runtime.block_on(async move {
             if let Ok(mut near) = UnixStream::from_std(near) {
-                let _ = copy_bidirectional(&mut far, &mut near).await;
+                copy_bidirectional(&mut far, &mut near).await.log_err();
             }
         });
     })?;

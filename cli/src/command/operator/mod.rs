@@ -6,6 +6,7 @@ pub mod down;
 pub mod import;
 pub(super) mod install_links;
 pub(super) mod invite;
+pub(super) mod logs;
 pub mod machines;
 pub(super) mod report;
 pub(super) mod sim;

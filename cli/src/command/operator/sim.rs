@@ -222,6 +222,7 @@ impl ProgressLine {
 /// Writes to standard error if that is a terminal.
 fn write_to_terminal(text: &str) {
     if std::io::stderr().is_terminal() {
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = std::io::stderr().write_all(text.as_bytes());
     }
 }

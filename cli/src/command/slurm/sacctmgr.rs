@@ -318,6 +318,7 @@ fn confirm(question: &str) -> bool {
         has_input && stdin.lock().read(&mut first).is_ok_and(|read| read == 1) && matches!(first[0], b'y' | b'Y');
     // On a terminal, the user's Enter has already ended the line.
     if !stdin.is_terminal() {
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = stdout.write_all(b"\n");
     }
     is_yes

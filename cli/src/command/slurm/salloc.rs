@@ -141,6 +141,7 @@ impl AllocationRequest {
         }
         allocation.say(&format!("Granted job allocation {job}"));
         if options.bell.unwrap_or(started.elapsed() > BELL_DELAY) && io::stdout().is_terminal() {
+            #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = io::stdout().write_all(b"\x07").and_then(|()| io::stdout().flush());
         }
         match allocation.wait(Some(&signals), None, Allocation::is_ready) {
@@ -244,6 +245,10 @@ impl AllocationRequest {
             if !is_revoked {
                 fds.push(PollFd::new(allocation.as_fd(), PollFlags::POLLIN));
             }
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the caller looks at each source again, also after a signal"
+            )]
             let _ = poll(&mut fds, PollTimeout::NONE);
             while let Ok(Some(info)) = signals.read_signal() {
                 match Signal::try_from(info.ssi_signo as i32) {

@@ -117,12 +117,14 @@ fn edit(uid: u32) -> anyhow::Result<u8> {
             continue;
         }
         if fs::read(&path).is_ok_and(|text| text == original) {
+            #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
             let _ = fs::remove_file(&path);
         } else {
             complain(&format!("scrontab: your edit is kept in {}: pass that file to scrontab", path.display()));
         }
         return Ok(1);
     }
+    #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
     let _ = fs::remove_file(&path);
     Ok(0)
 }
@@ -147,6 +149,7 @@ fn wants_retry() -> bool {
     if !io::stdin().is_terminal() {
         return false;
     }
+    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = io::stderr().write_all(b"Do you want to retry the edit? (y/n) ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).is_ok() && answer.trim_start().starts_with(['y', 'Y'])

@@ -191,6 +191,7 @@ fn read_start(path: &Path) -> String {
     if path.is_file()
         && let Ok(file) = File::open(path)
     {
+        #[expect(clippy::let_underscore_must_use, reason = "an unreadable file only costs a hint")]
         let _ = file.take(TEXT_MAX_BYTES).read_to_end(&mut bytes);
     }
     String::from_utf8_lossy(&bytes).into_owned()

@@ -80,6 +80,7 @@ impl X11Forwarding {
         let Some(node) = self.nodes.get_mut(&index) else { return };
         while let Some(message) = node.tunnel.next_message() {
             // A node that has gone is noticed when its link is read.
+            #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
             let _ = link.send(ToNode::X11(message));
         }
     }
@@ -94,6 +95,7 @@ impl X11Forwarding {
         let Some(node) = self.nodes.get_mut(&index) else { return };
         let number = received.connection;
         let Err(why) = node.receive(received, &self.display, &self.step_cookie) else { return };
+        #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
         let _ = link.send(ToNode::X11(message(number, Event::Closed(true))));
         if !std::mem::replace(&mut self.has_reported_refusal, true) {
             complain(&format!("srun: error: {}: an X11 connection was refused: {why}", link.node));

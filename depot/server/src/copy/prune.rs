@@ -11,6 +11,7 @@ use std::{
 };
 
 use gpun_core::{Digest, State};
+use gpun_proto::log::Discard as _;
 
 use super::{layout::CopiedObject, pass::UserMemory, remote::in_parallel, session::CopySession};
 use crate::{
@@ -62,9 +63,10 @@ fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> HashSet<Digest> {
         let path = depot.store.file(uid, name);
         if depot.store.has_or_recalls(&path) {
             // A submission may name a file that is not a list.
-            let _ = visit_list(&path, |content| {
+            visit_list(&path, |content| {
                 sent.insert(content);
-            });
+            })
+            .log_err();
         }
     }
     sent

@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::StreamExt;
 use gpun_depot::bucket::{self, S3_SCHEME};
+use gpun_proto::log::Discard as _;
 use object_store::{
     MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, local::LocalFileSystem, path::Path as ObjectPath,
 };
@@ -140,7 +141,7 @@ impl Remote {
         let sent = self.upload_parts(&mut *upload, file, size, part_bytes);
         if sent.is_err() {
             // A service keeps the parts of an upload that is neither completed nor aborted.
-            let _ = self.wait(upload.abort());
+            self.wait(upload.abort()).log_err();
         }
         sent
     }
@@ -230,7 +231,7 @@ pub fn in_parallel<T>(
         for _ in 1..threads {
             let builder = thread::Builder::new().name("depot-copy".to_owned());
             // Without further threads, this one does all the work.
-            let _ = builder.spawn_scoped(scope, || work_off(&items, &act, &outcome));
+            builder.spawn_scoped(scope, || work_off(&items, &act, &outcome)).log_err();
         }
         work_off(&items, &act, &outcome);
     });

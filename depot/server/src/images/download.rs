@@ -16,6 +16,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::name::Name;
+use gpun_proto::log::Discard as _;
 use parking_lot::Mutex;
 
 use super::{ImageStore, bytes_to_come, partial::PartialBlob, total_size};
@@ -162,7 +163,7 @@ impl ImageStore {
             for _ in 1..threads {
                 // If a thread cannot be started, the others do its share.
                 let builder = thread::Builder::new().name("download".to_owned());
-                let _ = builder.spawn_scoped(scope, || self.work_off(&queue, repository, source));
+                builder.spawn_scoped(scope, || self.work_off(&queue, repository, source)).log_err();
             }
             self.work_off(&queue, repository, source);
         });

@@ -96,6 +96,7 @@ impl ImageStore {
     ) -> Result<ChosenImage, ImageError> {
         let routes = self.routes(name, login)?;
         let resolved = routes.first_success(|route| Ok((self.resolve(route, name, architectures)?, route.access)));
+        let resolved = resolved.inspect_err(|error| tracing::warn!(%name, %error, "cannot resolve an image's name"));
         let ((digest, record), access) = match resolved {
             Ok(resolved) => resolved,
             Err(error) if error.is_outage() => return self.use_last_known(uid, name, error),

@@ -13,6 +13,7 @@ use std::{
 use gpun_core::Digest;
 use gpun_depot::name::Name;
 use gpun_proto::file::{self, ignore_not_found};
+use gpun_proto::log::Discard as _;
 
 use crate::store::{entries, in_folder};
 
@@ -78,7 +79,7 @@ impl TagStore {
                 }
             }
             // This fails unless the folder is empty.
-            let _ = fs::remove_dir(repository);
+            fs::remove_dir(repository).log_err();
         }
         Ok(())
     }

@@ -16,6 +16,7 @@ use gpun_core::Digest;
 use gpun_depot::{client::name, error::DepotError, list};
 use gpun_proto::{
     file::{self, ignore_not_found},
+    log::Discard as _,
     pb::{DepotSnapshot, FileEntry, FileList, file_entry::Kind},
 };
 use prost::Message;
@@ -77,7 +78,7 @@ impl ListReader<'_> {
         let path =
             if list_name == self.files.record.base { self.files.locate(name) } else { self.files.own_path(name) };
         // A list that the copy cannot give now counts as lost, and is asked for again later.
-        let _ = self.files.store.recall_lost(&path);
+        self.files.store.recall_lost(&path).log_err();
         let list = match read_list(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(DepotError::Missing("the depot has lost a list of the job's files".to_owned()));
@@ -265,7 +266,7 @@ impl JobFiles {
         if !of_user.exists() && self.store.has_or_recalls(&own) {
             return own;
         }
-        let _ = self.store.recall_lost(&of_user);
+        self.store.recall_lost(&of_user).log_err();
         of_user
     }
 

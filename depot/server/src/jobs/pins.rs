@@ -20,6 +20,7 @@ use gpun_depot::{
     error::DepotError,
 };
 use gpun_proto::file::ignore_not_found;
+use gpun_proto::log::Discard as _;
 
 use super::{JobContext, JobFiles, contents::Garbage};
 
@@ -43,7 +44,7 @@ impl JobFiles {
             return Ok(Vec::new());
         }
         let pin_path = self.objects_folder(PINS).join(name.to_string());
-        let _ = self.store.recall_lost(&pin_path);
+        self.store.recall_lost(&pin_path).log_err();
         let stored = read_pin(&pin_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(pin) = stored.filter(|pin| pin.name() == name) else {
@@ -56,7 +57,7 @@ impl JobFiles {
             let path = self.pinned_path(content, &sent);
             // One lacking content makes the pin useless, so the depot's copy is not asked for any after it.
             if lacking.is_empty() {
-                let _ = self.store.recall_lost(&path);
+                self.store.recall_lost(&path).log_err();
             }
             if !fs::metadata(path).is_ok_and(|metadata| metadata.len() == size) {
                 lacking.push(content);

@@ -13,6 +13,7 @@ use gpun_depot::{
     error::DepotError,
     list::{self, BLOCK_BYTES},
 };
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{DepotAnswer, DepotContent, DepotContents, DepotFolder, DepotLacking, DepotNeeds};
 
 use super::{Reply, Session};
@@ -196,12 +197,13 @@ fn contents_of_data(store: &BlobStore, job: &Job) -> HashSet<Digest> {
     for folder in job.spec.distinct_data_folders() {
         let path = store.file(job.owner.uid, folder.list);
         // The contents of a list that the copy lacks too count as missing, and the sync agent is asked for them.
-        let _ = store.recall_lost(&path);
-        let _ = visit_list(&path, |name| {
+        store.recall_lost(&path).log_err();
+        visit_list(&path, |name| {
             if contents.len() < most {
                 contents.insert(name);
             }
-        });
+        })
+        .log_err();
     }
     contents
 }

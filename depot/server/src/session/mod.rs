@@ -35,6 +35,7 @@ use gpun_depot::{
     list,
 };
 use gpun_proto::{
+    log::Discard as _,
     pb::{DepotAnswer, DepotAsk, DepotJob, DepotPosition, depot_ask::Ask, depot_object::Act as ObjectAct},
     step::frame,
 };
@@ -71,6 +72,16 @@ enum SessionScope {
     Running(DepotJob),
     /// A snapshot that the caller's machine has been admitted to send.
     Deposit(JobKey, DepositTicket),
+}
+
+impl SessionScope {
+    fn job(self) -> Option<u32> {
+        match self {
+            Self::User => None,
+            Self::OwnJob(key) | Self::Deposit(key, _) => Some(key.id.0),
+            Self::Running(job) => Some(job.job_id),
+        }
+    }
 }
 
 /// An answer, and the message that follows it.
@@ -217,6 +228,7 @@ fn store_upload(
 
 impl<'a> Session<'a> {
     fn serve_request(&mut self, ask: Ask) -> io::Result<()> {
+        let _transfer = tracing::info_span!("transfer", job = self.scope.job(), uid = self.caller.uid()).entered();
         // The bytes that follow a request must be read even if the request is denied.
         match (self.permit(&ask), ask) {
             (permit, Ask::Put(file)) => self.put(file.size, permit.map(|()| Upload::File)),
@@ -290,6 +302,13 @@ impl<'a> Session<'a> {
     }
 
     fn reply(&mut self, reply: Result<Reply, DepotError>) -> io::Result<()> {
+        match &reply {
+            Err(error @ (DepotError::Io(_) | DepotError::NoRoom(_))) => {
+                tracing::warn!(why = error.to_string(), "cannot serve a request")
+            }
+            Err(error) => tracing::debug!(why = error.to_string(), "refused a request"),
+            Ok(_) => {}
+        }
         let reply = reply.unwrap_or_else(|error| error.to_answer().into());
         self.writer.write_all(&frame(&reply.answer))?;
         self.writer.write_all(&reply.body)
@@ -299,10 +318,13 @@ impl<'a> Session<'a> {
     /// gave.
     fn set_scope(&mut self, scope: SessionScope) {
         if let SessionScope::Deposit(key, _) = std::mem::replace(&mut self.scope, scope) {
-            let _ = self.depot.jobs.with(key, |files| {
-                files.close_upload();
-                Ok(())
-            });
+            self.depot
+                .jobs
+                .with(key, |files| {
+                    files.close_upload();
+                    Ok(())
+                })
+                .warn_err("cannot close a job's upload");
         }
         self.sent_contents = None;
         self.data_contents = None;
@@ -435,7 +457,7 @@ impl<'a> Session<'a> {
         let path = self.locate(name)?;
         // `sbatch` sends again what the depot lacks, so it need not wait for the copy.
         if !matches!(self.scope, SessionScope::User) {
-            let _ = self.depot.store.recall_lost(&path);
+            self.depot.store.recall_lost(&path).log_err();
         }
         File::open(path).map_err(|_| self.explain_missing(name))
     }

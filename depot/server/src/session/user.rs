@@ -17,6 +17,7 @@ use gpun_depot::{
 };
 use gpun_proto::{
     encode, file,
+    log::Discard as _,
     pb::{
         DepotAnswer, DepotDone, DepotEnter, DepotJobStatus, DepotJobStatuses, DepotMerged, DepotPin, DepotPull,
         DepotPullState, DepotSize, DepotTask, DepotTerms, FileList,
@@ -132,10 +133,13 @@ impl Session<'_> {
     /// Lets other sync agents and pulls take the tasks of the jobs that this connection has claimed.
     pub(super) fn release_claims(&mut self) {
         for key in std::mem::take(&mut self.claimed) {
-            let _ = self.depot.jobs.with(key, |files| {
-                files.release_claim();
-                Ok(())
-            });
+            self.depot
+                .jobs
+                .with(key, |files| {
+                    files.release_claim();
+                    Ok(())
+                })
+                .warn_err("cannot release a job for its next delivery");
             self.depot.jobs.notify(key.uid);
         }
     }

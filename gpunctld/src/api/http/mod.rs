@@ -25,6 +25,7 @@ use gpun_core::authz::Caller;
 use gpun_proto::admission::{
     AnonymousConnections, Connection, ConnectionHandle, ConnectionLimiter, ConnectionLimits, ConnectionPermit,
 };
+use gpun_proto::log::Discard as _;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::tz::TimeZone;
@@ -136,7 +137,7 @@ async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConn
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(HEAD_MAX_BYTES);
     // hyper tells a client that breaks the protocol so. That is not worth a log line.
-    let _ = server.serve_connection(TokioIo::new(&mut stream), answer).await;
+    server.serve_connection(TokioIo::new(&mut stream), answer).await.log_err();
     close(stream).await;
 }
 
@@ -144,7 +145,7 @@ async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConn
 /// client could lose the response.
 pub async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain = async { stream.shutdown().await.and(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await) };
-    let _ = timeout(REQUEST_TIMEOUT, drain).await;
+    timeout(REQUEST_TIMEOUT, drain).await.log_err();
 }
 
 /// The reason why a request's body is refused, with the status to answer with.
@@ -172,6 +173,7 @@ impl HttpState {
     /// Counts an authenticated request, and its connection if that is new, towards the caller's limits.
     async fn admit(&self, client: &ClientConnection, caller: &Caller) -> Result<Slot, Error> {
         if client.peer.is_none() && client.pass.get().is_none() {
+            #[expect(clippy::let_underscore_must_use, reason = "the first value stays")]
             let _ = client.pass.set(self.users.enter(caller.uid()).map_err(|why| Error::Full(why.to_string()))?);
             client.connection.trust();
         }

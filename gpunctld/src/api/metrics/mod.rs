@@ -15,6 +15,7 @@ use gpun_core::{
     settings::PrivateData,
     stats::StatsView,
 };
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::DepotCopyState;
 use gpun_raft_store::{Status, Store};
 use hyper::{Request, Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
@@ -67,7 +68,7 @@ pub async fn serve(
             let connection =
                 http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), answer);
             // The timeout keeps a client that does not read from holding its permit.
-            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+            timeout(CONNECTION_TIMEOUT, connection).await.log_err();
             drop(permit);
         });
     }

@@ -16,11 +16,13 @@ impl MetricsPage {
 
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_header(name, "gauge", help);
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(self.0, "{name} {value}");
     }
 
     pub(super) fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_header(name, "counter", help);
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(self.0, "{name} {value}");
     }
 
@@ -46,11 +48,13 @@ impl MetricsPage {
         for (labels, value) in lines {
             let labels: Vec<String> =
                 labels.iter().map(|(label, text)| format!("{label}=\"{}\"", escape(text))).collect();
+            #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
             let _ = writeln!(self.0, "{name}{{{}}} {value}", labels.join(","));
         }
     }
 
     fn write_header(&mut self, name: &str, kind: &str, help: &str) {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 }

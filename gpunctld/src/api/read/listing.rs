@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use gpun_core::{history::AttemptRecord, view::JobView};
-use gpun_proto::{admission::ConnectionHandle, decode, pb};
+use gpun_proto::{admission::ConnectionHandle, decode, log::Discard as _, pb};
 use minicbor::Decode;
 use parking_lot::Mutex;
 use tokio::{
@@ -206,7 +206,7 @@ async fn send_chunks<T: Send + 'static>(
                 made
             }
             Err(error) => {
-                let _ = chunks.send(Err(Error::internal(error))).await;
+                chunks.send(Err(Error::internal(error))).await.ignore_closed();
                 return;
             }
         };

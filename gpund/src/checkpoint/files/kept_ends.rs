@@ -12,6 +12,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Component, Path};
 use std::time::SystemTime;
 
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::view::ContainerView;
@@ -68,10 +69,10 @@ impl<'a> KeptEnds<'a> {
             return Ok(());
         }
         let partial = format!("{}.part", self.name);
-        let _ = self.view.remove(self.folder, &partial);
+        self.view.remove(self.folder, &partial).log_err();
         let target = self.view.create(self.folder, &partial)?;
         if let Err(error) = self.write_ends(cuts, target) {
-            let _ = self.view.remove(self.folder, &partial);
+            self.view.remove(self.folder, &partial).log_err();
             return Err(error);
         }
         self.view.rename(self.folder, &partial, &self.name)
@@ -166,7 +167,7 @@ impl<'a> KeptEnds<'a> {
         if present <= header.length
             && let Some(modified) = header.modified
         {
-            let _ = self.view.as_user(|| file.set_modified(modified));
+            self.view.as_user(|| file.set_modified(modified)).log_err();
         }
         file.sync_all()?;
         Ok(true)

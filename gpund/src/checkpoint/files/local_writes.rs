@@ -258,6 +258,7 @@ impl KnownPath {
 
     fn find(&self, view: &ContainerView) -> Finding {
         // Only a path that leads into a folder makes an automounter mount it.
+        #[expect(clippy::let_underscore_must_use, reason = "the access itself triggers the mount")]
         let _ = view.pin_shared(&self.path.as_path().join("entry"));
         match view.identity(self.path.as_path()) {
             Err(_) => Finding::Missing,

@@ -8,6 +8,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::PRIVATE_FOLDERS;
@@ -150,7 +151,7 @@ impl ContainerView {
         let folder = proc_link(&pinned);
         self.as_user(|| {
             fs::rename(folder.join(from), folder.join(to))?;
-            let _ = File::open(&folder).and_then(|opened| opened.sync_all());
+            File::open(&folder).and_then(|opened| opened.sync_all()).log_err();
             Ok(())
         })
     }

@@ -17,6 +17,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::mountinfo;
 use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
@@ -164,7 +165,7 @@ impl WriteWatch {
             // The folder of a job that has ended is being removed.
             if !has_ended(init_pid) {
                 // Without the note, a dump is still in doubt, because it gets no answer.
-                let _ = note_doubt(&self.dir, why);
+                note_doubt(&self.dir, why).warn_err("cannot note that the list of the job's writes is incomplete");
             }
         })?;
         Ok(())

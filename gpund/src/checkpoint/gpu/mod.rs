@@ -34,6 +34,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_node::phase::Chip;
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::{DumpPurpose, saving::handover};
@@ -373,7 +374,7 @@ pub(crate) fn shortage_file(dir: &JobDir) -> PathBuf {
 
 fn note_shortage(dir: &JobDir, error: &io::Error) {
     if crate::gpu::program::is_lack_of_memory(error) {
-        let _ = std::fs::File::create(shortage_file(dir));
+        std::fs::File::create(shortage_file(dir)).log_err();
     }
 }
 

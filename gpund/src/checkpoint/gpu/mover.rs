@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
+
 use super::obstacle::{self, GpuHolder, GpuWorkload, ManagedMemory, is_stopped};
 use super::ptrace_stop::{detach_from_gpus, stop_and_thaw};
 use super::{
@@ -101,7 +103,7 @@ impl<'a> Mover<'a> {
         }
         let result = work(&mover);
         if result.is_err() && is_off(dir) {
-            let _ = mover.freeze();
+            mover.freeze().warn_err("cannot freeze the job again");
         }
         result
     }
@@ -120,7 +122,7 @@ impl<'a> Mover<'a> {
 
     /// Appends to the log. A full disk must not keep the job off its GPUs, so errors are ignored.
     fn write_log(&self, text: &str) {
-        let _ = (&self.log).write_all(text.as_bytes());
+        (&self.log).write_all(text.as_bytes()).log_err();
     }
 
     /// Calls the driver, and logs the call's name, duration and result. The name comes first, in case the call hangs.
@@ -429,7 +431,7 @@ impl<'a> Mover<'a> {
 
     fn copy_to_gpus(&self, pid: i32, pairs: &[(&str, &str)]) -> io::Result<()> {
         // Without this file the program is merely not parked before it is killed.
-        let _ = fs::write(self.dir.path().join(RESTORED_FILE), "");
+        fs::write(self.dir.path().join(RESTORED_FILE), "").log_err();
         match self.call("Restore", |cuda| cuda.restore(pid, pairs)) {
             Err(error) if CudaError::code_of(&error) == Some(cuda::OUT_OF_MEMORY) => {
                 Err(Shortage(format!("its GPU has too little free memory: {error}")).into())

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use gpun_proto::log::Discard as _;
+
 use super::obstacle::dies_of;
 use super::{MoveRecord, record_file};
 use crate::launch::folder::{JobDir, read_json};
@@ -44,7 +46,7 @@ pub(in crate::checkpoint) fn release_if_claimed(dir: &JobDir) {
         && read_json::<MoveRecord>(&record_file(dir)).is_ok_and(|record| record.is_vacated && !record.uses_last_signal)
     {
         // This fails if the claim has just been withdrawn.
-        let _ = fs::rename(claim_file(dir), release_file(dir));
+        fs::rename(claim_file(dir), release_file(dir)).log_err();
     }
 }
 

@@ -16,6 +16,7 @@ use std::process::{Command, Stdio};
 use std::thread::{self, JoinHandle};
 
 use gpun_proto::background::TrafficClass;
+use gpun_proto::log::Discard as _;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 
@@ -79,7 +80,7 @@ pub(crate) fn receive_during(
 ) -> io::Result<()> {
     let note_failure = |error: &io::Error| {
         // Without the mark, the next try uses a page server again.
-        let _ = fs::write(dir.path().join(FAILURE_MARK), format!("{error}\n"));
+        fs::write(dir.path().join(FAILURE_MARK), format!("{error}\n")).log_err();
     };
     let server = PageServer::start(dir, spec, purpose, memory_bytes).inspect_err(note_failure)?;
     let dumped = run_criu();
@@ -114,7 +115,7 @@ impl PageServer {
         raw::keep_freed_memory();
         let (socket, criu_socket) = UnixStream::pair()?;
         // A small buffer only costs time.
-        let _ = setsockopt(&criu_socket, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
+        setsockopt(&criu_socket, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES).log_err();
         let inherited = raw::inheritable_copy(&criu_socket, SOCKET_NUMBER_MIN)?;
         criu::add_options(dir, &format!("page-server\nps-socket {}\n", inherited.as_raw_fd()))?;
 
@@ -155,8 +156,8 @@ fn serve(mut socket: &UnixStream, intake: ChunkIntake, images: &Path, job: &Froz
     let received = receive(socket, intake, images, job);
     if received.is_err() {
         // CRIU then fails at its next question, and cleans up. A closed socket could kill it by SIGPIPE.
-        let _ = socket.shutdown(Shutdown::Write);
-        let _ = io::copy(&mut socket, &mut io::sink());
+        socket.shutdown(Shutdown::Write).log_err();
+        io::copy(&mut socket, &mut io::sink()).log_err();
     }
     received
 }
@@ -220,7 +221,7 @@ impl SharedStream<'_> {
         self.names.push(String::new());
         if self.names.len().is_multiple_of(CHUNKS_PER_PROGRESS) {
             // The figure is only shown to the machine's owner.
-            let _ = intake.note_progress();
+            intake.note_progress().log_err();
         }
         Ok(Some((self.names.len() - 1, chunk)))
     }

@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
 use nix::mount::{MsFlags, mount};
 
 use crate::checkpoint::vault::pages_files;
@@ -46,9 +47,9 @@ pub(crate) fn hold(dir: &JobDir, spec: &LaunchSpec) {
         return;
     }
     let mount_point = dir.checkpoint().join("memory");
-    let _ = fs::create_dir(&mount_point);
+    fs::create_dir(&mount_point).log_err();
     for path in chosen {
-        let _ = cover_with_memory(&path, &mount_point);
+        cover_with_memory(&path, &mount_point).log_err();
     }
 }
 
@@ -63,7 +64,7 @@ pub(crate) fn release(sys: &dyn Sys, dir: &JobDir) {
             // A helper with a mount namespace of its own may have a copy of the mount.
             let opened = File::options().write(true).open(&path);
             if sys.unmount(&path).is_ok() {
-                let _ = opened.and_then(|file| file.set_len(0));
+                opened.and_then(|file| file.set_len(0)).log_err();
             }
         }
     }

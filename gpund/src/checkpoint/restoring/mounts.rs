@@ -149,6 +149,7 @@ fn trigger_automounter(bind: &Mount, files: &Image, view: &ContainerView) {
     for held in files.parts(file::PLAIN) {
         if let Ok(below) = Path::new(OsStr::from_bytes(held.bytes(plain::NAME))).strip_prefix(&bind.destination) {
             // CRIU reports a file that is missing.
+            #[expect(clippy::let_underscore_must_use, reason = "the access itself triggers the mount")]
             let _ = view.as_user(|| fs::metadata(bind.source.join(below).join(".")));
         }
     }

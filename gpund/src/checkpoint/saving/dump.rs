@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use gpun_core::savable::WHY_OWN_NAMESPACES;
 use gpun_disk::{Claim, Need};
 use gpun_init::Order;
+use gpun_proto::log::Discard as _;
 use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
 
@@ -70,7 +71,7 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<PausedSte
     };
     let paused_steps = dump_and_claim().inspect_err(|_| discard_failed_dump(dir))?;
     // The mark matters only if the eviction is withdrawn while the job is off its GPUs.
-    let _ = handover::mark_whole(dir);
+    handover::mark_whole(dir).warn_err("cannot mark the dump as complete");
     Ok(paused_steps)
 }
 
@@ -92,10 +93,10 @@ pub(crate) fn has_own_files(dir: &JobDir) -> bool {
 
 /// Frees the disk space of a dump that has failed. CRIU's log stays.
 pub(crate) fn discard_failed_dump(dir: &JobDir) {
-    let _ = fallback::unmark(&copy_folder(dir));
+    fallback::unmark(&copy_folder(dir)).log_err();
     for folder in [dir.images(), copy_folder(dir)] {
         // The next dump removes whatever is left.
-        let _ = sys::tree::remove(&folder);
+        sys::tree::remove(&folder).warn_err("cannot remove a failed dump");
     }
 }
 
@@ -374,7 +375,7 @@ impl Dumper<'_> {
         let mut child = command.process_group(0).spawn()?;
         let Some(status) = self.wait_for_criu(&mut child)? else {
             // The whole group is killed, because CRIU would outlive the runtime for a while.
-            let _ = killpg(Pid::from_raw(child.id() as i32), SIGKILL);
+            killpg(Pid::from_raw(child.id() as i32), SIGKILL).log_err();
             child.wait()?;
             return Err(io::Error::other("its memory was not written in time"));
         };
@@ -431,7 +432,7 @@ pub(crate) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
     let members = freeze_outside_vfork(cgroups, group)?;
     for (pid, process) in &stopped {
         if members.contains(pid) && process.signal(libc::SIGCONT).is_ok() {
-            let _ = process.signal(libc::SIGSTOP);
+            process.signal(libc::SIGSTOP).log_err();
         }
     }
     Ok(())

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use gpun_node::phase::Leaving;
+use gpun_proto::log::Discard as _;
 
 use super::dump::copy_folder;
 use crate::launch::folder::{FALLBACK, JobDir, read_json, write_json};
@@ -26,7 +27,7 @@ pub(crate) fn folder(dir: &JobDir) -> PathBuf {
 
 /// Notes that `base` holds a whole periodic dump. Without the mark it is still stored, unless a drain comes.
 pub(crate) fn mark(base: &Path, at_ms: u64) {
-    let _ = write_json(&base.join(MARK_FILE), &at_ms, false);
+    write_json(&base.join(MARK_FILE), &at_ms, false).warn_err("cannot keep the periodic dump as a fallback");
 }
 
 pub(crate) fn unmark(base: &Path) -> io::Result<()> {
@@ -42,7 +43,7 @@ pub(crate) fn taken_ms(base: &Path) -> Option<u64> {
 pub(crate) fn set_aside(dir: &JobDir) {
     let copy = copy_folder(dir);
     if taken_ms(&copy).is_some() {
-        let _ = fs::rename(copy, folder(dir));
+        fs::rename(copy, folder(dir)).warn_err("cannot keep the periodic dump as a fallback");
     }
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn may_be_reported(dir: &JobDir) -> bool {
 /// Frees the disk space of the dump that is set aside. What cannot be removed goes with the job's folder.
 pub(crate) fn discard(dir: &JobDir) {
     let folder = folder(dir);
-    let _ = unmark(&folder).and_then(|()| tree::remove(&folder));
+    unmark(&folder).and_then(|()| tree::remove(&folder)).log_err();
 }
 
 pub(crate) fn write_result(dir: &JobDir, saved: &Leaving) -> io::Result<()> {

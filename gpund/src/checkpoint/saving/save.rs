@@ -12,6 +12,7 @@ use gpun_node::agent::Cause;
 use gpun_node::phase::{Chip, Leaving};
 use gpun_proto::awaited_copies::AwaitedCopies;
 use gpun_proto::background::TrafficClass;
+use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
@@ -353,6 +354,6 @@ pub fn periodic_checkpoints(dir: &JobDir) -> Vec<Leaving> {
 /// Removes a checkpoint from the vault. Failure is ignored, because the vault's sweep removes it after a month.
 pub fn forget(spec: &LaunchSpec, manifest: &str) {
     if let Ok(vault) = Vault::open(&spec.means.vault) {
-        let _ = vault.forget(manifest, spec.resume_at);
+        vault.forget(manifest, spec.resume_at).log_err();
     }
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use gpun_proto::log::Discard as _;
 use gpund_store::room;
 
 use crate::checkpoint::{PRIVATE_FOLDERS, saving::fallback};
@@ -46,6 +47,6 @@ fn shares_blocks(dir: &JobDir) -> bool {
     let trial = dir.path().join("reflink.trial");
     let copied =
         Command::new("cp").arg("--reflink=always").arg(dir.launch()).arg(&trial).stderr(Stdio::null()).status();
-    let _ = fs::remove_file(trial);
+    fs::remove_file(trial).log_err();
     copied.is_ok_and(|status| status.success())
 }

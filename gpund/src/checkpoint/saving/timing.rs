@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use gpun_disk::Need;
+use gpun_proto::log::Discard as _;
 
 use super::forecast::SaveSpeed;
 use crate::checkpoint::gpu;
@@ -113,7 +114,7 @@ pub(crate) fn record_dump(spec: &LaunchSpec, size: DumpSize, took: Duration) {
     let disk = WriteSpeed::remembered(node_dir);
     let proven_bytes_s = bytes_per_second(size.written_bytes.saturating_sub(disk.cached_bytes * 2), took);
     if disk.bytes_s > 0 && proven_bytes_s > disk.bytes_s {
-        let _ = write_json(&speed_file(node_dir), &proven_bytes_s, false);
+        write_json(&speed_file(node_dir), &proven_bytes_s, false).log_err();
     }
 }
 
@@ -122,7 +123,7 @@ fn refine_dump_speed(node_dir: &Path, measured: u64) {
         Ok(earlier) => earlier.midpoint(measured),
         Err(_) => measured,
     };
-    let _ = write_json(&dump_speed_file(node_dir), &dump_bytes_s, false);
+    write_json(&dump_speed_file(node_dir), &dump_bytes_s, false).log_err();
 }
 
 fn bytes_per_second(bytes: u64, time: Duration) -> u64 {
@@ -171,7 +172,7 @@ pub(crate) fn check_write_time(dir: &JobDir, spec: &LaunchSpec, bytes: u64, time
     {
         speed.bytes_s = bytes_s;
         // Without the file, the next large dump measures again.
-        let _ = write_json(&speed_file(spec.node_dir()), &bytes_s, false);
+        write_json(&speed_file(spec.node_dir()), &bytes_s, false).log_err();
     }
     speed.check(bytes, time)
 }

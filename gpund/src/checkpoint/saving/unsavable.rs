@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use gpun_init::ssh_files;
+use gpun_proto::log::Discard as _;
 
 use crate::checkpoint::{DumpPurpose, criu};
 use crate::launch::folder::JobDir;
@@ -140,7 +141,7 @@ impl<'a> ObstacleRemover<'a> {
     fn signal_and_wait(&self, victims: &[(i32, ProcessHandle)], signals: &[i32]) {
         for &signal in signals {
             for (_, process) in victims {
-                let _ = process.signal(signal);
+                process.signal(signal).log_err();
             }
         }
         let started = Instant::now();

@@ -40,6 +40,7 @@ pub(crate) fn dump_options(pids: &[i32]) -> io::Result<String> {
                 && seen.insert(inode)
                 && may_reset(&ProcessHandle::open(pid)?.descriptor(descriptor)?.into())
             {
+                #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
                 let _ = writeln!(options, "external unix[{inode}]");
             }
         }

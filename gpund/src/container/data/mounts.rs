@@ -9,6 +9,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
 use gpund_store::data::{CHANGES_FOLDER, Cache, trees};
 
 use crate::container::check_target;
@@ -112,6 +113,6 @@ fn refused(path: &Path, why: &str) -> PrepareError {
 pub(in crate::container) fn unmount(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) {
     for index in 0..spec.data_folders().len() {
         // The overlay exists only in the supervisor's mount namespace. In any other there is nothing to unmount.
-        let _ = sys.unmount(&mount_point(dir, index));
+        sys.unmount(&mount_point(dir, index)).log_err();
     }
 }

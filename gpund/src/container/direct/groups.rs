@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
+
 use super::config::{Cpu, Memory, Resources};
 use super::{filters, with_path};
 use crate::sys::cgroup::Cgroups;
@@ -160,7 +162,7 @@ pub(in crate::container) fn enable(sys: &dyn Sys, group: &Path, controller: &str
     }
     if let Some(parent) = group.parent() {
         enable(sys, parent, controller);
-        let _ = sys.write(&parent.join("cgroup.subtree_control"), format!("+{controller}").as_bytes());
+        sys.write(&parent.join("cgroup.subtree_control"), format!("+{controller}").as_bytes()).log_err();
     }
 }
 

@@ -17,6 +17,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
 use nix::sched::CloneFlags;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
@@ -73,6 +74,7 @@ pub fn start(dir: &JobDir, cgroups: &Cgroups) -> io::Result<i32> {
     let Some(pid) = confine::fork_into(namespaces)? else {
         drop(to_child);
         let Err(error) = become_init(&config, &filter, &mut to_parent);
+        #[expect(clippy::let_underscore_must_use, reason = "a forked child must not take the log's locks")]
         let _ = write!(to_parent, "{error}");
         confine::exit()
     };
@@ -81,7 +83,7 @@ pub fn start(dir: &JobDir, cgroups: &Cgroups) -> io::Result<i32> {
     if let Err(error) = started {
         let child = Pid::from_raw(pid);
         if kill(child, Signal::SIGKILL).is_ok() {
-            let _ = waitpid(child, None);
+            waitpid(child, None).log_err();
         }
         return Err(error);
     }
@@ -140,6 +142,7 @@ fn become_init(config: &Config, filter: &[libc::sock_filter], parent: &mut UnixS
     confine::leave_parent()?;
     if let Some(last_pid) = config.last_pid {
         // This takes the place of the configuration's hook, which ignores a failure too.
+        #[expect(clippy::let_underscore_must_use, reason = "a forked child must not take the log's locks")]
         let _ = write_text(Path::new(pids::COUNTER_FILE), &last_pid.to_string());
     }
     root::enter(config)?;

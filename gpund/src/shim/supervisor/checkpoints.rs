@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::Event;
+use gpun_proto::log::Discard as _;
 
 use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
 use crate::checkpoint::saving::retention::{self, CHECKPOINTS_KEPT};
@@ -164,7 +165,8 @@ impl Supervisor<'_> {
     fn record_checkpoint(&mut self, saved: Leaving) {
         self.checkpoints.push_back(saved.clone());
         // gpund reads this list after the attempt's end, to remove these checkpoints from the vault.
-        let _ = write_json(&self.dir.path().join(checkpoint::PERIODIC_CHECKPOINTS_FILE), &self.checkpoints, false);
+        write_json(&self.dir.path().join(checkpoint::PERIODIC_CHECKPOINTS_FILE), &self.checkpoints, false)
+            .warn_err("cannot record the job's periodic checkpoints");
         self.pending_events.push(Event::Saved(saved));
     }
 
@@ -200,7 +202,7 @@ impl Supervisor<'_> {
         if gpu::is_released(&self.dir) {
             let why = self.unsaved_reason.take().unwrap_or_else(|| self.last_log_line());
             // Processes that do not die are named in the exit record.
-            let _ = self.evict_for_gpus(Leaving::Lost, why);
+            self.evict_for_gpus(Leaving::Lost, why).warn_err("cannot send the job away");
             return;
         }
         self.lease.on_resumed_after_dump();

@@ -6,6 +6,7 @@ use std::time::Instant;
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Usage};
 use gpun_node::shimlink::{ShimCommand, Target};
+use gpun_proto::log::Discard as _;
 
 use super::{ChildTask, KILL_PATIENCE, Supervisor};
 use crate::checkpoint::{gpu, saving::handover};
@@ -65,7 +66,7 @@ impl Supervisor<'_> {
             && let Target::Step(step) = to
         {
             // The file only decides what srun prints, so the step is killed without it too.
-            let _ = self.sys.create(&StepFiles::new(self.dir.path(), step).killed(), b"", 0o600, None);
+            self.sys.create(&StepFiles::new(self.dir.path(), step).killed(), b"", 0o600, None).log_err();
         }
         self.order_init(match to {
             Target::Script => Order::Script(number),
@@ -97,7 +98,7 @@ impl Supervisor<'_> {
     /// Creates the file that tells the job's steps why they end. A full disk must not keep the job from its signal, so
     /// errors are ignored.
     fn mark_sent_away(&self) {
-        let _ = self.sys.create(&self.dir.sent_away(), b"", 0o600, None);
+        self.sys.create(&self.dir.sent_away(), b"", 0o600, None).log_err();
     }
 
     /// Sends an order to process 1, or queues it until that process exists.
@@ -123,7 +124,7 @@ impl Supervisor<'_> {
                 && let Ok(init) = hold_init(&running)
             {
                 // A container that has just ended needs no signal.
-                let _ = init.order(order);
+                init.order(order).log_err();
             }
         }
     }
@@ -161,7 +162,7 @@ impl Supervisor<'_> {
         if let Phase::Running(running) = &self.phase {
             // With process 1 the kernel ends the whole pid namespace, however fast the job forks. The process has not
             // been collected, so its pid cannot belong to another.
-            let _ = self.sys.kill(running.init_pid, libc::SIGKILL);
+            self.sys.kill(running.init_pid, libc::SIGKILL).log_err();
         }
         self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE)
     }

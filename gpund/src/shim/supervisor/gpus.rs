@@ -6,6 +6,7 @@ use std::time::Duration;
 use gpun_core::moves::NOT_BACK_ON_GPU;
 use gpun_init::Order;
 use gpun_node::phase::{ExitRecord, Leaving};
+use gpun_proto::log::Discard as _;
 
 use super::{ChildTask, GpuEviction, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild, log};
 use crate::checkpoint::{gpu, saving::handover};
@@ -77,7 +78,7 @@ impl Supervisor<'_> {
             self.dumped_ms = Some(self.sys.now_ms());
         }
         // Processes that do not die are named in the exit record.
-        let _ = self.evict_for_gpus(Leaving::Lost, format!("{NOT_BACK_ON_GPU}: {why}"));
+        self.evict_for_gpus(Leaving::Lost, format!("{NOT_BACK_ON_GPU}: {why}")).warn_err("cannot send the job away");
     }
 
     fn can_park(&self) -> bool {
@@ -106,7 +107,7 @@ impl Supervisor<'_> {
         }
         // The rest of the job may outlive the signal. The group of a step may be removed by now.
         for (group, bytes) in &parking.limits {
-            let _ = self.cgroups.lower_memory(self.sys, group, *bytes);
+            self.cgroups.lower_memory(self.sys, group, *bytes).log_err();
         }
     }
 
@@ -114,7 +115,7 @@ impl Supervisor<'_> {
     fn abandon_parking(&mut self) -> bool {
         let Some(parking) = self.parking.take() else { return false };
         // The child has not been collected, so this cannot fail.
-        let _ = self.sys.kill(parking.pid, libc::SIGKILL);
+        self.sys.kill(parking.pid, libc::SIGKILL).log_err();
         true
     }
 
@@ -139,7 +140,7 @@ impl Supervisor<'_> {
         // If a failed dump came first, its reason tells the user more.
         let why = self.unsaved_reason.take().or(self.checkpoint_failure.take()).unwrap_or(why);
         // Processes that do not die are named in the exit record.
-        let _ = self.evict_for_gpus(Leaving::GpuUnsavable, why);
+        self.evict_for_gpus(Leaving::GpuUnsavable, why).warn_err("cannot send the job away");
     }
 
     /// Kills the job so that it returns to the queue, unless it has been killed for another reason already.
@@ -187,7 +188,7 @@ impl Supervisor<'_> {
         }
         if let Some(child) = self.child.take() {
             // The child has not been collected, so this cannot fail.
-            let _ = self.sys.kill(child.pid, libc::SIGKILL);
+            self.sys.kill(child.pid, libc::SIGKILL).log_err();
         }
         self.dumped_ms = Some(self.sys.now_ms());
         self.is_killed = true;

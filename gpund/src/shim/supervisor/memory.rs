@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gpun_core::moves::RESTORE_INTERRUPTED;
 use gpun_node::phase::{ExitKind, ExitRecord};
+use gpun_proto::log::Discard as _;
 
 use super::Supervisor;
 use crate::container::OOM_SCORE_ADJ;
@@ -20,7 +21,7 @@ impl Supervisor<'_> {
         for pid in self.cgroups.processes(self.sys, &self.spec.cgroup()) {
             let file = format!("/proc/{pid}/oom_score_adj");
             // The process may have exited.
-            let _ = self.sys.write(Path::new(&file), OOM_SCORE_ADJ.to_string().as_bytes());
+            self.sys.write(Path::new(&file), OOM_SCORE_ADJ.to_string().as_bytes()).log_err();
         }
     }
 

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use gpun_proto::log::Discard as _;
+
 use super::{Supervisor, has_succeeded, log};
 use crate::checkpoint;
 use crate::launch::shim_mode::ShimMode;
@@ -88,7 +90,7 @@ impl Supervisor<'_> {
     /// Kills the child, because a list that it stored after the attempt's end would not be released.
     pub(super) fn end_replication(&mut self) {
         if let Replication::Running { pid, .. } = self.replication {
-            let _ = self.sys.kill(pid, libc::SIGKILL);
+            self.sys.kill(pid, libc::SIGKILL).log_err();
         }
         self.replication = Replication::NotNeeded;
     }

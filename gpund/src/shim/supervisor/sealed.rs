@@ -7,6 +7,7 @@ use std::time::Duration;
 use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
 use gpun_node::training::Answer;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{OWN_PROGRAM, Supervisor, log};
@@ -71,7 +72,7 @@ impl Supervisor<'_> {
         let connected = network.connect();
         if connected.is_err() {
             // The node has to prove again that it can run sealed jobs.
-            let _ = self.sys.remove_file(&sealed.stage.with_file_name(SEALING_PROOF));
+            self.sys.remove_file(&sealed.stage.with_file_name(SEALING_PROOF)).log_err();
         }
         self.sidecars.pasta = connected.map_err(network_error)?;
         self.sidecars.network = Some(network);
@@ -94,7 +95,7 @@ impl Supervisor<'_> {
             && let Err(error) = network.guard()
         {
             log(&format!("cutting off the job's network: {error}"));
-            let _ = self.sys.kill(pasta, libc::SIGKILL);
+            self.sys.kill(pasta, libc::SIGKILL).log_err();
         }
         self.sidecars.checks += 1;
         let turn = self.sidecars.checks % CHECKS_PER_RESTART;
@@ -118,7 +119,7 @@ impl Supervisor<'_> {
     /// there.
     pub(super) fn hand_over_files(&mut self, record: &mut ExitRecord) {
         for pid in [self.sidecars.pasta.take(), self.sidecars.uploader.take()].into_iter().flatten() {
-            let _ = self.sys.kill(pid, libc::SIGKILL);
+            self.sys.kill(pid, libc::SIGKILL).log_err();
         }
         let attempt = running_attempt(&self.dir, &self.spec, self.dir.path());
         let is_announced = attempt.files.ticket().is_some();

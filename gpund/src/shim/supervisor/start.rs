@@ -7,6 +7,7 @@ use std::path::Path;
 use gpun_core::moves::RESTORE_INTERRUPTED;
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
+use gpun_proto::log::Discard as _;
 
 use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
@@ -290,7 +291,7 @@ impl Supervisor<'_> {
     pub(super) fn enter_running(&mut self, running: Running) {
         let init_pid = running.init_pid;
         // Without this file, a restarted gpund merely shows the wrong phase until it has reconnected.
-        let _ = write_json(&self.dir.running(), &running, false);
+        write_json(&self.dir.running(), &running, false).warn_err("cannot record that the job runs");
         self.phase = Phase::Running(running);
         self.open_control_dir();
         if let Some(index) = self.early_exits.iter().position(|child| child.pid == init_pid) {
@@ -306,7 +307,7 @@ impl Supervisor<'_> {
         }
         if self.is_killed {
             // The kill came while the container was being created, and may have missed its processes.
-            let _ = self.kill_container();
+            self.kill_container().log_err();
         }
         if self.is_restore() {
             self.raise_oom_scores();
@@ -316,7 +317,7 @@ impl Supervisor<'_> {
             self.queued_orders.push_front(Order::Notice);
         }
         while let Some(order) = self.queued_orders.pop_front() {
-            let _ = self.sys.order(init_pid, order);
+            self.sys.order(init_pid, order).log_err();
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use gpun_node::phase::{ExitKind, ExitRecord, Phase};
 use gpun_node::shimlink::Event;
 use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
+use gpun_proto::log::Discard as _;
 
 use super::{Supervisor, has_succeeded, log};
 use crate::checkpoint::saving::handover;
@@ -180,7 +181,7 @@ impl Supervisor<'_> {
     fn stop_delivery(&mut self) {
         if let Some(delivery) = self.trainings.as_mut().and_then(|trainings| trainings.delivery.take()) {
             // The child may have exited just now.
-            let _ = self.sys.kill(delivery.pid, libc::SIGKILL);
+            self.sys.kill(delivery.pid, libc::SIGKILL).log_err();
         }
     }
 
@@ -245,10 +246,10 @@ impl Supervisor<'_> {
                 log(&format!("cannot remove {}: {error}", state.lossy()));
             }
             // The supervisor may have stopped waiting.
-            let _ = finished.send(());
+            finished.send(()).ignore_closed();
         });
         let thread = spawned.inspect_err(|error| log(&format!("cannot remove the job's saves: {error}"))).ok()?;
-        let _ = has_finished.recv_timeout(REMOVAL_WAIT);
+        has_finished.recv_timeout(REMOVAL_WAIT).log_err();
         Some(thread)
     }
 }

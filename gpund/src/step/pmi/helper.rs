@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::StepMpi;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -85,10 +86,10 @@ struct LibraryCallbacks {
 fn write_frame(kind: u8, rank: u32, bytes: &[u8]) {
     let mut out = io::stdout().lock();
     // Without a reader the step is over, and this process exits by itself.
-    let _ = out
-        .write_all(&encode_header(kind, rank, bytes.len()))
+    out.write_all(&encode_header(kind, rank, bytes.len()))
         .and_then(|()| out.write_all(bytes))
-        .and_then(|()| out.flush());
+        .and_then(|()| out.flush())
+        .log_err();
 }
 
 impl TaskEvents for LibraryCallbacks {
@@ -183,7 +184,7 @@ pub async fn start(
     tokio::spawn(async move {
         relay_events(stdout, stdin, commands, &events).await;
         // The helper's standard input is closed by now, so it exits.
-        let _ = child.wait().await;
+        child.wait().await.log_err();
     });
     Ok((variables, pmi))
 }
@@ -233,7 +234,7 @@ async fn relay_events(
         let abort_reason = tokio::select! {
             frame = frames.recv() => match frame {
                 Some(Frame { kind: kind::FENCE, bytes, .. }) => {
-                    let _ = events.send(PmiEvent::Fence(bytes));
+                    events.send(PmiEvent::Fence(bytes)).ignore_closed();
                     None
                 }
                 Some(Frame { kind: kind::CONNECTED, rank, .. }) => participants.connected(rank),
@@ -246,8 +247,8 @@ async fn relay_events(
             },
             command = commands.recv() => match command {
                 Some(ServerCommand::Fenced(joined)) => {
-                    let _ = stdin.write_all(&encode_header(kind::JOINED, 0, joined.len())).await;
-                    let _ = stdin.write_all(&joined).await;
+                    stdin.write_all(&encode_header(kind::JOINED, 0, joined.len())).await.log_err();
+                    stdin.write_all(&joined).await.log_err();
                     None
                 }
                 Some(ServerCommand::Ended(rank)) => participants.ended(rank),
@@ -255,7 +256,7 @@ async fn relay_events(
             },
         };
         if let Some(why) = abort_reason {
-            let _ = events.send(PmiEvent::Abort(why));
+            events.send(PmiEvent::Abort(why)).ignore_closed();
             return;
         }
     }

@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 
+use gpun_proto::log::Discard as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::net::unix::OwnedWriteHalf;
@@ -76,12 +77,12 @@ impl Pmi {
 
     /// Tells the server that the tasks of all nodes have reached the fence, and what they have contributed.
     pub fn fenced(&self, joined: Vec<u8>) {
-        let _ = self.commands.send(ServerCommand::Fenced(joined));
+        self.commands.send(ServerCommand::Fenced(joined)).ignore_closed();
     }
 
     /// Tells the server that a task has ended.
     pub fn ended(&self, task: u32) {
-        let _ = self.commands.send(ServerCommand::Ended(task));
+        self.commands.send(ServerCommand::Ended(task)).ignore_closed();
     }
 }
 
@@ -124,14 +125,14 @@ async fn serve(
                 ServerAction::Answer(task, bytes) => {
                     if let Some(writer) = writers.get_mut(&task) {
                         // A task that does not read holds up only the tasks of its own step.
-                        let _ = writer.write_all(&bytes).await;
+                        writer.write_all(&bytes).await.log_err();
                     }
                 }
                 ServerAction::Fence(contribution) => {
-                    let _ = events.send(PmiEvent::Fence(contribution));
+                    events.send(PmiEvent::Fence(contribution)).ignore_closed();
                 }
                 ServerAction::Abort(why) => {
-                    let _ = events.send(PmiEvent::Abort(why));
+                    events.send(PmiEvent::Abort(why)).ignore_closed();
                 }
             }
         }

@@ -19,6 +19,7 @@ use gpun_core::Digest;
 use gpun_depot::client::{self, BUFFER, Depot, Source, is_passing, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::list;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{DepotPosition, FileList, depot_ask::Ask};
 use gpund_sys::{Linux, Sys};
 
@@ -77,8 +78,8 @@ struct Excess(Cache);
 impl Drop for Excess {
     fn drop(&mut self) {
         // After a failure, the next fetch makes room.
-        let _ = self.0.user().remove_loose(|_| true);
-        let _ = collect::shrink(&self.0.store, self.0.cap.unwrap_or(u64::MAX));
+        self.0.user().remove_loose(|_| true).log_err();
+        collect::shrink(&self.0.store, self.0.cap.unwrap_or(u64::MAX)).log_err();
     }
 }
 

@@ -17,6 +17,7 @@ use gpun_core::Digest;
 use gpun_depot::client::{self, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::{list, size, unpack};
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 use gpund_launch::error::{PrepareError, Shortage, is_shortage, on_node};
 use gpund_launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
@@ -135,7 +136,7 @@ impl Cache {
         let _lock = Linux.lock_file(&lock_path)?;
         let result = if self.tree_folder(name).is_dir() { Ok(()) } else { self.fetch_tree(name, open_depot, patience) };
         // A lock file that stays does no harm.
-        let _ = fs::remove_file(&lock_path);
+        fs::remove_file(&lock_path).log_err();
         result
     }
 
@@ -158,7 +159,7 @@ impl Cache {
         let result = builder.build(&files, &unfinished).and_then(|()| fs::rename(&unfinished, self.tree_folder(name)));
         if result.is_err() {
             // The collector removes what cannot be removed now.
-            let _ = tree::remove(&unfinished);
+            tree::remove(&unfinished).log_err();
         }
         result
     }

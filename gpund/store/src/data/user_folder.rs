@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use gpun_core::Digest;
 use gpun_depot::client::names;
+use gpun_proto::log::Discard as _;
 use gpund_sys::{Linux, Sys, ignore_not_found};
 
 use super::{cache_folder, create_private_folders, entries_of};
@@ -33,7 +34,7 @@ pub(super) struct CachePin {
 impl Drop for CachePin {
     fn drop(&mut self) {
         // The collector removes a file that is no longer locked.
-        let _ = fs::remove_file(&self.path);
+        fs::remove_file(&self.path).log_err();
     }
 }
 

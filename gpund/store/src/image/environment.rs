@@ -15,6 +15,7 @@ use std::iter::Peekable;
 use std::path::Path;
 use std::str::Chars;
 
+use gpun_proto::log::Discard as _;
 use gpund_sys::raw;
 
 use super::manifest::Image;
@@ -73,7 +74,7 @@ fn script_names(root: &Path) -> io::Result<BTreeSet<String>> {
 fn read_text(root: &Path, path: &str) -> String {
     let mut bytes = Vec::new();
     if let Ok(file) = raw::open_in_root(root, Path::new(path)) {
-        let _ = file.take(TEXT_MAX_BYTES as u64).read_to_end(&mut bytes);
+        file.take(TEXT_MAX_BYTES as u64).read_to_end(&mut bytes).log_err();
     }
     // No variable or path can hold a NUL.
     String::from_utf8_lossy(&bytes).replace('\0', "")

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gpun_depot::client::{Depot, is_passing};
 use gpun_depot::size;
+use gpun_proto::log::Discard as _;
 use gpund_launch::error::{PrepareError, on_node};
 use gpund_launch::spec::{DepotImage, ImageRoot, LaunchSpec, UNREACHABLE_TIMEOUT};
 use gpund_sys::budget::{BadImage, Budget};
@@ -158,11 +159,11 @@ impl Request<'_> {
         }
         if has_record && let Ok(image) = &result {
             // The record only saves the next job some work.
-            let _ = StoreFolder::save_record(&record, image);
+            StoreFolder::save_record(&record, image).log_err();
         }
         if let Some(max_bytes) = self.image_cache {
             // The image is there even if shrinking fails, and the next fetch tries again.
-            let _ = collect::shrink(&self.store.path, max_bytes);
+            collect::shrink(&self.store.path, max_bytes).log_err();
         }
         result
     }
@@ -277,7 +278,7 @@ impl Unpacker<'_> {
         std::thread::scope(|scope| {
             for _ in 1..workers {
                 // A thread that cannot be started leaves its work to the others.
-                let _ = std::thread::Builder::new().spawn_scoped(scope, work);
+                std::thread::Builder::new().spawn_scoped(scope, work).log_err();
             }
             work();
         });

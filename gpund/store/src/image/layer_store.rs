@@ -16,6 +16,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use gpun_proto::log::Discard as _;
 use gpund_launch::error::{PrepareError, on_node};
 use gpund_launch::spec::{DepotImage, ImageRoot, LaunchSpec};
 use gpund_sys::text::{RawText, to_hex};
@@ -157,7 +158,7 @@ pub(super) struct StoreLock {
 
 impl Drop for StoreLock {
     fn drop(&mut self) {
-        let _ = Linux.remove_file(&self.path);
+        Linux.remove_file(&self.path).log_err();
     }
 }
 
@@ -257,7 +258,7 @@ impl StoreFolder {
     }
 
     pub(super) fn forget_added_layers(&self, key: &str) {
-        let _ = Linux.remove_file(&self.added_layers_path(key));
+        Linux.remove_file(&self.added_layers_path(key)).log_err();
     }
 
     fn unfinished(&self) -> PathBuf {
@@ -292,8 +293,8 @@ impl StoreFolder {
 
     /// Removes the layers that were not published. The collector removes what cannot be removed now.
     pub(super) fn remove_unfinished(&self) {
-        let _ = Linux.remove_tree(&self.unfinished());
-        let _ = Linux.remove_file(&self.unfinished_use_file());
+        Linux.remove_tree(&self.unfinished()).log_err();
+        Linux.remove_file(&self.unfinished_use_file()).log_err();
     }
 
     /// Makes an unpacked folder the store's layer with this id.

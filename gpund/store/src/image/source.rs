@@ -13,6 +13,7 @@ use std::path::Path;
 use gpun_depot::client::{BUFFER, is_passing, patiently};
 use gpun_depot::image_file::{self, FORMATS_ADVICE, ImageFormat};
 use gpun_depot::{list, walk::SINGLE};
+use gpun_proto::log::Discard as _;
 use gpund_sys::budget::{BadImage, Budget};
 use gpund_sys::identity::Identity;
 use gpund_sys::layer::is_disk_fault;
@@ -129,7 +130,7 @@ impl Consumed<'_> {
         {
             // On a file system without holes, the copy keeps its space until it is closed.
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-            let _ = fallocate(copy, flags, start, length);
+            fallocate(copy, flags, start, length).log_err();
             self.released_to = position;
         }
     }

@@ -158,6 +158,7 @@ impl AheadFetch {
             }
         }
         // These chunks keep the link busy while the job's launch starts, which fetches any that fail.
+        #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
         let _ = tokio::time::timeout(LAST_REQUESTS_WAIT, running.count()).await;
         Ok(())
     }

@@ -15,6 +15,7 @@ use blake3::Hash;
 use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_disk::Claim;
+use gpun_proto::log::Discard as _;
 use parking_lot::Mutex;
 
 use super::direct::VaultPeer;
@@ -152,7 +153,7 @@ impl ChunkReader<'_> {
 
     /// Writes a verified chunk into the vault. A failure is ignored, because the restore does not need that copy.
     async fn keep(&self, public_name: Hash, object: Vec<u8>) {
-        let _ = self.vault.backend.put_unpaced(CHUNKS, &public_name, object).await;
+        self.vault.backend.put_unpaced(CHUNKS, &public_name, object).await.log_err();
         let oldest = {
             let mut cached = self.cached.lock();
             cached.push_back(public_name);

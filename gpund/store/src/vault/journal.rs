@@ -10,6 +10,7 @@ use std::path::Path;
 
 use blake3::Hash;
 use gpun_node::moving::{JournalPosition, NAMES_PER_MESSAGE};
+use gpun_proto::log::Discard as _;
 
 const FILE_NAME: &str = "chunks.journal";
 const ROUND_BYTES: u64 = size_of::<u64>() as u64;
@@ -22,7 +23,7 @@ pub struct Journal(Option<File>);
 impl Journal {
     /// Begins a new round.
     pub fn begin(job_folder: &Path) -> Self {
-        let _ = fs::remove_file(job_folder.join(FILE_NAME));
+        fs::remove_file(job_folder.join(FILE_NAME)).log_err();
         Self(create(job_folder).ok())
     }
 
@@ -39,7 +40,7 @@ impl Journal {
     /// Adds a chunk that can be read from the vault.
     pub fn note(&self, public_name: &Hash) {
         if let Some(mut file) = self.0.as_ref() {
-            let _ = file.write_all(public_name.as_bytes());
+            file.write_all(public_name.as_bytes()).log_err();
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use blake3::Hash;
+use gpun_proto::log::Discard as _;
 
 use super::direct::VaultPeer;
 use super::error::{clearer_error, object_error};
@@ -85,7 +86,7 @@ impl Vault {
         let contents = decode_object(kind, salt, secret, object).await;
         if contents.is_err() {
             // The next writer of these contents must not rely on the damaged object.
-            let _ = self.backend.delete(kind, &public_name).await;
+            self.backend.delete(kind, &public_name).await.log_err();
         }
         contents
     }

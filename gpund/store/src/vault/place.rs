@@ -16,6 +16,7 @@ use gpun_depot::bucket::{self, S3_SCHEME};
 use gpun_depot::client::names;
 use gpun_disk::Claim;
 use gpun_proto::background::TrafficClass;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::depot_object::Act;
 use gpund_launch::spec::{VaultLocation, VaultRateLimit};
 use gpund_sys::ignore_not_found;
@@ -202,10 +203,11 @@ impl VaultBackend {
     pub async fn drop_from_cache(&self, kind: &str, name: &Hash) {
         let Some(folder) = &self.folder else { return };
         let file = folder.join(object_path(kind, name).as_ref());
-        let _ = super::run_blocking(move || {
+        super::run_blocking(move || {
             Ok(posix_fadvise(File::open(file)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
         })
-        .await;
+        .await
+        .log_err();
     }
 
     /// Reads an object. Fails if it is missing, or longer than `limit` bytes.
@@ -317,7 +319,7 @@ fn read_uncached(path: &std::path::Path, limit: u64) -> io::Result<Vec<u8>> {
     }
     let mut bytes = Vec::with_capacity(size as usize);
     (&file).take(size).read_to_end(&mut bytes)?;
-    let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).log_err();
     Ok(bytes)
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_proto::file;
+use gpun_proto::log::Discard as _;
 use gpund_launch::folder::{read_json, write_json};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -167,13 +168,13 @@ impl ChunkIntake {
             return Ok(false);
         }
         if self.known.0.lock().contains(&public_name) {
-            let _ = self.known_arrivals.send(secret);
+            self.known_arrivals.send(secret).ignore_closed();
             return Ok(false);
         }
         let object = secret.encrypt(object_header(&[])?, contents)?;
         // The thread that stores for an earlier try may still look for this name, and must not find half a file.
         file::replace_unsynced(&object_file(&self.folder, &public_name), &object, 0o600)?;
-        let _ = self.written_arrivals.send(secret);
+        self.written_arrivals.send(secret).ignore_closed();
         Ok(true)
     }
 

@@ -9,6 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use blake3::Hash;
+use gpun_proto::log::Discard as _;
 
 /// The folder in a node's folder that holds the spools of all jobs.
 pub const SPOOLS_FOLDER: &str = "arrivals";
@@ -49,14 +50,15 @@ impl Spool {
         let file = self.file_of(public_name);
         let object = fs::read(&file).ok()?;
         // The daemon removes whatever is left.
-        let _ = fs::remove_file(file);
+        fs::remove_file(file).log_err();
         Some(object)
     }
 
     /// Failure is ignored, because the mark only saves traffic.
     pub(super) fn set_from_slow_link(&self, is_slow: bool) {
         let mark = self.0.join(SLOW_LINK_MARK);
-        let _ = if is_slow { fs::write(mark, "") } else { fs::remove_file(mark) };
+        let changed = if is_slow { fs::write(mark, "") } else { fs::remove_file(mark) };
+        changed.log_err();
     }
 
     pub(super) fn is_from_slow_link(&self) -> bool {

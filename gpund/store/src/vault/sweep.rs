@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use gpun_depot::attempt::PINS;
+use gpun_proto::log::Discard as _;
 
 use super::secret::SecretName;
 use super::{CHUNKS, LISTS, SWEEP_MARKS, Vault};
@@ -28,7 +29,7 @@ impl Vault {
         let secret = SecretName::parse(manifest)?;
         self.runtime.block_on(async {
             if let Some(peer) = self.peer(from) {
-                let _ = peer.forget(&secret).await;
+                peer.forget(&secret).await.log_err();
             }
             self.backend.delete(LISTS, &secret.public_name()).await
         })

@@ -7,6 +7,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::ptr;
 
+use gpun_proto::log::Discard as _;
+
 use super::check;
 use crate::slot::Extent;
 
@@ -57,7 +59,7 @@ struct SavedIdentity {
 impl Drop for SavedIdentity {
     fn drop(&mut self) {
         // The capabilities come first, because `setgroups` needs one. This cannot fail: they are still permitted.
-        let _ = capabilities(libc::SYS_capset, &mut self.capabilities);
+        capabilities(libc::SYS_capset, &mut self.capabilities).log_err();
         // SAFETY: the arguments are integers and a live slice; they are the values that held before.
         unsafe {
             libc::setfsuid(self.fsuid);

@@ -337,6 +337,7 @@ impl Drop for TestJob<'_> {
     fn drop(&mut self) {
         // The workspace is removed next, and a sealed job needs it until it is over.
         if self.gpun(["scancel", &self.id.to_string()]).is_ok() {
+            #[expect(clippy::let_underscore_must_use, reason = "the check already has its result")]
             let _ = self.wait_until(|view| view.job.is_over());
         }
     }

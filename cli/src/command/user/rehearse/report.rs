@@ -70,6 +70,7 @@ pub(super) fn of(job: &Job, sent: &SentFiles, outcome: &Outcome, output: &str) -
     let mut previous = "";
     for (label, value) in &rows {
         let shown = if *label == previous { String::new() } else { format!("{label}:") };
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(text, "{shown:<10}{}", printable(value));
         previous = label;
     }
@@ -118,6 +119,7 @@ fn training_text(job: &Job, moved: &Move) -> String {
         _ => "none was attached; Trainer and Lightning are, and a plain loop needs gpunion.resume".to_owned(),
     };
     if let Some(problem) = problem {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = write!(text, ": {}", problem.reason);
     }
     text

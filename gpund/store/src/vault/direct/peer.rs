@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blake3::Hash;
+use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{StepObject, ToStep, to_step};
 use gpun_proto::step::frame;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -224,7 +225,7 @@ async fn receive_answers(mut unanswered: mpsc::Receiver<QueuedRequest>, mut from
         let answer = within_object_timeout(read_answer(&mut from, size_limit(&queued.request))).await;
         let has_failed = answer.is_err();
         // The caller may have stopped waiting.
-        let _ = queued.waiter.send(answer);
+        queued.waiter.send(answer).ignore_closed();
         if has_failed {
             return;
         }

@@ -1,18 +1,28 @@
 //! Sets up the daemons' log, rotates it, and changes its level while they run.
 
+mod discard;
+mod search;
+
 use std::{
     error::Error,
     fs::{self, File},
     io::{self, IsTerminal, Stderr, stderr},
     os::unix::fs::OpenOptionsExt,
     path::Path,
-    sync::OnceLock,
+    sync::{Arc, OnceLock},
 };
 
 use tracing_subscriber::{
-    EnvFilter, Registry, filter::LevelFilter, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
+    EnvFilter, Registry,
+    filter::{LevelFilter, Targets},
+    fmt::{self, writer::MakeWriterExt as _},
+    layer::SubscriberExt,
+    reload,
+    util::SubscriberInitExt,
 };
 
+#[doc(hidden)]
+pub use self::{discard::Discard, search::lines_about};
 use crate::{file::ignore_not_found, pb::LogLevel};
 
 /// The size at which a log file is rotated.
@@ -45,6 +55,25 @@ pub fn start(json: bool) {
     FILTER.get_or_init(|| handle);
 }
 
+/// Sends the log, with gpunion's debug messages, to a file that many processes share.
+///
+/// The file is opened only now, because the process may later take on a job's user or mounts. So each new process
+/// rotates it, and one that runs for long stops logging at twice that size.
+#[doc(hidden)]
+pub fn start_in_shared_file(path: &Path) -> io::Result<()> {
+    let is_full = fs::metadata(path).is_ok_and(|file| file.len() >= FILE_BYTES_MAX as u64);
+    let file = Arc::new(if is_full { rotate(path)? } else { open_to_append(path)? });
+    let writer =
+        file.clone().with_filter(move |_| file.metadata().is_ok_and(|file| file.len() < 2 * FILE_BYTES_MAX as u64));
+    let lines = fmt::layer().with_ansi(false).log_internal_errors(false).with_writer(writer);
+    tracing_subscriber::registry().with(Targets::new().with_target("gpun", LevelFilter::DEBUG)).with(lines).init();
+    Ok(())
+}
+
+fn open_to_append(path: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).mode(0o640).open(path)
+}
+
 /// Returns standard error, after giving it a new file if it is one that has reached [`FILE_BYTES_MAX`].
 ///
 /// The descriptor itself is replaced, so that panics and the output of child processes follow.
@@ -56,8 +85,10 @@ fn rotated_stderr() -> Stderr {
     {
         // After a failure, which cannot be logged from here, the log continues in the old file.
         if fs::read_link("/proc/self/fd/1").ok() == fs::read_link("/proc/self/fd/2").ok() {
+            #[expect(clippy::let_underscore_must_use, reason = "the log cannot report its own failure")]
             let _ = nix::unistd::dup2_stdout(&file);
         }
+        #[expect(clippy::let_underscore_must_use, reason = "the log cannot report its own failure")]
         let _ = nix::unistd::dup2_stderr(&file);
     }
     stderr()
@@ -67,7 +98,7 @@ fn rotated_stderr() -> Stderr {
 fn rotate(path: &Path) -> io::Result<File> {
     fs::metadata(path)?;
     let [new, first, second] = ["new", "1", "2"].map(|suffix| path.with_added_extension(suffix));
-    let file = File::options().create(true).append(true).mode(0o640).open(&new)?;
+    let file = open_to_append(&new)?;
     ignore_not_found(fs::rename(&first, second))?;
     fs::rename(path, first)?;
     fs::rename(new, path)?;
