@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gpun_host::mountinfo;
 use gpun_proto::{
     core::{
         accounting::book::BookView,
@@ -18,7 +19,7 @@ use gpun_proto::{
         priority::Weights,
         view::{ClusterView, JobView, NodeView, PartitionView, PriorityView, ReservationView, ShareView},
     },
-    decode, encode, mountinfo, pb,
+    decode, encode, pb,
     quick::{BlockingClient, CallError, Code},
     step::SAVING_MARKER_FILE,
 };

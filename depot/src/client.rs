@@ -11,10 +11,10 @@ use std::{
 };
 
 use gpun_core::Digest;
+use gpun_host::sockets::HangWatch;
 use gpun_proto::{
     background::{TrafficClass, background_socket},
     pb::{DepotAnswer, DepotAsk, DepotContent, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
-    sockets::HangWatch,
     step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
 use prost::Message;

@@ -9,7 +9,7 @@ use std::{
     rc::Rc,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
 
 use crate::error::with_path;

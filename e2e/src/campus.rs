@@ -82,7 +82,7 @@ impl Site {
 
     /// Returns the number of the machine's controller, or 0 if it has none.
     pub fn number(&self) -> u64 {
-        gpun_proto::folders::first_controller(self.dir()).unwrap_or(0)
+        gpun_host::folders::first_controller(self.dir()).unwrap_or(0)
     }
 
     /// Makes each sync of the machine's daemons take a second, or restores the normal speed.

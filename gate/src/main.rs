@@ -34,8 +34,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
+use gpun_host::log::Discard as _;
 use gpun_proto::http::TlsAcceptor;
-use gpun_proto::log::Discard as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
@@ -109,7 +109,7 @@ async fn serve(options: Options) -> anyhow::Result<Infallible> {
                 nix::unistd::geteuid().is_root(),
                 "it must run as root, because it connects to each job as that job's user"
             );
-            gpun_proto::log::start(false);
+            gpun_host::log::start(false);
             (PublishSocket::bind(&options.dir, 0o666)?, AppStore::load(&options.dir)?)
         }
     };

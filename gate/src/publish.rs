@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{Publish, PublishAgain, Published};
 use gpun_proto::step::{FrameReader, GATE_SOCKET, frame, with_short_path};
 use nix::unistd::{Uid, User};

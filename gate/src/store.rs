@@ -50,6 +50,6 @@ impl AppStore {
 
     fn save(&self, apps: &Apps) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        gpun_proto::file::replace(file, &serde_json::to_vec(apps)?, 0o600)
+        gpun_host::file::replace(file, &serde_json::to_vec(apps)?, 0o600)
     }
 }

@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::Context;
 use arc_swap::ArcSwap;
+use gpun_host::folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE};
 use gpun_proto::{
-    folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE},
     preamble::{Preamble, dial},
     trust::{Authority, RemoteStream, Tls},
 };

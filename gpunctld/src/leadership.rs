@@ -34,9 +34,9 @@ use gpun_core::{
     Command, Outcome, Refusal,
     settings::{Settings, SettingsSource},
 };
+use gpun_host::log::Discard as _;
 use gpun_proto::{
     DEPOT_SOCKET, MESSAGE_MAX_BYTES,
-    log::Discard as _,
     meter::Metered,
     pb::{
         controller_server::ControllerServer, lists_server::ListsServer, members_server::MembersServer,

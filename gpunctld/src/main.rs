@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     if args.check_config {
         return check_config(&args.dir);
     }
-    gpun_proto::log::start(args.log_json);
+    gpun_host::log::start(args.log_json);
     // On a machine that also runs jobs, the controller must not wait behind them. Mail programs inherit the priority.
     if let Err(error) = rustix::process::setpriority_process(None, NICE_VALUE) {
         tracing::info!(%error, "cannot raise the priority; running at the normal one");

@@ -15,10 +15,9 @@ use gpun_core::{
     settings::{Settings, SettingsSource},
     version,
 };
+use gpun_host::{folders, log::Discard as _};
 use gpun_proto::{
-    encode, folders,
-    log::Discard as _,
-    pb, peers,
+    encode, pb, peers,
     quick::{BlockingClient, CallError},
 };
 use gpun_raft_store::{Member, Store};

@@ -12,16 +12,14 @@ use std::{
 
 use anyhow::Context;
 use gpun_core::Command;
-use gpun_proto::{
-    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET,
-    caller::UserSocket,
+use gpun_host::{
     file,
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
-    host_name,
-    http::TlsAcceptor,
     log::Discard as _,
     sockets::{SocketsLock, show_liveness},
-    step::RELAY_SOCKET,
+};
+use gpun_proto::{
+    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, caller::UserSocket, host_name, http::TlsAcceptor, step::RELAY_SOCKET,
     trust::Tls,
 };
 use gpun_raft_store::{Member, OpenError, ProposeError, Store};

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use gpun_core::desired::Desired;
 use gpun_core::{Digest, JobId};
+use gpun_host::log::Discard as _;
 use gpun_node::agent::{Eviction, Key};
 use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::training::TrainingStatus;
 use gpun_proto::admission::ConnectionPermit;
 use gpun_proto::encryption::Session;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{self, FromNode, FromStep, OwnerAnswer, StepHello, from_step, owner_ask};
 use gpun_proto::step::frame;
 use tokio::sync::mpsc::UnboundedSender;

@@ -15,9 +15,9 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use gpun_core::node::Inventory;
 use gpun_disk::start_room;
+use gpun_host::folders::{CLUSTER_KEY_FILE, CREDENTIAL_FILE};
+use gpun_host::log::Discard as _;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, raise_file_limit};
-use gpun_proto::folders::{CLUSTER_KEY_FILE, CREDENTIAL_FILE};
-use gpun_proto::log::Discard as _;
 use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
 use gpun_proto::trust::{Credential, Tls};
 use gpund::checkpoint::vault::Vault;
@@ -144,7 +144,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let args = Args::parse();
-    gpun_proto::log::start(args.log_json);
+    gpun_host::log::start(args.log_json);
     // Each job and each connection takes a file descriptor.
     let file_limit = raise_file_limit().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot raise the limit of open files");

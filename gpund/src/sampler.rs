@@ -6,7 +6,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use tokio::sync::oneshot;
 
 use crate::launch::folder::JobDir;

@@ -8,10 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitRecord, Phase};
 use gpun_node::shimlink::{Event as ShimMessage, Request, ShimCommand};
-use gpun_proto::log::Discard as _;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};

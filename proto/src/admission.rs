@@ -17,8 +17,7 @@ use std::{
     time::Duration,
 };
 
-use crate::log::Discard as _;
-
+use gpun_host::log::Discard as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use thiserror::Error;

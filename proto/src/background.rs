@@ -10,9 +10,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gpun_host::log::Discard as _;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::log::Discard as _;
 use crate::step::SOCKET_FOLDER;
 
 /// The traffic class of IP whose DSCP is 1, "lower effort" (RFC 8622).

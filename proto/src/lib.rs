@@ -1,4 +1,4 @@
-//! The protocols between gpunion's programs, and the conventions that they share on a machine.
+//! The protocols between gpunion's programs. What they share on one machine is in `gpun-host`.
 //!
 //! No other crate knows what the bytes between machines look like.
 //!
@@ -11,35 +11,27 @@
 //! | [`trust`] | keys, certificates and TLS between machines |
 //! | [`preamble`], [`caller`] | the first bytes of a connection to a controller: its purpose and its caller |
 //! | [`background`] | makes the connections that carry checkpoints yield to other traffic |
-//! | [`awaited_copies`] | the checkpoints for which `gpun leave` waits |
 //! | [`known`] | a stream together with the identity of its peer |
 //! | [`admission`], [`meter`] | limits on each user's connections and memory |
 //! | [`step`] | frames between `srun` and a step's node |
 //! | [`resend`], [`encryption`], [`relay`] | resends those frames, encrypts them, and relays them through a controller |
 //! | [`x11`] | carries X11 connections in those frames |
-//! | [`folders`] | the files in a cluster's folder |
-//! | [`sockets`] | hands users' sockets over between a controller and a node's daemon |
 //! | [`http`], [`token`], [`gate`] | TLS for browsers, JSON Web Tokens, and the client of the web proxy |
-//! | [`mod@file`], [`log`], [`gres`], [`mountinfo`] | helpers that daemons and commands share |
+//! | [`log`] | the messages that control and read a daemon's log |
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod admission;
-pub mod awaited_copies;
 pub mod background;
 pub mod caller;
 pub mod client;
 pub mod encryption;
-pub mod file;
-pub mod folders;
 mod former;
 pub mod gate;
-pub mod gres;
 pub mod http;
 pub mod known;
 pub mod log;
 pub mod meter;
-pub mod mountinfo;
 mod owner;
 pub mod peers;
 pub mod pieces;
@@ -47,7 +39,6 @@ pub mod preamble;
 pub mod quick;
 pub mod relay;
 pub mod resend;
-pub mod sockets;
 pub mod step;
 pub mod token;
 pub mod trust;
@@ -64,6 +55,7 @@ pub mod pb {
 pub use former::*;
 pub use gpun_core as core;
 pub use gpun_core::mirror::{decode, encode};
+pub use gpun_host::sockets::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET};
 
 /// The names of the methods of the services `Controller`, `Members` and `Queue`.
 ///
@@ -91,15 +83,6 @@ pub const MESSAGE_MAX_BYTES: usize = 16 << 20;
 
 /// How long saving a job may take when its machine is taken back, unless the owner says otherwise; in seconds.
 pub const EVICTION_GRACE_S: u64 = 60;
-
-/// The Unix socket of a controller, below its cluster's folder.
-pub const CONTROLLER_SOCKET: &str = "ctl.sock";
-
-/// The Unix socket that leads to the depot, below a cluster's folder.
-pub const DEPOT_SOCKET: &str = "depot.sock";
-
-/// The Unix socket of the REST interface, below a cluster's folder.
-pub const REST_SOCKET: &str = "rest.sock";
 
 /// The name under which `gpun` does the task of a [`pb::AsUser`].
 pub const AS_USER_PROGRAM: &str = "gpun-as-user";

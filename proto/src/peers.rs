@@ -10,9 +10,9 @@ use std::{
 };
 
 use gpun_core::command::Identity;
+use gpun_host::folders::CLUSTER_KEY_FILE;
 
 use crate::{
-    folders::CLUSTER_KEY_FILE,
     known::User,
     preamble::{Preamble, dial},
     quick::{BlockingClient, CallError},

@@ -4,13 +4,14 @@
 
 use std::io;
 
+use gpun_host::log::Discard as _;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::mpsc::Sender,
 };
 use tonic::Streaming;
 
-use crate::{log::Discard as _, pb::Relayed, step::PIECE_BYTES};
+use crate::{pb::Relayed, step::PIECE_BYTES};
 
 /// Sends what the socket delivers, followed by a piece that marks the end. An error of the socket counts as its end.
 pub async fn send<T>(mut socket: impl AsyncRead + Unpin, call: Sender<T>, wrap: fn(Relayed) -> T) -> io::Result<()> {

@@ -15,6 +15,7 @@ use std::{
 };
 
 use gpun_core::Digest;
+pub use gpun_host::sockets::{RELAY_SOCKET, with_short_path};
 use nix::sys::socket::{UnixAddr, getsockname, setsockopt, sockopt};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -55,9 +56,6 @@ pub const GATE_SOCKET: &str = "gate.sock";
 /// The exit status of `gpun ssh --stdio` for a job that has ended, or is not the caller's.
 pub const NO_SUCH_JOB: u8 = 3;
 
-/// The controller's socket, in the cluster's folder, for relaying to steps on nodes that cannot be reached directly.
-pub const RELAY_SOCKET: &str = "relay.sock";
-
 /// Most pieces that wait in a relay, in each direction.
 pub const RELAYED_MAX: usize = 4;
 
@@ -69,16 +67,6 @@ pub fn socket_name(node: &str) -> String {
 /// Returns the name of the socket, in the same folder, on which a node takes requests from its machine's owner.
 pub fn owner_socket_name(node: &str) -> String {
     format!("owner-{node}.sock")
-}
-
-/// Calls `act` with a short path to a socket, because a socket's address cannot hold a long one. The path leads through
-/// an open descriptor of the socket's folder.
-pub fn with_short_path<T>(path: &Path, act: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::other("the socket's path has no folder"));
-    };
-    let folder = File::open(folder)?;
-    act(Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name))
 }
 
 /// Returns whether a stream leads to another machine, as one from [`from_tcp`] does. Such a connection can break by

@@ -19,9 +19,10 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-control", &["gpun-core"]),
     ("gpun-node", &["gpun-core"]),
     ("gpun-compat", &["gpun-core"]),
-    ("gpun-proto", &["gpun-core"]),
-    ("gpun-depot", &["gpun-core", "gpun-proto"]),
-    ("gpun-depot-server", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-depot"]),
+    ("gpun-host", &["gpun-core"]),
+    ("gpun-proto", &["gpun-core", "gpun-host"]),
+    ("gpun-depot", &["gpun-core", "gpun-host", "gpun-proto"]),
+    ("gpun-depot-server", &["gpun-core", "gpun-compat", "gpun-host", "gpun-proto", "gpun-depot"]),
     ("gpun-disk", &[]),
     ("gpun-raft-store", &[]),
     (
@@ -31,23 +32,38 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "gpun-sched",
             "gpun-control",
             "gpun-compat",
+            "gpun-host",
             "gpun-proto",
             "gpun-depot",
             "gpun-depot-server",
             "gpun-raft-store",
         ],
     ),
-    ("gpund-sys", &["gpun-core", "gpun-node", "gpun-proto", "gpun-disk", "gpun-init"]),
-    ("gpund-launch", &["gpun-core", "gpun-node", "gpun-proto", "gpun-depot", "gpun-disk", "gpun-init", "gpund-sys"]),
+    ("gpund-sys", &["gpun-core", "gpun-node", "gpun-host", "gpun-proto", "gpun-disk", "gpun-init"]),
+    (
+        "gpund-launch",
+        &["gpun-core", "gpun-node", "gpun-host", "gpun-proto", "gpun-depot", "gpun-disk", "gpun-init", "gpund-sys"],
+    ),
     (
         "gpund-store",
-        &["gpun-core", "gpun-node", "gpun-proto", "gpun-depot", "gpun-disk", "gpun-init", "gpund-sys", "gpund-launch"],
+        &[
+            "gpun-core",
+            "gpun-node",
+            "gpun-host",
+            "gpun-proto",
+            "gpun-depot",
+            "gpun-disk",
+            "gpun-init",
+            "gpund-sys",
+            "gpund-launch",
+        ],
     ),
     (
         "gpund",
         &[
             "gpun-core",
             "gpun-node",
+            "gpun-host",
             "gpun-proto",
             "gpun-depot",
             "gpun-disk",
@@ -60,7 +76,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-init", &[]),
     ("gpun-preload", &[]),
     ("gpun-ssh", &["gpun-init"]),
-    ("gpun-gate", &["gpun-core", "gpun-proto", "gpun-ssh", "gpun-init"]),
+    ("gpun-gate", &["gpun-core", "gpun-host", "gpun-proto", "gpun-ssh", "gpun-init"]),
     ("gpun-study", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node", "gpun-compat", "gpun-sim"]),
     // `gpun sim` needs the study, which brings in the crates that make the decisions.
     (
@@ -68,6 +84,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
         &[
             "gpun-core",
             "gpun-compat",
+            "gpun-host",
             "gpun-proto",
             "gpun-depot",
             "gpun-disk",
@@ -87,6 +104,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "gpun-control",
             "gpun-node",
             "gpun-compat",
+            "gpun-host",
             "gpun-proto",
             "gpun-depot",
             "gpun-raft-store",
@@ -102,13 +120,14 @@ const MAY_USE: &[(&str, &[&str])] = &[
         ],
     ),
     // The tests drive real programs, and share only the types and the client with them.
-    ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-testkit"]),
+    ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-host", "gpun-proto", "gpun-testkit"]),
     // Every parser of untrusted input is a fuzz target.
     (
         "gpun-fuzz",
         &[
             "gpun-core",
             "gpun-compat",
+            "gpun-host",
             "gpun-proto",
             "gpun-depot",
             "gpun-node",
@@ -155,6 +174,7 @@ const CRATES_WITHOUT_STORAGE_ACCESS: &[&str] = &[
     "gpun-control",
     "gpun-node",
     "gpun-compat",
+    "gpun-host",
     "gpun-proto",
     "gpun-depot",
     "gpun-depot-server",
@@ -177,6 +197,7 @@ const CRATES_WITHOUT_STORAGE_ACCESS: &[&str] = &[
     "xtask-suites",
 ];
 const CRATES_BELOW_WIRE: &[&str] = &[
+    "gpun-host",
     "gpun-core",
     "gpun-sched",
     "gpun-control",
@@ -194,6 +215,7 @@ const ALL_CRATES: &[&str] = &[
     "gpun-control",
     "gpun-node",
     "gpun-compat",
+    "gpun-host",
     "gpun-proto",
     "gpun-disk",
     "gpun-depot",
@@ -287,7 +309,7 @@ const BANS: &[Ban] = &[
         instead: "gpun-raft-store's own types and its Apply trait",
     },
     Ban {
-        crates: &["gpun-proto", "gpund", "gpun-init", "gpun-cli"],
+        crates: &["gpun-host", "gpun-proto", "gpund", "gpun-init", "gpun-cli"],
         reach: Reach::Any,
         dependencies: &["openraft", "rocksdb", "librocksdb-sys"],
         reason: "a lent machine and a client hold no cluster state",

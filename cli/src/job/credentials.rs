@@ -177,7 +177,7 @@ pub fn store(path: &Path, login: &DepotPin) -> io::Result<()> {
         text => text?,
     };
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
-    gpun_proto::file::replace(path, prepend_login(&text, login).as_bytes(), 0o600)
+    gpun_host::file::replace(path, prepend_login(&text, login).as_bytes(), 0o600)
 }
 
 #[cfg(test)]

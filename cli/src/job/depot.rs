@@ -40,7 +40,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// If several controllers share the cluster's folder, this is the socket of the first one that answers.
 pub fn socket() -> PathBuf {
     let dir = cluster::dir();
-    let other_controllers = gpun_proto::folders::other_controllers(&dir);
+    let other_controllers = gpun_host::folders::other_controllers(&dir);
     let first = dir.join(DEPOT_SOCKET);
     if other_controllers.is_empty() || Depot::connect(&first).is_ok() {
         return first;

@@ -12,13 +12,11 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use gpun_proto::{
+use gpun_host::{
     file::ignore_not_found,
     folders::{self, CLUSTER_KEY_FILE, NUMBER_FILE, RESTORED_FILE, other_controllers},
-    pb,
-    quick::BlockingClient,
-    trust::Authority,
 };
+use gpun_proto::{pb, quick::BlockingClient, trust::Authority};
 
 use super::depot_copy;
 use crate::{

@@ -13,8 +13,10 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use gpun_host::folders::{
+    self, CLUSTER_KEY_FILE, CONTROLLERS_MAX, JOINING_FILE, controller_dir, is_joining, link_address,
+};
 use gpun_proto::{
-    folders::{self, CLUSTER_KEY_FILE, CONTROLLERS_MAX, JOINING_FILE, controller_dir, is_joining, link_address},
     pb, peers,
     quick::{BlockingClient, CallError, Code},
 };

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use gpun_proto::folders::{controller_dir, other_controllers};
+use gpun_host::folders::{controller_dir, other_controllers};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,

@@ -32,7 +32,7 @@ pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
     if std::fs::read(path).is_ok_and(|present| present == text.as_bytes()) {
         return Ok(());
     }
-    gpun_proto::file::replace(path, text.as_bytes(), 0o644)
+    gpun_host::file::replace(path, text.as_bytes(), 0o644)
 }
 
 /// Writes what users and jobs look for in the cluster's folder: the commands, their manual, and a `slurm.conf`.
@@ -87,5 +87,5 @@ pub(crate) fn set_machine_key(dir: &Path, key: &str, value: &toml::Value) -> std
             edited.push_str(line);
         }
     }
-    gpun_proto::file::replace(&path, edited.as_bytes(), mode)
+    gpun_host::file::replace(&path, edited.as_bytes(), mode)
 }

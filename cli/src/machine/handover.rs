@@ -12,8 +12,8 @@ use std::{
 };
 
 use anyhow::ensure;
+use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_proto::{
-    awaited_copies::AwaitedCopies,
     core::{NodeId, job::Job, run::PartState},
     pb,
 };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use gpun_proto::folders::earlier_gpun;
+use gpun_host::folders::earlier_gpun;
 
 /// The programs that `gpun up` looks for in the folder of its own program.
 const DAEMONS: [&str; 4] = ["gpunctld", "gpund", "gpund-shim", "gpun-gate"];

@@ -3,9 +3,9 @@
 use std::{fs, io::ErrorKind, path::Path};
 
 use anyhow::{Context, bail};
+use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
     core::{command::Act, outcome::Outcome},
-    folders::JOINED_FILE,
     quick::BlockingClient,
     trust::PublicKey,
 };

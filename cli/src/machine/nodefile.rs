@@ -5,7 +5,7 @@ use std::{fs, io, os::unix::fs::FileTypeExt, path::Path};
 
 use anyhow::{Context, bail, ensure};
 use gpun_compat::text::{hostlist::Hostlist, memory};
-use gpun_proto::gres;
+use gpun_host::gres;
 use toml::{Table, Value};
 
 use crate::cluster::CONFIG_FILE;

@@ -13,7 +13,8 @@ use std::{
 
 use anyhow::{Context, ensure};
 use gpun_compat::cluster_keys::{ClusterKeys, Difference};
-use gpun_proto::{core::settings::SettingsSource, folders, quick::BlockingClient};
+use gpun_host::folders;
+use gpun_proto::{core::settings::SettingsSource, quick::BlockingClient};
 
 use super::daemon::{self, POLL_INTERVAL};
 use crate::{

@@ -10,13 +10,13 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use gpun_host::folders::CREDENTIAL_FILE;
 use gpun_proto::{
     core::{
         TimeMs,
         command::{Act, NodeChange},
         node::Liveness,
     },
-    folders::CREDENTIAL_FILE,
     pb,
     quick::BlockingClient,
     trust::{MachineKey, PublicKey, Role},

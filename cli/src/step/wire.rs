@@ -16,10 +16,10 @@ use std::{
     time::Duration,
 };
 
+use gpun_host::folders::other_controllers;
 use gpun_proto::{
     core::Digest,
     encryption::{RANDOM_BYTES, Seal, Session, Side},
-    folders::other_controllers,
     pb::{FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode},
     step::{
         FrameReader, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, frame, from_tcp, proof, socket_name, token_digest,

@@ -28,10 +28,8 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
-use gpun_proto::{
-    file::{self, ignore_not_found},
-    pb::{DepotContent, FileList},
-};
+use gpun_host::file::{self, ignore_not_found};
+use gpun_proto::pb::{DepotContent, FileList};
 
 use super::store::{BlobStore, age, copy_and_hash, entries, in_folder, touch};
 

@@ -32,7 +32,7 @@
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 mod collector;
 mod copy;

@@ -16,10 +16,8 @@ use std::{
 };
 
 use gpun_depot::list;
-use gpun_proto::{
-    file::{self, ignore_not_found},
-    pb::{FileEntry, FileList},
-};
+use gpun_host::file::{self, ignore_not_found};
+use gpun_proto::pb::{FileEntry, FileList};
 
 use super::store::{BlobStore, UNUSED, age, entries, in_folder, touch};
 

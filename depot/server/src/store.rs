@@ -29,7 +29,8 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
-use gpun_proto::{file::ignore_not_found, log::Discard as _, pb::FileList};
+use gpun_host::{file::ignore_not_found, log::Discard as _};
+use gpun_proto::pb::FileList;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
 

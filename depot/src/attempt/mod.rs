@@ -18,13 +18,10 @@ use std::{
     time::Duration,
 };
 
-use gpun_proto::{
-    file,
-    log::Discard as _,
-    pb::{
-        DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotBegin, DepotOccasion, DepotSnapshot, DepotStart,
-        FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
-    },
+use gpun_host::{file, log::Discard as _};
+use gpun_proto::pb::{
+    DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotBegin, DepotOccasion, DepotSnapshot, DepotStart,
+    FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
 };
 use prost::Message;
 

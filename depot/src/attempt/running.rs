@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{
     DepotAdmission, DepotNothing, DepotOccasion, DepotPushOrder, DepotPushOutcome, DepotUnsentFile, FileList,
     depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,

@@ -8,8 +8,8 @@ use std::{
     path::Path,
 };
 
-use gpun_proto::file::ignore_not_found;
-use gpun_proto::log::Discard as _;
+use gpun_host::file::ignore_not_found;
+use gpun_host::log::Discard as _;
 
 use crate::walk::open_plain;
 

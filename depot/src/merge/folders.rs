@@ -11,7 +11,7 @@ use std::{
     time::SystemTime,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{FileEntry, file_entry::Kind};
 
 use super::{

@@ -18,11 +18,8 @@ use std::{
     path::Path,
 };
 
-use gpun_proto::{
-    file::ignore_not_found,
-    log::Discard as _,
-    pb::{DepotUnsentFile, FileEntry, FileList, file_entry::Kind},
-};
+use gpun_host::{file::ignore_not_found, log::Discard as _};
+use gpun_proto::pb::{DepotUnsentFile, FileEntry, FileList, file_entry::Kind};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 

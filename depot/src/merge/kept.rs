@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::{
     MergeOrder,

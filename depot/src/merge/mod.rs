@@ -17,7 +17,7 @@
 //!
 //! A [`push`] is the merge in the other direction. `into_job.rs` has its table.
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 mod compare;
 mod decision;

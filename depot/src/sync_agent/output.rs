@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotDone, DepotOutput, DepotTask, depot_ask::Ask, depot_task::What};
 
 use crate::{

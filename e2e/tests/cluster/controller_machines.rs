@@ -11,7 +11,8 @@ use std::{
 };
 
 use gpun_e2e::{Campus, History, Site, Stop, User, assert_safe, assert_safe_eq, rounds};
-use gpun_proto::{folders::CLUSTER_KEY_FILE, pb, peers, quick::CallError};
+use gpun_host::folders::CLUSTER_KEY_FILE;
+use gpun_proto::{pb, peers, quick::CallError};
 
 pub const TOML: &str = "[cluster]\nname = \"three\"\nnode_down_s = 10\nmin_job_age_s = 3600\ndef_mem_per_cpu = 100\n";
 const ALICE: User = User::Guest(61001);

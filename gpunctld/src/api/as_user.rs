@@ -6,9 +6,9 @@
 use std::{io, process::Stdio, sync::LazyLock, time::Duration};
 
 use gpun_core::{JobId, job::Owner};
+use gpun_host::log::Discard as _;
 use gpun_proto::{
     AS_USER_PROGRAM, encode,
-    log::Discard as _,
     pb::{self, as_user::Task},
     step::frame,
 };

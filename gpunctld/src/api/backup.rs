@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb;
 use gpun_raft_store::Store;
 

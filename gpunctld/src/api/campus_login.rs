@@ -8,7 +8,7 @@ use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use gpun_core::command::Identity;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::{Pid, User},

@@ -6,7 +6,7 @@ use gpun_core::JobId;
 use gpun_proto::{
     MESSAGE_MAX_BYTES,
     caller::Opening,
-    log::lines_about,
+    log::job_log,
     pb::{JobLog, ShowJobLogRequest, node_answer::Answer, node_ask::Ask, show_job_log_request::Daemon},
     step::first_frame,
 };
@@ -38,7 +38,7 @@ impl Service {
     async fn log_of_controller(&self, number: u64, job: JobId) -> io::Result<JobLog> {
         let status = self.store.status();
         if number == status.node_id {
-            return lines_about(job.0, None).await;
+            return job_log(job.0, None).await;
         }
         let other = status.members.iter().find(|other| other.member.node_id == number);
         let address = &other.ok_or_else(|| io::Error::other("it has left the cluster"))?.member.addr;

@@ -18,7 +18,8 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_proto::{encode, log::Discard as _, pb};
+use gpun_host::log::Discard as _;
+use gpun_proto::{encode, pb};
 use gpun_raft_store::Store;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::{Stream, wrappers::ReceiverStream};

@@ -9,11 +9,9 @@ use gpun_core::{
     settings::Settings,
     version,
 };
+use gpun_host::{folders::CONTROLLERS_MAX, log::Discard as _};
 use gpun_proto::{
-    decode,
-    folders::CONTROLLERS_MAX,
-    log::Discard as _,
-    pb,
+    decode, pb,
     preamble::{Preamble, dial},
 };
 use gpun_raft_store::{Member, MemberError, MemberStatus, Store};

@@ -12,7 +12,7 @@ use gpun_core::{
     Command,
     settings::{Settings, SettingsSource},
 };
-use gpun_proto::folders;
+use gpun_host::folders;
 
 use super::{Config, read_text};
 

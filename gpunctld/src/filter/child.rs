@@ -8,7 +8,7 @@ use std::{
     rc::Rc,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use minicbor::Decode;
 use nix::unistd::{alarm, dup2_stdin};
 

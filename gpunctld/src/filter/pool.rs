@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,

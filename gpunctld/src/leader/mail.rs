@@ -13,7 +13,7 @@ use std::{
 use anyhow::Context;
 use gpun_compat::{submit::mail, text::hostlist};
 use gpun_core::{State, job::Job, mail::Letter};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use lettre::{
     AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor,
     message::{

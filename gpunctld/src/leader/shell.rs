@@ -19,11 +19,10 @@ use gpun_control::{Act, Event as ControlEvent, Leader, Now, StreamId};
 use gpun_core::{
     Command, JobId, MemoryMib, NodeId, Outcome, State, TimeMs, bounds::shorten, command::JobReport, gpu::GPUS_MAX,
 };
+use gpun_host::{log::Discard as _, log::with_causes};
 use gpun_proto::{
     background::TrafficClass,
     decode,
-    log::Discard as _,
-    log::with_causes,
     pb::{self, to_node},
 };
 use gpun_raft_store::Store;

@@ -10,7 +10,7 @@ use std::{
 
 use gpun_control::{LogClock, Now};
 use gpun_core::{Command, Entry, Outcome, TimeMs, mirror::encode};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_raft_store::{ProposeError, Store};
 use parking_lot::Mutex;
 use tokio::{

@@ -23,6 +23,7 @@ use gpun_core::{
     version,
 };
 use gpun_depot_server::Depot;
+use gpun_host::log::Discard as _;
 use gpun_proto::{
     admission::{
         AnonymousConnections, Connection, ConnectionHandle, ConnectionLimiter, ConnectionLimits, ConnectionPermit,
@@ -30,7 +31,7 @@ use gpun_proto::{
     },
     caller::{Opening, UserSocket},
     known::{IdentifiedStream, Node, NodeStream, local_name},
-    log::{Discard as _, lines_about},
+    log::job_log,
     preamble::{NodeUser, Preamble},
     quick,
     trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
@@ -270,7 +271,7 @@ impl Listeners {
                 }
             }
             Opening::JobLog(job) if is_controller => {
-                stream.write_all(&gpun_proto::step::frame(&lines_about(job.0, None).await?)).await?;
+                stream.write_all(&gpun_proto::step::frame(&job_log(job.0, None).await?)).await?;
                 stream.shutdown().await
             }
             _ if !is_controller && !is_admitted(&self.store, &machine) => Err(not_permitted()),

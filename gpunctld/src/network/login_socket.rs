@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use gpun_proto::sockets::{SocketsLock, is_abandoned};
+use gpun_host::sockets::{SocketsLock, is_abandoned};
 use nix::unistd::geteuid;
 use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 

@@ -12,12 +12,12 @@ use std::{
 
 use gpun_control::StreamId;
 use gpun_core::{Command, NodeId, Outcome, command::ENTRY_VERSION, node::Inventory, version};
+use gpun_host::log::Discard as _;
 use gpun_proto::{
     WIRE_VERSION,
     admission::Peer,
     decode,
     known::Node,
-    log::Discard as _,
     pb::{self, from_node, node_link_server::NodeLink, to_node},
     pieces::is_paced,
     step::RELAYED_MAX,

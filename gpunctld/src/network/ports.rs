@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context;
-use gpun_proto::folders::{controller_dir, controllers, link_address};
+use gpun_host::folders::{controller_dir, controllers, link_address};
 use rand::seq::SliceRandom;
 use tokio::net::TcpListener;
 

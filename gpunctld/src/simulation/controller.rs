@@ -10,7 +10,8 @@ use gpun_core::{
     settings::Settings,
     version,
 };
-use gpun_proto::{admission::ConnectionLimits, decode, encode, folders};
+use gpun_host::folders;
+use gpun_proto::{admission::ConnectionLimits, decode, encode};
 use gpun_raft_store::{Member, Store};
 use tokio::sync::watch;
 

@@ -63,7 +63,7 @@ struct Run {
 impl Run {
     fn start(seed: u64) -> Self {
         if std::env::var_os("GPUN_LOG").is_some() {
-            gpun_proto::log::start(false);
+            gpun_host::log::start(false);
         }
         let mut builder = turmoil::Builder::new();
         builder.rng_seed(seed).enable_random_order().udp_capacity(1 << 16).max_message_latency(LATENCY_MAX);

@@ -10,8 +10,8 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gpun_host::file;
 use gpun_node::phase::{ExitRecord, Running};
-use gpun_proto::file;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

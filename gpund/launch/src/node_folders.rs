@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use gpun_proto::folders::JOINED_FILE;
+use gpun_host::folders::JOINED_FILE;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// The settings of `gpund.toml` that decide which folders a plain job has, besides `writable`.

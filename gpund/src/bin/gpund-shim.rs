@@ -98,7 +98,7 @@ fn parse_number(word: &OsString) -> Result<u64> {
 fn start_log(folder: &Path) -> Option<EnteredSpan> {
     let attempts = folder.parent().filter(|parent| parent.ends_with("jobs") || parent.ends_with(OUTBOX_FOLDER))?;
     // On a full disk the job goes on without this log.
-    gpun_proto::log::start_in_shared_file(&attempts.with_file_name(SUPERVISORS_LOG)).ok()?;
+    gpun_host::log::start_in_shared_file(&attempts.with_file_name(SUPERVISORS_LOG)).ok()?;
     Some(tracing::info_span!("attempt", job = %folder.file_name()?.display()).entered())
 }
 

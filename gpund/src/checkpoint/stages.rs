@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use serde::Serialize;
 
 use crate::launch::spec::LaunchSpec;

@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use serde_json::Value;
 
 use crate::launch::gpus::{GpuKind, GpuSet};

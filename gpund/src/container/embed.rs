@@ -25,7 +25,7 @@ pub fn install_init(dir: &Path) -> io::Result<PathBuf> {
         return Ok(path);
     }
     DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-    gpun_proto::file::replace(&path, INIT, MODE)?;
+    gpun_host::file::replace(&path, INIT, MODE)?;
     Ok(path)
 }
 

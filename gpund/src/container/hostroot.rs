@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use gpun_proto::mountinfo::{self, Mount};
+use gpun_host::mountinfo::{self, Mount};
 
 use crate::launch::error::{PrepareError, on_node};
 use crate::sys::{FileKind, Sys};

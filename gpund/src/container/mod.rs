@@ -46,8 +46,8 @@ mod training_state;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use gpun_host::log::Discard as _;
 use gpun_init::{END_FILE_SIZE, Task};
-use gpun_proto::log::Discard as _;
 
 use crate::launch::error::{self, PrepareError};
 use crate::launch::folder::{JobDir, SALT};

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use nix::fcntl::OFlag;
 use nix::sched::{CloneFlags, setns};
 

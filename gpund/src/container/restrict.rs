@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
-use gpun_proto::mountinfo;
+use gpun_host::log::Discard as _;
+use gpun_host::mountinfo;
 
 use super::hostroot::{Bind, LINKS_MAX, mount_points, read_mountinfo, without_dots};
 use super::other_folders::ANSWER_TIMEOUT;

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gpun_host::log::Discard as _;
 use gpun_node::agent::{Cause, Key};
 use gpun_node::phase::{ExitKind, Leaving};
-use gpun_proto::log::Discard as _;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 

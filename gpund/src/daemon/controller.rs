@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use gpun_core::JobId;
 use gpun_core::desired::Desired;
+use gpun_host::log::Discard as _;
 use gpun_node::agent::{Key, Warning};
 use gpun_node::ledger::{Arrived, Notices};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use tokio::time::Instant;

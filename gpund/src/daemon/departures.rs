@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use gpun_core::desired::Desired;
+use gpun_host::log::Discard as _;
 use gpun_node::agent::Key;
 use gpun_node::moving::{ANNOUNCED_BYTES_MIN, JournalPosition, LEAD_MAX_S, MoveCause, OutgoingMove, lead_s};
 use gpun_node::shimlink::ShimCommand;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use tokio::task::{JoinHandle, spawn_blocking};

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use gpun_core::MemoryMib;
 use gpun_core::command::JobEvent;
 use gpun_core::grace::SlowSave;
+use gpun_host::log::Discard as _;
 use gpun_node::agent::{Held, Key, Stage};
 use gpun_node::shimlink::ShimCommand;
 use gpun_proto::EVICTION_GRACE_S;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::OwnerAnswer;
 
 use super::{Daemon, NodeEvent};

@@ -11,7 +11,7 @@ use std::process::Stdio;
 use anyhow::ensure;
 use gpun_core::JobId;
 use gpun_core::prefetch::ImageFetch;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use tokio::task::JoinHandle;
 
 use super::Daemon;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use gpun_core::command::JobEvent;
 use gpun_core::{TimeMs, version};
+use gpun_host::log::Discard as _;
 use gpun_node::Act;
 use gpun_node::agent::Key;
 use gpun_node::ledger::{self, Record};
 use gpun_node::phase::{ExitKind, ExitRecord, Phase, Running};
 use gpun_node::shimlink::{ShimCommand, Target};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use gpun_core::JobId;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 

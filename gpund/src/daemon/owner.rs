@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpun_core::TimeMs;
+use gpun_host::log::Discard as _;
 use gpun_node::agent::{Eviction, Held, Key, Stage};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 

@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_node::agent::{Key, Stage};
-use gpun_proto::log::Discard as _;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Daemon;

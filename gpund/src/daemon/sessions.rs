@@ -54,7 +54,7 @@ impl Daemon {
             let end = end_ms.and_then(|end_ms| to_wall_clock(end_ms, now));
             let stay = JobStay { job: job.job.0, node: self.site.node_name.clone(), end };
             let file = self.disk.job_dir(key).run().join(ssh_files::STAY);
-            if let Err(error) = gpun_proto::file::replace_unsynced(&file, stay.encode().as_bytes(), 0o644) {
+            if let Err(error) = gpun_host::file::replace_unsynced(&file, stay.encode().as_bytes(), 0o644) {
                 tracing::debug!(job = %key, %error, "cannot announce a job's end time on its terminals");
             }
         }

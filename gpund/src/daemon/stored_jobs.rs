@@ -7,8 +7,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use blake3::Hash;
-use gpun_proto::awaited_copies::AwaitedCopies;
-use gpun_proto::log::Discard as _;
+use gpun_host::awaited_copies::AwaitedCopies;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use gpun_proto::vault::STORED_JOBS_MAX;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use gpun_host::log::Discard as _;
 use gpun_node::phase::Leaving;
 use gpun_node::shimlink::{ShimCommand, Target};
-use gpun_proto::log::Discard as _;
 
 use super::Finding;
 use super::driver_child::{DriverTask, parse_calls};

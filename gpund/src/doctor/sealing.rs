@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use anyhow::{Result, bail, ensure};
-use gpun_proto::file::{ignore_not_found, replace_unsynced};
-use gpun_proto::log::Discard as _;
+use gpun_host::file::{ignore_not_found, replace_unsynced};
+use gpun_host::log::Discard as _;
 use gpun_proto::step::SOCKET_FOLDER;
 use tokio::sync::watch;
 

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use gpun_core::node::Inventory;
+use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb;
 
 use crate::config::MachineConfig;

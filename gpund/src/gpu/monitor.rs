@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use gpun_core::gpu::{GpuReading, GpuUsage};
 use gpun_core::{JobId, MemoryMib};
+use gpun_host::log::Discard as _;
 use gpun_node::gpu_history::GpuRecorder;
 use gpun_node::shimlink::{Event, ShimCommand};
-use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::account::{self, GpuUsageTotals};

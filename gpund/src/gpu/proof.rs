@@ -55,7 +55,7 @@ impl TrialResults {
     }
 
     fn file(node_dir: &Path) -> PathBuf {
-        node_dir.join(gpun_proto::folders::GPU_PROOF_FILE)
+        node_dir.join(gpun_host::folders::GPU_PROOF_FILE)
     }
 
     /// Opens the file that is locked while a trial runs.

@@ -18,8 +18,8 @@ use gpun_core::command::ENTRY_VERSION;
 use gpun_core::gpu::Gpu;
 use gpun_core::node::Inventory;
 use gpun_core::{JobId, version};
-use gpun_proto::folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE};
-use gpun_proto::log::with_causes;
+use gpun_host::folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE};
+use gpun_host::log::with_causes;
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
 use gpun_proto::pieces::{SyncReader, paced_request};
 use gpun_proto::trust::{Credential, PublicKey, Tls};
@@ -411,7 +411,7 @@ pub fn remembered(file: &Path) -> Vec<String> {
 }
 
 fn store_addresses(file: &Path, addresses: &[String]) -> io::Result<()> {
-    gpun_proto::file::replace(file, addresses.join("\n").as_bytes(), 0o644)
+    gpun_host::file::replace(file, addresses.join("\n").as_bytes(), 0o644)
 }
 
 async fn within_handshake_timeout<T>(wait: impl Future<Output = T>) -> Result<T, LinkError> {

@@ -66,7 +66,7 @@ impl Dashboard {
             Some(_) if turn.is_err() => Err(io::Error::other("it is busy; try again")),
             Some(node_ask::Ask::GpuHistory(request)) => self.gpu_history(&request).await,
             Some(node_ask::Ask::JobLog(job)) => {
-                log::lines_about(job, Some(self.node_dir.join(SUPERVISORS_LOG))).await.map(Answer::JobLog)
+                log::job_log(job, Some(self.node_dir.join(SUPERVISORS_LOG))).await.map(Answer::JobLog)
             }
             Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
             Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),

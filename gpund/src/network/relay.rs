@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::client::connect_link;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{OpenRelay, Relayed};
 use gpun_proto::relay;
 use gpun_proto::step::RELAYED_MAX;

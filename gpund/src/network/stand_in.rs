@@ -13,12 +13,13 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use gpun_core::command::Identity;
+use gpun_host::folders::{self, CLUSTER_KEY_FILE, has_several_controllers};
+use gpun_host::log::Discard as _;
+use gpun_host::sockets::{SocketsLock, is_abandoned, set_aside_if_hung};
 use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
-use gpun_proto::folders::{self, CLUSTER_KEY_FILE, has_several_controllers};
 use gpun_proto::known::User;
-use gpun_proto::sockets::{SocketsLock, is_abandoned, set_aside_if_hung};
 use gpun_proto::trust::Authority;
-use gpun_proto::{CONTROLLER_SOCKET, log::Discard as _, pb, peers};
+use gpun_proto::{CONTROLLER_SOCKET, pb, peers};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};

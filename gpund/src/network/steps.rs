@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
+use gpun_host::log::Discard as _;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FromStep, StepChallenge, StepHello, ToStep, from_step, to_step};
 use gpun_proto::step::{first_frame, frame, from_tcp, with_short_path};
 use tokio::io::AsyncWriteExt;

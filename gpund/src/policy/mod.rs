@@ -16,11 +16,11 @@ use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::cpus::from_kernel;
 use gpun_core::lending::{ActivePolicy, LendingPolicy, WEEK};
 use gpun_core::{MemoryMib, TimeMs};
+use gpun_host::folders::JOINED_FILE;
+use gpun_host::log::Discard as _;
 use gpun_node::agent::Key;
 use gpun_node::memory::{MachineMemory, MemoryGuard};
 use gpun_node::policy::{Decision, Hours, Sight, Tenant, WORKED_AT, decide, grace_s};
-use gpun_proto::folders::JOINED_FILE;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
@@ -129,7 +129,7 @@ impl Lender {
 
     /// Writes the policy to disk.
     pub fn keep(&self) -> io::Result<()> {
-        gpun_proto::file::replace(&policy_file(&self.node_dir), &gpun_proto::encode(&self.in_force), 0o600)
+        gpun_host::file::replace(&policy_file(&self.node_dir), &gpun_proto::encode(&self.in_force), 0o600)
     }
 
     /// Adds to a launch the offered folders that `features` name, and the limits of a lent machine.

@@ -9,8 +9,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use gpun_host::log::Discard as _;
 use gpun_node::training::{FitReport, REPORT_BYTES_MAX, Request, is_report_file};
-use gpun_proto::log::Discard as _;
 
 use crate::launch::folder::JobDir;
 use crate::launch::training::{CONTROL_DIR, REPORTS, REQUEST};
@@ -47,7 +47,7 @@ impl ControlFiles {
         let Some(request) = request else { return ignore_not_found(fs::remove_file(file)) };
         // The new file is made outside the run folder, which a checkpoint may be copying.
         let new = self.dir.path().join("training-request.new");
-        gpun_proto::file::replace_unsynced(&new, request.line().as_bytes(), 0o644)?;
+        gpun_host::file::replace_unsynced(&new, request.line().as_bytes(), 0o644)?;
         fs::rename(new, file)
     }
 

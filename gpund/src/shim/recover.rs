@@ -5,11 +5,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
+use gpun_host::mountinfo;
 use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase};
-use gpun_proto::log::Discard as _;
-use gpun_proto::mountinfo;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{socket, supervisor};

@@ -5,8 +5,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_node::shimlink::{Event, KnownExits, Request, ShimCommand};
-use gpun_proto::log::Discard as _;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::supervisor::Supervisor;

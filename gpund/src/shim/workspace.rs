@@ -15,7 +15,7 @@ use gpun_depot::attempt::{DepositOutcome, SealedAttempt, TrainingFolder};
 use gpun_depot::client::{is_passing, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::training::TRAINING_FOLDER;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::DepotOccasion;
 
 use super::transfers::Transfers;

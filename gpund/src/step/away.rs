@@ -19,7 +19,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

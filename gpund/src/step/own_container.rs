@@ -9,8 +9,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::Running;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{StepContainer, StepLaunch};
 use tokio::process::{Child, Command};
 

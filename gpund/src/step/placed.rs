@@ -6,10 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
 use gpun_node::phase::Running;
 use gpun_node::usage::{TaskCounters, TaskId};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::StepBind;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;

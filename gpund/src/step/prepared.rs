@@ -5,8 +5,8 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_init::STEP_TASKS;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{FromStep, StepLaunch};
 use gpun_proto::step::INPUT_WINDOW;
 use tokio::net::UnixListener;

@@ -17,8 +17,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use gpun_host::log::Discard as _;
 use gpun_node::usage::TaskCounters;
-use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use crate::launch::folder::{read_json, write_json};

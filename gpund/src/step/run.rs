@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use gpun_core::Digest;
+use gpun_host::log::Discard as _;
 use gpun_node::phase::Running;
 use gpun_proto::encryption::Session;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepLaunch};

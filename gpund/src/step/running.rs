@@ -11,9 +11,9 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
 use gpun_node::agent::Cause;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepSignal, TaskBytes, TaskEnded, TaskStarted};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{FromStep, StepDone, from_step::Message as ToSrun, to_step::Message as FromSrun};
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver};
 use tokio::sync::oneshot;

@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use gpun_host::log::Discard as _;
 use gpun_init::{RUN_DIR, STEP_TASKS, STEPS, Task};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{StepLaunch, StepTask, WindowSize};
 use gpun_proto::step::with_short_path;
 use nix::sys::stat::Mode;

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_proto::encryption::{Seal, Session, Side};
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::{
     FromStep, StepLeave, StepReady, ToStep, from_step::Message as ToSrun, to_step::Message as FromSrun,
 };

@@ -13,8 +13,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_init::RUN_DIR;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::{FromStep, X11Message, x11_message::Event};
 use gpun_proto::x11::{CONNECTIONS_MAX, Cookie, FAMILY_WILD, Tunnel, authority_entry, message, socket_path};

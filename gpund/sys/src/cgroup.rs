@@ -8,9 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
+use gpun_host::mountinfo;
 use gpun_node::phase::Usage;
-use gpun_proto::log::Discard as _;
-use gpun_proto::mountinfo;
 
 use crate::{Sys, ensure_dir, ensure_dirs, fuse, ignore_not_found, raw};
 

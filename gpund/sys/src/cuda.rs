@@ -13,7 +13,7 @@ use std::ptr::{null, null_mut};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use libloading::Library;
 
 #[doc(hidden)]

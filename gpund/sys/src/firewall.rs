@@ -216,7 +216,7 @@ pub fn ensure(node_dir: &Path, read_opening: impl Fn() -> io::Result<SealedAcces
             applied = AppliedRules::default();
         }
     }
-    gpun_proto::file::replace_unsynced(&record_path, &serde_json::to_vec(&applied)?, 0o600)
+    gpun_host::file::replace_unsynced(&record_path, &serde_json::to_vec(&applied)?, 0o600)
 }
 
 /// Removes the node's table if it exists.

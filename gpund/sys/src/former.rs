@@ -11,7 +11,7 @@ pub mod budget {
 }
 
 pub mod cgroup {
-    pub use gpun_proto::mountinfo::unescape;
+    pub use gpun_host::mountinfo::unescape;
 }
 
 pub mod cuda {

@@ -8,8 +8,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use gpun_proto::log::Discard as _;
-use gpun_proto::mountinfo;
+use gpun_host::log::Discard as _;
+use gpun_host::mountinfo;
 
 use super::Sys;
 

@@ -49,7 +49,7 @@ use device::Device;
 use identity::Identity;
 
 pub use confine::reset_cpu_affinity;
-pub use gpun_proto::file::ignore_not_found;
+pub use gpun_host::file::ignore_not_found;
 pub use linux::{Linux, wait_for_orders};
 pub use overlay::OWNED_LAYERS;
 pub use raw::{

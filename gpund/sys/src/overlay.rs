@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use nix::mount::{MntFlags, MsFlags, umount2};
 
 use super::Overlay;

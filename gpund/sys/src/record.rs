@@ -7,8 +7,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
-use gpun_proto::log::Discard as _;
 
 use super::budget::Budget;
 use super::device::Device;

@@ -13,7 +13,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 /// The first id of slot 0. All slots are above the ids of systemd's containers and of sssd's mapping, and below 2^31.

@@ -19,7 +19,7 @@ use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{EndCause, EndOrder, SignalOrder};
 use gpun_core::node::Inventory;
 use gpun_core::{Attempt, JobId, TimeLimit, TimeMs};
-use gpun_proto::folders::CREDENTIAL_FILE;
+use gpun_host::folders::CREDENTIAL_FILE;
 use gpun_proto::known::{Node, NodeStream};
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, node_link_server, to_node};
 use gpun_proto::trust::{Authority, Credential, MachineIdentity, MachineKey, Role, Tls};

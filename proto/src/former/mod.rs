@@ -1,6 +1,8 @@
 //! Names and items that released versions had, so that programs written against them still compile. New code does not
 //! use them.
 
+pub use gpun_host::{awaited_copies, gres, mountinfo, sockets};
+
 pub use crate::{encryption as seal, preamble as errand, resend as outbox};
 
 pub mod hpack;
@@ -18,7 +20,7 @@ pub mod preamble {
 }
 
 pub mod file {
-    pub use crate::file::ignore_not_found as gone_is_fine;
+    pub use gpun_host::file::{ignore_not_found as gone_is_fine, *};
 }
 
 pub mod known {
@@ -56,7 +58,7 @@ pub mod resend {
 }
 
 pub mod folders {
-    pub use crate::folders::CREDENTIAL_FILE as BADGE_FILE;
+    pub use gpun_host::folders::{CREDENTIAL_FILE as BADGE_FILE, *};
 }
 
 impl crate::caller::UserSocket {
@@ -64,4 +66,8 @@ impl crate::caller::UserSocket {
     pub fn errand(self, caller: &gpun_core::authz::Caller) -> crate::preamble::Preamble {
         self.preamble(caller)
     }
+}
+
+pub mod log {
+    pub use gpun_host::log::{LevelError, start, with_causes};
 }

@@ -1,6 +1,7 @@
 //! Makes one gRPC call on an HTTP/2 stream: sends a request, then reads messages and finally a status.
 
 use bytes::{Buf, Bytes, BytesMut};
+use gpun_host::log::Discard as _;
 use h2::{RecvStream, client::SendRequest};
 use prost::Message;
 use tonic::{
@@ -10,7 +11,6 @@ use tonic::{
 
 use super::CallError;
 use crate::MESSAGE_MAX_BYTES;
-use crate::log::Discard as _;
 
 /// Length of the prefix of a gRPC message: a flag for compression, and the message's length.
 const PREFIX_BYTES: usize = 5;

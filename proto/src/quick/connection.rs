@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, poll_fn, select};
+use gpun_host::log::Discard as _;
 use h2::{Ping, PingPong, client::SendRequest};
 use nix::{
     errno::Errno,
@@ -27,7 +28,6 @@ use tokio::{
 use tokio_util::io::InspectReader;
 
 use super::{CallError, GREETING_WAIT, error::parse_rejection};
-use crate::log::Discard as _;
 
 /// How much of an answer the controller may send before the caller has taken it, in bytes.
 const WINDOW_BYTES: u32 = 4 << 20;

@@ -19,9 +19,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use gpun_host::{folders, sockets::HangWatch};
 use prost::Message;
 
-use crate::{folders, pb, sockets::HangWatch};
+use crate::pb;
 use call::{Call, encode_message};
 use connection::{Connection, WaitLimits, first_readable};
 

@@ -55,7 +55,7 @@ impl PublicKey {
 
     /// Writes the file that [`PublicKey::read`] reads.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        crate::file::replace(path, format!("{self}\n").as_bytes(), 0o644)
+        gpun_host::file::replace(path, format!("{self}\n").as_bytes(), 0o644)
     }
 
     pub(super) fn of(key: &KeyPair) -> io::Result<Self> {
@@ -160,7 +160,7 @@ impl Authority {
 
     /// Writes the key to a file that only its owner can read.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        crate::file::replace(path, self.to_text().as_bytes(), 0o600)
+        gpun_host::file::replace(path, self.to_text().as_bytes(), 0o600)
     }
 
     /// Returns the authority after each of the two steps to a new key. A change that has begun is continued with its

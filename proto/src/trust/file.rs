@@ -4,7 +4,7 @@ use std::{fmt::Write as _, fs, io, path::Path};
 
 /// Replaces a file atomically with one that only its owner can read. `about` becomes the comment.
 pub fn write<const N: usize>(path: &Path, about: &str, values: [(&str, &[u8]); N]) -> io::Result<()> {
-    crate::file::replace(path, text(about, values).as_bytes(), 0o600)
+    gpun_host::file::replace(path, text(about, values).as_bytes(), 0o600)
 }
 
 /// Returns the contents of such a file.

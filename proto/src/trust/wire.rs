@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{WebPkiClientVerifier, danger::ClientCertVerifier};
 use rustls::{
@@ -23,7 +24,6 @@ use webpki::EndEntityCert;
 use super::authority::{CONTROLLER_DNS_NAME, parse_uri};
 use super::{MachineIdentity, PublicKey, Role};
 use crate::background::{SMALL_BUFFER_BYTES, TrafficClass};
-use crate::log::Discard as _;
 use crate::step::enable_keepalive;
 
 /// How long connecting and the TLS handshake may take.

@@ -40,6 +40,7 @@ const LIBRARIES: &[&str] = &[
     "control/src/",
     "node/src/",
     "compat/src/",
+    "host/src/",
     "proto/src/",
     "raft-store/src/",
     "sim/src/",

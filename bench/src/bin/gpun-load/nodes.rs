@@ -13,9 +13,10 @@ use gpun_core::command::{ENTRY_VERSION, EndKind, JobEvent, JobReport, PartEndRep
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::node::Inventory;
 use gpun_core::{Attempt, JobId, MemoryMib, TimeMs};
+use gpun_host::folders;
 use gpun_proto::pb::{self, from_node, to_node};
 use gpun_proto::trust::{MachineKey, PublicKey, Role, Tls};
-use gpun_proto::{WIRE_VERSION, client, encode, folders};
+use gpun_proto::{WIRE_VERSION, client, encode};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};

@@ -8,7 +8,8 @@ use std::{
 
 use anyhow::{bail, ensure};
 use clap::Args;
-use gpun_proto::{folders, pb};
+use gpun_host::folders;
+use gpun_proto::pb;
 use serde_json::{Value, json};
 
 use crate::{

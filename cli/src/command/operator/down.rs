@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use clap::Args;
+use gpun_host::folders;
 use gpun_proto::{
     core::{
         Outcome,
@@ -15,7 +16,7 @@ use gpun_proto::{
         job::JobState,
         view::JobView,
     },
-    folders, pb,
+    pb,
     quick::{BlockingClient, CallError},
 };
 use serde_json::json;

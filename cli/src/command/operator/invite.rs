@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use anyhow::{Context, ensure};
 use clap::Args;
 use gpun_compat::text::time;
+use gpun_host::folders::CLUSTER_PUBLIC_FILE;
 use gpun_proto::{
     core::{Digest, command::Act, machine::Role},
-    folders::CLUSTER_PUBLIC_FILE,
     pb,
     quick::BlockingClient,
     trust::PublicKey,

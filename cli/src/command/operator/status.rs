@@ -5,13 +5,13 @@ use clap::Args;
 use gpun_compat::text::{gres, memory, printable::printable, time};
 use gpun_depot::size;
 use gpun_disk::{Account, Need};
+use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
     core::{
         job::{ArrayRole, JobState},
         node::Liveness,
         view::{ClusterView, JobView, NodeView},
     },
-    folders::JOINED_FILE,
     pb,
     quick::{BlockingClient, CallError},
 };

@@ -16,14 +16,16 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use gpun_host::{
+    file,
+    folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE, JOINED_FILE},
+};
 use gpun_proto::{
     client::own_address,
     core::{
         lending::LendingPolicy,
         machine::{Role, is_name},
     },
-    file,
-    folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE, JOINED_FILE},
     pb,
     step::{FrameReader, frame},
     trust::{Authority, MachineKey, PublicKey, dial_to_join},

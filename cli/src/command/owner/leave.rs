@@ -4,7 +4,8 @@ use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use gpun_proto::{core::command::Act, folders, mountinfo};
+use gpun_host::{folders, mountinfo};
+use gpun_proto::core::command::Act;
 
 use crate::{
     catalog::examples,

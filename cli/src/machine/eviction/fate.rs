@@ -9,6 +9,7 @@ use std::{
 };
 
 use gpun_compat::text::{jobid::shown_id, printable::printable};
+use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
     core::{
         JobId,
@@ -18,7 +19,6 @@ use gpun_proto::{
         training::MovedTraining,
         view::JobView,
     },
-    folders::JOINED_FILE,
     pb::{FormerGuest, Guest, OwnerAnswer},
     quick::BlockingClient,
 };

@@ -3,9 +3,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use gpun_compat::text::{array, memory, printable::printable, time};
+use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
     core::lending::{ActivePolicy, GRACE_MAX_S},
-    folders::JOINED_FILE,
     pb::{Guest, OwnerAnswer},
 };
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use gpun_core::depot::DepotPrimary;
-use gpun_proto::file;
+use gpun_host::file;
 use serde::{Deserialize, Serialize};
 
 use super::remote::Remote;

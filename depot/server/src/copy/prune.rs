@@ -11,7 +11,7 @@ use std::{
 };
 
 use gpun_core::{Digest, State};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::{layout::CopiedObject, pass::UserMemory, remote::in_parallel, session::CopySession};
 use crate::{

@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::StreamExt;
 use gpun_depot::bucket::{self, S3_SCHEME};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use object_store::{
     MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, local::LocalFileSystem, path::Path as ObjectPath,
 };

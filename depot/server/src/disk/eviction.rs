@@ -14,7 +14,7 @@ use std::{
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{client::name, data::hashes, error::DepotError};
-use gpun_proto::file::ignore_not_found;
+use gpun_host::file::ignore_not_found;
 
 use super::{
     Reservation, Shortage,

@@ -14,7 +14,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::name::Name;
-use gpun_proto::file;
+use gpun_host::file;
 
 use super::{ImageStore, routes::Access};
 use crate::{

@@ -16,7 +16,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::name::Name;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use parking_lot::Mutex;
 
 use super::{ImageStore, bytes_to_come, partial::PartialBlob, total_size};

@@ -39,7 +39,8 @@ use std::{
 
 use gpun_core::{Digest, State, depot::DepotEvent, job::Job};
 use gpun_depot::name::{self, Name};
-use gpun_proto::{file, pb::DepotProgress};
+use gpun_host::file;
+use gpun_proto::pb::DepotProgress;
 use parking_lot::{Condvar, Mutex};
 use prost::Message;
 use tokio::{runtime::Handle, sync::Notify};

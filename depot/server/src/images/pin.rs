@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, time::Duration};
 
 use gpun_core::{Digest, cuda::CudaVersion, depot::PinnedImage};
 use gpun_depot::name::{Name, sha256};
-use gpun_proto::file;
+use gpun_host::file;
 use prost::Message;
 
 use super::{

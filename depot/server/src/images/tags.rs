@@ -12,8 +12,8 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::name::Name;
-use gpun_proto::file::{self, ignore_not_found};
-use gpun_proto::log::Discard as _;
+use gpun_host::file::{self, ignore_not_found};
+use gpun_host::log::Discard as _;
 
 use crate::store::{entries, in_folder};
 

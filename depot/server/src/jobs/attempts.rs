@@ -7,10 +7,8 @@ use std::{
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, training::without_training};
-use gpun_proto::{
-    file::ignore_not_found,
-    pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotSnapshot, DepotStart, FileList},
-};
+use gpun_host::file::ignore_not_found;
+use gpun_proto::pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotSnapshot, DepotStart, FileList};
 
 use super::{
     JobContext, JobFiles,

@@ -13,10 +13,8 @@ use std::{
 
 use gpun_core::{Digest, checkpoint::Checkpoint, job::Job};
 use gpun_depot::{attempt::PINS, error::DepotError};
-use gpun_proto::{
-    file::ignore_not_found,
-    vault::{CHUNKS, LISTS, public_name},
-};
+use gpun_host::file::ignore_not_found;
+use gpun_proto::vault::{CHUNKS, LISTS, public_name};
 
 use super::{JobContext, JobFiles};
 use crate::{

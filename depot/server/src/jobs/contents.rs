@@ -14,11 +14,11 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::{client::name, error::DepotError, list};
-use gpun_proto::{
+use gpun_host::{
     file::{self, ignore_not_found},
     log::Discard as _,
-    pb::{DepotSnapshot, FileEntry, FileList, file_entry::Kind},
 };
+use gpun_proto::pb::{DepotSnapshot, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
 use super::{

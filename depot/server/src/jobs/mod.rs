@@ -43,10 +43,8 @@ use std::{
 
 use gpun_core::{JobId, State, TimeMs, job::Job, node::Liveness, spec::OpenMode};
 use gpun_depot::error::DepotError;
-use gpun_proto::{
-    file::{self, ignore_not_found},
-    pb::DepotCopy,
-};
+use gpun_host::file::{self, ignore_not_found};
+use gpun_proto::pb::DepotCopy;
 use parking_lot::Mutex;
 use prost::Message;
 

@@ -19,8 +19,8 @@ use gpun_depot::{
     attempt::{ContentPin, PINS},
     error::DepotError,
 };
-use gpun_proto::file::ignore_not_found;
-use gpun_proto::log::Discard as _;
+use gpun_host::file::ignore_not_found;
+use gpun_host::log::Discard as _;
 
 use super::{JobContext, JobFiles, contents::Garbage};
 

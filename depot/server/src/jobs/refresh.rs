@@ -14,10 +14,8 @@ use std::{
 
 use gpun_core::{Attempt, Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, list, merge::Diversions, outgoing::may_stay_by_name};
-use gpun_proto::{
-    file::{self, ignore_not_found},
-    pb::{FileEntry, FileList, file_entry::Kind},
-};
+use gpun_host::file::{self, ignore_not_found};
+use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
 use super::{JobFiles, record::JobRecord, status::first_and_more};

@@ -12,7 +12,8 @@ use gpun_depot::{
     list,
     training::{TRAINING_FOLDER, only_training, without_training},
 };
-use gpun_proto::{file::ignore_not_found, pb::FileList};
+use gpun_host::file::ignore_not_found;
+use gpun_proto::pb::FileList;
 
 use super::{
     JobContext, JobFiles, JobKey, JobTable,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use gpun_compat::text::printable::printable;
-use gpun_proto::log::with_causes;
+use gpun_host::log::with_causes;
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 use reqwest::StatusCode;
 use serde_json::Value;

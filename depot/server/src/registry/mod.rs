@@ -15,7 +15,7 @@ use std::{io, time::Duration};
 use bytes::Bytes;
 use gpun_core::Digest;
 use gpun_depot::{name::sha256, size};
-use gpun_proto::log::with_causes;
+use gpun_host::log::with_causes;
 use parking_lot::Mutex;
 use reqwest::{
     Client, Method, Response, StatusCode, Url,

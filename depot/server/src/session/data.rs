@@ -13,7 +13,7 @@ use gpun_depot::{
     error::DepotError,
     list::{self, BLOCK_BYTES},
 };
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotAnswer, DepotContent, DepotContents, DepotFolder, DepotLacking, DepotNeeds};
 
 use super::{Reply, Session};

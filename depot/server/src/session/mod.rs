@@ -34,8 +34,8 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
+use gpun_host::log::Discard as _;
 use gpun_proto::{
-    log::Discard as _,
     pb::{DepotAnswer, DepotAsk, DepotJob, DepotPosition, depot_ask::Ask, depot_object::Act as ObjectAct},
     step::frame,
 };

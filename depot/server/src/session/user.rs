@@ -15,9 +15,9 @@ use gpun_depot::{
     name::{Name, registry},
     returned::NEXT_JOB,
 };
+use gpun_host::{file, log::Discard as _};
 use gpun_proto::{
-    encode, file,
-    log::Discard as _,
+    encode,
     pb::{
         DepotAnswer, DepotDone, DepotEnter, DepotJobStatus, DepotJobStatuses, DepotMerged, DepotPin, DepotPull,
         DepotPullState, DepotSize, DepotTask, DepotTerms, FileList,

@@ -10,8 +10,8 @@ use std::{
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{attempt::PINS, client::name, error::DepotError};
+use gpun_host::file::ignore_not_found;
 use gpun_proto::{
-    file::ignore_not_found,
     pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},
     vault::{CHUNKS, LISTS},
 };

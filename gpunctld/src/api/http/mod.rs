@@ -22,10 +22,10 @@ use axum::{
 };
 use gpun_compat::{format::FormatContext, option::Context, rest::fields, text::moment::Style};
 use gpun_core::authz::Caller;
+use gpun_host::log::Discard as _;
 use gpun_proto::admission::{
     AnonymousConnections, Connection, ConnectionHandle, ConnectionLimiter, ConnectionLimits, ConnectionPermit,
 };
-use gpun_proto::log::Discard as _;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::tz::TimeZone;

@@ -15,7 +15,7 @@ use gpun_core::{
     settings::PrivateData,
     stats::StatsView,
 };
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::DepotCopyState;
 use gpun_raft_store::{Status, Store};
 use hyper::{Request, Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn};

@@ -7,7 +7,8 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use gpun_core::{history::AttemptRecord, view::JobView};
-use gpun_proto::{admission::ConnectionHandle, decode, log::Discard as _, pb};
+use gpun_host::log::Discard as _;
+use gpun_proto::{admission::ConnectionHandle, decode, pb};
 use minicbor::Decode;
 use parking_lot::Mutex;
 use tokio::{

@@ -10,8 +10,8 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
+use gpun_host::folders::earlier_gpun;
 use gpun_init::RUN_DIR;
-use gpun_proto::folders::earlier_gpun;
 use serde::{Deserialize, Serialize};
 
 use super::held::{HeldFile, OpenFiles, is_nfs_placeholder};

@@ -12,7 +12,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Component, Path};
 use std::time::SystemTime;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::view::ContainerView;

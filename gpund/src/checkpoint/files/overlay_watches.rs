@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
-use gpun_proto::mountinfo;
+use gpun_host::mountinfo;
 
 use crate::checkpoint::images::Message;
 

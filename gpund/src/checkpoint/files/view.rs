@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::PRIVATE_FOLDERS;

@@ -17,8 +17,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
-use gpun_proto::mountinfo;
+use gpun_host::log::Discard as _;
+use gpun_host::mountinfo;
 use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use nix::poll::{PollFd, PollFlags, poll};

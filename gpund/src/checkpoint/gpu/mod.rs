@@ -33,8 +33,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::Chip;
-use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::{DumpPurpose, saving::handover};

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::obstacle::{self, GpuHolder, GpuWorkload, ManagedMemory, is_stopped};
 use super::ptrace_stop::{detach_from_gpus, stop_and_thaw};

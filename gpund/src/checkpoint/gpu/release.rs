@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::obstacle::dies_of;
 use super::{MoveRecord, record_file};

@@ -15,8 +15,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::{self, JoinHandle};
 
+use gpun_host::log::Discard as _;
 use gpun_proto::background::TrafficClass;
-use gpun_proto::log::Discard as _;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 

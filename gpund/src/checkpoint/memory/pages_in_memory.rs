@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use nix::mount::{MsFlags, mount};
 
 use crate::checkpoint::vault::pages_files;

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gpun_disk::Need;
+use gpun_host::log::Discard as _;
 use gpun_init::ssh_files;
 use gpun_proto::background::TrafficClass;
-use gpun_proto::log::Discard as _;
 
 use crate::checkpoint::files::written::FilesChanged;
 use crate::checkpoint::room::{self, NodeStores};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use gpun_core::savable::WHY_OWN_NAMESPACES;
 use gpun_disk::{Claim, Need};
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
-use gpun_proto::log::Discard as _;
 use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
 

@@ -8,8 +8,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::Leaving;
-use gpun_proto::log::Discard as _;
 
 use super::dump::copy_folder;
 use crate::launch::folder::{FALLBACK, JobDir, read_json, write_json};

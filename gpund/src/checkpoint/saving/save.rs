@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_disk::{Claim, Need};
+use gpun_host::awaited_copies::AwaitedCopies;
+use gpun_host::log::Discard as _;
 use gpun_node::agent::Cause;
 use gpun_node::phase::{Chip, Leaving};
-use gpun_proto::awaited_copies::AwaitedCopies;
 use gpun_proto::background::TrafficClass;
-use gpun_proto::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_store::room;
 
 use crate::checkpoint::{PRIVATE_FOLDERS, saving::fallback};

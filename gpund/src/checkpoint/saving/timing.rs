@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use gpun_disk::Need;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::forecast::SaveSpeed;
 use crate::checkpoint::gpu;

@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_init::ssh_files;
-use gpun_proto::log::Discard as _;
 
 use crate::checkpoint::{DumpPurpose, criu};
 use crate::launch::folder::JobDir;
@@ -165,7 +165,7 @@ impl<'a> ObstacleRemover<'a> {
             .lines()
             .map(|line| format!("When job {} had to leave {}, {line}.\n", self.spec.job_id, self.spec.node_name))
             .collect();
-        gpun_proto::file::replace_unsynced(&self.dir.run().join(ssh_files::ENDED), notice.as_bytes(), 0o644)
+        gpun_host::file::replace_unsynced(&self.dir.run().join(ssh_files::ENDED), notice.as_bytes(), 0o644)
     }
 }
 

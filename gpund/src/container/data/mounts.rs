@@ -9,7 +9,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_store::data::{CHANGES_FOLDER, Cache, trees};
 
 use crate::container::check_target;

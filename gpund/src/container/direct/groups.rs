@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::config::{Cpu, Memory, Resources};
 use super::{filters, with_path};

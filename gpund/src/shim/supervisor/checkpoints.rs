@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::Event;
-use gpun_proto::log::Discard as _;
 
 use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
 use crate::checkpoint::saving::retention::{self, CHECKPOINTS_KEPT};

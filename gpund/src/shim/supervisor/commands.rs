@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Instant;
 
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Usage};
 use gpun_node::shimlink::{ShimCommand, Target};
-use gpun_proto::log::Discard as _;
 
 use super::{ChildTask, KILL_PATIENCE, Supervisor};
 use crate::checkpoint::{gpu, saving::handover};

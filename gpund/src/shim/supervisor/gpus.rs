@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpun_core::moves::NOT_BACK_ON_GPU;
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
 use gpun_node::phase::{ExitRecord, Leaving};
-use gpun_proto::log::Discard as _;
 
 use super::{ChildTask, GpuEviction, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild, log};
 use crate::checkpoint::{gpu, saving::handover};

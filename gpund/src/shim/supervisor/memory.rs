@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpun_core::moves::RESTORE_INTERRUPTED;
+use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord};
-use gpun_proto::log::Discard as _;
 
 use super::Supervisor;
 use crate::container::OOM_SCORE_ADJ;

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::{Supervisor, has_succeeded, log};
 use crate::checkpoint;

@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
 use gpun_node::training::Answer;
-use gpun_proto::log::Discard as _;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{OWN_PROGRAM, Supervisor, log};

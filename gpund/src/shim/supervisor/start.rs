@@ -5,9 +5,9 @@ use std::io;
 use std::path::Path;
 
 use gpun_core::moves::RESTORE_INTERRUPTED;
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
-use gpun_proto::log::Discard as _;
 
 use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};

@@ -7,10 +7,10 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord, Phase};
 use gpun_node::shimlink::Event;
 use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
-use gpun_proto::log::Discard as _;
 
 use super::{Supervisor, has_succeeded, log};
 use crate::checkpoint::saving::handover;

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::net::unix::OwnedWriteHalf;

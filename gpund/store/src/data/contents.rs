@@ -19,7 +19,7 @@ use gpun_core::Digest;
 use gpun_depot::client::{self, BUFFER, Depot, Source, is_passing, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::list;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotPosition, FileList, depot_ask::Ask};
 use gpund_sys::{Linux, Sys};
 

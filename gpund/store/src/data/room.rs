@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use gpun_depot::size;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_launch::error::Shortage;
 use gpund_sys::budget::Budget;
 use gpund_sys::tree::DiskUsage;

@@ -17,7 +17,7 @@ use gpun_core::Digest;
 use gpun_depot::client::{self, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::{list, size, unpack};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 use gpund_launch::error::{PrepareError, Shortage, is_shortage, on_node};
 use gpund_launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};

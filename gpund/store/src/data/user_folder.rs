@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use gpun_core::Digest;
 use gpun_depot::client::names;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_sys::{Linux, Sys, ignore_not_found};
 
 use super::{cache_folder, create_private_folders, entries_of};

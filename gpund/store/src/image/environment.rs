@@ -15,7 +15,7 @@ use std::iter::Peekable;
 use std::path::Path;
 use std::str::Chars;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_sys::raw;
 
 use super::manifest::Image;

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gpun_depot::client::{Depot, is_passing};
 use gpun_depot::size;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_launch::error::{PrepareError, on_node};
 use gpund_launch::spec::{DepotImage, ImageRoot, LaunchSpec, UNREACHABLE_TIMEOUT};
 use gpund_sys::budget::{BadImage, Budget};

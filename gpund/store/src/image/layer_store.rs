@@ -16,7 +16,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_launch::error::{PrepareError, on_node};
 use gpund_launch::spec::{DepotImage, ImageRoot, LaunchSpec};
 use gpund_sys::text::{RawText, to_hex};

@@ -13,7 +13,7 @@ use std::path::Path;
 use gpun_depot::client::{BUFFER, is_passing, patiently};
 use gpun_depot::image_file::{self, FORMATS_ADVICE, ImageFormat};
 use gpun_depot::{list, walk::SINGLE};
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpund_sys::budget::{BadImage, Budget};
 use gpund_sys::identity::Identity;
 use gpund_sys::layer::is_disk_fault;

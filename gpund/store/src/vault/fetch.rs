@@ -15,7 +15,7 @@ use blake3::Hash;
 use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_disk::Claim;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use parking_lot::Mutex;
 
 use super::direct::VaultPeer;

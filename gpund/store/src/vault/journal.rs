@@ -9,8 +9,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use blake3::Hash;
+use gpun_host::log::Discard as _;
 use gpun_node::moving::{JournalPosition, NAMES_PER_MESSAGE};
-use gpun_proto::log::Discard as _;
 
 const FILE_NAME: &str = "chunks.journal";
 const ROUND_BYTES: u64 = size_of::<u64>() as u64;

@@ -3,7 +3,7 @@
 use std::io;
 
 use blake3::Hash;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::direct::VaultPeer;
 use super::error::{clearer_error, object_error};

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use gpun_proto::file;
-use gpun_proto::log::Discard as _;
+use gpun_host::file;
+use gpun_host::log::Discard as _;
 use gpund_launch::folder::{read_json, write_json};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use blake3::Hash;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 /// The folder in a node's folder that holds the spools of all jobs.
 pub const SPOOLS_FOLDER: &str = "arrivals";

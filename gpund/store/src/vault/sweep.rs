@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use gpun_depot::attempt::PINS;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::secret::SecretName;
 use super::{CHUNKS, LISTS, SWEEP_MARKS, Vault};

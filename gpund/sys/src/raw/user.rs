@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::ptr;
 
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 
 use super::check;
 use crate::slot::Extent;

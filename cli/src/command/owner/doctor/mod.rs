@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use gpun_compat::text::printable::printable;
-use gpun_proto::folders::GPU_PROOF_FILE;
+use gpun_host::folders::GPU_PROOF_FILE;
 use serde_json::{Value, json};
 
 use self::{cluster_move::MoveRequest, report_file::ReportFile};

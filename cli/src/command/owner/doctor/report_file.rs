@@ -11,7 +11,8 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use gpun_proto::{folders, host_name};
+use gpun_host::folders;
+use gpun_proto::host_name;
 use serde_json::{Value, json};
 
 use crate::{machine::checks, people::People};
@@ -78,7 +79,7 @@ impl ReportFile {
     fn write(&self, mut report: Value) -> anyhow::Result<()> {
         report["gpun"] = env!("CARGO_PKG_VERSION").into();
         self.secrets.remove_from_report(&mut report);
-        gpun_proto::file::replace(&self.path, format!("{report:#}\n").as_bytes(), 0o644)
+        gpun_host::file::replace(&self.path, format!("{report:#}\n").as_bytes(), 0o644)
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 }

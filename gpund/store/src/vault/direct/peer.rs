@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blake3::Hash;
-use gpun_proto::log::Discard as _;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{StepObject, ToStep, to_step};
 use gpun_proto::step::frame;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

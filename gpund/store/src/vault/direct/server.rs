@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blake3::Hash;
-use gpun_proto::awaited_copies::AwaitedCopies;
+use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::{StepObject, ToStep, to_step};
 use gpun_proto::step::first_frame;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
-use gpun_proto::awaited_copies::AwaitedCopies;
+use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_proto::pb::{FromStep, RelayTo, StepChallenge, StepObject, ToStep, from_step, to_step};
 use gpun_proto::step::{first_frame, frame, from_tcp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

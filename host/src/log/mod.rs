@@ -21,9 +21,11 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-#[doc(hidden)]
-pub use self::{discard::Discard, search::lines_about};
-use crate::{file::ignore_not_found, pb::LogLevel};
+pub use self::{
+    discard::Discard,
+    search::{FoundLines, lines_about},
+};
+use crate::file::ignore_not_found;
 
 /// The size at which a log file is rotated.
 const FILE_BYTES_MAX: i64 = 16 << 20;
@@ -59,7 +61,6 @@ pub fn start(json: bool) {
 ///
 /// The file is opened only now, because the process may later take on a job's user or mounts. So each new process
 /// rotates it, and one that runs for long stops logging at twice that size.
-#[doc(hidden)]
 pub fn start_in_shared_file(path: &Path) -> io::Result<()> {
     let is_full = fs::metadata(path).is_ok_and(|file| file.len() >= FILE_BYTES_MAX as u64);
     let file = Arc::new(if is_full { rotate(path)? } else { open_to_append(path)? });
@@ -105,47 +106,14 @@ fn rotate(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Logs at `level` from now on, whatever `GPUN_LOG` has selected.
-pub fn set_level(level: LogLevel) -> Result<(), LevelError> {
-    let filter = EnvFilter::new(directives(level).ok_or(LevelError::UnknownLevel)?);
+/// Selects what is logged from now on, in the syntax of `GPUN_LOG`.
+pub fn set_filter(directives: &str) -> Result<(), LevelError> {
+    let filter = EnvFilter::new(directives);
     Ok(FILTER.get().ok_or(LevelError::NotStarted)?.reload(filter)?)
-}
-
-/// Returns the filter for a level. Only gpunion's own crates, whose names begin with `gpun`, log more than by default,
-/// because libraries would log every frame of every connection.
-fn directives(level: LogLevel) -> Option<String> {
-    let own = match level {
-        LogLevel::Unspecified => return None,
-        LogLevel::Off => LevelFilter::OFF,
-        LogLevel::Error => LevelFilter::ERROR,
-        LogLevel::Warn => LevelFilter::WARN,
-        LogLevel::Info => LevelFilter::INFO,
-        LogLevel::Debug => LevelFilter::DEBUG,
-        LogLevel::Trace => LevelFilter::TRACE,
-    };
-    Some(format!("{},openraft={},gpun={own}", own.min(LevelFilter::INFO), own.min(LevelFilter::ERROR)))
 }
 
 /// Formats an error and its causes on one line.
 pub fn with_causes(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn libraries_never_log_more_than_by_default() {
-        let rows = [
-            (LogLevel::Unspecified, None),
-            (LogLevel::Off, Some("off,openraft=off,gpun=off")),
-            (LogLevel::Warn, Some("warn,openraft=error,gpun=warn")),
-            (LogLevel::Trace, Some("info,openraft=error,gpun=trace")),
-        ];
-        for (level, expected) in rows {
-            assert_eq!(directives(level).as_deref(), expected, "{level:?}");
-        }
-    }
 }

@@ -24,12 +24,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET,
-    file::ignore_not_found,
-    log::Discard as _,
-    step::{RELAY_SOCKET, with_short_path},
-};
+use crate::{file::ignore_not_found, log::Discard as _};
+
+/// The Unix socket of a controller, below its cluster's folder.
+pub const CONTROLLER_SOCKET: &str = "ctl.sock";
+
+/// The Unix socket that leads to the depot, below a cluster's folder.
+pub const DEPOT_SOCKET: &str = "depot.sock";
+
+/// The Unix socket of the REST interface, below a cluster's folder.
+pub const REST_SOCKET: &str = "rest.sock";
+
+/// The controller's socket, in the cluster's folder, for relaying to steps on nodes that cannot be reached directly.
+pub const RELAY_SOCKET: &str = "relay.sock";
 
 /// Users cannot open this file, and so cannot hold the lock.
 const LOCK_FILE: &str = "sockets.lock";
@@ -162,6 +169,16 @@ impl HangWatch {
     pub fn is_set_aside(&self) -> bool {
         fs::metadata(&self.aside).is_ok_and(|found| Some(found.ino()) == self.inode)
     }
+}
+
+/// Calls `act` with a short path to a socket, because a socket's address cannot hold a long one. The path leads through
+/// an open descriptor of the socket's folder.
+pub fn with_short_path<T>(path: &Path, act: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
+    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(io::Error::other("the socket's path has no folder"));
+    };
+    let folder = File::open(folder)?;
+    act(Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name))
 }
 
 #[cfg(test)]

@@ -13,9 +13,6 @@ use gpun_core::settings::SettingsSource;
 
 use crate::file::{self, ignore_not_found};
 
-#[doc(hidden)]
-pub use crate::former::folders::*;
-
 /// In the cluster's folder: holds a folder for each controller except the first, named by its number.
 const OTHER_CONTROLLERS_DIR: &str = "controllers";
 
@@ -46,13 +43,13 @@ pub const CONTROLLERS_MAX: u64 = 7;
 /// The next start makes it a cluster of one, skips the job numbers that may have been used since, and removes the mark.
 pub const RESTORED_FILE: &str = "restored";
 
-/// In the cluster's folder of a machine with controllers: the cluster's secret key ([`crate::trust::Authority`]).
+/// In the cluster's folder of a machine with controllers: the cluster's secret key (`gpun_proto::trust::Authority`).
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 
 /// In the cluster's folder: the public half of that key, readable by everybody.
 pub const CLUSTER_PUBLIC_FILE: &str = "cluster.pub";
 
-/// In a node's folder: its key and certificate ([`crate::trust::Credential`]).
+/// In a node's folder: its key and certificate (`gpun_proto::trust::Credential`).
 pub const CREDENTIAL_FILE: &str = "badge";
 
 /// In a node's folder: the results of `gpun doctor --gpu`.

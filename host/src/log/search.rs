@@ -10,29 +10,31 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::pb::JobLog;
-
 /// Of each log, an answer has this many of the latest lines.
 const LINES_MAX: usize = 500;
 const LINE_BYTES_MAX: usize = 2000;
 
-/// Searches this process's log and `other_log`, with the files that rotation has set aside.
-pub async fn lines_about(job: u32, other_log: Option<PathBuf>) -> io::Result<JobLog> {
-    tokio::task::spawn_blocking(move || {
-        let own = fs::read_link("/proc/self/fd/2")?;
-        if !own.is_file() {
-            return Err(io::Error::other(format!("it logs to {}, which is not a file", own.display())));
-        }
-        let mut found = JobLog::default();
-        for log in [own].into_iter().chain(other_log) {
-            search(&log, job, &mut found)?;
-        }
-        Ok(found)
-    })
-    .await?
+#[derive(Default)]
+pub struct FoundLines {
+    pub lines: Vec<String>,
+    /// The number of earlier lines that did not fit.
+    pub left_out: u64,
 }
 
-fn search(log: &Path, job: u32, found: &mut JobLog) -> io::Result<()> {
+/// Searches this process's log and `other_log`, with the files that rotation has set aside.
+pub fn lines_about(job: u32, other_log: Option<PathBuf>) -> io::Result<FoundLines> {
+    let own = fs::read_link("/proc/self/fd/2")?;
+    if !own.is_file() {
+        return Err(io::Error::other(format!("it logs to {}, which is not a file", own.display())));
+    }
+    let mut found = FoundLines::default();
+    for log in [own].into_iter().chain(other_log) {
+        search(&log, job, &mut found)?;
+    }
+    Ok(found)
+}
+
+fn search(log: &Path, job: u32, found: &mut FoundLines) -> io::Result<()> {
     let mut latest = VecDeque::new();
     for path in [log.with_added_extension("2"), log.with_added_extension("1"), log.to_owned()] {
         let file = match File::open(path) {
@@ -81,7 +83,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("d.log.1"), "old job=7\n".repeat(LINES_MAX)).unwrap();
         fs::write(folder.path().join("d.log"), b"\xff job=8\nnew job=7").unwrap();
-        let mut found = JobLog::default();
+        let mut found = FoundLines::default();
         search(&folder.path().join("d.log"), 7, &mut found).unwrap();
         assert_eq!(found.left_out, 1);
         assert_eq!(found.lines[LINES_MAX - 2..], ["old job=7", "new job=7"]);

@@ -7,9 +7,6 @@ use std::{
     path::Path,
 };
 
-#[doc(hidden)]
-pub use crate::former::file::*;
-
 /// Replaces a file, and returns when the new contents are on disk.
 ///
 /// The bytes go to a temporary file whose name begins with `PATH.new`, which is then renamed. The file gets `mode` less
