@@ -75,10 +75,10 @@ pub use cluster::{
     cpus, cuda, desired, gpu, lending, logins, machine, node, partition, reboot, reservation, settings, topology,
 };
 pub use jobs::{client, delivery, job, job_ref, mail, message, rehearsal, run, session};
-use log::{change, lower};
+use log::change;
 pub use log::{command, mirror, outcome, version};
+use placement::lots;
 pub use placement::{capacity, demand, need, node_search, preempt, prefetch, priority, queue, share, shortage, tenant};
-use placement::{feature, lots};
 pub use reporting::{gpu_history, history, stats, task_usage, view};
 pub use requests::{advice, bounds, dependency, depot, footprint, layout, long_parts, project, spec};
 pub use saving::{arrival, checkpoint, grace, interval, moves, quota, savable};

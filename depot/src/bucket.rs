@@ -25,8 +25,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 pub fn open(address: &str, options: &BTreeMap<String, String>, options_name: &str) -> io::Result<Arc<dyn ObjectStore>> {
     #[expect(deprecated, reason = "the other one needs cmake")]
     let provider = rustls::crypto::ring::default_provider();
-    // This fails only if a provider is installed already.
-    #[expect(clippy::let_underscore_must_use, reason = "a provider may be installed already")]
+    #[expect(clippy::let_underscore_must_use, reason = "this fails only if a provider is installed already")]
     let _ = provider.install_default();
     let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(OBJECT_TIMEOUT);

@@ -95,8 +95,7 @@ fn main() -> ExitCode {
 
 fn check_config(dir: &Path) -> ExitCode {
     let Err(error) = config::Config::read(dir) else { return ExitCode::SUCCESS };
-    // The exit status reports the failure even if stderr is closed.
-    #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
+    #[expect(clippy::let_underscore_must_use, reason = "the exit status reports the failure even if stderr is closed")]
     let _ = writeln!(std::io::stderr(), "{error:#}");
     ExitCode::FAILURE
 }

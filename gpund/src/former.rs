@@ -170,7 +170,7 @@ pub mod spec {
 }
 
 pub mod step {
-    pub use crate::step::{manager as keeper, own_container as own};
+    pub use crate::step::{handover as returns, manager as keeper, own_container as own};
     pub use gpun_node::told;
 
     pub mod away {
@@ -211,8 +211,8 @@ pub mod step {
         }
     }
 
-    pub mod returns {
-        pub use crate::step::returns::{Handover as Came, HandoverSocket as Returns};
+    pub mod handover {
+        pub use crate::step::handover::{Handover as Came, HandoverSocket as Returns, ask_to_pause as ask_to_stand};
     }
 
     pub mod status {

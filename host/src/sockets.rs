@@ -10,6 +10,7 @@
 use std::{
     fs::{self, File, OpenOptions, Permissions, TryLockError},
     io,
+    os::fd::AsRawFd,
     os::unix::{
         fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
         net::UnixDatagram,

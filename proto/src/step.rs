@@ -4,14 +4,12 @@
 //! encrypted, as [`crate::encryption`] describes.
 
 use std::{
-    fs::File,
     io,
     net::TcpStream,
     os::{
         fd::{AsFd, AsRawFd, OwnedFd},
         unix::net::UnixStream,
     },
-    path::{Path, PathBuf},
 };
 
 use gpun_core::Digest;

@@ -180,8 +180,7 @@ fn notify(waiter: Waiter, result: &io::Result<()>, tail: Option<&LogTail>) {
             callback.io_completed(result);
         }
         Waiter::Channel(sender) => {
-            // The receiver is dropped when Raft is shut down.
-            #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
+            #[expect(clippy::let_underscore_must_use, reason = "the receiver is dropped when Raft is shut down")]
             let _ = sender.send(result);
         }
     }

@@ -27,6 +27,19 @@ struct Anchor {
     numa: Option<u32>,
 }
 
+/// The order in which blocks are tried: the least first, compared field by field.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BlockRank {
+    /// Such a block would put two jobs on one core or socket, which the site has ruled out.
+    is_stranded: bool,
+    distance: u8,
+    /// Threads of one core slow each other down, so a core without another job is better.
+    is_shared: bool,
+    /// A block that is used up leaves no fragment behind.
+    leaves_rest: bool,
+    size_difference: usize,
+}
+
 impl FreeBlock {
     fn distance_to(&self, anchor: Anchor) -> u8 {
         if self.socket != anchor.socket {
@@ -38,11 +51,17 @@ impl FreeBlock {
         }
     }
 
-    /// Returns the key by which blocks are tried when `missing` CPUs are still needed, least first.
-    fn rank(&self, unit: CpuUnit, anchor: Anchor, missing: usize) -> (bool, u8, bool, bool, usize) {
+    /// Returns the block's rank when `missing` CPUs are still needed.
+    fn rank(&self, unit: CpuUnit, anchor: Anchor, missing: usize) -> BlockRank {
         let is_stranded = !self.is_whole && !unit.is_thread();
         let size = self.cpus.len();
-        (is_stranded, self.distance_to(anchor), !self.is_whole, size > missing, size.abs_diff(missing))
+        BlockRank {
+            is_stranded,
+            distance: self.distance_to(anchor),
+            is_shared: !self.is_whole,
+            leaves_rest: size > missing,
+            size_difference: size.abs_diff(missing),
+        }
     }
 }
 

@@ -14,8 +14,8 @@ use gpun_core::{
 };
 
 use crate::{
-    Plan, PlanLimits, limits::WorkBudget, pick::pick_in, plan_after, request::ResourceRequest,
-    reserved::NodeRestrictions, shape::JobShape, standing, table::NodeTable, timeline::TimeWindow, view::PartitionView,
+    Plan, PlanLimits, eligibility, limits::WorkBudget, pick::pick_in, plan_after, request::ResourceRequest,
+    reserved::NodeRestrictions, shape::JobShape, table::NodeTable, timeline::TimeWindow, view::PartitionView,
 };
 
 /// The most plans with a longer limit that are made for one request.

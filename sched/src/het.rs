@@ -12,10 +12,9 @@ use gpun_core::{
 };
 
 use crate::{
-    Verdict,
+    Verdict, eligibility,
     planner::{PassStep, Planner},
     shape::SearchProgress,
-    standing,
     table::NodeTable,
     view::PartitionView,
 };

@@ -9,7 +9,7 @@ use gpun_core::{
     job::{Job, JobState, Reason},
 };
 
-use crate::{Ranking, standing};
+use crate::{Ranking, eligibility};
 
 /// The outcome of planning: what to start now, and why the rest waits.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -13,13 +13,12 @@ use gpun_core::{
 };
 
 use crate::{
-    Plan, Verdict,
+    Plan, Verdict, eligibility,
     level::FreeResources,
     queue::{JobQueue, QueueEntry},
     request::ResourceRequest,
     reserved::NodeRestrictions,
     shape::JobShape,
-    standing,
     table::NodeTable,
     timeline::{TimeWindow, all_resources, end_with},
     view::PartitionView,

@@ -92,7 +92,7 @@ fn soak_whatever_is_accepted_loads() {
 fn the_rules_of_version_31_let_a_user_break_a_job() {
     let is_found =
         |seed: &u64| run(*seed, 31).is_err_and(|fault| fault.contains("saves its training but may not start again"));
-    let pinned = 541;
+    let pinned = 30;
     let seed = [pinned].into_iter().chain(0..2000).find(is_found).expect("a seed shows the bug");
     println!("seed {seed} shows the bug, and {pinned} is pinned");
 }

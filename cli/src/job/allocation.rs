@@ -488,8 +488,10 @@ struct UpdateSender {
 
 impl UpdateSender {
     fn send(&self, update: Update) {
-        // The receiver is only dropped when the process is about to exit.
-        #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the receiver is only dropped when the process is about to exit"
+        )]
         let _ = self.sender.send(update);
         #[expect(clippy::let_underscore_must_use, reason = "a full pipe wakes its reader too")]
         let _ = (&self.wakeup_writer).write_all(&[1]);

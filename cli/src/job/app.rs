@@ -58,8 +58,10 @@ pub(crate) fn start(
 fn run_script(mut command: Command, job_id: u32, patience: Duration) -> anyhow::Result<AppStart> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context(ssh::MISSING_SSH_MESSAGE)?;
     if let Some(mut input) = child.stdin.take() {
-        // The write fails only if ssh has exited, and then ssh has printed the reason.
-        #[expect(clippy::let_underscore_must_use, reason = "the script's exit status says why it failed")]
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the write fails only if ssh has exited, and then ssh has printed the reason"
+        )]
         let _ = input.write_all(START_SCRIPT.as_bytes());
     }
     let stdout = child.stdout.take().context("ssh has no output")?;

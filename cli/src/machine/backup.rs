@@ -108,7 +108,7 @@ fn append_part(folder: &Path, part: &pb::BackupPart) -> anyhow::Result<()> {
 fn pack(dir: &Path, database_copy: &Path, destination: &Path) -> anyhow::Result<ArchiveSize> {
     let partial = destination.with_extension("part");
     // An existing file may be readable by others, and the archive contains the cluster's key.
-    #[expect(clippy::let_underscore_must_use, reason = "a temporary file that stays does no harm")]
+    #[expect(clippy::let_underscore_must_use, reason = "usually there is none")]
     let _ = fs::remove_file(&partial);
     let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&partial)?;
     let mut archive = tar::Builder::new(BufWriter::new(file));

@@ -225,8 +225,10 @@ pub(crate) fn replace(dir: &Path, number: &str) -> anyhow::Result<u64> {
         "there is no other controller to copy from: restore a backup with `gpun controller restore FILE`"
     );
     for other in local.into_iter().filter(|other| *other != number) {
-        // A failure is ignored, because the remaining controllers may be a majority.
-        #[expect(clippy::let_underscore_must_use, reason = "a majority is enough, and the next call fails without one")]
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a failure is ignored, because the remaining controllers may be a majority"
+        )]
         let _ = ControllerProcess::start(dir, other).and_then(|mut process| process.wait_until_listening());
     }
     remove_local_member(dir, number)?;

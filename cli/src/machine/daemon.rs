@@ -198,8 +198,10 @@ impl Daemon {
     /// running.
     pub fn ask_to_end(&self) -> Option<Pid> {
         let pid = self.pid()?;
-        // The call fails if the process has just exited, which is the goal anyway.
-        #[expect(clippy::let_underscore_must_use, reason = "the process may have ended")]
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the call fails if the process has just exited, which is the goal anyway"
+        )]
         let _ = kill(pid, Signal::SIGTERM);
         Some(pid)
     }

@@ -85,8 +85,7 @@ pub(crate) fn ask_briefly<T: Send + 'static>(
     let dir = dir.to_owned();
     thread::spawn(move || {
         if let Ok(mut client) = controller::connect_to(&dir, Duration::ZERO) {
-            // The command may have stopped waiting.
-            #[expect(clippy::let_underscore_must_use, reason = "the receiver has stopped waiting")]
+            #[expect(clippy::let_underscore_must_use, reason = "the command may have stopped waiting")]
             let _ = sender.send(ask(&mut client));
         }
     });

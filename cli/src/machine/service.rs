@@ -85,8 +85,7 @@ pub fn adopt(pid: Pid) {
     let Some(own_cgroup) = cgroup_of("self") else { return };
     let pid = pid.to_string();
     if own_cgroup.ends_with(UNIT) && cgroup_of(&pid).as_ref() != Some(&own_cgroup) {
-        // The file does not exist without cgroup v2.
-        #[expect(clippy::let_underscore_must_use, reason = "the daemon also runs outside the service")]
+        #[expect(clippy::let_underscore_must_use, reason = "the file does not exist without cgroup v2")]
         let _ = fs::write(format!("/sys/fs/cgroup{own_cgroup}/cgroup.procs"), pid);
     }
 }

@@ -13,8 +13,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Stops the node daemons and then the controllers of the cluster in `dir`. Returns how many were running.
 pub fn stop(dir: &Path) -> anyhow::Result<usize> {
     let stopped = end_daemons(&node_daemons(dir))? + end_daemons(&Daemon::controllers(dir))?;
-    // Only root can write `/etc/hosts`, so a cluster of another user has no names there to remove.
-    #[expect(clippy::let_underscore_must_use, reason = "stale names must not keep the cluster from stopping")]
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "only root can write `/etc/hosts`, so a cluster of another user has no names there to remove"
+    )]
     let _ = hostnames::set(dir, &[]);
     Ok(stopped)
 }

@@ -37,8 +37,7 @@ fn subcommand_page(command: &Command) -> Page {
     let man = Man::new(command.clone());
     for render in [Man::render_synopsis_section, Man::render_description_section, Man::render_options_section] {
         let mut roff = Vec::new();
-        // Writing to memory does not fail.
-        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory does not fail")]
         let _ = render(&man, &mut roff);
         page.append_roff(&String::from_utf8_lossy(&roff));
     }

@@ -166,8 +166,7 @@ impl Link {
         }
         // A later connection continues the output, and must not repeat any.
         self.endpoint.hello.wants_recent_output = false;
-        // This cannot fail, because nothing has been sent yet.
-        #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
+        #[expect(clippy::let_underscore_must_use, reason = "this cannot fail, because nothing has been sent yet")]
         let _ = self.resend_buffer.begin(Vec::new(), 0, self.wire.outgoing_seal());
         Ok(self)
     }
@@ -233,8 +232,7 @@ impl Link {
         }
         if let Some(count) = count_to_acknowledge {
             self.resend_buffer.say_aside(frame(&ToStep { message: Some(ToNode::Heard(count)) }));
-            // A node that has gone is noticed when the link is read.
-            #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
+            #[expect(clippy::let_underscore_must_use, reason = "a node that has gone is noticed when the link is read")]
             let _ = self.flush();
         }
         match message {

@@ -9,17 +9,17 @@ use super::{
 };
 
 /// Returns the changes that `add` with these words would make.
-pub fn add(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
+pub fn add(context: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let words = clauses(words.get(1..).unwrap_or_default());
     // `add` selects no records, so the keywords `where` and `set` make no difference.
     let words: Vec<Word> = words.condition.into_iter().chain(words.set).collect();
     match entity {
-        Entity::Account => add_accounts(world, &words),
-        Entity::User => add_users(world, &words),
-        Entity::Qos => add_qos(world, &words),
-        Entity::Coordinator => add_coordinators(world, &words),
-        Entity::Cluster => add_cluster(world, &words),
+        Entity::Account => add_accounts(context, &words),
+        Entity::User => add_users(context, &words),
+        Entity::Qos => add_qos(context, &words),
+        Entity::Coordinator => add_coordinators(context, &words),
+        Entity::Cluster => add_cluster(context, &words),
         Entity::Federation | Entity::Resource | Entity::Wckey => Err(EarlyExit::err(
             "sacctmgr: error: gpunion keeps accounts, users, associations and qualities of service only\n",
         )),
@@ -44,8 +44,8 @@ pub(super) fn parse_admin_level(word: &Word) -> Result<AdminLevel, EarlyExit> {
 }
 
 /// Refuses a `cluster=` that names another cluster.
-fn check_cluster(world: &AccountingContext, word: &Word) -> Result<(), EarlyExit> {
-    match word.names().into_iter().find(|name| *name != world.cluster.to_lowercase()) {
+fn check_cluster(context: &AccountingContext, word: &Word) -> Result<(), EarlyExit> {
+    match word.names().into_iter().find(|name| *name != context.cluster.to_lowercase()) {
         Some(other) => Err(EarlyExit::err(format!(
             " The cluster '{other}' doesn't exist. Please add cluster before adding to it.\n"
         ))),
@@ -54,41 +54,41 @@ fn check_cluster(world: &AccountingContext, word: &Word) -> Result<(), EarlyExit
 }
 
 /// Refuses a parent account that does not exist.
-pub(super) fn check_parent(world: &AccountingContext, parent: Option<&str>) -> Result<(), EarlyExit> {
+pub(super) fn check_parent(context: &AccountingContext, parent: Option<&str>) -> Result<(), EarlyExit> {
     match parent {
-        Some(parent) if world.book.account(parent).is_none() => {
-            Err(EarlyExit::err(format!(" error: No parent account '{parent}' on cluster '{}'\n", world.cluster)))
+        Some(parent) if context.book.account(parent).is_none() => {
+            Err(EarlyExit::err(format!(" error: No parent account '{parent}' on cluster '{}'\n", context.cluster)))
         }
         _ => Ok(()),
     }
 }
 
 /// Sets up accounting for this cluster. Limits given for the cluster are stored on the root account.
-fn add_cluster(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+fn add_cluster(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let mut names = Vec::new();
     let mut change = AssociationChange::default();
     for word in words {
         if word.gives_names() {
             names.extend(word.names());
         } else {
-            settings::parse_association_setting(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
+            settings::parse_association_setting(&context.book, word, &mut change).or_stop(|| unknown_option(word))?;
         }
     }
     if names.is_empty() {
         return Err(EarlyExit::err(" Need name of cluster to add.\n"));
     }
-    if let Some(other) = names.iter().find(|name| **name != world.cluster.to_lowercase()) {
+    if let Some(other) = names.iter().find(|name| **name != context.cluster.to_lowercase()) {
         return Err(EarlyExit::err(format!(
             "sacctmgr: error: this is the accounting of cluster {}; {other} keeps its own\n",
-            world.cluster
+            context.cluster
         )));
     }
-    if world.book.is_founded() {
-        return Err(EarlyExit::out(format!(" This cluster {} already exists.  Not adding.\n", world.cluster)));
+    if context.book.is_founded() {
+        return Err(EarlyExit::out(format!(" This cluster {} already exists.  Not adding.\n", context.cluster)));
     }
     let mut changes = vec![Change::Found];
     changes.extend(association_change(account_place(ROOT), &change));
-    let mut text = format!(" Adding Cluster(s)\n  Name           = {}\n", world.cluster);
+    let mut text = format!(" Adding Cluster(s)\n  Name           = {}\n", context.cluster);
     let lines = settings::rule_lines(&change);
     if !lines.is_empty() {
         text.push_str(&format!(" Setting\n  Default Limits:\n{lines}"));
@@ -109,7 +109,7 @@ struct NewAccounts {
 }
 
 impl NewAccounts {
-    fn parse(world: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
+    fn parse(context: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut new = Self::default();
         for word in words {
             if word.gives_names() || word.is("accounts", 2) {
@@ -117,7 +117,7 @@ impl NewAccounts {
                 continue;
             }
             if word.is("clusters", 1) {
-                check_cluster(world, word)?;
+                check_cluster(context, word)?;
                 continue;
             }
             new.has_settings = true;
@@ -128,7 +128,7 @@ impl NewAccounts {
             } else if word.is("organization", 1) {
                 new.organization = Some(word.value.clone());
             } else {
-                settings::parse_association_setting(&world.book, word, &mut new.rules)
+                settings::parse_association_setting(&context.book, word, &mut new.rules)
                     .or_stop(|| unknown_option(word))?;
             }
         }
@@ -155,25 +155,25 @@ impl NewAccounts {
     }
 }
 
-fn add_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
-    let new = NewAccounts::parse(world, words)?;
+fn add_accounts(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+    let new = NewAccounts::parse(context, words)?;
     if new.names.is_empty() {
         return Err(EarlyExit::err(" Need name of account to add.\n"));
     }
     // This only produces Slurm's message. The controller checks the caller's rights for each change.
-    if !world.is_operator && !world.is_coordinator() {
+    if !context.is_operator && !context.is_coordinator() {
         return Err(EarlyExit::err(" error: Only admins/operators/coordinators can add accounts\n"));
     }
-    check_parent(world, new.parent.as_deref())?;
-    let added: Vec<&String> = new.names.iter().filter(|name| world.book.account(name).is_none()).collect();
+    check_parent(context, new.parent.as_deref())?;
+    let added: Vec<&String> = new.names.iter().filter(|name| context.book.account(name).is_none()).collect();
     if added.is_empty() {
         let mut text = String::new();
         for name in &new.names {
-            text.push_str(&format!(" Already existing account {name} on cluster {}\n", world.cluster));
+            text.push_str(&format!(" Already existing account {name} on cluster {}\n", context.cluster));
         }
         return Err(EarlyExit::out(text));
     }
-    let text = new.describe(&world.cluster, &added);
+    let text = new.describe(&context.cluster, &added);
     let mut changes = Vec::new();
     for name in added {
         changes.push(Change::AddAccount {
@@ -206,7 +206,7 @@ struct NewUsers {
 }
 
 impl NewUsers {
-    fn parse(world: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
+    fn parse(context: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut new = Self::default();
         for word in words {
             if word.gives_names() || word.is("users", 1) {
@@ -216,7 +216,7 @@ impl NewUsers {
             } else if word.is("adminlevel", 2) {
                 new.admin = Some(parse_admin_level(word)?);
             } else if word.is("clusters", 1) {
-                check_cluster(world, word)?;
+                check_cluster(context, word)?;
             } else if word.is("defaultaccount", 8) {
                 new.default_account = word.first_name();
             } else if word.is("defaultwckey", 8) {
@@ -227,7 +227,7 @@ impl NewUsers {
             } else if word.is("wckeys", 1) {
                 new.has_wckey = true;
             } else {
-                settings::parse_association_setting(&world.book, word, &mut new.rules)
+                settings::parse_association_setting(&context.book, word, &mut new.rules)
                     .or_stop(|| unknown_option(word))?;
             }
         }
@@ -240,7 +240,7 @@ impl NewUsers {
     }
 
     /// Returns the associations that `user` still lacks: one for each of `accounts` and each requested partition.
-    fn missing_places(&self, world: &AccountingContext, user: &str, accounts: &[&String]) -> Vec<AssociationKey> {
+    fn missing_places(&self, context: &AccountingContext, user: &str, accounts: &[&String]) -> Vec<AssociationKey> {
         let mut places = Vec::new();
         for account in accounts {
             let place = AssociationKey { user: Some(user.to_owned()), ..account_place(account) };
@@ -251,7 +251,7 @@ impl NewUsers {
                 places.push(place);
             }
         }
-        places.retain(|place| world.book.at(place).is_none());
+        places.retain(|place| context.book.at(place).is_none());
         places
     }
 
@@ -295,30 +295,30 @@ impl NewUsers {
 }
 
 /// Adds users and their associations. A user is only created together with at least one association.
-fn add_users(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
-    let new = NewUsers::parse(world, words)?;
+fn add_users(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+    let new = NewUsers::parse(context, words)?;
     if new.names.is_empty() {
         return Err(EarlyExit::err(" Need name of user to add.\n"));
     }
     if new.accounts.is_empty() && !new.has_wckey {
         return Err(EarlyExit::err(" Need name of account or wckey to add.\n"));
     }
-    if !world.is_operator && !world.is_coordinator() {
+    if !context.is_operator && !context.is_coordinator() {
         return Err(EarlyExit::err(" error: Only admins/operators/coordinators can add users\n"));
     }
     let (known_accounts, unknown_accounts): (Vec<&String>, Vec<&String>) =
-        new.accounts.iter().partition(|name| world.book.account(name).is_some());
+        new.accounts.iter().partition(|name| context.book.account(name).is_some());
     let mut text = String::new();
     for name in &unknown_accounts {
-        text.push_str(&format!("No account {name} on cluster {}, skipping.\n", world.cluster));
+        text.push_str(&format!("No account {name} on cluster {}, skipping.\n", context.cluster));
     }
 
     let mut changes = Vec::new();
     let mut added_users = Vec::new();
     let mut association_lines = String::new();
     for name in &new.names {
-        let places = new.missing_places(world, name, &known_accounts);
-        if world.book.user(name).is_none() {
+        let places = new.missing_places(context, name, &known_accounts);
+        if context.book.user(name).is_none() {
             if places.is_empty() {
                 continue;
             }
@@ -327,7 +327,7 @@ fn add_users(world: &AccountingContext, words: &[Word]) -> Result<Proposal, Earl
             changes.push(Change::AddUser { name: name.clone(), uid: None });
         }
         for place in places {
-            association_lines.push_str(&place_line(&world.cluster, &place));
+            association_lines.push_str(&place_line(&context.cluster, &place));
             changes.push(Change::AddAssociation { place: place.clone() });
             changes.extend(association_change(place, &new.rules));
         }
@@ -355,11 +355,11 @@ pub(crate) fn place_line(cluster: &str, place: &AssociationKey) -> String {
     line
 }
 
-fn add_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+fn add_qos(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let mut names = Vec::new();
     let mut change = QosChange::default();
     // The first quality of service that is added also creates `normal`, so its settings may name that one already.
-    let mut founded = world.book.clone();
+    let mut founded = context.book.clone();
     founded.change(&Change::Found).map_err(|refusal| EarlyExit::err(format!(" Problem adding QOS: {refusal}\n")))?;
     for word in words {
         if word.gives_names() {
@@ -371,7 +371,7 @@ fn add_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyE
     if names.is_empty() {
         return Err(EarlyExit::err(" Need name of qos to add.\n"));
     }
-    let new: Vec<&String> = names.iter().filter(|name| world.book.qos_named(name).is_none()).collect();
+    let new: Vec<&String> = names.iter().filter(|name| context.book.qos_named(name).is_none()).collect();
     if new.is_empty() {
         return Err(EarlyExit::out(" Nothing new added.\n"));
     }
@@ -390,7 +390,7 @@ fn add_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyE
     Ok(Proposal { text, changes, trouble: " Problem adding QOS: " })
 }
 
-fn add_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+fn add_coordinators(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let mut names = Vec::new();
     let mut accounts = Vec::new();
     for word in words {
@@ -405,10 +405,10 @@ fn add_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposa
     if names.is_empty() || accounts.is_empty() {
         return Err(EarlyExit::err(" Both users and accounts must be specified to add coordinators\n"));
     }
-    if let Some(account) = accounts.iter().find(|name| world.book.account(name).is_none()) {
+    if let Some(account) = accounts.iter().find(|name| context.book.account(name).is_none()) {
         return Err(EarlyExit::err(format!(" You specified a bad account: {account}\n")));
     }
-    if let Some(user) = names.iter().find(|name| world.book.user(name).is_none()) {
+    if let Some(user) = names.iter().find(|name| context.book.user(name).is_none()) {
         return Err(EarlyExit::err(format!(" You specified a bad user: {user}\n")));
     }
     let text = format!(
@@ -431,14 +431,14 @@ mod tests {
 
     #[test]
     fn other_spellings_propose_the_same() {
-        let mut world = AccountingContext { is_operator: true, ..AccountingContext::default() };
-        let propose = |world: &AccountingContext, line: &str| {
+        let mut context = AccountingContext { is_operator: true, ..AccountingContext::default() };
+        let propose = |context: &AccountingContext, line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            add(world, &words).unwrap()
+            add(context, &words).unwrap()
         };
         for line in ["account lab", "user ann account=lab"] {
-            for change in &propose(&world, line).changes {
-                world.book.change(change).unwrap();
+            for change in &propose(&context, line).changes {
+                context.book.change(change).unwrap();
             }
         }
         for (line, usual) in [
@@ -446,19 +446,19 @@ mod tests {
             ("coordinator users=ann account=lab", "coordinator name=ann account=lab"),
             ("qos half UsageFactor=.5", "qos half UsageFactor=0.5"),
         ] {
-            assert_eq!(propose(&world, line), propose(&world, usual), "{line}");
+            assert_eq!(propose(&context, line), propose(&context, usual), "{line}");
         }
     }
 
     #[test]
     fn the_first_qos_may_preempt_normal() {
-        let mut world = AccountingContext::default();
-        assert!(add(&world, &["qos", "urgent", "preempt=nosuch"].map(str::to_owned)).is_err());
+        let mut context = AccountingContext::default();
+        assert!(add(&context, &["qos", "urgent", "preempt=nosuch"].map(str::to_owned)).is_err());
 
-        let proposal = add(&world, &["qos", "urgent", "preempt=normal"].map(str::to_owned)).unwrap();
+        let proposal = add(&context, &["qos", "urgent", "preempt=normal"].map(str::to_owned)).unwrap();
         for change in &proposal.changes {
-            world.book.change(change).unwrap();
+            context.book.change(change).unwrap();
         }
-        assert!(world.book.qos_named("urgent").is_some());
+        assert!(context.book.qos_named("urgent").is_some());
     }
 }

@@ -27,14 +27,14 @@ pub(super) struct Condition {
 
 impl Condition {
     /// Parses the clause of a command about `entity`. A key that does not select such records is an unknown condition.
-    pub fn parse(world: &AccountingContext, entity: Entity, words: &[Word]) -> Result<Self, EarlyExit> {
+    pub fn parse(context: &AccountingContext, entity: Entity, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut condition = Self::default();
         for word in words {
             let names = parse_values(word)?;
             if word.gives_names() {
                 condition.names.extend(names);
             } else if word.is("clusters", 1) {
-                condition.other_cluster |= !names.contains(&world.cluster.to_lowercase());
+                condition.other_cluster |= !names.contains(&context.cluster.to_lowercase());
             } else if entity != Entity::Cluster && (word.is("accounts", 2) || word.is("acct", 4)) {
                 condition.accounts.extend(names);
             } else if matches!(entity, Entity::User | Entity::Coordinator) && word.is("users", 1) {

@@ -16,15 +16,15 @@ use super::{
 };
 
 /// Returns the changes that `delete` with these words would make.
-pub fn delete(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
+pub fn delete(context: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let clauses = clauses(words.get(1..).unwrap_or_default());
     let words: Vec<Word> = clauses.condition.into_iter().chain(clauses.set).collect();
     match entity {
-        Entity::Account => delete_accounts(world, &words),
-        Entity::User => delete_users(world, &words),
-        Entity::Qos => delete_qos(world, &words),
-        Entity::Coordinator => delete_coordinators(world, &words),
+        Entity::Account => delete_accounts(context, &words),
+        Entity::User => delete_users(context, &words),
+        Entity::Qos => delete_qos(context, &words),
+        Entity::Coordinator => delete_coordinators(context, &words),
         Entity::Cluster => Err(EarlyExit::err(
             "sacctmgr: error: the controller keeps the accounting of its own cluster: it can't be deleted\n",
         )),
@@ -56,15 +56,15 @@ fn refused_line(cluster: &str, account: &str, user: &str) -> String {
 
 /// Refuses to remove the associations of users if any of them has unfinished jobs.
 fn check_idle<'a>(
-    world: &AccountingContext,
+    context: &AccountingContext,
     removed: impl Iterator<Item = &'a Shared<Association>>,
 ) -> Result<(), EarlyExit> {
     let mut lines = String::new();
     for association in removed {
         if let Some(user) = &association.user
-            && world.active.contains(&association.id)
+            && context.active.contains(&association.id)
         {
-            lines.push_str(&refused_line(&world.cluster, &association.account, user));
+            lines.push_str(&refused_line(&context.cluster, &association.account, user));
         }
     }
     if lines.is_empty() {
@@ -88,15 +88,15 @@ fn has_nothing_else(book: &Book, user: &User, removed: &[&str]) -> bool {
 
 /// Deletes the selected accounts with all their descendants, unless a user would have to choose another default
 /// account.
-fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
-    let condition = Condition::parse(world, Entity::Account, words)?;
+fn delete_accounts(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+    let condition = Condition::parse(context, Entity::Account, words)?;
     if !condition.restricts_accounts() {
         return Err(no_conditions("accounts"));
     }
     if condition.other_cluster {
         return Err(nothing_deleted());
     }
-    let book = &world.book;
+    let book = &context.book;
     let selected = condition.select_accounts(book);
     if selected.is_empty() {
         return Err(nothing_deleted());
@@ -113,7 +113,7 @@ fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal
             changes.push(Change::RemoveUser { name: user.name.clone() });
             changes.push(Change::AddUser { name: user.name.clone(), uid: user.uid });
         } else {
-            defaults.push_str(&refused_line(&world.cluster, account, &user.name));
+            defaults.push_str(&refused_line(&context.cluster, account, &user.name));
         }
     }
     if !defaults.is_empty() {
@@ -122,7 +122,7 @@ fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal
              resubmit,\n or change these users' default accounts to remove the account(s).\n Changes Discarded\n"
         )));
     }
-    check_idle(world, removed.iter().flat_map(|name| book.associations_in(name)))?;
+    check_idle(context, removed.iter().flat_map(|name| book.associations_in(name)))?;
     for name in &selected {
         // Removing an account removes its descendants, so those need no change of their own.
         let has_selected_ancestor = selected.iter().any(|other| other != name && book.below(other).contains(name));
@@ -147,23 +147,23 @@ fn keeps_account(book: &Book, user: &str, account: &str, removed: &[AssociationK
 }
 
 /// Deletes the selected users, or only some of their associations if the condition names accounts or partitions.
-fn delete_users(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
-    let condition = Condition::parse(world, Entity::User, words)?;
+fn delete_users(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+    let condition = Condition::parse(context, Entity::User, words)?;
     if !condition.restricts_users() {
         return Err(no_conditions("users"));
     }
     if condition.other_cluster {
         return Err(nothing_deleted());
     }
-    let book = &world.book;
+    let book = &context.book;
     let selected = condition.select_users(book);
     if condition.restricts_associations() {
-        return delete_associations(world, condition.select_associations(book, &selected));
+        return delete_associations(context, condition.select_associations(book, &selected));
     }
     if selected.is_empty() {
         return Err(nothing_deleted());
     }
-    check_idle(world, selected.iter().flat_map(|name| book.associations_of(name)))?;
+    check_idle(context, selected.iter().flat_map(|name| book.associations_of(name)))?;
     Ok(Proposal {
         text: format!(" Deleting users...\n{}", name_lines(&selected)),
         changes: selected.iter().map(|name| Change::RemoveUser { name: (*name).to_owned() }).collect(),
@@ -181,11 +181,11 @@ fn users_left_without(book: &Book, places: &[AssociationKey]) -> Vec<String> {
 }
 
 /// Deletes associations of users, and the users who are left with none. A user who stays must keep the default account.
-fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -> Result<Proposal, EarlyExit> {
+fn delete_associations(context: &AccountingContext, places: Vec<AssociationKey>) -> Result<Proposal, EarlyExit> {
     if places.is_empty() {
         return Err(nothing_deleted());
     }
-    let book = &world.book;
+    let book = &context.book;
     let leaving = users_left_without(book, &places);
     let stays = |place: &&AssociationKey| !place.user.as_ref().is_some_and(|user| leaving.contains(user));
     let mut defaults = String::new();
@@ -193,7 +193,7 @@ fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -
         let Some(user) = place.user.as_deref().and_then(|name| book.user(name)) else { continue };
         let is_default = user.default_account.as_ref() == Some(&place.account);
         if is_default && !keeps_account(book, &user.name, &place.account, &places) {
-            defaults.push_str(&refused_line(&world.cluster, &place.account, &user.name));
+            defaults.push_str(&refused_line(&context.cluster, &place.account, &user.name));
         }
     }
     if !defaults.is_empty() {
@@ -202,8 +202,8 @@ fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -
              completely from the affected clusters to allow these changes.\n Changes Discarded\n"
         )));
     }
-    check_idle(world, places.iter().filter_map(|place| book.at(place)))?;
-    let lines: String = places.iter().map(|place| place_line(&world.cluster, place)).collect();
+    check_idle(context, places.iter().filter_map(|place| book.at(place)))?;
+    let lines: String = places.iter().map(|place| place_line(&context.cluster, place)).collect();
     let mut text = format!(" Deleting user associations...\n{lines}");
     if !leaving.is_empty() {
         text.push_str(&format!(" Deleting users (No Associations)...\n{}", name_lines(&leaving)));
@@ -216,12 +216,12 @@ fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -
     Ok(Proposal { text, changes, trouble: " Error with request: " })
 }
 
-fn delete_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+fn delete_qos(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let names = parse_qos_names(words)?;
     if names.is_empty() {
         return Err(no_conditions("qos"));
     }
-    let selected = select_qos(&world.book, &names);
+    let selected = select_qos(&context.book, &names);
     if selected.is_empty() {
         return Err(nothing_deleted());
     }
@@ -232,8 +232,8 @@ fn delete_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, Ear
     })
 }
 
-fn delete_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
-    let condition = Condition::parse(world, Entity::Coordinator, words)?;
+fn delete_coordinators(context: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
+    let condition = Condition::parse(context, Entity::Coordinator, words)?;
     let names = condition.user_names();
     if names.is_empty() && condition.accounts.is_empty() {
         return Err(EarlyExit::err(" You need to specify a user or account to remove a coordinator\n"));
@@ -242,7 +242,7 @@ fn delete_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Prop
         return Err(nothing_deleted());
     }
     let mut changes = Vec::new();
-    for user in world.book.users().filter(|user| passes_filter(&names, &user.name)) {
+    for user in context.book.users().filter(|user| passes_filter(&names, &user.name)) {
         for account in user.coordinates.iter().filter(|account| passes_filter(&condition.accounts, account)) {
             changes.push(Change::RemoveCoordinator { account: account.clone(), user: user.name.clone() });
         }
@@ -272,47 +272,47 @@ mod tests {
         line.split(' ').map(str::to_owned).collect()
     }
 
-    fn commit(world: &mut AccountingContext, proposal: &Proposal) {
+    fn commit(context: &mut AccountingContext, proposal: &Proposal) {
         for change in &proposal.changes {
-            world.book.change(change).unwrap();
+            context.book.change(change).unwrap();
         }
     }
 
     #[test]
     fn only_a_user_with_another_account_keeps_the_default_one_from_being_deleted() {
-        let mut world = AccountingContext { is_operator: true, ..AccountingContext::default() };
+        let mut context = AccountingContext { is_operator: true, ..AccountingContext::default() };
         for line in ["account lab,other", "user ann account=lab", "user bob account=other,lab defaultaccount=other"] {
-            let proposal = add(&world, &words(line)).unwrap();
-            commit(&mut world, &proposal);
+            let proposal = add(&context, &words(line)).unwrap();
+            commit(&mut context, &proposal);
         }
-        assert!(delete(&world, &words("account other")).unwrap_err().err.contains("U = bob"));
-        assert!(delete(&world, &words("user bob account=other")).unwrap_err().err.contains("U = bob"));
-        let last = delete(&world, &words("user ann account=lab")).unwrap();
+        assert!(delete(&context, &words("account other")).unwrap_err().err.contains("U = bob"));
+        assert!(delete(&context, &words("user bob account=other")).unwrap_err().err.contains("U = bob"));
+        let last = delete(&context, &words("user ann account=lab")).unwrap();
         assert_eq!(last.changes, [Change::RemoveUser { name: "ann".to_owned() }]);
 
-        let proposal = delete(&world, &words("account lab")).unwrap();
-        commit(&mut world, &proposal);
-        assert!(world.book.account("lab").is_none());
-        assert_eq!(world.book.user("ann").unwrap().default_account, None);
+        let proposal = delete(&context, &words("account lab")).unwrap();
+        commit(&mut context, &proposal);
+        assert!(context.book.account("lab").is_none());
+        assert_eq!(context.book.user("ann").unwrap().default_account, None);
     }
 
     #[test]
     fn accounts_below_a_deleted_one_are_announced() {
-        let mut world = AccountingContext { is_operator: true, ..AccountingContext::default() };
+        let mut context = AccountingContext { is_operator: true, ..AccountingContext::default() };
         for line in ["account lab", "account team parent=lab", "account pair parent=team"] {
-            let proposal = add(&world, &words(line)).unwrap();
-            commit(&mut world, &proposal);
+            let proposal = add(&context, &words(line)).unwrap();
+            commit(&mut context, &proposal);
         }
-        let proposal = delete(&world, &words("account lab")).unwrap();
+        let proposal = delete(&context, &words("account lab")).unwrap();
         assert_eq!(proposal.text, " Deleting accounts...\n  lab\n  pair\n  team\n");
     }
 
     #[test]
     fn a_qos_may_be_named_with_its_key() {
-        let mut world = AccountingContext::default();
-        let proposal = add(&world, &words("qos low,high")).unwrap();
-        commit(&mut world, &proposal);
-        let proposal = delete(&world, &words("qos where qos=low")).unwrap();
+        let mut context = AccountingContext::default();
+        let proposal = add(&context, &words("qos low,high")).unwrap();
+        commit(&mut context, &proposal);
+        let proposal = delete(&context, &words("qos where qos=low")).unwrap();
         assert_eq!(proposal.changes, [Change::RemoveQos { name: "low".to_owned() }]);
     }
 }

@@ -36,7 +36,7 @@ const NO_EFFECT_HEADING: &str = "Kept, but without effect on jobs";
 
 /// The state of one `load`. Where a method's error is a `String`, the caller adds the line number.
 struct Loader<'a> {
-    world: &'a AccountingContext,
+    context: &'a AccountingContext,
     /// The records before the first line. They include those that every cluster starts with.
     before: Book,
     /// The records with `changes` applied.
@@ -137,7 +137,7 @@ impl Loader<'_> {
             lines.push_str(&format!("  User {}\n", user.name));
         }
         for row in self.before.associations_all().filter(|row| self.after.association(row.id) != Some(*row)) {
-            lines.push_str(&super::association_line(&self.world.cluster, &row.account, row.user.as_deref()));
+            lines.push_str(&super::association_line(&self.context.cluster, &row.account, row.user.as_deref()));
         }
         if lines.is_empty() { lines } else { format!(" Modified\n{lines}") }
     }
@@ -232,10 +232,10 @@ impl Loader<'_> {
     }
 
     fn load_cluster(&mut self, line: &Line) -> Result<(), String> {
-        if line.name != self.world.cluster.to_lowercase() {
+        if line.name != self.context.cluster.to_lowercase() {
             return Err(format!(
                 "this is the accounting of cluster {}, the file is of {}",
-                self.world.cluster, line.name
+                self.context.cluster, line.name
             ));
         }
         let mut rules = AssociationChange::default();
@@ -292,7 +292,7 @@ impl Loader<'_> {
         }
         let place = AssociationKey { account: parent.to_owned(), user: Some(name.clone()), partition };
         if self.after.at(&place).is_none() {
-            self.added.associations.push_str(&super::add::place_line(&self.world.cluster, &place));
+            self.added.associations.push_str(&super::add::place_line(&self.context.cluster, &place));
             self.apply(Change::AddAssociation { place: place.clone() })?;
         }
         self.apply_rules(place, rules)?;
@@ -340,11 +340,11 @@ fn sets_unenforced_limit(limits: &[LimitEdit], earlier_edits: usize) -> bool {
 }
 
 /// Returns the changes that loading the file `text` would make.
-pub fn load(world: &AccountingContext, text: &str) -> Result<Proposal, EarlyExit> {
+pub fn load(context: &AccountingContext, text: &str) -> Result<Proposal, EarlyExit> {
     let mut loader = Loader {
-        world,
-        before: world.book.clone(),
-        after: world.book.clone(),
+        context,
+        before: context.book.clone(),
+        after: context.book.clone(),
         changes: Vec::new(),
         added: AddedRecords::default(),
         line_number: 0,

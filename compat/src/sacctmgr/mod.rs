@@ -88,8 +88,8 @@ impl Proposal {
 
     /// Returns a warning for each generic resource that gets a limit although no node has it. There is none while no
     /// node has any, because a site sets its limits before its nodes join.
-    pub fn warnings(&self, world: &AccountingContext) -> Vec<String> {
-        if world.gres.is_empty() {
+    pub fn warnings(&self, context: &AccountingContext) -> Vec<String> {
+        if context.gres.is_empty() {
             return Vec::new();
         }
         let mut unknown = BTreeSet::new();
@@ -101,13 +101,13 @@ impl Proposal {
             };
             for edit in edits.iter().filter(|edit| edit.value.is_some()) {
                 if let Some(Tres::Gres { name, .. }) = &edit.limit.tres
-                    && !world.gres.contains(name)
+                    && !context.gres.contains(name)
                 {
                     unknown.insert(name);
                 }
             }
         }
-        let known = world.gres.join(", gres/");
+        let known = context.gres.join(", gres/");
         unknown
             .into_iter()
             .map(|name| format!("no node has gres/{name}, so a limit on it has no effect; the nodes have gres/{known}"))

@@ -26,13 +26,13 @@ fn nothing_modified() -> EarlyExit {
 }
 
 /// Returns the changes that `modify` with these words would make.
-pub fn modify(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
+pub fn modify(context: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let mut clauses = clauses(words.get(1..).unwrap_or_default());
     let has_usage = matches!(entity, Entity::Account | Entity::User | Entity::Qos);
     let usage_words: Vec<Word> = clauses.set.extract_if(.., |word| has_usage && word.is("rawusage", 7)).collect();
     if usage_words.is_empty() {
-        return modify_records(world, entity, &clauses);
+        return modify_records(context, entity, &clauses);
     }
     if usage_words.iter().any(|word| word.value.parse() != Ok(0.0)) {
         return Err(EarlyExit::err("sacctmgr: error: Raw usage can only be set to 0 (zero)\n"));
@@ -40,25 +40,25 @@ pub fn modify(world: &AccountingContext, words: &[String]) -> Result<Proposal, E
     let mut proposal = if clauses.set.is_empty() {
         Proposal { trouble: " Error with request: ", ..Proposal::default() }
     } else {
-        modify_records(world, entity, &clauses)?
+        modify_records(context, entity, &clauses)?
     };
-    proposal.changes.extend(usage_resets(world, entity, &clauses)?);
+    proposal.changes.extend(usage_resets(context, entity, &clauses)?);
     if !clauses.condition.iter().any(|word| word.is("clusters", 2)) {
-        proposal.text.push_str(&format!("No cluster specified, resetting on local cluster {}\n", world.cluster));
+        proposal.text.push_str(&format!("No cluster specified, resetting on local cluster {}\n", context.cluster));
     }
     Ok(proposal)
 }
 
 /// Returns the changes that set the usage of the selected accounts, users or qualities of service to zero.
-fn usage_resets(world: &AccountingContext, entity: Entity, clauses: &Clauses) -> Result<Vec<Change>, EarlyExit> {
-    let book = &world.book;
+fn usage_resets(context: &AccountingContext, entity: Entity, clauses: &Clauses) -> Result<Vec<Change>, EarlyExit> {
+    let book = &context.book;
     let mut changes = Vec::new();
     if entity == Entity::Qos {
         let names = parse_qos_names(&clauses.condition)?;
         let selected = select_qos(book, &names);
         changes.extend(selected.iter().map(|name| Change::ResetQosUsage { name: (*name).to_owned() }));
     } else {
-        let condition = Condition::parse(world, entity, &clauses.condition)?;
+        let condition = Condition::parse(context, entity, &clauses.condition)?;
         let places = if condition.other_cluster {
             Vec::new()
         } else if entity == Entity::User {
@@ -71,12 +71,12 @@ fn usage_resets(world: &AccountingContext, entity: Entity, clauses: &Clauses) ->
     if changes.is_empty() { Err(nothing_affected()) } else { Ok(changes) }
 }
 
-fn modify_records(world: &AccountingContext, entity: Entity, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
+fn modify_records(context: &AccountingContext, entity: Entity, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     match entity {
-        Entity::Account => modify_accounts(world, clauses),
-        Entity::User => modify_users(world, clauses),
-        Entity::Qos => modify_qos(world, clauses),
-        Entity::Cluster => modify_cluster(world, clauses),
+        Entity::Account => modify_accounts(context, clauses),
+        Entity::User => modify_users(context, clauses),
+        Entity::Qos => modify_qos(context, clauses),
+        Entity::Cluster => modify_cluster(context, clauses),
         Entity::Job | Entity::Resource | Entity::Federation => Err(EarlyExit::err(
             "sacctmgr: error: gpunion keeps accounts, users, associations and qualities of service only\n",
         )),
@@ -100,8 +100,8 @@ fn nothing_to_set() -> EarlyExit {
     EarlyExit::err(" You didn't give me anything to set\n")
 }
 
-fn modify_accounts(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
-    let condition = Condition::parse(world, Entity::Account, &clauses.condition)?;
+fn modify_accounts(context: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
+    let condition = Condition::parse(context, Entity::Account, &clauses.condition)?;
     let mut description = None;
     let mut organization = None;
     let mut parent = None;
@@ -114,7 +114,7 @@ fn modify_accounts(world: &AccountingContext, clauses: &Clauses) -> Result<Propo
         } else if word.is("parents", 1) && !word.is("partition", 4) {
             parent = word.first_name();
         } else {
-            settings::parse_association_setting(&world.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
+            settings::parse_association_setting(&context.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
         }
     }
     let changes_record = description.is_some() || organization.is_some();
@@ -122,11 +122,11 @@ fn modify_accounts(world: &AccountingContext, clauses: &Clauses) -> Result<Propo
     if !changes_record && !changes_association {
         return Err(nothing_to_set());
     }
-    let selected = condition.select_accounts(&world.book);
+    let selected = condition.select_accounts(&context.book);
     if selected.is_empty() || condition.other_cluster {
         return Err(nothing_affected());
     }
-    check_parent(world, parent.as_deref())?;
+    check_parent(context, parent.as_deref())?;
 
     let mut changes = Vec::new();
     for name in &selected {
@@ -146,7 +146,7 @@ fn modify_accounts(world: &AccountingContext, clauses: &Clauses) -> Result<Propo
     }
     if changes_association {
         text.push_str(" Modified account associations...\n");
-        text.push_str(&affected_association_lines(world, &changes, &selected));
+        text.push_str(&affected_association_lines(context, &changes, &selected));
     }
     Ok(Proposal { text, changes, trouble: " Error with request: " })
 }
@@ -170,8 +170,8 @@ impl EffectiveSettings {
 }
 
 /// Lists each of `accounts`, followed by the associations below it whose effective settings `changes` would alter.
-fn affected_association_lines(world: &AccountingContext, changes: &[Change], accounts: &[&str]) -> String {
-    let before = &world.book;
+fn affected_association_lines(context: &AccountingContext, changes: &[Change], accounts: &[&str]) -> String {
+    let before = &context.book;
     let mut after = before.clone();
     for change in changes {
         // The controller will refuse this change too, and report why.
@@ -184,7 +184,7 @@ fn affected_association_lines(world: &AccountingContext, changes: &[Change], acc
     for name in accounts {
         let parent = before.account(name).and_then(|account| account.parent.as_deref()).unwrap_or_default();
         let of_parent = if parent.is_empty() { String::new() } else { format!(" of {parent}") };
-        out.push_str(&format!("  C = {:<10.10} A = {name}{of_parent}\n", world.cluster));
+        out.push_str(&format!("  C = {:<10.10} A = {name}{of_parent}\n", context.cluster));
         for account in before.below(name) {
             for old in before.associations_in(account) {
                 let is_own = old.user.is_none() && account == *name;
@@ -192,7 +192,7 @@ fn affected_association_lines(world: &AccountingContext, changes: &[Change], acc
                     .association(old.id)
                     .is_some_and(|new| EffectiveSettings::of(&after, new) != EffectiveSettings::of(before, old));
                 if !is_own && is_affected && listed.insert(old.id) {
-                    out.push_str(&association_line(&world.cluster, account, old.user.as_deref()));
+                    out.push_str(&association_line(&context.cluster, account, old.user.as_deref()));
                 }
             }
         }
@@ -200,8 +200,8 @@ fn affected_association_lines(world: &AccountingContext, changes: &[Change], acc
     out
 }
 
-fn modify_users(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
-    let condition = Condition::parse(world, Entity::User, &clauses.condition)?;
+fn modify_users(context: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
+    let condition = Condition::parse(context, Entity::User, &clauses.condition)?;
     let mut admin = None;
     let mut default_account = None;
     let mut default_wckey = None;
@@ -214,7 +214,7 @@ fn modify_users(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal
         } else if word.is("defaultwckey", 8) {
             default_wckey = word.first_name();
         } else {
-            settings::parse_association_setting(&world.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
+            settings::parse_association_setting(&context.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
         }
     }
     let changes_record = admin.is_some() || default_account.is_some() || default_wckey.is_some();
@@ -222,7 +222,7 @@ fn modify_users(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal
     if !changes_record && !changes_association {
         return Err(nothing_to_set());
     }
-    let book = &world.book;
+    let book = &context.book;
     let selected = if condition.other_cluster { Vec::new() } else { condition.select_users(book) };
     let places = condition.select_associations(book, &selected);
     let mut changes = Vec::new();
@@ -254,23 +254,23 @@ fn modify_users(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal
         }
         text.push_str(" Modified user associations...\n");
         for place in places {
-            text.push_str(&place_line(&world.cluster, &place));
+            text.push_str(&place_line(&context.cluster, &place));
             changes.push(Change::ChangeAssociation { place, change: Box::new(rules.clone()) });
         }
     }
     Ok(Proposal { text, changes, trouble: " Error with request: " })
 }
 
-fn modify_qos(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
+fn modify_qos(context: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     let names = parse_qos_names(&clauses.condition)?;
     let mut change = QosChange::default();
     for word in &clauses.set {
-        settings::parse_qos_setting(&world.book, word, &mut change).or_stop(|| unknown_setting(word))?;
+        settings::parse_qos_setting(&context.book, word, &mut change).or_stop(|| unknown_setting(word))?;
     }
     if change == QosChange::default() {
         return Err(nothing_to_set());
     }
-    let selected = select_qos(&world.book, &names);
+    let selected = select_qos(&context.book, &names);
     if selected.is_empty() {
         return Err(nothing_affected());
     }
@@ -286,18 +286,18 @@ fn modify_qos(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, 
 }
 
 /// Changes the cluster's settings, which are stored on the root account.
-fn modify_cluster(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
-    let condition = Condition::parse(world, Entity::Cluster, &clauses.condition)?;
+fn modify_cluster(context: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
+    let condition = Condition::parse(context, Entity::Cluster, &clauses.condition)?;
     let mut rules = AssociationChange::default();
     for word in &clauses.set {
-        settings::parse_association_setting(&world.book, word, &mut rules).or_stop(|| unknown_option(word))?;
+        settings::parse_association_setting(&context.book, word, &mut rules).or_stop(|| unknown_option(word))?;
     }
     if rules == AssociationChange::default() {
         return Err(nothing_to_set());
     }
     if condition.other_cluster
-        || !passes_filter(&condition.names, &world.cluster.to_lowercase())
-        || !world.book.is_founded()
+        || !passes_filter(&condition.names, &context.cluster.to_lowercase())
+        || !context.book.is_founded()
     {
         return Err(nothing_affected());
     }
@@ -305,7 +305,7 @@ fn modify_cluster(world: &AccountingContext, clauses: &Clauses) -> Result<Propos
     let text = format!(
         " Setting\n  Default Limits:\n{} Modified cluster...\n  {}\n",
         settings::rule_lines(&rules),
-        world.cluster
+        context.cluster
     );
     let changes = vec![Change::ChangeAssociation { place, change: Box::new(rules) }];
     Ok(Proposal { text, changes, trouble: " Error with request: " })

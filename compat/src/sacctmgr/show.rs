@@ -161,7 +161,7 @@ pub struct ControllerAddress {
 
 /// Returns the table that `show` prints for these words.
 pub fn show(
-    world: &AccountingContext,
+    context: &AccountingContext,
     words: &[String],
     look: TableOptions,
     controller: &ControllerAddress,
@@ -169,19 +169,19 @@ pub fn show(
     let entity = words.first().and_then(|word| super::words::entity(word)).ok_or_else(no_entity)?;
     let query = parse_query(words.get(1..).unwrap_or_default(), entity, look)?;
     match entity {
-        Entity::Association => show_associations(world, &query, look),
-        Entity::Account => show_accounts(world, &query, look),
-        Entity::User => show_users(world, &query, look),
-        Entity::Qos => show_qos(world, &query, look),
-        Entity::Cluster => show_clusters(world, &query, look, controller),
-        Entity::Tres => print_strings(columns::TRES, &query, look, tres_rows(world)),
+        Entity::Association => show_associations(context, &query, look),
+        Entity::Account => show_accounts(context, &query, look),
+        Entity::User => show_users(context, &query, look),
+        Entity::Qos => show_qos(context, &query, look),
+        Entity::Cluster => show_clusters(context, &query, look, controller),
+        Entity::Tres => print_strings(columns::TRES, &query, look, tres_rows(context)),
         Entity::Wckey => print_strings(columns::WCKEY, &query, look, Vec::new()),
-        Entity::Problem => print_strings(columns::PROBLEM, &query, look, problem_rows(world)),
+        Entity::Problem => print_strings(columns::PROBLEM, &query, look, problem_rows(context)),
         Entity::Resource => print_strings(columns::RESOURCE, &query, look, Vec::new()),
         Entity::Reservation => print_strings(columns::RESERVATION, &query, look, Vec::new()),
         Entity::Federation => print_strings(columns::FEDERATION, &query, look, Vec::new()),
         // The controller holds the only record of each job, so accounting cannot disagree with it.
-        Entity::RunawayJobs => Ok(format!("Runaway Jobs: No runaway jobs found on cluster {}\n", world.cluster)),
+        Entity::RunawayJobs => Ok(format!("Runaway Jobs: No runaway jobs found on cluster {}\n", context.cluster)),
         Entity::Configuration => Err(not_kept("the configuration: see `scontrol show config`")),
         Entity::Event => Err(not_kept("events of nodes")),
         Entity::Stats => Err(not_kept("statistics of a database: there is none")),
@@ -223,11 +223,11 @@ fn print_strings(
 }
 
 /// Returns whether an association passes the filters of `query`.
-fn is_selected_association(world: &AccountingContext, query: &ShowQuery, association: &Association) -> bool {
-    let book = &world.book;
+fn is_selected_association(context: &AccountingContext, query: &ShowQuery, association: &Association) -> bool {
+    let book = &context.book;
     let parent = book.account(&association.account).and_then(|account| account.parent.as_deref()).unwrap_or_default();
     passes_filter(&query.accounts, &association.account)
-        && passes_filter(&query.clusters, &world.cluster.to_lowercase())
+        && passes_filter(&query.clusters, &context.cluster.to_lowercase())
         && (query.users.is_empty() || association.user.as_ref().is_some_and(|user| query.users.contains(user)))
         && (query.partitions.is_empty()
             || association.partition.as_ref().is_some_and(|name| query.partitions.contains(name)))
@@ -243,23 +243,23 @@ fn is_with_default_account(book: &Book, association: &Association) -> bool {
     user.is_some_and(|user| user.default_account.as_ref() == Some(&association.account))
 }
 
-fn show_associations(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
+fn show_associations(context: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
     let mut chosen = choose_columns(columns::RECORDS, query, columns::ASSOCIATION)?;
     if query.tree {
         for column in chosen.iter_mut().filter(|column| column.key == RecordField::Account) {
             column.width = columns::TREE_ACCOUNT_WIDTH;
         }
     }
-    let tree = world.book.tree();
-    let rows = tree.iter().filter(|(_, association)| is_selected_association(world, query, association)).map(
+    let tree = context.book.tree();
+    let rows = tree.iter().filter(|(_, association)| is_selected_association(context, query, association)).map(
         |(depth, association)| RecordRow {
-            account: world.book.account(&association.account).map(|shared| &**shared),
+            account: context.book.account(&association.account).map(|shared| &**shared),
             association: Some(association),
             depth: *depth,
             user: None,
         },
     );
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(context, query, row, key)))
 }
 
 /// Returns whether the table needs a row for each association: because of `withassoc`, or because `format=` names a
@@ -281,13 +281,13 @@ fn default_format(query: &ShowQuery, base: &str, association_columns: &str) -> S
     format
 }
 
-fn show_accounts(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
+fn show_accounts(context: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
     const OWN_KEYS: &[RecordField] =
         &[RecordField::Account, RecordField::Description, RecordField::Organization, RecordField::Coordinators];
     let default = default_format(query, columns::ACCOUNT, columns::ACCOUNT_ASSOCIATIONS);
     let chosen = choose_columns(columns::RECORDS, query, &default)?;
     let by_associations = wants_associations(query, &chosen, OWN_KEYS);
-    let book = &world.book;
+    let book = &context.book;
     let mut rows = Vec::new();
     for account in book.accounts() {
         let is_selected = passes_filter(&query.names, &account.name)
@@ -301,16 +301,16 @@ fn show_accounts(world: &AccountingContext, query: &ShowQuery, look: TableOption
         if by_associations {
             let selected = book
                 .associations_in(&account.name)
-                .filter(|association| is_selected_association(world, query, association));
+                .filter(|association| is_selected_association(context, query, association));
             rows.extend(selected.map(|association| RecordRow { association: Some(association), ..row }));
         } else {
             rows.push(row);
         }
     }
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(context, query, row, key)))
 }
 
-fn show_users(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
+fn show_users(context: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
     const OWN_KEYS: &[RecordField] = &[
         RecordField::User,
         RecordField::Admin,
@@ -324,7 +324,7 @@ fn show_users(world: &AccountingContext, query: &ShowQuery, look: TableOptions) 
     let by_associations = wants_associations(query, &chosen, OWN_KEYS);
     // With one of these filters, a user is only listed if one of their associations passes.
     let needs_association = !query.accounts.is_empty() || !query.partitions.is_empty() || !query.qos.is_empty();
-    let book = &world.book;
+    let book = &context.book;
     let mut rows = Vec::new();
     for user in book.users() {
         let is_selected = passes_filter(&query.names, &user.name)
@@ -337,28 +337,28 @@ fn show_users(world: &AccountingContext, query: &ShowQuery, look: TableOptions) 
         let row = RecordRow { user: Some(user), ..RecordRow::default() };
         // A user's associations are listed in the order in which they were created.
         let mut selected =
-            book.associations_of(&user.name).filter(|association| is_selected_association(world, query, association));
+            book.associations_of(&user.name).filter(|association| is_selected_association(context, query, association));
         if by_associations {
             rows.extend(selected.map(|association| RecordRow { association: Some(association), ..row }));
         } else if !needs_association || selected.next().is_some() {
             rows.push(row);
         }
     }
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(context, query, row, key)))
 }
 
 fn show_clusters(
-    world: &AccountingContext,
+    context: &AccountingContext,
     query: &ShowQuery,
     look: TableOptions,
     controller: &ControllerAddress,
 ) -> Result<String, EarlyExit> {
     let chosen = choose_columns(columns::RECORDS, query, columns::CLUSTER)?;
-    let cluster = world.cluster.to_lowercase();
+    let cluster = context.cluster.to_lowercase();
     let mut rows = Vec::new();
     if passes_filter(&query.names, &cluster) && passes_filter(&query.clusters, &cluster) {
         // The cluster's limits are those of the root account.
-        let root = world.book.at(&account_place(ROOT));
+        let root = context.book.at(&account_place(ROOT));
         rows.push(RecordRow { association: root.map(|shared| &**shared), ..RecordRow::default() });
     }
     Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| match key {
@@ -366,7 +366,7 @@ fn show_clusters(
         RecordField::ControlPort => controller.port.to_string(),
         // This is the version of Slurm's protocol, which gpunion does not speak.
         RecordField::Rpc => "0".to_owned(),
-        key => cell(world, query, row, key),
+        key => cell(context, query, row, key),
     }))
 }
 
@@ -399,8 +399,8 @@ fn shown_limits(book: &Book, query: &ShowQuery, row: &RecordRow<'_>) -> Limits {
     }
 }
 
-fn cell(world: &AccountingContext, query: &ShowQuery, row: &RecordRow<'_>, key: RecordField) -> String {
-    let book = &world.book;
+fn cell(context: &AccountingContext, query: &ShowQuery, row: &RecordRow<'_>, key: RecordField) -> String {
+    let book = &context.book;
     let association = row.association;
     let user_name = row.user.map(|user| user.name.as_str()).or_else(|| association?.user.as_deref());
     let user = row.user.or_else(|| book.user(user_name?).map(|shared| &**shared));
@@ -422,7 +422,7 @@ fn cell(world: &AccountingContext, query: &ShowQuery, row: &RecordRow<'_>, key: 
             }
             _ => String::new(),
         },
-        RecordField::Cluster => world.cluster.clone(),
+        RecordField::Cluster => context.cluster.clone(),
         RecordField::ParentName => match association {
             Some(association) if association.user.is_none() => {
                 or_empty(book.account(&association.account).and_then(|account| account.parent.as_deref()))
@@ -473,15 +473,15 @@ pub(crate) fn lineage(book: &Book, association: &Association) -> String {
     path
 }
 
-fn show_qos(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
+fn show_qos(context: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
     let chosen = choose_columns(columns::QOS, query, columns::QOS_ALL)?;
-    let rows = world.book.all_qos().filter(|qos| {
+    let rows = context.book.all_qos().filter(|qos| {
         passes_filter(&query.names, &qos.name)
             && passes_filter(&query.qos, &qos.name)
             && passes_filter(&query.ids, &qos.id.to_string())
             && passes_filter(&query.descriptions, &qos.description.to_lowercase())
     });
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |qos, key| qos_cell(&world.book, qos, key)))
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |qos, key| qos_cell(&context.book, qos, key)))
 }
 
 fn qos_cell(book: &Book, qos: &Qos, key: QosField) -> String {
@@ -503,13 +503,16 @@ fn qos_cell(book: &Book, qos: &Qos, key: QosField) -> String {
     }
 }
 
-fn tres_rows(world: &AccountingContext) -> Vec<Vec<String>> {
-    trackable_resources(world).into_iter().map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()]).collect()
+fn tres_rows(context: &AccountingContext) -> Vec<Vec<String>> {
+    trackable_resources(context)
+        .into_iter()
+        .map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()])
+        .collect()
 }
 
 /// Returns the type, name and id of each trackable resource. Slurm's built-in ones have fixed ids, and generic
 /// resources are numbered from 1001.
-pub(crate) fn trackable_resources(world: &AccountingContext) -> Vec<(&'static str, String, u32)> {
+pub(crate) fn trackable_resources(context: &AccountingContext) -> Vec<(&'static str, String, u32)> {
     const FIXED: [(&str, &str); 8] = [
         ("cpu", ""),
         ("mem", ""),
@@ -521,7 +524,7 @@ pub(crate) fn trackable_resources(world: &AccountingContext) -> Vec<(&'static st
         ("pages", ""),
     ];
     let mut gres = Vec::new();
-    for name in &world.gres {
+    for name in &context.gres {
         gres.push(name.clone());
         // Slurm tracks the memory and the utilisation of GPUs wherever it tracks GPUs.
         if name == "gpu" {
@@ -534,17 +537,17 @@ pub(crate) fn trackable_resources(world: &AccountingContext) -> Vec<(&'static st
 }
 
 /// Returns the rows of `show problem`: accounts without users or sub-accounts, and users without a uid.
-fn problem_rows(world: &AccountingContext) -> Vec<Vec<String>> {
-    let book = &world.book;
+fn problem_rows(context: &AccountingContext) -> Vec<Vec<String>> {
+    let book = &context.book;
     let mut rows = Vec::new();
     for account in book.accounts() {
         let has_children = book.children(&account.name).next().is_some();
         if !has_children && book.associations_in(&account.name).all(|association| association.user.is_none()) {
-            rows.push([&world.cluster, &account.name, "", "Account has no users"].map(str::to_owned).to_vec());
+            rows.push([&context.cluster, &account.name, "", "Account has no users"].map(str::to_owned).to_vec());
         }
     }
     for user in book.users().filter(|user| user.uid.is_none()) {
-        rows.push([&world.cluster, "", &user.name, "User does not have a uid"].map(str::to_owned).to_vec());
+        rows.push([&context.cluster, "", &user.name, "User does not have a uid"].map(str::to_owned).to_vec());
     }
     rows
 }

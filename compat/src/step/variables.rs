@@ -102,9 +102,11 @@ impl Variables<'_> {
         let given = self.given;
         let has_threads =
             given.has("threads-per-core") || (self.is_set("SLURM_THREADS_PER_CORE") && !given.has("hint"));
+        if has_threads {
+            return "threads";
+        }
         let hint = given.value("hint").map(str::to_owned).or_else(|| self.get("SLURM_HINT"));
         match hint.as_deref() {
-            _ if has_threads => "threads",
             Some("compute_bound" | "memory_bound") => "cores",
             Some("multithread" | "nomultithread") => "threads",
             _ if spec.layout.ntasks_per_core == Some(1) => "cores",
@@ -124,13 +126,18 @@ impl Variables<'_> {
         self.given.has("jobid") || self.is_set("SLURM_JOB_ID") || self.is_set("SLURM_JOBID")
     }
 
+    /// A job exports its own request, so a step that asks for the same thing by another option would state two requests
+    /// that add up or conflict. The step's choice must win, as it does in Slurm.
     fn is_overridden(&self, name: &str, value: &str) -> bool {
         let given = self.given;
         match name {
+            // In a job these are the job's GPUs. Outside of one, the user has set them, and they count.
             "SLURM_GPUS" | "SLURM_GPUS_PER_NODE" => self.is_in_job() && (given.has_gpus() || self.replaces_gpus()),
             "SLURM_GRES" => self.is_in_job() && given.has_gpus() && decides_gpus(value),
+            // This is only about steps, and must not shape the allocation that srun makes for itself.
             "SLURM_STEP_GRES" => !self.is_in_job(),
             "SLURM_GPUS_PER_TASK" => self.overrides_gpus_per_task(),
+            // In these three pairs, the two options cannot be given together.
             "SLURM_NTASKS_PER_GPU" => given.has_gpus_per_task(),
             "SLURM_CPUS_PER_GPU" => given.has_cpus_per_task(),
             "SLURM_CPUS_PER_TASK" | "SRUN_CPUS_PER_TASK" => given.has("cpus-per-gpu"),
@@ -140,7 +147,9 @@ impl Variables<'_> {
                 let derives_another = given.has_gpus_per_task() || given.has("ntasks-per-gpu");
                 self.is_set("SLURM_GPU_BIND") || (self.is_in_job() && is_derived && derives_another)
             }
+            // Each `-v` raises the level, so the two would add up.
             "SLURM_DEBUG" => given.has("verbose"),
+            // The value 0 states the default, and is no request.
             "SLURM_OOMKILLSTEP" => value == "0",
             _ => false,
         }

@@ -32,6 +32,7 @@
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
+use gpun_core::command::Identity;
 use gpun_host::log::Discard as _;
 
 mod collector;
@@ -111,6 +112,9 @@ pub trait ClusterLink: Send + Sync {
 
     /// Returns the address of the member that keeps the depot, if that is another.
     fn primary_elsewhere(&self) -> Option<String>;
+
+    /// Returns whether the state gives this user id the rights of a person who no longer has it.
+    fn has_others_rights(&self, who: &Identity) -> bool;
 
     /// Returns the number of this controller.
     fn own_number(&self) -> u64;

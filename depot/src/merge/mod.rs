@@ -7,7 +7,7 @@
 //! 3. A folder of the job is set aside whole if its place is taken, or if it is new and collides with another run's.
 //! 4. Folders are made, and each file is compared with the one at home and merged. `decision.rs` has the table.
 //! 5. The folders get the times that the job's have, and all changes are flushed. Only then does the merge count as
-//! done.
+//!    done.
 //!
 //! No step destroys contents: a file is overwritten only by one that begins with it, or if it is an *interim* version,
 //! which an earlier periodic delivery of the job has brought. A merge that is killed continues from its journal, which

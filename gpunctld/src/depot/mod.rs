@@ -8,7 +8,11 @@ use std::{
 };
 
 use gpun_control::depot::primary_among;
-use gpun_core::{State, command::Act, depot::DepotEvent};
+use gpun_core::{
+    State,
+    command::{Act, Identity},
+    depot::DepotEvent,
+};
 use gpun_depot::error::DepotError;
 use gpun_depot_server::{ClusterLink, Depot, GrantLease, settings::Settings};
 use gpun_proto::{encode, pb};
@@ -64,6 +68,10 @@ impl ClusterLink for RaftLink {
         let primary = primary_among(&self.member_numbers(), self.store.view().view.depot_primary())?;
         let mut members = self.store.status().members.into_iter().map(|status| status.member);
         members.find(|member| member.node_id == primary && primary != self.own.node_id).map(|member| member.addr)
+    }
+
+    fn has_others_rights(&self, who: &Identity) -> bool {
+        crate::person::look_up_corrections(&self.state(), who).has_others_rights
     }
 
     fn own_number(&self) -> u64 {

@@ -444,7 +444,7 @@ fn notices(job: &Job, node: &Node) -> pb::Notices {
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::{IndexSet, checkpoint::CheckpointOptions, node::GresInventory};
+    use gpun_core::{IndexSet, node::GresInventory};
 
     use super::*;
 

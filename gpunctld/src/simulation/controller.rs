@@ -30,7 +30,7 @@ use crate::{
         app::{StateMachine, version_to_write},
         propose::clock_now,
     },
-    standing,
+    membership,
 };
 
 const SETTINGS: &str =

@@ -267,7 +267,7 @@ fn append_line(dir: &JobDir, spec: &LaunchSpec, line: &str) {
     let stderr_name = spec.stdio.stderr.as_path().file_name();
     if let Some(stream) = dir.streams().iter().find(|stream| stream.file_name() == stderr_name) {
         // A job that was ended before it started may have neither the file nor its folder.
-        stream.parent().map(fs::create_dir_all).log_err();
+        stream.parent().map(fs::create_dir_all).transpose().log_err();
         let opened = File::options().append(true).create(true).mode(0o600).open(stream);
         opened
             .and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()))

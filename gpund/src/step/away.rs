@@ -27,8 +27,8 @@ use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 
 use super::grant::StepGrant;
+use super::handover;
 use super::record::{StepEnd, StepFiles};
-use super::returns;
 use super::x11::SavedDisplay;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
@@ -194,7 +194,7 @@ fn pause_step(files: &StepFiles, step: u32) -> io::Result<Option<StdStream>> {
         ours.set_read_timeout(Some(SETTLE_WAIT))?;
         let mut answer = String::new();
         let mut reader = BufReader::new(ours);
-        if returns::ask_to_stand(&files.socket(), &theirs).is_ok() {
+        if handover::ask_to_pause(&files.socket(), &theirs).is_ok() {
             // Otherwise the read would not end when the step's process drops the connection without an answer.
             drop(theirs);
             reader.read_line(&mut answer)?;

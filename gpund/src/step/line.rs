@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout_at};
 
 use super::away::{DumperConnection, SavedStep};
-use super::returns::{Handover, HandoverSocket};
+use super::handover::{Handover, HandoverSocket};
 
 #[doc(hidden)]
 pub use crate::former::step::line::*;

@@ -20,8 +20,8 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
 use super::ahead::GatedProcess;
+use super::handover;
 use super::record::{StepEnd, StepFiles};
-use super::returns;
 use crate::event::{Event, StepConnection, StepRequest};
 use crate::launch::folder::JobDir;
 use crate::sys::probe;
@@ -247,7 +247,7 @@ impl StepManager {
     /// Passes a connection to the process of a running step: that of a watcher, or of an srun that reconnects.
     fn hand_over(&mut self, step: StepKey, files: &StepFiles, request: StepRequest) {
         let is_watcher = request.hello.attach;
-        if returns::hand_over(&files.socket(), &request.hello, &request.stream).is_err() {
+        if handover::hand_over(&files.socket(), &request.hello, &request.stream).is_err() {
             if files.is_alive() || (is_watcher && files.read_end().is_none()) {
                 return request.put_off(BEING_STARTED);
             }

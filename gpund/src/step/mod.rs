@@ -9,7 +9,7 @@
 //! | [`ahead`] | both | holds a step's process until it may begin |
 //! | [`grant`] | both | the CPUs and memory of a step |
 //! | [`record`] | both | a step's files, among them its end |
-//! | [`returns`] | both | passes later connections to a step's process |
+//! | [`handover`] | both | passes later connections to a step's process |
 //! | [`away`] | dump, step | pauses steps while their job is saved, and continues them elsewhere |
 //! | [`run`] | step | the entry points of the process |
 //! | `prepared`, [`task`] | step | create the tasks' pipes and files |
@@ -27,6 +27,7 @@
 pub mod ahead;
 pub mod away;
 pub mod grant;
+pub mod handover;
 mod image_settings;
 pub mod line;
 mod lineage;
@@ -36,7 +37,6 @@ mod placed;
 pub mod pmi;
 mod prepared;
 pub mod record;
-pub mod returns;
 pub mod run;
 mod running;
 mod ssh;

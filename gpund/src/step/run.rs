@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::away::{self, SavedStep};
 use super::grant::{SESSION_KEY_VARIABLE, StepGrant};
+use super::handover::HandoverSocket;
 use super::image_settings;
 use super::line::{SrunEvent, SrunLink};
 use super::own_container::OwnContainer;
@@ -34,7 +35,6 @@ use super::placed::{ContainerInit, Placement};
 use super::pmi::helper;
 use super::prepared::{PmixServer, PreparedStep};
 use super::record::{StepEnd, StepFiles};
-use super::returns::HandoverSocket;
 use super::ssh;
 use super::talk::{DRAIN_WAIT, flush};
 use crate::container::search_paths;

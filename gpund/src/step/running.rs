@@ -113,6 +113,7 @@ struct ReadyTask {
 }
 
 /// srun has sent more input than it may.
+#[derive(Debug)]
 struct InputOverflow;
 
 /// The channels from the conversation with srun.

@@ -217,8 +217,10 @@ async fn report_exit(
 pub fn exec_in_new_session(mut args: impl Iterator<Item = OsString>) -> io::Error {
     #[expect(clippy::let_underscore_must_use, reason = "the command also runs without a controlling terminal")]
     let _ = rustix::process::setsid();
-    // This makes standard input the controlling terminal, and fails if it is a pipe.
-    #[expect(clippy::let_underscore_must_use, reason = "the command also runs without a controlling terminal")]
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "this makes standard input the controlling terminal, and fails if it is a pipe"
+    )]
     let _ = rustix::process::ioctl_tiocsctty(io::stdin());
     let program = args.next().unwrap_or_default();
     let name = args.next().unwrap_or_default();

@@ -86,8 +86,10 @@ fn submit(job: pb::SealedSubmission, out: &mut impl Write) -> anyhow::Result<u8>
         }
         Err(status) => {
             if is_new {
-                // This fails, and so keeps the folder, if anything has been put there meanwhile.
-                #[expect(clippy::let_underscore_must_use, reason = "the error of the submission is the one to report")]
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "this fails, and so keeps the folder, if anything has been put there meanwhile"
+                )]
                 let _ = fs::remove_dir(&folder);
             }
             Ok(status.max(1))

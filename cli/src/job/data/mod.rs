@@ -209,7 +209,7 @@ impl Project {
         self.paths.keep_tilde_valid(&self.submitter.home, &self.submitter.job_home);
 
         if let Some(Environment { path, python: Python::Installed { .. }, .. }) = &self.environment
-            && !self.paths.holds(&path.join("bin/python"))
+            && !self.paths.is_found_in_job(&path.join("bin/python"))
         {
             bail!(
                 "--env: {}/bin/python leads to its Python through a link that cannot be sent: {SELF_CONTAINED_ADVICE}",

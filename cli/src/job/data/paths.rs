@@ -219,7 +219,7 @@ impl JobPaths {
 
     /// Returns whether the job finds what `path` leads to here. The workspace counts as complete, and the image as
     /// having the system's files.
-    pub(super) fn holds(&self, path: &Path) -> bool {
+    pub(super) fn is_found_in_job(&self, path: &Path) -> bool {
         let Ok(route) = Route::follow(path) else { return false };
         match route.hops.iter().find(|hop| !self.carries(&hop.link)) {
             Some(hop) => is_left_to_the_image(&hop.link) || self.has_alias_along(&hop.spelling()),
@@ -263,7 +263,7 @@ mod tests {
             let mut paths = JobPaths::new(&tree.path("w"), [tree.path("s/d")]);
             paths.keep_valid(&tree.path(path));
             assert_eq!(tree.names(paths.mounts().into_keys()), right, "{links} {path}");
-            assert!(paths.holds(&tree.path(path)), "{links} {path}");
+            assert!(paths.is_found_in_job(&tree.path(path)), "{links} {path}");
         }
     }
 
@@ -282,7 +282,7 @@ mod tests {
         let mut paths = JobPaths::new(&tree.path("w"), [tree.path("s/d"), tree.path("w/inner")]);
         for path in [tree.path("l/../d"), tree.path("other")] {
             paths.keep_valid(&path);
-            assert!(!paths.holds(&path), "{path:?}");
+            assert!(!paths.is_found_in_job(&path), "{path:?}");
         }
         assert_eq!(tree.names(paths.mounts().into_keys()), "s/d w/inner");
     }
@@ -293,7 +293,7 @@ mod tests {
         let paths = JobPaths::new(&tree.path("w"), [tree.path("d")]);
         for (path, holds) in [("w/to-x", false), ("w/to-l", false), ("w/loop", false), ("w/to-d", true), ("w/sh", true)]
         {
-            assert_eq!(paths.holds(&tree.path(path)), holds, "{path}");
+            assert_eq!(paths.is_found_in_job(&tree.path(path)), holds, "{path}");
         }
     }
 

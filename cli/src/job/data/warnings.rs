@@ -27,13 +27,18 @@ const WARNINGS_MAX: usize = 10;
 /// A script's paths in these folders are more likely to mean the job's own files than those of this machine.
 const JOBS_OWN_FOLDERS: [&str; 5] = ["/opt", "/run", "/tmp", "/var", "/offers"];
 
+enum SendOption {
+    Env,
+    Data,
+}
+
 impl Project {
     /// Returns a line for each thing that the job certainly lacks.
     pub(crate) fn warnings(&self, workspace: &OutgoingFiles) -> Vec<String> {
         let mut lines = Vec::new();
         for path in list::leading_out(&workspace.list, self.paths.workspace()) {
             let link = self.paths.workspace().join(path);
-            if lines.len() < WARNINGS_MAX && !self.paths.holds(&link) {
+            if lines.len() < WARNINGS_MAX && !self.paths.is_found_in_job(&link) {
                 lines.push(format!(
                     "{} is a link that points outside the workspace: the job will not find its target{}",
                     path.display(),
@@ -44,7 +49,7 @@ impl Project {
         lines.extend(self.ignored_links(workspace).take(WARNINGS_MAX));
         for scan in &self.scans {
             let links = list::leading_out(&scan.list, &scan.root).map(|path| scan.root.join(path));
-            let mut broken = links.filter(|link| link.exists() && !self.paths.holds(link));
+            let mut broken = links.filter(|link| link.exists() && !self.paths.is_found_in_job(link));
             if let Some(link) = broken.next() {
                 let more = match broken.count() {
                     0 => String::new(),
@@ -103,7 +108,7 @@ impl Project {
         let workspace = self.paths.workspace();
         let advice = if workspace != source && workspace.starts_with(source) {
             "; submit from that folder".to_owned()
-        } else if self.paths.holds(source) {
+        } else if self.paths.is_found_in_job(source) {
             return None;
         } else {
             self.advice(source)
@@ -118,7 +123,7 @@ impl Project {
             if !matches!(reason, StayReason::Rule { .. }) || !link.is_symlink() || !link.is_dir() {
                 return None;
             }
-            (!self.paths.holds(&link)).then(|| {
+            (!self.paths.is_found_in_job(&link)).then(|| {
                 format!("neither the link {} nor its target is sent{}", path.display(), self.advice_for_link(&link))
             })
         })
@@ -168,7 +173,7 @@ impl Project {
                 && !real.starts_with(&self.submitter.home)
                 && JOBS_OWN_FOLDERS.iter().any(|folder| path.starts_with(folder));
             let is_above_own = self.submitter.home.starts_with(&real) || self.paths.workspace().starts_with(&real);
-            if !is_jobs_own && !is_above_own && !is_system_folder(&real) && !self.paths.holds(&path) {
+            if !is_jobs_own && !is_above_own && !is_system_folder(&real) && !self.paths.is_found_in_job(&path) {
                 lines.push(format!("the script names {word}, which the job will not find{}", self.advice(&path)));
             }
         }
@@ -176,25 +181,35 @@ impl Project {
         lines
     }
 
-    /// Returns the end of a message that names the option which makes `path` hold. It is empty if none would.
-    fn advice(&self, path: &Path) -> String {
-        let Ok(real) = path.canonicalize() else { return String::new() };
+    /// Returns the option that would give the job `path`, and the folder to name with it.
+    fn option_that_sends(&self, path: &Path) -> Option<(SendOption, String)> {
+        let real = path.canonicalize().ok()?;
         let folder: PathBuf = match path.parent() {
             _ if real.is_dir() => path.to_owned(),
             Some(parent) if !path.is_symlink() => parent.to_owned(),
             _ => real.parent().unwrap_or(&real).to_owned(),
         };
-        if self.submitter.check_data_folder(&folder).is_err() {
-            return String::new();
-        }
+        self.submitter.check_data_folder(&folder).ok()?;
         let is_environment = self.environment.is_none() && python::kind_of(&folder).is_some();
-        format!("; add --{}={}", if is_environment { "env" } else { "data" }, quoted(&self.shown(&folder)))
+        Some((
+            if is_environment { SendOption::Env } else { SendOption::Data },
+            quoted(&self.shown(&folder)).to_string(),
+        ))
+    }
+
+    /// Returns the end of a message about a path that the job lacks. It is empty if no option would help.
+    fn advice(&self, path: &Path) -> String {
+        match self.option_that_sends(path) {
+            Some((SendOption::Env, folder)) => format!("; add --env={folder}"),
+            Some((SendOption::Data, folder)) => format!("; add --data={folder}"),
+            None => String::new(),
+        }
     }
 
     /// Like [`Self::advice`], for a link in the workspace. Such a link often leads to the place for results.
     fn advice_for_link(&self, link: &Path) -> String {
         let advice = self.advice(link);
-        if advice.starts_with("; add --data") {
+        if let Some((SendOption::Data, _)) = self.option_that_sends(link) {
             return format!("{advice} (that is read-only: results belong in the workspace)");
         }
         advice

@@ -534,8 +534,7 @@ impl Session {
 
     fn send_to_all(&mut self, message: &ToNode) {
         for link in &mut self.links {
-            // A node that has gone is noticed when its link is read.
-            #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
+            #[expect(clippy::let_underscore_must_use, reason = "a node that has gone is noticed when its link is read")]
             let _ = link.send(message.clone());
         }
     }
@@ -575,8 +574,10 @@ impl Session {
                 } else {
                     ToNode::Input(TaskBytes { task, bytes: buffer.clone() })
                 };
-                // A node that has gone is noticed when its link is read.
-                #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "a node that has gone is noticed when its link is read"
+                )]
                 let _ = link.send(message);
             }
         }

@@ -79,8 +79,7 @@ impl X11Forwarding {
     pub(super) fn forward(&mut self, index: usize, link: &mut Link) {
         let Some(node) = self.nodes.get_mut(&index) else { return };
         while let Some(message) = node.tunnel.next_message() {
-            // A node that has gone is noticed when its link is read.
-            #[expect(clippy::let_underscore_must_use, reason = "the next read reports a broken link")]
+            #[expect(clippy::let_underscore_must_use, reason = "a node that has gone is noticed when its link is read")]
             let _ = link.send(ToNode::X11(message));
         }
     }

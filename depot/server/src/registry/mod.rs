@@ -62,8 +62,7 @@ impl HttpClient {
     pub fn new(runtime: Handle) -> Result<Self, ImageError> {
         #[expect(deprecated, reason = "the other one needs cmake")]
         let provider = rustls::crypto::ring::default_provider();
-        // This fails only if a provider is installed already.
-        #[expect(clippy::let_underscore_must_use, reason = "a provider may be installed already")]
+        #[expect(clippy::let_underscore_must_use, reason = "this fails only if a provider is installed already")]
         let _ = provider.install_default();
         let builder = Client::builder()
             .user_agent(concat!("gpunion/", env!("CARGO_PKG_VERSION")))

@@ -65,8 +65,7 @@ impl Session<'_> {
         let call = call_of(ask, self.scope, self.caller.uid());
         let state = self.depot.cluster.state();
         // Only the leader corrects the records, when the user calls it.
-        let is_former_operator =
-            || crate::person::look_up_corrections(&state, self.caller.identity()).has_others_rights;
+        let is_former_operator = || self.depot.cluster.has_others_rights(self.caller.identity());
         match authorize(&state, &self.caller, call, Subject::Any) {
             Ok(()) if call == Call::ChangeCluster && is_former_operator() => {
                 Err(DepotError::Denied(Denial::NotOperator.explain(&self.caller, call)))

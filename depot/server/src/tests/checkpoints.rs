@@ -12,7 +12,7 @@ use gpun_proto::{
     vault::{CHUNKS, LISTS, public_name},
 };
 
-use super::{holds::as_node, outliving::checkpoint, world::World};
+use super::{outliving::checkpoint, pins::as_node, world::World};
 use crate::{disk::account::Demand, jobs::JobKey, store::entries};
 
 /// Returns whether the depot has served the request.

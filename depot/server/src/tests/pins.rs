@@ -40,11 +40,11 @@ fn can_fetch(client: &mut Client, text: &str) -> bool {
 }
 
 #[test]
-fn a_hold_reaches_only_the_jobs_own_contents() {
+fn a_pin_reaches_only_the_jobs_own_contents() {
     let (_temp, world) = World::create();
-    for (text, pin) in [("of another job", true), ("of this job", false)] {
+    for (text, hold) in [("of another job", true), ("of this job", false)] {
         write(&world.workspace(), "input", text);
-        world.submit(JobSpec { pin, ..JobSpec::default() });
+        world.submit(JobSpec { hold, ..JobSpec::default() });
     }
     let attempt = world.start();
     let own = content("of this job");

@@ -81,6 +81,10 @@ impl ClusterLink for World {
         None
     }
 
+    fn has_others_rights(&self, _who: &Identity) -> bool {
+        false
+    }
+
     fn own_number(&self) -> u64 {
         1
     }

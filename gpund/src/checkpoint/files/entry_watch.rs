@@ -1,5 +1,8 @@
 //! Finds the folders of local disks in which a job makes, renames or removes entries, or changes their attributes.
 //!
+//! Another node would lack those changes, so [`super::local_writes`] must learn of all of them. Where the watch cannot
+//! tell, it reports too much.
+//!
 //! fanotify reports such changes only for whole file systems, so the events of all processes arrive here. Each names a
 //! pid, but a process such as `mkdir` has ended before anyone can look it up. The kernel, however, reports the pid as
 //! the reader's pid namespace sees it, and 0 for a process outside. So the events are read from within the job's.
@@ -188,15 +191,18 @@ impl EntryWatch {
             }
             match locate(handle, &disks)? {
                 Some(change) => changes.push(change),
-                None => changes.extend(self.blame_replaced_disk(handle, &disks)),
+                None => changes.extend(self.change_on_unmounted_disk(handle, &disks)),
             }
         }
         Ok(changes)
     }
 
-    /// Takes a change for one of a whole disk, if that disk is on the handle's file system and has been unmounted or
-    /// covered on the node. The job still has it then, but no handle can be looked up in it.
-    fn blame_replaced_disk(&self, handle: &FileHandle, disks: &[(&Disk, OpenSource)]) -> Option<ChangedEntry> {
+    /// Handles an event whose folder was not found on any of the job's disks.
+    ///
+    /// Usually that folder is of no concern. But the node may have unmounted or covered a disk that the job still has,
+    /// and then no folder on it can be found. If the event is from the file system of such a disk, its whole mount is
+    /// reported as changed: the job must not continue elsewhere without what it wrote.
+    fn change_on_unmounted_disk(&self, handle: &FileHandle, disks: &[(&Disk, OpenSource)]) -> Option<ChangedEntry> {
         for (point, &file_system) in &self.first_file_systems {
             let is_in_place =
                 disks.iter().any(|(disk, source)| disk.point == *point && source.file_system == file_system);

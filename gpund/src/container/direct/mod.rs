@@ -141,8 +141,10 @@ fn become_init(config: &Config, filter: &[libc::sock_filter], parent: &mut UnixS
     unistd::dup2_stdout(io::stderr())?;
     confine::leave_parent()?;
     if let Some(last_pid) = config.last_pid {
-        // This takes the place of the configuration's hook, which ignores a failure too.
-        #[expect(clippy::let_underscore_must_use, reason = "a forked child must not take the log's locks")]
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "this takes the place of the configuration's hook, which ignores a failure too"
+        )]
         let _ = write_text(Path::new(pids::COUNTER_FILE), &last_pid.to_string());
     }
     root::enter(config)?;

@@ -114,7 +114,7 @@ impl World {
 
     /// Fetches a data folder as a job does. Returns its root, and the file that holds it.
     fn start_job(&self, cache: &Cache, list: Digest) -> io::Result<(PathBuf, File)> {
-        let held = pin(&cache.use_file(list))?;
+        let held = hold(&cache.use_file(list))?;
         cache.ensure_tree(list, &|| self.open_depot(), Duration::ZERO)?;
         Ok((cache.tree_folder(list).join(trees::ROOT), held))
     }

@@ -157,8 +157,10 @@ impl AheadFetch {
                 was_slow = is_slow;
             }
         }
-        // These chunks keep the link busy while the job's launch starts, which fetches any that fail.
-        #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "these chunks keep the link busy while the job's launch starts, which fetches any that fail"
+        )]
         let _ = tokio::time::timeout(LAST_REQUESTS_WAIT, running.count()).await;
         Ok(())
     }

@@ -17,12 +17,12 @@ use tokio::net::{UnixDatagram, UnixStream};
 use crate::sys::raw;
 
 #[doc(hidden)]
-pub use crate::former::step::returns::*;
+pub use crate::former::step::handover::*;
 
 /// The size of the longest message, which is a hello.
 const MESSAGE_MAX: usize = 1024;
 
-/// The message that a dump sends instead of a hello.
+/// The message that a dump sends instead of a hello. A step outlives an upgrade, so these bytes cannot change.
 const PAUSE_REQUEST: &[u8] = b"stand";
 
 /// The socket on which a step's process receives connections.
@@ -42,29 +42,30 @@ impl HandoverSocket {
         with_short_path(path, UnixDatagram::bind).map(Self)
     }
 
-    /// Waits for the next connection. Invalid messages are skipped.
+    /// Waits for the next connection. An invalid message is logged and skipped, because it must not end the step.
     pub async fn next(&self) -> Handover {
         let mut buffer = [0; MESSAGE_MAX];
         loop {
             let received =
                 self.0.async_io(Interest::READABLE, || raw::receive_with_descriptor(self.0.as_fd(), &mut buffer)).await;
-            if let Ok((length, Some(descriptor))) = received
-                && let Some(handover) = decode(buffer.get(..length).unwrap_or_default(), descriptor)
-            {
-                return handover;
+            match received.and_then(|(length, descriptor)| decode(&buffer[..length.min(MESSAGE_MAX)], descriptor)) {
+                Ok(handover) => return handover,
+                Err(error) => tracing::warn!(%error, "cannot take over a connection to a step; waiting for the next"),
             }
         }
     }
 }
 
-fn decode(message: &[u8], descriptor: OwnedFd) -> Option<Handover> {
+fn decode(message: &[u8], descriptor: Option<OwnedFd>) -> io::Result<Handover> {
+    // The kernel drops the descriptor if this process has too many open files.
+    let stream = to_async(descriptor.ok_or_else(|| io::Error::other("the message came without a connection"))?)?;
     if message == PAUSE_REQUEST {
-        return Some(Handover::Dumper(to_async(descriptor).ok()?));
+        return Ok(Handover::Dumper(stream));
     }
     let mut frames = FrameReader::default();
     frames.push(message);
-    let hello = frames.next_message::<StepHello>().ok()??;
-    Some(Handover::Back(hello, to_async(descriptor).ok()?))
+    let hello = frames.next_message().map_err(io::Error::other)?;
+    Ok(Handover::Back(hello.ok_or_else(|| io::Error::other("the hello is cut short"))?, stream))
 }
 
 fn to_async(descriptor: OwnedFd) -> io::Result<UnixStream> {
@@ -79,7 +80,7 @@ pub fn hand_over(path: &Path, hello: &StepHello, stream: &StdStream) -> io::Resu
 }
 
 /// Asks the process that listens at `path` to pause while the other end of `stream` is open. Fails if none listens.
-pub fn ask_to_stand(path: &Path, stream: &StdStream) -> io::Result<()> {
+pub fn ask_to_pause(path: &Path, stream: &StdStream) -> io::Result<()> {
     send(path, PAUSE_REQUEST, stream)
 }
 
@@ -108,12 +109,12 @@ mod tests {
         let (mut here, there) = StdStream::pair().unwrap();
         let hello = StepHello { heard: 5, ..StepHello::default() };
         assert!(hand_over(&path, &hello, &there).is_err(), "nobody listens");
-        let returns = HandoverSocket::open(&path).unwrap();
+        let socket = HandoverSocket::open(&path).unwrap();
         // A message without a connection is skipped.
         StdDatagram::unbound().unwrap().send_to(b"junk", &path).unwrap();
         hand_over(&path, &hello, &there).unwrap();
         drop(there);
-        let Handover::Back(hello, stream) = returns.next().await else { panic!("srun came") };
+        let Handover::Back(hello, stream) = socket.next().await else { panic!("srun came") };
         let mut stream = stream.into_std().unwrap();
         stream.write_all(b"back").unwrap();
         drop(stream);
