@@ -34,6 +34,9 @@ const TURN_BACK_AFTER_S: u64 = 10;
 const WAIT_MAX_MS: u64 = 86_400_000;
 
 /// The leading controller's volatile state.
+///
+/// Each term begins with an empty one, and nothing in it is replicated. So it may hold only what a new leader can learn
+/// again from the state, the nodes and the clients. A decision that must outlast the term is proposed as a command.
 #[derive(Debug, Default)]
 pub struct Leader {
     nodes: NodeStreams,

@@ -46,6 +46,13 @@ pub trait Source {
 pub type Each<'a> = dyn FnMut(usize, u64, &mut dyn Read) -> io::Result<()> + 'a;
 
 /// A connection to the depot.
+///
+/// Requests are answered in order, and the depot keeps state for each connection: the job that it is about, and the
+/// files that were put. [`Depot::put`] has no answer, so that many small files cost one round trip. A file is durable,
+/// and its refusal is known, only when [`Depot::settle`] returns.
+///
+/// The client never reconnects. After [`DepotError::Unavailable`], repeat the whole exchange on a new connection, as
+/// with [`patiently`]. Files are stored under their hashes, so sending one twice does no harm.
 #[derive(Debug)]
 pub struct Depot {
     reader: BufReader<DepotSocket>,

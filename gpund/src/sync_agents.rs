@@ -2,7 +2,7 @@
 //! one.
 //!
 //! A sync agent is a process of that user. It moves files between the user's folders and the depot, as
-//! [`gpun_depot::porter`] describes.
+//! [`gpun_depot::sync_agent`] describes.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -576,7 +576,7 @@ fn run_before_runtime(spec: &mut LaunchSpec, wrapper: &Path, commands: &str) {
 /// The user replaces a folder by a link to one that they cannot enter, just before the runtime mounts it. The job must
 /// get the original folder.
 #[test]
-fn an_exchanged_folder_opens_no_control_dir() {
+fn an_exchanged_folder_gives_no_access() {
     let node = TestNode::new();
     let closed = node.root.path().join("closed");
     let secret = closed.join("secret");

@@ -1,6 +1,6 @@
 //! Describes a user's connection that is passed on between machines: which socket it arrived at, and who calls.
 //!
-//! A node states only the user, in an [`Preamble`], and its certificate determines the kind of [`Caller`]. A controller
+//! A node states only the user, in a [`Preamble`], and its certificate determines the kind of [`Caller`]. A controller
 //! that passes the connection on states the whole caller.
 
 use std::io;

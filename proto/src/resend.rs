@@ -1,6 +1,6 @@
 //! Lets a conversation outlive its connections (ADR 0006).
 //!
-//! The sender keeps each frame in an [`ResendBuffer`] until the receiver acknowledges it. The receiver counts the
+//! The sender keeps each frame in a [`ResendBuffer`] until the receiver acknowledges it. The receiver counts the
 //! frames that it has processed in an [`Inbox`], and reports that count from time to time and at the start of each
 //! connection. The sender then resends the rest, so every frame is processed once and in order.
 //!

@@ -12,6 +12,9 @@ use gpun_core::{
 use crate::{Ranking, eligibility};
 
 /// The outcome of planning: what to start now, and why the rest waits.
+///
+/// A plan is a proposal. The state may change while it is made, so `apply` checks each placement again and may refuse
+/// some. Dropping a plan is always safe: nothing has happened yet, and the next plan starts from the state alone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
     /// The time that the plan was made for.

@@ -76,6 +76,14 @@ impl State {
     /// Applies one entry and returns an outcome for each of its commands.
     ///
     /// A refused command changes nothing. All changed records are written to `mirror`.
+    ///
+    /// Loading those records gives a state equal to this one, and [`State::check`] still passes. That must hold for any
+    /// command, however odd or outdated: it is in the log before it is judged, so a panic here would stop every
+    /// controller, again at each start. Each command is therefore checked against the present state, whatever its
+    /// proposer saw.
+    ///
+    /// The entry's version selects the rules, so an old log replays as it was first applied. A stamp earlier than the
+    /// state's time counts as that time.
     pub fn apply(&mut self, entry: Entry, mirror: &mut dyn MirrorSink) -> Vec<Outcome> {
         if entry.version > ENTRY_VERSION {
             let refusal = Refusal::NewerVersion { version: entry.version };

@@ -129,6 +129,10 @@ pub trait ClusterLink: Send + Sync {
 }
 
 /// The depot. Every member has one, but only the primary's is used.
+///
+/// It answers a deposit only when the files are on its disk, because the node then removes its own. The copy follows
+/// later, so a lost disk loses what the copy lagged by. Each request is checked against the state anew: a connection
+/// keeps no right that its machine has lost.
 pub struct Depot {
     cluster: Box<dyn ClusterLink>,
     settings: Settings,

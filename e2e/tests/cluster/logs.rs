@@ -47,9 +47,11 @@ fn an_operator_follows_a_job_through_a_move_and_a_change_of_leader() {
 
 #[test]
 fn the_logs_name_a_broken_disk_registry_and_certificate() {
-    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "200"], "");
-    cluster.run(ALICE, "sbatch", &["--container-image=localhost:9/lab/tool", "--wrap", "true"]);
-    wait_for_line(&cluster, "gpunctld.log", ["localhost:9", "refused"]);
+    // Nothing listens there, because the test has a network of its own.
+    let settings = "[depot]\nregistries = [\"http://127.0.0.1:5000\"]\n";
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "200"], settings);
+    cluster.run(ALICE, "sbatch", &["--container-image=127.0.0.1:5000/lab/tool", "--wrap", "true"]);
+    wait_for_line(&cluster, "gpunctld.log", ["127.0.0.1:5000", "refused"]);
 
     let disk = Disk::mount(&cluster.work().join("disk"), 16);
     cluster.sh(User::Root, &format!("mount --bind -o ro {:?} $GPUN_DIR/nodes/n1/jobs", disk.path()));

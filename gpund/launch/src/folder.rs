@@ -37,7 +37,7 @@ pub const SHARE: &str = "share";
 /// | `checkpoint/` | a dump |
 /// | `page-server.failed` | CRIU writes files of pages from now on |
 /// | `salt` | the secret salt of the names of the job's chunks |
-/// | `parcel/` | see [`super::upload`] |
+/// | `parcel/` | see [`super::pending_upload`] |
 /// | `phase.json` | [`Running`] |
 /// | `before-epilog.json` | [`ExitRecord`], only on a node with an epilog |
 /// | `exit.json` | [`ExitRecord`] |

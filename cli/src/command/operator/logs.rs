@@ -53,6 +53,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
                 status = 1;
             }
             Err(error) if error.code() == Some(Code::Unimplemented) => bail!(controller::error_message(&error)),
+            Err(error) if error.code() == Some(Code::PermissionDenied) => bail!(
+                "only operators can read the logs, on a controller's machine or a login node; try `gpun why {}`",
+                args.job
+            ),
             Err(error) => return Err(error.into()),
         }
     }
