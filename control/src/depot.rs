@@ -68,6 +68,15 @@ impl PrimaryFacts<'_> {
         })
     }
 
+    /// Returns whether a controller that has taken the depot over may begin to serve. `keeper_silent_ms` is then about
+    /// the former primary, and `recorded_ms` is the time since this controller has seen its own claim applied.
+    ///
+    /// A claim can take long to reach the log. If the former primary was heard meanwhile, or another controller has led,
+    /// its lease may have been renewed until just before.
+    pub fn is_former_lease_over(&self, recorded_ms: u64) -> bool {
+        self.keeper_silent_ms.max(recorded_ms) / 1000 >= self.node_down_s
+    }
+
     /// Returns for how long the primary may serve after the leader has confirmed it. `None` means that nobody can take
     /// the depot from it, so that it need not ask.
     pub fn lease_ms(&self) -> Option<u64> {
@@ -127,5 +136,12 @@ mod tests {
         assert_eq!(facts(1, &[1, 2], Some(1), 0, 10).lease_ms(), Some(7500));
         assert_eq!(facts(1, &[1], Some(1), 0, 10).lease_ms(), None);
         assert_eq!(facts(1, &[1, 2], Some(1), 0, 0).lease_ms(), None);
+    }
+
+    #[test]
+    fn a_successor_waits_only_if_the_former_primary_may_have_been_heard() {
+        for (silent_s, recorded_ms, may_serve) in [(10, 0, true), (1, 7500, false), (0, 10_000, true)] {
+            assert_eq!(facts(2, &[1, 2, 3], Some(2), silent_s, 10).is_former_lease_over(recorded_ms), may_serve);
+        }
     }
 }

@@ -233,13 +233,15 @@ pub(crate) fn first_broken(rules: impl IntoIterator<Item = (&'static str, bool)>
     rules.into_iter().find(|(_, holds)| !holds).map(|(complaint, _)| complaint)
 }
 
-/// Returns whether a node has yet to end a part of the job or, if the job has ended, of one of its other components.
+/// Returns whether a node has yet to end a part of the job or, if the job has ended or is leaving its nodes, of one
+/// of its other components.
 fn awaits_a_node(state: &State, job: &Job) -> bool {
     if job.has_parts_left() {
         return true;
     }
     let Some(het) = job.het else { return false };
-    job.state.is_final() && state.components_of(het.leader).any(|component| component.has_parts_left())
+    (job.state.is_final() || job.is_departing())
+        && state.components_of(het.leader).any(|component| component.has_parts_left())
 }
 
 fn job_fault(state: &State, id: JobId, job: &Job) -> Option<&'static str> {

@@ -322,3 +322,18 @@ fn apply_event(world: &mut World, letter: char) -> Outcome {
         other => panic!("unknown event {other}"),
     }
 }
+
+#[test]
+fn a_component_that_has_ended_leaves_with_its_leaders_last_node() {
+    let mut world = World::new();
+    assert_eq!(submit_components(&mut world, &[JobSpec { nodes_min: Some(2), ..tasks(2) }, tasks(1)]), Ok(LEADER));
+    let mut other = world.placement(OTHER, None, &["n2"]);
+    other.allocs[0].cpus = [3].into_iter().collect();
+    world.apply_ok(Command::PlaceTogether(vec![world.placement(LEADER, None, &["n1", "n2"]), other]));
+    world.end("n1", LEADER, 1, EndKind::Exited, EXIT_OK);
+    world.end("n2", OTHER, 1, EndKind::Ordered, BY_SIGTERM);
+    world.report("n2", LEADER, 1, JobEvent::Leaving { warning_s: 0 });
+    assert_eq!(world.state.check(), Ok(()));
+    world.end("n2", LEADER, 1, EndKind::Released, BY_SIGTERM);
+    assert_eq!(states(&world), [JobState::Pending; 2]);
+}

@@ -403,6 +403,7 @@ fn limited_server(calls_max: u32) -> Server {
 async fn send_ticks(store: Store<StateMachine>, events: mpsc::Sender<LoopEvent>) {
     let mut applied = store.watch_applied();
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
+    seconds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         let event = tokio::select! {
             changed = applied.changed() => match changed {

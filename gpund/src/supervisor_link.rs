@@ -171,13 +171,12 @@ impl SupervisorWatcher {
         match phase {
             Phase::Creating => {}
             Phase::Running(running) => tracing::info!(pid = running.init_pid, "the container runs"),
-            Phase::Ended(exit) => {
+            Phase::Ended(_) => {
                 // The attempt's folder, with these messages in it, is removed soon.
                 let messages = self.dir.log_from(0);
                 for line in messages.lines().skip(messages.lines().count().saturating_sub(MESSAGES_LOGGED_MAX)) {
                     tracing::info!(line, "from the supervisor");
                 }
-                tracing::info!(kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
             }
         }
     }

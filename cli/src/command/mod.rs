@@ -290,7 +290,7 @@ mod tests {
             let examples = examples_of(command);
             assert!(!examples.is_empty(), "{command}");
             for (line, _) in examples {
-                for call in line.split("gpun ").skip(1).filter_map(|rest| rest.split(['&', '>', ')']).next()) {
+                for call in line.split("gpun ").skip(1).filter_map(|rest| rest.split(['&', '|', '>', ')']).next()) {
                     assert!(parse(&words(call)).is_ok(), "{line}");
                 }
             }

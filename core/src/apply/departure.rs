@@ -105,6 +105,10 @@ impl Applier<'_> {
             return false;
         }
         let components = self.state.components_or_self(id);
+        // The result of a leader that is over stands. Its record may also be removed, and nothing would end the wait.
+        if self.version >= version::SOUND_REPLICAS && components.first().is_some_and(|leader| leader.is_over()) {
+            return false;
+        }
         components.iter().any(|other| other.id != id && other.cancelled_by.is_none() && other.has_parts_left())
     }
 

@@ -76,3 +76,14 @@ fn a_large_log_is_rotated_and_two_old_ones_are_kept() {
     assert_eq!(cluster.sh(User::Root, "head -qn1 $GPUN_DIR/log/gpunctld.log.*"), "round 3\nround 2\n");
     cluster.sh(User::Root, "grep -q 'log level was changed' $GPUN_DIR/log/gpunctld.log");
 }
+
+#[test]
+fn a_controller_that_has_hung_does_not_take_its_nodes_for_lost() {
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "100"], "[cluster]\nnode_down_s = 20\n");
+    let job = cluster.sbatch(User::Root, &["--no-requeue", "-o", "out", "--wrap", gpun_e2e::COUNT]);
+    cluster.wait_more_lines("out", 2);
+    let pid = cluster.pid("ctl.pid");
+    cluster.sh(User::Root, &format!("kill -STOP {pid}; sleep 25; kill -CONT {pid}"));
+    cluster.touch("stop");
+    assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+}

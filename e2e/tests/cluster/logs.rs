@@ -30,9 +30,9 @@ fn an_operator_follows_a_job_through_a_move_and_a_change_of_leader() {
     for (daemon, words) in [
         ("controller 1", "submitted"),
         ("node n1", "the container runs"),
-        ("node n1", "ended"),
+        ("node n1", "is_saved=true"),
         ("controller 2", "nodes=\"n2\""),
-        ("node n2", "ended kind=Exited"),
+        ("node n2", "kind=Exited code=0 signal=0"),
     ] {
         assert!(lines.any(|line| line.starts_with(daemon) && line.contains(words)), "{daemon} {words}:\n{shown}");
     }

@@ -1,6 +1,8 @@
 //! Carries out what [`gpun_control::depot`] decides: claims the depot through the log, and renews the primary's lease.
 
 use std::{
+    fs, io,
+    path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
 };
@@ -8,6 +10,7 @@ use std::{
 use gpun_control::depot::{PrimaryFacts, PrimarySilence, primary_among};
 use gpun_core::depot::{DepotEvent, DepotPrimary};
 use gpun_depot_server::{ClusterLink, GrantLease};
+use gpun_host::{file, log::Discard as _};
 use gpun_proto::{pb, peers};
 use gpun_raft_store::Store;
 
@@ -43,13 +46,39 @@ pub(crate) enum LeaseStep {
 }
 
 /// Gathers a controller's [`PrimaryFacts`].
-#[derive(Default)]
 pub(crate) struct LeaseWatch {
     silence: PrimarySilence,
     counted: Option<tokio::time::Instant>,
+    takeover: Option<Takeover>,
+    /// Has [`Takeover::former`], so that a restart does not skip the wait.
+    takeover_file: PathBuf,
+}
+
+/// A claim of this controller, until the former primary's lease is known to be over.
+struct Takeover {
+    former: u64,
+    recorded_at: Option<tokio::time::Instant>,
 }
 
 impl LeaseWatch {
+    pub(crate) fn new(cluster_folder: &Path, own: u64) -> Self {
+        let takeover_file = cluster_folder.join(format!("depot-takeover-{own}"));
+        let former = fs::read_to_string(&takeover_file).ok().and_then(|text| text.parse().ok());
+        let takeover = former.map(|former| Takeover { former, recorded_at: None });
+        Self { silence: PrimarySilence::default(), counted: None, takeover, takeover_file }
+    }
+
+    fn begin_takeover(&mut self, former: u64) -> io::Result<()> {
+        file::replace(&self.takeover_file, former.to_string().as_bytes(), 0o600)?;
+        self.takeover = Some(Takeover { former, recorded_at: None });
+        Ok(())
+    }
+
+    fn end_takeover(&mut self) {
+        self.takeover = None;
+        fs::remove_file(&self.takeover_file).warn_err("cannot record that the depot has been taken over");
+    }
+
     pub(crate) fn next_step(&mut self, store: &Store<StateMachine>) -> Option<LeaseStep> {
         let state = &store.view().view;
         let status = store.status();
@@ -57,7 +86,15 @@ impl LeaseWatch {
         let recorded = state.depot_primary();
         let has_majority = store.majority_silence().is_some_and(|silence| silence < MAJORITY_SILENCE_MAX);
         let led_term = (status.role.is_leader && has_majority).then_some(status.role.term);
-        let answer = primary_among(&members, recorded).and_then(|primary| store.last_answer(primary));
+        // A controller that is removed hands the depot over by itself.
+        if !members.is_empty() && self.takeover.as_ref().is_some_and(|takeover| !members.contains(&takeover.former)) {
+            self.end_takeover();
+        }
+        let watched = match (primary_among(&members, recorded)?, &self.takeover) {
+            (primary, Some(takeover)) if primary == status.node_id => takeover.former,
+            (primary, _) => primary,
+        };
+        let answer = store.last_answer(watched);
         let since_answer_ms = answer.map_or(u64::MAX, |answer| answer.age.as_millis() as u64);
         let passed_ms =
             self.counted.replace(tokio::time::Instant::now()).map_or(0, |at| at.elapsed().as_millis() as u64);
@@ -69,16 +106,30 @@ impl LeaseWatch {
             node_down_s: state.settings().node_down_s,
         };
         if let Some(claim) = facts.claim(clock_now(), rand::random()) {
+            if let Some(former) = recorded
+                && let Err(error) = self.begin_takeover(former.controller)
+            {
+                tracing::warn!(%error, "cannot begin to take the depot over; retrying");
+                return None;
+            }
             return Some(LeaseStep::Claim(claim));
         }
         let primary = recorded.filter(|primary| primary.controller == facts.own && members.contains(&facts.own))?;
+        if let Some(takeover) = &mut self.takeover {
+            let recorded_for = takeover.recorded_at.get_or_insert_with(tokio::time::Instant::now).elapsed();
+            if !facts.is_former_lease_over(recorded_for.as_millis() as u64) {
+                return None;
+            }
+            tracing::warn!(from = takeover.former, "taking the depot over from a controller that was silent");
+            self.end_takeover();
+        }
         Some(LeaseStep::Renew { term: primary.term, lease_ms: facts.lease_ms() })
     }
 }
 
 /// Claims the depot when that is due, and holds a lease while this controller keeps it. This never returns.
 pub(super) fn run(link: &RaftLink, grant: &GrantLease<'_>) {
-    let mut lease_watch = LeaseWatch::default();
+    let mut lease_watch = LeaseWatch::new(&link.cluster_folder, link.own.node_id);
     let mut renewed: Option<Instant> = None;
     loop {
         match lease_watch.next_step(&link.store) {

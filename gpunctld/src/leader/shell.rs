@@ -57,6 +57,9 @@ use crate::{
 pub const EVENTS_MAX: usize = 4096;
 /// Most jobs whose letters one [`Act::Post`] sends.
 const JOBS_PER_POST_MAX: usize = 100;
+
+/// An event comes each second, so a longer gap than this means that the process has hung.
+const HANG_MIN: Duration = Duration::from_secs(3);
 /// How often the loop checks whether nodes start their jobs.
 const START_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has been silent for longer is not expected to start jobs.
@@ -151,17 +154,25 @@ impl Shell {
 
     /// Handles events until the task is aborted or `inbox` is closed.
     pub async fn run(mut self, mut inbox: mpsc::Receiver<LoopEvent>) {
+        let mut last_event_at = Instant::now();
         loop {
             let wake_at = self.wake_at.unwrap_or_else(Instant::now);
-            tokio::select! {
-                event = inbox.recv() => match event {
-                    Some(event) => self.handle(event),
-                    None => return,
-                },
-                () = tokio::time::sleep_until(wake_at), if self.wake_at.is_some() => {
-                    self.step_leader(ControlEvent::Wake);
-                }
+            let event = tokio::select! {
+                event = inbox.recv() => event,
+                () = tokio::time::sleep_until(wake_at), if self.wake_at.is_some() => Some(LoopEvent::Leader(ControlEvent::Wake)),
+            };
+            // While this process hung it could hear nobody, so that time must not count as the silence of nodes or clients.
+            let now = Instant::now();
+            let gap = now - std::mem::replace(&mut last_event_at, now);
+            if gap > HANG_MIN {
+                tracing::warn!(
+                    seconds = gap.as_secs(),
+                    "this controller has not run for a while; extending its timeouts"
+                );
+                self.started += gap;
             }
+            let Some(event) = event else { return };
+            self.handle(event);
         }
     }
 

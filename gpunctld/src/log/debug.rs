@@ -34,7 +34,7 @@ pub(super) fn log_job_events(state: &State, commands: &[Command], outcomes: &[Ou
             }
             (Command::Report { node, reports }, _) => {
                 let node = node_name(state, *node);
-                reports.iter().for_each(|report| log_report(&node, report));
+                reports.iter().for_each(|report| log_report(state, &node, report));
             }
             _ => {}
         }
@@ -46,13 +46,20 @@ fn log_placement(state: &State, placement: &Placement) {
     let task = placement.task.and_then(|task| state.array_task(placement.job, task));
     let job = task.map_or(placement.job, |task| task.id);
     let nodes: Vec<String> = placement.allocs.iter().map(|alloc| node_name(state, alloc.node)).collect();
-    tracing::info!(%job, nodes = nodes.join(","), "placed");
+    let has_checkpoint = state.job(job).is_some_and(|job| job.checkpoint.is_some());
+    tracing::info!(%job, nodes = nodes.join(","), has_checkpoint, "placed");
 }
 
-fn log_report(node: &str, JobReport { job, attempt, event }: &JobReport) {
+fn log_report(state: &State, node: &str, JobReport { job, attempt, event }: &JobReport) {
     match event {
         JobEvent::Ended(end) => {
-            tracing::info!(%job, %attempt, node, how = ?end.how, why = end.text, "a node reports the end")
+            tracing::info!(%job, %attempt, node, how = ?end.how, why = end.text, "a node reports the end");
+            if let Some(now) = state.job(*job) {
+                tracing::info!(%job, state = ?now.state, hold = ?now.hold, "the job after that report");
+            }
+        }
+        JobEvent::StepEnded(end) if end.exit.code != 0 || end.exit.signal != 0 => {
+            tracing::info!(%job, node, step = end.step, code = end.exit.code, signal = end.exit.signal, "a step has failed");
         }
         JobEvent::Saved(_) => tracing::info!(%job, %attempt, node, "a node reports a checkpoint"),
         JobEvent::Stalled(Some(stall)) => {

@@ -126,7 +126,7 @@ async fn offer_settings(controller: Arc<Leadership>) {
 
 /// Claims the depot and renews its lease. No primary may have a lease once that of a later term has one.
 async fn keep_depot(controller: Arc<Leadership>) {
-    let mut lease_watch = LeaseWatch::default();
+    let mut lease_watch = LeaseWatch::new(controller.about.cluster_dir.as_ref(), controller.member.node_id);
     // A load of every command has made-up primaries.
     while !world(|world| world.has_every_command) {
         pause(1000).await;

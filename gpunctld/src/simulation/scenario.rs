@@ -62,9 +62,6 @@ struct Run {
 
 impl Run {
     fn start(seed: u64) -> Self {
-        if std::env::var_os("GPUN_LOG").is_some() {
-            gpun_host::log::start(false);
-        }
         let mut builder = turmoil::Builder::new();
         builder.rng_seed(seed).enable_random_order().udp_capacity(1 << 16).max_message_latency(LATENCY_MAX);
         let mut sim = builder.tick_duration(Duration::from_millis(10)).simulation_duration(Duration::MAX).build();
@@ -186,7 +183,9 @@ impl Run {
         self.wait_until_served(&CONTROLLERS, "without a fault");
         world(|world| world.is_loaded = false);
         let state_of = |number| machine(number, |machine| machine.process.clone()).unwrap().store.view().view.clone();
-        self.wait(SETTLED_WITHIN_MS, "a broken job stays", || state_of(1).check().is_ok());
+        self.wait(SETTLED_WITHIN_MS, &format!("the state stays broken: {:?}", state_of(1).check()), || {
+            state_of(1).check().is_ok()
+        });
         if !world(|world| world.has_every_command) {
             self.wait(SERVED_WITHIN_MS, "the settings were dropped", || {
                 !state_of(1).settings().private_data.is_empty()

@@ -35,6 +35,9 @@ fn one_seed() {
         return assert_eq!(run_in_child(1, None).unwrap(), run_in_child(1, None).unwrap(), "a seed has two runs");
     };
     let bug = BUGS.map(|(bug, ..)| bug).into_iter().find(|bug| env::var("GPUN_SIM_BUG") == Ok(format!("{bug:?}")));
+    if env::var_os("GPUN_LOG").is_some() {
+        gpun_host::log::start(false);
+    }
     // A new thread has drawn no random numbers yet.
     let run = thread::Builder::new().stack_size(64 << 20).spawn(move || scenario::run(seed, bug));
     println!("summary: {}", run.unwrap().join().unwrap());
@@ -61,5 +64,13 @@ fn each_bug_is_found() {
         // A change of the code can give a seed another run.
         let seed = [pinned].into_iter().chain(0..200).find(shows).unwrap_or_else(|| panic!("no seed shows {bug:?}"));
         println!("seed {seed} shows {bug:?}, and {pinned} is pinned");
+    }
+}
+
+/// In the first two, a claim of the depot is delayed. In the others, a component of a job ends before another.
+#[test]
+fn seeds_that_have_found_a_fault_hold() {
+    for seed in [1998, 5446, 4637, 7257] {
+        run_in_child(seed, None).unwrap();
     }
 }

@@ -210,7 +210,7 @@ pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
 pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     if matches!(spec.root, Root::Image(_)) {
         // The overlay exists only in the supervisor's mount namespace. In any other there is nothing to unmount.
-        sys.unmount(&dir.bundle().join("rootfs")).log_err();
+        ignore_not_found(sys.unmount(&dir.bundle().join("rootfs"))).log_err();
         data::mounts::unmount(sys, dir, spec);
         image::remove_remains(sys, spec)?;
     }

@@ -263,6 +263,8 @@ impl Daemon {
             code = exit.code,
             signal = exit.signal,
             reason = exit.reason,
+            is_evicted = exit.leaving.is_some(),
+            is_saved = matches!(exit.leaving, Some(gpun_node::phase::Leaving::Saved { .. })),
             "ended"
         );
         // The supervisor's log names a failed hook and has its output, but is removed with the job's folder.

@@ -425,7 +425,7 @@ impl Cgroups {
         while is_meant() {
             if let Some(folder) = &v2_folder {
                 // Since Linux 5.14, this one write kills all processes, even those that are forking.
-                sys.write(&folder.join("cgroup.kill"), b"1").log_err();
+                ignore_not_found(sys.write(&folder.join("cgroup.kill"), b"1")).log_err();
             }
             let pids = processes_below(sys, &folders);
             if pids.is_empty() {

@@ -8,7 +8,7 @@ use gpun_compat::text::{jobid, printable::printable};
 use gpun_proto::{
     encode,
     pb::{self, show_job_log_request::Daemon},
-    quick::{BlockingClient, Code},
+    quick::{BlockingClient, CallError, Code},
 };
 
 use crate::{
@@ -48,8 +48,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
                 }
                 lines.extend(log.lines.into_iter().map(|line| (name.clone(), line)));
             }
-            Err(error) if error.code() == Some(Code::NotFound) => {
-                complain(&format!("gpun logs: the lines of {name} are missing: {error}"));
+            Err(CallError::Status { code, message }) if code == Code::NotFound as u32 => {
+                complain(&format!("gpun logs: the lines of {name} are missing: {message}"));
                 status = 1;
             }
             Err(error) if error.code() == Some(Code::Unimplemented) => bail!(controller::error_message(&error)),
@@ -81,13 +81,16 @@ fn find_job(client: &mut BlockingClient, name: &str) -> anyhow::Result<(u32, BTr
     let mut nodes = BTreeSet::new();
     controller::each_records(client, &request, |chunk| {
         for record in chunk.records {
-            ids.insert(record.view.job.id.0);
+            ids.insert((record.view.job.submitted, record.view.job.id.0));
             nodes.extend(record.view.nodes);
         }
     })?;
+    // An id that has been used again means its latest job.
+    let latest = ids.last().map(|(submitted, _)| *submitted);
+    ids.retain(|(submitted, _)| Some(*submitted) == latest);
     match Vec::from_iter(ids)[..] {
         [] => bail!("job {name} is not in the queue or the history"),
-        [id] => Ok((id, nodes)),
+        [(_, id)] => Ok((id, nodes)),
         _ => bail!("{name} is several jobs: name one of those that `sacct -X -j {name}` lists"),
     }
 }

@@ -303,6 +303,8 @@ impl<'a> Session<'a> {
 
     fn reply(&mut self, reply: Result<Reply, DepotError>) -> io::Result<()> {
         match &reply {
+            // A node asks for objects to learn whether they exist.
+            Err(DepotError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error @ (DepotError::Io(_) | DepotError::NoRoom(_))) => {
                 tracing::warn!(why = error.to_string(), "cannot serve a request")
             }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gpun_disk::Need;
+use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 use gpun_init::ssh_files;
 use gpun_proto::background::TrafficClass;
@@ -253,7 +254,7 @@ pub fn restore_problem(dir: &JobDir) -> String {
 /// Unmounts what an interrupted restore left in the runtime's folder. Call it before that folder is removed: the mount
 /// leads to the root file system that all jobs share, which would be removed with it.
 pub fn unmount_remains(sys: &dyn Sys, spec: &LaunchSpec) {
-    sys.unmount(&spec.runc_root.join(spec.container_id()).join(RUNC_MOUNT)).log_err();
+    ignore_not_found(sys.unmount(&spec.runc_root.join(spec.container_id()).join(RUNC_MOUNT))).log_err();
 }
 
 /// Returns whether a job may have run for a moment although the runtime that restored it was killed.

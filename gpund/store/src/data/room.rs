@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use gpun_depot::size;
+use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 use gpund_launch::error::Shortage;
 use gpund_sys::budget::Budget;
@@ -133,5 +134,5 @@ fn recorded_used_bytes(store: &Path) -> Option<u64> {
 /// Notes the most that the store takes. The caller holds [`collect::lock_store`].
 pub(crate) fn record_used_bytes(store: &Path, bytes: u64) {
     // Without the file, the next fetch measures the store.
-    fs::write(used_file(store), format!("{bytes}\n")).log_err();
+    ignore_not_found(fs::write(used_file(store), format!("{bytes}\n"))).log_err();
 }

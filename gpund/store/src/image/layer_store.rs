@@ -16,6 +16,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 use gpund_launch::error::{PrepareError, on_node};
 use gpund_launch::spec::{DepotImage, ImageRoot, LaunchSpec};
@@ -258,7 +259,7 @@ impl StoreFolder {
     }
 
     pub(super) fn forget_added_layers(&self, key: &str) {
-        Linux.remove_file(&self.added_layers_path(key)).log_err();
+        ignore_not_found(Linux.remove_file(&self.added_layers_path(key))).log_err();
     }
 
     fn unfinished(&self) -> PathBuf {

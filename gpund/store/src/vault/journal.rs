@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use blake3::Hash;
+use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 use gpun_node::moving::{JournalPosition, NAMES_PER_MESSAGE};
 
@@ -23,7 +24,7 @@ pub struct Journal(Option<File>);
 impl Journal {
     /// Begins a new round.
     pub fn begin(job_folder: &Path) -> Self {
-        fs::remove_file(job_folder.join(FILE_NAME)).log_err();
+        ignore_not_found(fs::remove_file(job_folder.join(FILE_NAME))).log_err();
         Self(create(job_folder).ok())
     }
 
