@@ -58,6 +58,7 @@ fn the_logs_name_a_broken_disk_registry_and_certificate() {
     let job = cluster.sbatch(ALICE, &["--wrap", "true"]);
     wait_for_line(&cluster, "gpund-n1.log", [&format!("job={job}."), "Read-only file system"]);
     cluster.sh(User::Root, "umount --lazy $GPUN_DIR/nodes/n1/jobs; scancel -u 61001");
+    cluster.wait_over(job);
 
     // The certificate ends with its signature.
     let damage = "sed -Ei '/^certificate/s/.{16}$/0000000000000000/' $GPUN_DIR/nodes/n1/badge";

@@ -6,6 +6,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use gpun_compat::text::{jobid, printable::printable};
 use gpun_proto::{
+    core::Refusal,
     encode,
     pb::{self, show_job_log_request::Daemon},
     quick::{BlockingClient, CallError, Code},
@@ -53,10 +54,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
                 status = 1;
             }
             Err(error) if error.code() == Some(Code::Unimplemented) => bail!(controller::error_message(&error)),
-            Err(error) if error.code() == Some(Code::PermissionDenied) => bail!(
-                "only operators can read the logs, on a controller's machine or a login node; try `gpun why {}`",
-                args.job
-            ),
+            Err(CallError::Status { message, .. }) if message == Refusal::AccessDenied.to_string() => {
+                bail!("only operators can read the logs; try `gpun why {}`", args.job)
+            }
             Err(error) => return Err(error.into()),
         }
     }
