@@ -14,7 +14,7 @@ use gpun_core::Digest;
 use gpun_host::sockets::HangWatch;
 use gpun_proto::{
     background::{TrafficClass, background_socket},
-    pb::{DepotAnswer, DepotAsk, DepotContent, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
+    pb::{DepotAnswer, DepotAsk, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
     step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
 use prost::Message;
@@ -249,23 +249,12 @@ impl Depot {
         self.write_file(Ask::Put(DepotSize { size }), size, contents)
     }
 
-    /// Like [`Depot::put`], for the rest of a data folder's file, whose name is known.
-    pub(crate) fn put_content(&mut self, content: DepotContent, rest: impl Read) -> io::Result<()> {
-        let length = content.size - content.offset;
-        self.write_file(Ask::PutContent(content), length, rest)
-    }
-
-    fn write_file(&mut self, ask: Ask, size: u64, contents: impl Read) -> io::Result<()> {
+    pub(crate) fn write_file(&mut self, ask: Ask, size: u64, contents: impl Read) -> io::Result<()> {
         self.write_request(ask, &[])?;
         if io::copy(&mut contents.take(size), &mut self.writer)? < size {
             return Err(io::Error::new(ErrorKind::UnexpectedEof, "it changed while it was being sent"));
         }
         Ok(())
-    }
-
-    /// Like [`Depot::put`], for an encoded list of a job's files, which the depot takes beyond the quota.
-    pub(crate) fn put_list(&mut self, list: &[u8]) -> io::Result<()> {
-        self.write_request(Ask::PutList(DepotSize { size: list.len() as u64 }), list)
     }
 
     /// Waits until the files that were sent since the last call are on the depot's disk, and returns their names. At most

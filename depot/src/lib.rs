@@ -9,6 +9,7 @@
 //! | [`list`] | lists of files, and what makes one valid |
 //! | [`outgoing`], [`walk`] | which files of a user's folder are sent |
 //! | [`returned`], [`program_state`] | the results of earlier jobs, and files that only look like results |
+//! | `upload` | how any file reaches the depot; internal |
 //! | [`send`] | sends a user's folder to the depot |
 //! | [`data`] | sends a job's data folders, within the user's quota |
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
@@ -40,6 +41,8 @@ pub mod send;
 pub mod sync_agent;
 pub mod training;
 pub mod unpack;
+#[doc(hidden)]
+pub mod upload;
 pub mod walk;
 
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs::{self, File},
-    io::{self, ErrorKind},
+    io,
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
 };
@@ -13,10 +13,11 @@ use gpun_proto::pb::{DepotEnter, FileEntry, FileList, depot_ask::Ask, file_entry
 use prost::Message;
 
 use crate::{
-    client::{self, Depot, NAMES_MAX},
-    error::{DepotError, if_present, with_path},
+    client::{self, Depot},
+    error::{DepotError, if_present},
     folder::{OpenFolder, is_unchanged},
     list,
+    upload::{Upload, send_unnamed},
     walk::{self, ListingPurpose},
 };
 
@@ -116,33 +117,14 @@ fn send_changed(
     progress: &mut Progress<'_>,
 ) -> io::Result<FileList> {
     let before = list::by_path(before);
-    let mut changed = Vec::new();
     for entry in list.entries.iter_mut().filter(|entry| entry.kind() == Kind::File) {
         match before.get(entry.path.as_slice()) {
             Some(old) if is_unchanged(old, entry) => entry.content = old.content.clone(),
-            _ => changed.push(entry),
+            _ => entry.content.clear(),
         }
     }
     let local = LocalFiles::new(root)?;
-    let total_bytes = changed.iter().map(|entry| entry.size).sum();
-    let mut sent_bytes = 0;
-    for batch in changed.chunks_mut(NAMES_MAX) {
-        let mut sent = Vec::new();
-        for entry in batch {
-            let path = root.join(list::path(entry));
-            let Some(file) = if_present(local.open(entry)).map_err(with_path(&path))? else { continue };
-            entry.size = entry.size.min(file.metadata()?.len());
-            depot.put(entry.size, file).map_err(with_path(&path))?;
-            sent_bytes += entry.size;
-            progress(sent_bytes, total_bytes);
-            sent.push(entry);
-        }
-        for (entry, name) in sent.into_iter().zip(depot.settle()?) {
-            entry.content = name.0.to_vec();
-        }
-    }
-    // A file without a name was deleted meanwhile.
-    list.entries.retain(|entry| entry.kind() != Kind::File || !entry.content.is_empty());
+    send_unnamed(depot, &mut list, root, &|entry| local.open(entry), progress)?;
     Ok(list)
 }
 
@@ -178,8 +160,10 @@ fn change_time_s(root: &Path, entry: &FileEntry) -> Option<i64> {
 /// empty `folder` makes it the job's result instead.
 fn enter(depot: &mut Depot, list: &FileList, folder: &[u8]) -> Result<Digest, DepotError> {
     let bytes = list.encode_to_vec();
-    depot.put(bytes.len() as u64, &*bytes)?;
-    let name = depot.settle()?.pop().ok_or_else(|| io::Error::from(ErrorKind::InvalidData))?;
+    let name = Digest(blake3::hash(&bytes).into());
+    let mut upload = Upload::new(depot);
+    upload.put((), bytes.len() as u64, &*bytes)?;
+    upload.finish()?;
     depot.ask(Ask::Enter(DepotEnter { list: name.0.to_vec(), folder: folder.to_vec() }))?;
     Ok(name)
 }

@@ -18,18 +18,16 @@ use prost::Message;
 
 use super::scan::{FileFate, JobFile, JobFolder, JobScan};
 use crate::{
-    client::{Depot, NAMES_MAX},
+    client::Depot,
     error::DepotError,
     folder::{OpenFolder, is_unchanged},
-    list,
+    list::{self, BLOCK_BYTES},
     training::{TRAINING_FOLDER, is_unfinished_save},
+    upload::Upload,
 };
 
 /// How many unsent files, and how many environments, a snapshot names.
 const NAMED_MAX: usize = 20;
-
-/// Each file counts for at least this many bytes of a quota.
-const BLOCK_BYTES: u64 = 4096;
 
 /// A snapshot that is being sent.
 pub(super) struct SnapshotUpload {
@@ -139,16 +137,13 @@ impl SnapshotUpload {
         let mut lacking = content_names(&needs);
         self.is_disk_short = needs.is_disk_short;
         let chosen = choose(&self.scan, &lacking, &needs, self.quota);
-        let sent = match self.round {
-            Some(_) => self.put_steady_files(depot, &chosen, &mut lacking),
-            None => self.put_files(depot, &chosen, &mut lacking),
-        };
-        match sent {
+        match self.put_files(depot, &chosen, &mut lacking) {
             // Another job has taken the room.
             Err(DepotError::NoRoom(_)) => {
                 let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
                 let needs: DepotNeeds = depot.call(Ask::Needs(candidate))?;
-                lacking = content_names(&needs);
+                let before = std::mem::replace(&mut lacking, content_names(&needs));
+                self.has_sent_files |= lacking.len() < before.len();
                 self.is_disk_short = needs.is_disk_short;
             }
             sent => sent?,
@@ -189,53 +184,31 @@ impl SnapshotUpload {
         self.changing.iter().any(|path| is_committed_in(folder, path)).then_some(MissingFile::Changing)
     }
 
+    /// Sends the chosen files, which a running job may have changed or deleted since they were hashed. A periodic
+    /// snapshot holds those back. Any other takes a changed file as it is read, and counts a deleted one as unsent.
     fn put_files(&mut self, depot: &mut Depot, chosen: &[usize], lacking: &mut ContentNames) -> Result<(), DepotError> {
-        for batch in chosen.chunks(NAMES_MAX) {
-            let mut sent = Vec::new();
-            for &index in batch {
-                // A running job may have deleted the file, which then counts as unsent.
-                let Ok(opened) = self.open(&self.scan.files[index]) else { continue };
-                let size = self.scan.files[index].entry.size.min(opened.metadata()?.len());
-                depot.put(size, opened)?;
-                sent.push((index, size));
+        let is_periodic = self.round.is_some();
+        let mut changed = ContentNames::new();
+        let mut upload = Upload::new(depot);
+        for &index in chosen {
+            let file = &self.scan.files[index];
+            if is_periodic {
+                changed.insert(file.entry.content.clone());
             }
-            for ((index, size), name) in sent.into_iter().zip(depot.settle()?) {
-                // A running job may have changed the file since it was hashed.
-                let entry = &mut self.scan.files[index].entry;
+            let Ok(opened) = self.open(file) else { continue };
+            let size = file.entry.size.min(opened.metadata()?.len());
+            // The zeros keep the connection usable if the job truncates the file. Its name then differs.
+            let padding = io::repeat(0).take(if is_periodic { size } else { 0 });
+            upload.put((index, size), size, opened.chain(padding))?;
+        }
+        for ((index, size), name) in upload.finish()? {
+            let entry = &mut self.scan.files[index].entry;
+            if !is_periodic || entry.content == name.0 {
                 entry.size = size;
                 entry.content = name.0.to_vec();
+                changed.remove(&entry.content);
                 lacking.remove(&entry.content);
                 self.has_sent_files = true;
-            }
-        }
-        Ok(())
-    }
-
-    /// Like [`SnapshotUpload::put_files`], but holds back the files that are no longer what was hashed.
-    fn put_steady_files(
-        &mut self,
-        depot: &mut Depot,
-        chosen: &[usize],
-        lacking: &mut ContentNames,
-    ) -> Result<(), DepotError> {
-        let mut changed = ContentNames::new();
-        for batch in chosen.chunks(NAMES_MAX) {
-            let mut sent = Vec::new();
-            for &index in batch {
-                let file = &self.scan.files[index];
-                changed.insert(file.entry.content.clone());
-                if let Ok(opened) = self.open(file) {
-                    // The zeros keep the connection usable if the job truncates the file. Its name then differs.
-                    depot.put(file.entry.size, opened.chain(io::repeat(0)))?;
-                    sent.push(file);
-                }
-            }
-            for (file, name) in sent.into_iter().zip(depot.settle()?) {
-                if file.entry.content == name.0 {
-                    changed.remove(&file.entry.content);
-                    lacking.remove(&file.entry.content);
-                    self.has_sent_files = true;
-                }
             }
         }
         for file in std::mem::take(&mut self.scan.files) {
@@ -255,18 +228,19 @@ impl SnapshotUpload {
         lacking: &ContentNames,
         sent: &mut ContentNames,
     ) -> io::Result<DepotSnapshot> {
+        let mut upload = Upload::new(depot);
         let mut snapshot = DepotSnapshot {
-            results: put_list(depot, &self.list(JobFolder::Workspace, FileFate::Returned, lacking), sent)?,
-            workspace: put_list(depot, &self.list(JobFolder::Workspace, FileFate::Withheld, lacking), sent)?,
-            restart: put_list(depot, &self.list(JobFolder::Workspace, FileFate::Regenerable, lacking), sent)?,
-            home: put_list(depot, &self.list(JobFolder::Home, FileFate::Withheld, lacking), sent)?,
+            results: put_list(&mut upload, &self.list(JobFolder::Workspace, FileFate::Returned, lacking), sent)?,
+            workspace: put_list(&mut upload, &self.list(JobFolder::Workspace, FileFate::Withheld, lacking), sent)?,
+            restart: put_list(&mut upload, &self.list(JobFolder::Workspace, FileFate::Regenerable, lacking), sent)?,
+            home: put_list(&mut upload, &self.list(JobFolder::Home, FileFate::Withheld, lacking), sent)?,
             taken_ms: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
             ..DepotSnapshot::default()
         };
         if let Some(base) = &self.base {
-            snapshot.base = put_list(depot, base, sent)?;
+            snapshot.base = put_list(&mut upload, base, sent)?;
         }
-        depot.settle()?;
+        upload.finish()?;
         Ok(snapshot)
     }
 
@@ -304,10 +278,10 @@ fn content_names(needs: &DepotNeeds) -> ContentNames {
     crate::client::names(&needs.names).map(|name| name.0.to_vec()).collect()
 }
 
-fn put_list(depot: &mut Depot, encoded: &[u8], sent: &mut ContentNames) -> io::Result<Vec<u8>> {
+fn put_list(upload: &mut Upload<'_, ()>, encoded: &[u8], sent: &mut ContentNames) -> io::Result<Vec<u8>> {
     let name = blake3::hash(encoded).as_bytes().to_vec();
     if sent.insert(name.clone()) {
-        depot.put_list(encoded)?;
+        upload.put_list((), encoded)?;
     }
     Ok(name)
 }

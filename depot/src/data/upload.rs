@@ -13,9 +13,7 @@ use std::{
 };
 
 use gpun_core::Digest;
-use gpun_proto::pb::{
-    DepotContent, DepotContents, DepotFolder, DepotLacking, FileEntry, FileList, depot_ask::Ask, file_entry::Kind,
-};
+use gpun_proto::pb::{DepotContent, DepotFolder, FileEntry, FileList, depot_ask::Ask, file_entry::Kind};
 use prost::Message;
 
 use super::{
@@ -26,6 +24,7 @@ use crate::{
     client::{self, Depot, NAMES_MAX},
     error::DepotError,
     list,
+    upload::{find_lacking, put_rest},
 };
 
 /// How often the progress of reading is shown while there is nothing to send.
@@ -166,7 +165,7 @@ impl<'a> FolderUpload<'a> {
         let name = Digest(blake3::hash(&encoded).into());
         let size = encoded.len() as u64;
         for (_, offset) in find_lacking(depot, &[(name, size)])? {
-            depot.put_content(DepotContent { name: name.0.to_vec(), size, offset }, &encoded[offset as usize..])?;
+            put_rest(depot, DepotContent { name: name.0.to_vec(), size, offset }, &encoded[offset as usize..])?;
         }
         let request = DepotFolder { fingerprint: self.fingerprint.clone(), list: name.0.to_vec(), ..self.request() };
         depot.ask(Ask::EnterData(request))?;
@@ -276,13 +275,13 @@ impl<'a> FolderUpload<'a> {
             let entry = self.entry(file.index);
             let content = DepotContent { name: file.name.0.to_vec(), size: entry.size, offset };
             if let Some(bytes) = &file.bytes {
-                depot.put_content(content, &bytes[offset as usize..])?;
+                put_rest(depot, content, &bytes[offset as usize..])?;
                 continue;
             }
             let mut large = reader.open(entry)?;
             large.seek(SeekFrom::Start(offset))?;
             meter.add(offset, 0);
-            let put = depot.put_content(content, CountingReader { inner: &large, count: |bytes| meter.add(bytes, 0) });
+            let put = put_rest(depot, content, CountingReader { inner: &large, count: |bytes| meter.add(bytes, 0) });
             reader.check_unchanged(&large, entry)?;
             put?;
             unreported -= entry.size;
@@ -299,22 +298,4 @@ fn fingerprint_of(scanned: &FileList) -> Vec<u8> {
         hasher.update(&entry.encode_length_delimited_to_vec());
     }
     hasher.finalize().as_bytes().to_vec()
-}
-
-/// Asks for contents by their names and sizes. Returns the position of each that the depot lacks, with the number of
-/// its bytes that the depot has.
-fn find_lacking(depot: &mut Depot, contents: &[(Digest, u64)]) -> Result<Vec<(usize, u64)>, DepotError> {
-    let request = DepotContents {
-        names: contents.iter().flat_map(|(name, _)| name.0).collect(),
-        sizes: contents.iter().map(|(_, size)| *size).collect(),
-    };
-    let answer: DepotLacking = depot.call(Ask::Lacks(request))?;
-    let mut lacking = Vec::new();
-    for (position, offset) in answer.positions.into_iter().zip(answer.offsets) {
-        if contents.get(position as usize).is_none_or(|(_, size)| offset > *size) {
-            return Err(DepotError::Invalid("the depot's answer does not fit the request".to_owned()));
-        }
-        lacking.push((position as usize, offset));
-    }
-    Ok(lacking)
 }

@@ -15,10 +15,12 @@ use gpun_proto::pb::{
 
 use super::{compare::HomeFile, into_job::differs};
 use crate::{
-    client::{Depot, NAMES_MAX, name},
-    error::{DepotError, if_present, with_path},
+    client::{Depot, name},
+    error::{DepotError, if_present},
     folder::{OpenFolder, is_unchanged},
-    list, outgoing, returned, walk,
+    list, outgoing, returned,
+    upload::send_unnamed,
+    walk,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +44,7 @@ pub fn push(socket: &Path, job_id: u32, waits: &mut dyn FnMut(&str)) -> Result<D
         let top = OpenFolder::open(root)?;
         let mut written = written_entries(&top, &before, found)?;
         walk::check_size(root, &written, &depot.terms()?)?;
-        send_contents(&mut depot, &top, &mut written)?;
+        send_unnamed(&mut depot, &mut written, root, &|entry| top.open_file(&entry.path), &mut |_, _| {})?;
         let request = DepotPush {
             job_id,
             step: Step::Send.into(),
@@ -91,6 +93,9 @@ fn written_entries(top: &OpenFolder, before: &FileList, found: FileList) -> io::
             entry.content.clone_from(&old.content);
         }
         if differs(old, Some(&entry)) {
+            if entry.kind() == Kind::File {
+                entry.content.clear();
+            }
             written.entries.push(entry);
         }
     }
@@ -102,26 +107,6 @@ fn has_contents(top: &OpenFolder, entry: &FileEntry) -> io::Result<bool> {
     let Some(folder) = top.find_subfolder(parent)? else { return Ok(false) };
     let Some(metadata) = folder.metadata_of(name)? else { return Ok(false) };
     Ok(HomeFile { path: &folder.path_of(name), metadata: &metadata }.equals(entry))
-}
-
-/// Sends the files of a list and fills in their names. One that is deleted meanwhile is dropped.
-fn send_contents(depot: &mut Depot, top: &OpenFolder, written: &mut FileList) -> io::Result<()> {
-    for batch in written.entries.chunks_mut(NAMES_MAX) {
-        let mut sent = Vec::new();
-        for entry in batch.iter_mut().filter(|entry| entry.kind() == Kind::File) {
-            entry.content.clear();
-            let path = list::path(entry).to_owned();
-            let Some(file) = if_present(top.open_file(&entry.path)).map_err(with_path(&path))? else { continue };
-            entry.size = file.metadata()?.len();
-            depot.put(entry.size, file).map_err(with_path(&path))?;
-            sent.push(entry);
-        }
-        for (entry, name) in sent.into_iter().zip(depot.settle()?) {
-            entry.content = name.0.to_vec();
-        }
-    }
-    written.entries.retain(|entry| entry.kind() != Kind::File || !entry.content.is_empty());
-    Ok(())
 }
 
 /// Returns the paths of `before` at which nothing is at home now. A file that is only ignored is not among them.

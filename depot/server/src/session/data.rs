@@ -1,10 +1,6 @@
 //! Handles the requests by which users send data folders, and says which data a job's node may fetch.
 
-use std::{
-    collections::HashSet,
-    io::{self, Read},
-    path::PathBuf,
-};
+use std::{collections::HashSet, path::PathBuf};
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{
@@ -14,7 +10,7 @@ use gpun_depot::{
     list::{self, BLOCK_BYTES},
 };
 use gpun_host::log::Discard as _;
-use gpun_proto::pb::{DepotAnswer, DepotContent, DepotContents, DepotFolder, DepotLacking, DepotNeeds};
+use gpun_proto::pb::{DepotAnswer, DepotContents, DepotFolder, DepotLacking, DepotNeeds};
 
 use super::{Reply, Session};
 use crate::{
@@ -72,14 +68,6 @@ impl Session<'_> {
         Ok(record.add_hashes(&folder.hashes)?)
     }
 
-    /// Returns the refusal of a content that was put since the last answer, if there is one.
-    fn take_refusal(&mut self) -> Result<(), DepotError> {
-        if self.unsettled.is_ok() {
-            return Ok(());
-        }
-        self.settle().map(drop)
-    }
-
     /// Returns which of these contents the caller's files lack. The others are kept for the upload.
     pub(super) fn lacks(&mut self, contents: &DepotContents) -> Result<DepotLacking, DepotError> {
         self.take_refusal()?;
@@ -121,32 +109,6 @@ impl Session<'_> {
         }
         // If another writer has taken the room meanwhile, more gives way when the files arrive.
         Ok(DepotNeeds { room: store.user_room(uid)?.for_results().max(wanted), ..DepotNeeds::default() })
-    }
-
-    /// Stores the bytes that follow a request. After a refusal, contents are skipped until an answer reports it.
-    pub(super) fn put_content(&mut self, content: &DepotContent, permit: Result<(), DepotError>) -> io::Result<()> {
-        let length = content.size.saturating_sub(content.offset);
-        if self.unsettled.is_err() {
-            return self.skip(length);
-        }
-        let depot = self.depot;
-        let uid = self.caller.uid();
-        let admitted = permit.and_then(|()| {
-            self.begin_upload(uid);
-            depot.admit(uid, length.max(BLOCK_BYTES))
-        });
-        let mut body = (&mut self.reader).take(length);
-        let stored = admitted.and_then(|room| depot.store.receive_content(uid, content, &mut room.reader(&mut body)));
-        // After a refusal or a failed write, some of the body is still unread.
-        if body.limit() > 0 {
-            io::copy(&mut body, &mut io::sink())?;
-        }
-        if let Err(refusal) = stored {
-            // The sum now counts bytes that were not stored.
-            depot.store.quota.allow_recount(uid);
-            self.unsettled = Err(refusal);
-        }
-        Ok(())
     }
 
     /// Makes a list the latest of a data folder, once it and all its contents are on disk.

@@ -2,20 +2,21 @@
 //!
 //! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts
 //! that it has run. [`rights`] checks each request against the table of rights. Users' requests are handled in
-//! [`user`], nodes' in [`node`], those about data folders in [`data`], and those about checkpoints in [`vault`].
+//! [`user`], nodes' in [`node`], those about data folders in [`data`], and those about checkpoints in [`vault`]. All
+//! files arrive through [`upload`]. [`v20`] has the requests that only clients of 52651ca make.
 //!
 //! Two kinds of errors are kept apart. A [`DepotError`] is a refusal: it is sent as the answer, and the connection
 //! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
 //! so that the next frame is found.
-//!
-//! Uploads are pipelined. `Put` has no answer, and the next `Settle` flushes the files and answers for all of them.
 
 mod data;
 mod lost;
 mod node;
 mod push;
 mod rights;
+mod upload;
 mod user;
+mod v20;
 mod vault;
 
 use std::{
@@ -24,15 +25,14 @@ use std::{
     fs::File,
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
     os::unix::net::UnixStream,
-    path::{Path, PathBuf},
-    time::{Duration, Instant},
+    path::PathBuf,
+    time::Duration,
 };
 
 use gpun_core::{Digest, State, authz::Caller};
 use gpun_depot::{
-    client::{BUFFER, NAMES_MAX, name, names, read_frame},
+    client::{BUFFER, name, names, read_frame},
     error::DepotError,
-    list,
 };
 use gpun_host::log::Discard as _;
 use gpun_proto::{
@@ -41,12 +41,10 @@ use gpun_proto::{
 };
 use prost::Message;
 
+use self::upload::{StoredFile, Upload};
 use super::{
     Depot, FolderUpload,
-    disk::{Reservation, account::Demand},
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
-    quota::BLOCK_BYTES,
-    store::BlobStore,
     traffic::MeteredStream,
 };
 
@@ -55,11 +53,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How often a request that waits looks at the cluster's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-
-/// By how many bytes the lists of snapshots may exceed a user's quota.
-///
-/// A node must be able to send its lists when the quota is full, or nobody would learn which files lack room.
-const LIST_OVERDRAFT_BYTES: u64 = 8 * list::BYTES_MAX;
 
 /// The subject of a connection's requests.
 #[derive(Clone, Copy)]
@@ -112,20 +105,6 @@ impl Reply {
     fn with_names(names: impl IntoIterator<Item = Digest>) -> Self {
         DepotAnswer { names: names.into_iter().flat_map(|name| name.0).collect(), ..DepotAnswer::default() }.into()
     }
-}
-
-/// The kind of bytes that a client is sending.
-enum Upload {
-    File,
-    List,
-    /// A part of a checkpoint, which is stored at this path and not by its contents.
-    Object(PathBuf),
-}
-
-/// A file that has been received and stored, but not flushed.
-struct StoredFile {
-    name: Digest,
-    path: PathBuf,
 }
 
 /// The state of one connection.
@@ -205,35 +184,15 @@ fn missing() -> DepotError {
     DepotError::Missing("the depot does not have the file".to_owned())
 }
 
-/// Writes `size` bytes of `body` into the `files` of a user's or job's `folder`, or to an object's own path.
-fn store_upload(
-    store: &BlobStore,
-    body: &mut impl Read,
-    size: u64,
-    folder: &Path,
-    upload: Upload,
-) -> Result<StoredFile, DepotError> {
-    let (new, name) = store.receive(body, size)?;
-    let path = match upload {
-        Upload::Object(path) => {
-            new.start_writeback();
-            path
-        }
-        Upload::File | Upload::List => folder.join(format!("files/{name}")),
-    };
-    new.keep(&path)?;
-    store.note_write(&path);
-    Ok(StoredFile { name, path })
-}
-
-impl<'a> Session<'a> {
+impl Session<'_> {
     fn serve_request(&mut self, ask: Ask) -> io::Result<()> {
         let _transfer = tracing::info_span!("transfer", job = self.scope.job(), uid = self.caller.uid()).entered();
         // The bytes that follow a request must be read even if the request is denied.
-        match (self.permit(&ask), ask) {
-            (permit, Ask::Put(file)) => self.put(file.size, permit.map(|()| Upload::File)),
-            (permit, Ask::PutList(list)) => self.put(list.size, permit.map(|()| Upload::List)),
-            (permit, Ask::PutContent(content)) => self.put_content(&content, permit),
+        let permit = self.permit(&ask);
+        if let Some((upload, size)) = Upload::of_request(&ask) {
+            return self.put(size, permit.map(|()| upload));
+        }
+        match (permit, ask) {
             (Err(denial), Ask::Object(object)) if object.act() == ObjectAct::Put => {
                 self.skip(object.size)?;
                 self.reply(Err(denial))
@@ -267,8 +226,7 @@ impl<'a> Session<'a> {
             Ask::EnterData(folder) => self.enter_data(&folder)?.into(),
             Ask::Job(job) if job.attempt == 0 => self.open_own_job(job.job_id)?.into(),
             Ask::Job(job) => self.open_running(job)?.into(),
-            Ask::Due(due) if due.pull > 0 => self.pull_in_version_20(due.pull)?.into(),
-            Ask::Due(due) => self.claim(&due.node, ClientVersion::Version20)?.into(),
+            Ask::Due(due) => self.due(&due)?.into(),
             Ask::Claim(node) => self.claim(&node, ClientVersion::Current)?.into(),
             Ask::Merged(merged) => self.merged(merged)?.into(),
             Ask::Done(done) => self.done(done)?.into(),
@@ -279,7 +237,7 @@ impl<'a> Session<'a> {
             Ask::Usage(users) => Reply::with_message(&self.depot.usage(users.uid)?),
             Ask::Free(users) => Reply::with_message(&self.free(users.uid)),
             Ask::Image(digest) => self.open_image(name(&digest)?)?.into(),
-            Ask::Begin(begin) => self.begin(&begin.lengths, ClientVersion::Version20, JobFiles::running_answer)?.into(),
+            Ask::Begin(begin) => self.begin_in_version_20(&begin)?.into(),
             Ask::Start(begin) => {
                 Reply::with_message(&self.begin(&begin.lengths, ClientVersion::Current, JobFiles::start_reply)?)
             }
@@ -345,92 +303,6 @@ impl<'a> Session<'a> {
             Some(job) => self.depot.jobs.with_job(job, |files| act(files, context)),
             None => self.depot.jobs.with(key, |files| act(files, context)),
         }
-    }
-
-    /// Tells the collector that this user's new files belong to a list that is being sent.
-    fn begin_upload(&mut self, uid: u32) {
-        if self.upload.is_none() {
-            self.upload = Some(FolderUpload { uid, started: Instant::now() });
-            self.depot.uploads.lock().extend(self.upload);
-        }
-    }
-
-    /// Stores the bytes that follow a request. After a refusal, files are skipped until the next Settle reports it.
-    fn put(&mut self, size: u64, upload: Result<Upload, DepotError>) -> io::Result<()> {
-        let Ok(unsettled) = &self.unsettled else { return self.skip(size) };
-        // These files are remembered in memory, and the answer to Settle names them all.
-        if unsettled.len() >= NAMES_MAX {
-            self.skip(size)?;
-            self.unsettled = Err(DepotError::Invalid("too many files were sent without being confirmed".to_owned()));
-            return Ok(());
-        }
-        match self.receive(size, upload)? {
-            Ok(file) => {
-                if let Ok(unsettled) = &mut self.unsettled {
-                    unsettled.push(file);
-                }
-            }
-            Err(refusal) => self.unsettled = Err(refusal),
-        }
-        Ok(())
-    }
-
-    fn skip(&mut self, size: u64) -> io::Result<()> {
-        io::copy(&mut (&mut self.reader).take(size), &mut io::sink())?;
-        Ok(())
-    }
-
-    /// Reads `size` bytes, and stores them unless they are refused. The outer error is the connection's.
-    fn receive(&mut self, size: u64, upload: Result<Upload, DepotError>) -> io::Result<Result<StoredFile, DepotError>> {
-        let admitted = upload.and_then(|upload| Ok((self.admit_upload(size, &upload)?, upload)));
-        let mut body = (&mut self.reader).take(size);
-        let stored = match admitted {
-            Ok(((folder, room), upload)) => {
-                store_upload(&self.depot.store, &mut room.reader(&mut body), size, &folder, upload)
-            }
-            Err(refusal) => Err(refusal),
-        };
-        // After a refusal or a failed write, some of the body is still unread.
-        io::copy(&mut body, &mut io::sink())?;
-        Ok(stored)
-    }
-
-    /// Charges an upload to its user, and returns the folder of the user or job that it belongs to, and its room.
-    fn admit_upload(&mut self, size: u64, upload: &Upload) -> Result<(PathBuf, Reservation<'a>), DepotError> {
-        let depot = self.depot;
-        let store = &depot.store;
-        let job = match self.scope {
-            SessionScope::User => None,
-            SessionScope::OwnJob(_) => return Err(denied("only a job's node can send its files")),
-            SessionScope::Running(_) => Some(JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?)),
-            SessionScope::Deposit(key, _) => Some(key),
-        };
-        let uid = match job {
-            Some(key) => key.uid,
-            None => {
-                self.begin_upload(self.caller.uid());
-                self.caller.uid()
-            }
-        };
-        let is_snapshot_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
-        let bytes = size.max(BLOCK_BYTES);
-        let room = if is_snapshot_list && size <= list::BYTES_MAX {
-            depot.make_disk_room(Demand::Whole(bytes))?;
-            let room = store.disk.reserve_for_list(bytes)?;
-            depot.charge(uid, bytes, LIST_OVERDRAFT_BYTES)?;
-            room
-        } else {
-            depot.admit(uid, bytes)?
-        };
-        Ok((job.map_or_else(|| store.user(uid), |key| key.folder(store)), room))
-    }
-
-    /// Flushes the files that were put since the last Settle and returns their names, or returns the first refusal.
-    fn settle(&mut self) -> Result<Vec<Digest>, DepotError> {
-        let files = std::mem::replace(&mut self.unsettled, Ok(Vec::new()))?;
-        let (names, paths): (Vec<Digest>, Vec<PathBuf>) = files.into_iter().map(|file| (file.name, file.path)).unzip();
-        self.depot.store.flush(&paths)?;
-        Ok(names)
     }
 
     /// Sends the named files, up to the first that is refused.

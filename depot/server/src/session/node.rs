@@ -287,15 +287,6 @@ impl Session<'_> {
         Ok(answer)
     }
 
-    /// Records the results that a node of version 20 has sent.
-    pub(super) fn enter_results(&mut self, list: Digest) -> Result<(), DepotError> {
-        let state = self.depot.cluster.state();
-        let job = self.running_sealed(&state)?;
-        self.with_job(&state, JobKey::of(&job), |files, context| files.deposit_results(context, job.attempt.0, list))?;
-        self.depot.jobs.notify(job.owner.uid);
-        Ok(())
-    }
-
     /// Tells a node whether to send a snapshot now, later or never. If now, the snapshot becomes the connection's
     /// subject.
     pub(super) fn open_deposit(&mut self, asked: DepotAttempt) -> Result<DepotAdmission, DepotError> {

@@ -45,7 +45,7 @@ const TASKS_MAX_BYTES: usize = 4 << 20;
 /// The room that is made for an image's manifests and configurations, which usually take a few KiB.
 const MANIFESTS_BYTES: u64 = 1 << 20;
 
-fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
+pub(super) fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
     DepotAnswer { tasks, ..DepotAnswer::default() }
 }
 
@@ -304,21 +304,6 @@ impl Session<'_> {
             })?;
         }
         Ok(pulled)
-    }
-
-    /// Serves a pull of version 20. Such a client takes an answer without tasks for success, so this waits until there
-    /// is a result, and reports missing files as an error.
-    pub(super) fn pull_in_version_20(&mut self, job_id: u32) -> Result<DepotAnswer, DepotError> {
-        loop {
-            let refresh = !self.has_pulled;
-            self.has_pulled = true;
-            let pulled = self.pull(DepotPull { job_id, all: false, refresh }, ClientVersion::Version20)?;
-            match pulled.status {
-                Some(status) if status.is_incomplete => return Err(DepotError::Missing(status.lines.join("; "))),
-                _ if pulled.waits_for.is_empty() => return Ok(with_tasks(pulled.tasks)),
-                _ => {}
-            }
-        }
     }
 
     /// Returns the statuses of the caller's jobs that `job_name` names: a job's number, an array's number, or

@@ -12,9 +12,10 @@ use std::path::Path;
 
 use gpun_core::Digest;
 use gpun_depot::attempt::ContentPin;
-use gpun_depot::client::{Depot, NAMES_MAX, is_passing, names, patiently};
+use gpun_depot::client::{Depot, is_passing, names, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::list::BLOCK_BYTES;
+use gpun_depot::upload::Upload;
 use gpun_depot::walk::open_plain;
 use gpun_depot::{file_count, unpack};
 use gpun_proto::background::TrafficClass;
@@ -146,12 +147,11 @@ impl NamedUpload<'_> {
 
     fn put(&self, depot: &mut Depot, to_send: &[(&Path, u64)]) -> Result<(), DepotError> {
         let pace = self.spec.means.vault.pace.as_ref();
-        for batch in to_send.chunks(NAMES_MAX) {
-            for (path, size) in batch {
-                depot.put(*size, PacedReader { inner: open_plain(path)?, pace })?;
-            }
-            depot.settle()?;
+        let mut upload = Upload::new(depot);
+        for (path, size) in to_send {
+            upload.put((), *size, PacedReader { inner: open_plain(path)?, pace })?;
         }
+        upload.finish()?;
         Ok(())
     }
 }

@@ -1,0 +1,181 @@
+//! Receives files. Workspaces, snapshots, data and checkpoints are all charged, stored and refused here.
+//!
+//! A file has no answer of its own. After a refusal, files are skipped until the answer to a later request reports it.
+
+use std::{
+    io::{self, Read},
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+use gpun_core::Digest;
+use gpun_depot::{client::NAMES_MAX, error::DepotError, list};
+use gpun_proto::pb::{DepotContent, depot_ask::Ask};
+
+use super::{Session, SessionScope, denied};
+use crate::{
+    FolderUpload,
+    disk::{Reservation, account::Demand},
+    jobs::JobKey,
+    quota::BLOCK_BYTES,
+    store::BlobStore,
+};
+
+/// By how many bytes the lists of snapshots may exceed a user's quota.
+///
+/// A node must be able to send its lists when the quota is full, or nobody would learn which files lack room.
+const LIST_OVERDRAFT_BYTES: u64 = 8 * list::BYTES_MAX;
+
+/// The kind of bytes that a client is sending.
+pub(super) enum Upload {
+    File,
+    /// The list of a snapshot, which may exceed the quota.
+    List,
+    /// One of the caller's own files, whose name is known beforehand. It is flushed with the list that names it.
+    Resumable(DepotContent),
+    /// A part of a checkpoint, which is stored at this path and not by its contents.
+    Object(PathBuf),
+}
+
+/// A file that has been received and stored, but not flushed.
+pub(super) struct StoredFile {
+    name: Digest,
+    path: PathBuf,
+}
+
+impl Upload {
+    /// Translates the wire's requests that carry a file, and returns the number of bytes that follow.
+    pub(super) fn of_request(ask: &Ask) -> Option<(Self, u64)> {
+        match ask {
+            Ask::Put(file) => Some((Self::File, file.size)),
+            Ask::PutList(list) => Some((Self::List, list.size)),
+            Ask::PutContent(rest) => Some((Self::Resumable(rest.clone()), rest.size.saturating_sub(rest.offset))),
+            _ => None,
+        }
+    }
+
+    /// Writes `size` bytes of `body` into the `folder` of a user or job. Returns the file if Settle answers for it.
+    fn store(
+        self,
+        store: &BlobStore,
+        body: &mut impl Read,
+        size: u64,
+        uid: u32,
+        folder: &Path,
+    ) -> Result<Option<StoredFile>, DepotError> {
+        if let Self::Resumable(content) = &self {
+            return store.receive_content(uid, content, body).map(|()| None);
+        }
+        let (new, name) = store.receive(body, size)?;
+        let path = if let Self::Object(path) = self {
+            new.start_writeback();
+            path
+        } else {
+            folder.join(format!("files/{name}"))
+        };
+        new.keep(&path)?;
+        store.note_write(&path);
+        Ok(Some(StoredFile { name, path }))
+    }
+}
+
+impl<'a> Session<'a> {
+    /// Tells the collector that this user's new files belong to a list that is being sent.
+    pub(super) fn begin_upload(&mut self, uid: u32) {
+        if self.upload.is_none() {
+            self.upload = Some(FolderUpload { uid, started: Instant::now() });
+            self.depot.uploads.lock().extend(self.upload);
+        }
+    }
+
+    /// Receives a file, and keeps the outcome for a later answer.
+    pub(super) fn put(&mut self, size: u64, mut upload: Result<Upload, DepotError>) -> io::Result<()> {
+        let Ok(unsettled) = &self.unsettled else { return self.skip(size) };
+        // These files are remembered in memory, and the answer to Settle names them all.
+        if unsettled.len() >= NAMES_MAX {
+            upload = Err(DepotError::Invalid("too many files were sent without being confirmed".to_owned()));
+        }
+        match self.receive(size, upload)? {
+            Ok(file) => {
+                if let Ok(unsettled) = &mut self.unsettled {
+                    unsettled.extend(file);
+                }
+            }
+            Err(refusal) => self.unsettled = Err(refusal),
+        }
+        Ok(())
+    }
+
+    pub(super) fn skip(&mut self, size: u64) -> io::Result<()> {
+        io::copy(&mut (&mut self.reader).take(size), &mut io::sink())?;
+        Ok(())
+    }
+
+    /// Reads `size` bytes, and stores them unless they are refused. The outer error is the connection's.
+    pub(super) fn receive(
+        &mut self,
+        size: u64,
+        upload: Result<Upload, DepotError>,
+    ) -> io::Result<Result<Option<StoredFile>, DepotError>> {
+        let admitted = upload.and_then(|upload| Ok((self.admit_upload(size, &upload)?, upload)));
+        let store = &self.depot.store;
+        let mut body = (&mut self.reader).take(size);
+        let stored = admitted.and_then(|((uid, folder, room), upload)| {
+            let stored = upload.store(store, &mut room.reader(&mut body), size, uid, &folder);
+            // The user's sum then counts bytes that were not stored.
+            stored.inspect_err(|_| store.quota.allow_recount(uid))
+        });
+        // After a refusal or a failed write, some of the body is still unread.
+        if body.limit() > 0 {
+            io::copy(&mut body, &mut io::sink())?;
+        }
+        Ok(stored)
+    }
+
+    /// Charges an upload to its user, and returns that user, the folder of the user or job, and the room.
+    fn admit_upload(&mut self, size: u64, upload: &Upload) -> Result<(u32, PathBuf, Reservation<'a>), DepotError> {
+        let depot = self.depot;
+        let store = &depot.store;
+        let job = match self.scope {
+            SessionScope::User => None,
+            _ if matches!(upload, Upload::Resumable(_)) => None,
+            SessionScope::OwnJob(_) => return Err(denied("only a job's node can send its files")),
+            SessionScope::Running(_) => Some(JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?)),
+            SessionScope::Deposit(key, _) => Some(key),
+        };
+        let uid = match job {
+            Some(key) => key.uid,
+            None => {
+                self.begin_upload(self.caller.uid());
+                self.caller.uid()
+            }
+        };
+        let is_snapshot_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
+        let bytes = size.max(BLOCK_BYTES);
+        let room = if is_snapshot_list && size <= list::BYTES_MAX {
+            depot.make_disk_room(Demand::Whole(bytes))?;
+            let room = store.disk.reserve_for_list(bytes)?;
+            depot.charge(uid, bytes, LIST_OVERDRAFT_BYTES)?;
+            room
+        } else {
+            depot.admit(uid, bytes)?
+        };
+        Ok((uid, job.map_or_else(|| store.user(uid), |key| key.folder(store)), room))
+    }
+
+    /// Flushes the files that were put since the last Settle and returns their names, or returns the first refusal.
+    pub(super) fn settle(&mut self) -> Result<Vec<Digest>, DepotError> {
+        let files = std::mem::replace(&mut self.unsettled, Ok(Vec::new()))?;
+        let (names, paths): (Vec<Digest>, Vec<PathBuf>) = files.into_iter().map(|file| (file.name, file.path)).unzip();
+        self.depot.store.flush(&paths)?;
+        Ok(names)
+    }
+
+    /// Returns the refusal of a content that was put since the last answer, if there is one.
+    pub(super) fn take_refusal(&mut self) -> Result<(), DepotError> {
+        if self.unsettled.is_ok() {
+            return Ok(());
+        }
+        self.settle().map(drop)
+    }
+}
