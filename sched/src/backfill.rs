@@ -3,15 +3,15 @@
 //! # Method
 //!
 //! The search assumes that every running job ends at its time limit. It steps through the times at which a node gains
-//! resources: a job, a hold or a reservation ends, or an owner lends the machine again. At each time it tests only the
+//! resources: a job, a planned use or a reservation ends, or an owner lends the machine again. At each time it tests only the
 //! nodes that have changed, and it picks nodes only when enough of them are candidates. The resources that it finds
-//! are entered into the table as a [`BackfillHold`] for the job's whole time limit. Every later search in the plan subtracts
-//! the holds, so backfill needs no code of its own: a later job starts now if it fits around them.
+//! are entered into the table as a [`PlannedUse`] for the job's whole time limit. Every later search in the plan subtracts
+//! the planned uses, so backfill needs no code of its own: a later job starts now if it fits around them.
 //!
 //! # Invariants
 //!
 //! - No job that is planned later delays a reserved start.
-//! - Holds last for one plan only. What carries over is a *promise*: the next plan considers the promised job before
+//! - Planned uses last for one plan only. What carries over is a *promise*: the next plan considers the promised job before
 //!   all jobs that do not outrank it, so that age and fair share cannot postpone a large job for ever. A start is
 //!   promised only if no earlier waiting job could use the same nodes, so that it depends on running jobs alone.
 //!
@@ -39,7 +39,7 @@ use crate::{
     reserved::NodeRestrictions,
     shape::{FitObstacle, JobShape},
     table::NodeTable,
-    timeline::{BackfillHold, NEVER, TimeWindow, end_with},
+    timeline::{NEVER, PlannedUse, TimeWindow, end_with},
     view::PartitionView,
 };
 
@@ -69,7 +69,7 @@ struct StartFindings {
 
 /// The result of trying one start time for all components of a heterogeneous job.
 enum CommonStart {
-    /// Holds were made on these nodes for each component.
+    /// Resources were set aside on these nodes for each component.
     Held(Vec<Vec<NodeId>>),
     NotBefore(TimeMs),
     NotFound,
@@ -98,7 +98,7 @@ impl<'a> Planner<'a> {
             }
             return;
         };
-        let planned_nodes = self.hold_for_start(job, &start);
+        let planned_nodes = self.set_aside_for(job, &start);
         if self.parts[start.part].searches_behind_jobs == 1 && obstacle.is_none() {
             self.fetch_while_waiting(job, &planned_nodes);
         }
@@ -205,7 +205,7 @@ impl<'a> Planner<'a> {
         false
     }
 
-    /// Holds resources for all components from `at`, or else leaves the table unchanged.
+    /// Sets aside resources for all components from `at`, or else leaves the table unchanged.
     fn try_common_start(&mut self, components: &[(&'a Job, usize)], at: TimeMs) -> CommonStart {
         let table_before = self.table.clone();
         let mut nodes = Vec::new();
@@ -218,7 +218,7 @@ impl<'a> Planner<'a> {
                 self.table = table_before;
                 return CommonStart::NotBefore(start.at);
             }
-            nodes.push(self.hold_for_start(job, &start));
+            nodes.push(self.set_aside_for(job, &start));
         }
         CommonStart::Held(nodes)
     }
@@ -232,8 +232,8 @@ impl<'a> Planner<'a> {
         self.earliest_start(job, part, shape, from..NEVER)
     }
 
-    fn hold_for_start(&mut self, job: &Job, start: &FutureStart) -> Vec<NodeId> {
-        self.hold(start.shape, &start.nodes, TimeWindow::new(start.at, end_with(job, job.time_limit, start.at)))
+    fn set_aside_for(&mut self, job: &Job, start: &FutureStart) -> Vec<NodeId> {
+        self.set_aside(start.shape, &start.nodes, TimeWindow::new(start.at, end_with(job, job.time_limit, start.at)))
     }
 
     /// Returns true if no further start may be searched for in a part.
@@ -243,11 +243,11 @@ impl<'a> Planner<'a> {
         part.searches_behind_jobs >= limit
     }
 
-    /// Holds a shape's resources on the picked nodes, and returns the ids of those nodes.
-    pub(crate) fn hold(&mut self, shape: usize, nodes: &[NodeTasks], window: TimeWindow<'_>) -> Vec<NodeId> {
+    /// Sets aside a shape's resources on the picked nodes, and returns the ids of those nodes.
+    pub(crate) fn set_aside(&mut self, shape: usize, nodes: &[NodeTasks], window: TimeWindow<'_>) -> Vec<NodeId> {
         let shares = self.table.shares(&self.shapes[shape].request, nodes, window);
         for (node, share) in nodes.iter().zip(shares) {
-            self.table.hold(node.slot, BackfillHold { start: window.from, end: window.until, share });
+            self.table.set_aside(node.slot, PlannedUse { start: window.from, end: window.until, share });
         }
         nodes.iter().map(|node| self.table.node(node.slot).id).collect()
     }

@@ -157,15 +157,20 @@ pub(crate) fn choose(node: &Inventory, unit: CpuUnit, taken: &IndexSet, count: u
     chosen.into_iter().collect()
 }
 
+/// How many CPUs a job needs on a node, and which ones others have.
+pub(crate) struct CpuDemand<'a> {
+    pub unit: CpuUnit,
+    pub taken: &'a IndexSet,
+    pub cpus: u32,
+}
+
 /// Returns another choice of generic resources than `split`, whose GPUs are all on one socket with `cpus` free CPUs.
 /// Returns `None` if `split` is as good, or if there is no such choice.
 ///
 /// `split` and `free` have a count for each of the node's lots. `split_of` makes a choice among free resources.
 pub(crate) fn gpus_beside_free_cpus(
     node: &Inventory,
-    unit: CpuUnit,
-    taken: &IndexSet,
-    cpus: u32,
+    CpuDemand { unit, taken, cpus }: CpuDemand<'_>,
     split: &[u32],
     free: &[u32],
     split_of: impl Fn(&[u32]) -> Option<Vec<u32>>,

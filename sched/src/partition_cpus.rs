@@ -1,6 +1,6 @@
 //! A partition's limit on the CPUs that all its jobs together hold on one node (`MaxCPUsPerNode`).
 //!
-//! The shares of such a partition's jobs and holds name it. So the limit is kept at every time of a plan, and backfill
+//! The shares of such a partition's jobs and planned uses name it. So the limit is kept at every time of a plan, and backfill
 //! and preemption need no code of their own for it.
 
 use gpun_core::{State, TimeMs, partition::Partition};
@@ -39,9 +39,9 @@ impl NodeTable<'_> {
             return limit.max;
         }
         let mut held = self.held_at(limit, slot, window.from, window.gone);
-        for hold in self.holds_on(slot) {
-            if window.from < hold.start && hold.start < window.until {
-                held = held.max(self.held_at(limit, slot, hold.start, window.gone));
+        for planned in self.planned_on(slot) {
+            if window.from < planned.start && planned.start < window.until {
+                held = held.max(self.held_at(limit, slot, planned.start, window.gone));
             }
         }
         limit.max.saturating_sub(held)
@@ -57,8 +57,8 @@ impl NodeTable<'_> {
                 held = held.saturating_sub(limit.counts(&release.share));
             }
         }
-        for hold in self.holds_on(slot).iter().filter(|hold| hold.covers(at)) {
-            held = held.saturating_add(limit.counts(&hold.share));
+        for planned in self.planned_on(slot).iter().filter(|planned| planned.covers(at)) {
+            held = held.saturating_add(limit.counts(&planned.share));
         }
         held
     }

@@ -18,7 +18,7 @@ use crate::{
     Verdict,
     planner::Planner,
     start::Fit,
-    timeline::{BackfillHold, TimeWindow, end_with},
+    timeline::{PlannedUse, TimeWindow, end_with},
 };
 
 /// The assumed speed of a fetch, in bytes of the download per second. It is on the fast side, because a job that is
@@ -65,12 +65,12 @@ impl<'a> Planner<'a> {
         let bytes = fit.nodes.iter().map(|picked| self.table.node(picked.slot).bytes_to_fetch(job, self.now)).max();
         let expected = last_ordered.plus_s(bytes.unwrap_or(0) / FETCH_BYTES_PER_S).max(self.now);
         let window = TimeWindow::new(self.now, end_with(job, limit, self.now));
-        // Otherwise a job that is shorter than the fetch would not meet the hold of a similar job, and any number of
+        // Otherwise a job that is shorter than the fetch would not meet the planned use of a similar job, and any number of
         // them would wait for the same GPU.
         let start = if window.until <= expected { self.now } else { expected };
         let shares = self.table.shares(&self.shapes[fit.shape].request, &fit.nodes, window);
         for (picked, share) in fit.nodes.iter().zip(shares) {
-            self.table.hold(picked.slot, BackfillHold { start, end: end_with(job, limit, expected), share });
+            self.table.set_aside(picked.slot, PlannedUse { start, end: end_with(job, limit, expected), share });
         }
         self.count_against_limits(job);
         self.promise_if_uncontested(job, part, expected);

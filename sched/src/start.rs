@@ -27,7 +27,7 @@ impl<'a> Planner<'a> {
     fn try_start_shortened(&mut self, job: &'a Job, task: Option<u32>, parts: &[usize]) -> bool {
         let Some(TimeLimit::Seconds(minimum_s)) = job.spec.time_min else { return false };
         let mut limits = Vec::new();
-        for start in self.table.hold_starts.iter().rev() {
+        for start in self.table.planned_starts.iter().rev() {
             // Slurm counts limits in whole minutes.
             let limit = TimeLimit::Seconds(start.since_s(self.now) / 60 * 60);
             if limit >= TimeLimit::Seconds(minimum_s.max(60)) && limit < job.time_limit {

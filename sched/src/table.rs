@@ -27,7 +27,7 @@ use crate::{
     request::ResourceRequest,
     shape::JobShape,
     switches::SwitchTrees,
-    timeline::{BackfillHold, ExpectedRelease, NEVER, TimeWindow, Timeline, all_resources},
+    timeline::{ExpectedRelease, NEVER, PlannedUse, TimeWindow, Timeline, all_resources},
     view::MaxFree,
 };
 
@@ -41,8 +41,8 @@ pub(crate) struct NodeSlot<'a> {
     pub rank: u32,
     /// When the owner lends the node again, if nothing else keeps it from accepting jobs.
     pub opens: Option<TimeMs>,
-    /// The start of the node's earliest hold.
-    pub first_hold: TimeMs,
+    /// The start of the node's earliest planned use.
+    pub first_planned: TimeMs,
     /// See [`cpus::stranded`].
     pub stranded_cpus: u32,
 }
@@ -66,10 +66,10 @@ pub(crate) struct NodeTable<'a> {
     pub free: FreeTable,
     /// The resources that the jobs started by this plan will free, by slot.
     pub started: BTreeMap<u32, Vec<ExpectedRelease>>,
-    /// The holds for reserved starts, by slot.
-    pub holds: BTreeMap<u32, Vec<BackfillHold>>,
-    /// The start times of all holds.
-    pub hold_starts: BTreeSet<TimeMs>,
+    /// The planned uses for reserved starts, by slot.
+    pub planned: BTreeMap<u32, Vec<PlannedUse>>,
+    /// The start times of all planned uses.
+    pub planned_starts: BTreeSet<TimeMs>,
     /// The slots that their owners will lend again, and when.
     pub openings: Vec<(TimeMs, u32)>,
     /// Some partition limits the CPUs that its jobs hold on a node.
@@ -116,7 +116,7 @@ impl<'a> NodeTable<'a> {
                 usable: usable(node),
                 rank: rank as u32,
                 opens: reopening_time(node, now),
-                first_hold: NEVER,
+                first_planned: NEVER,
                 stranded_cpus: cpus::stranded(&node.inventory, cpu_unit, &node.taken.cpus),
             })
             .collect();
@@ -141,8 +141,8 @@ impl<'a> NodeTable<'a> {
             slots,
             free,
             started: BTreeMap::new(),
-            holds: BTreeMap::new(),
-            hold_starts: BTreeSet::new(),
+            planned: BTreeMap::new(),
+            planned_starts: BTreeSet::new(),
             has_partition_cpus: state.partitions().any(|partition| partition.max_cpus_per_node.is_some()),
             has_exclusive_users: state.has_exclusive_users(),
             returning: BTreeMap::new(),
@@ -266,8 +266,8 @@ impl<'a> NodeTable<'a> {
             return split;
         }
         let taken = self.taken_cpus(slot);
-        let unit = self.state.settings().cpu_unit;
-        cpus::gpus_beside_free_cpus(&node.inventory, unit, taken, cpu_count, &split, &free, split_of).unwrap_or(split)
+        let demand = cpus::CpuDemand { unit: self.state.settings().cpu_unit, taken, cpus: cpu_count };
+        cpus::gpus_beside_free_cpus(&node.inventory, demand, &split, &free, split_of).unwrap_or(split)
     }
 
     /// Distributes the generic resources that a job asks for in total, and returns a count of each for each node. The

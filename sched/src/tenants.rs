@@ -1,6 +1,6 @@
 //! Keeps jobs with `--exclusive=user` and the jobs of other users on different nodes.
 //!
-//! The share of each job and of each hold names its [`Tenant`]. So the rule is kept at every time of a plan, and
+//! The share of each job and of each planned use names its [`Tenant`]. So the rule is kept at every time of a plan, and
 //! backfill and preemption need no code of their own for it.
 
 use gpun_core::tenant::Tenant;
@@ -24,9 +24,9 @@ impl NodeTable<'_> {
         if !self.has_exclusive_users || window.from == NEVER {
             return false;
         }
-        for hold in self.holds_on(slot) {
-            let begins_within = window.from < hold.start && hold.start < window.until;
-            if (begins_within || hold.covers(window.from)) && hold.share.excludes(tenant) {
+        for planned in self.planned_on(slot) {
+            let begins_within = window.from < planned.start && planned.start < window.until;
+            if (begins_within || planned.covers(window.from)) && planned.share.excludes(tenant) {
                 return true;
             }
         }

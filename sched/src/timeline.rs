@@ -1,4 +1,4 @@
-//! The free resources of a node over time. They grow when running jobs reach their limits, and shrink when holds begin.
+//! The free resources of a node over time. They grow when running jobs reach their limits, and shrink when planned uses begin.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -39,13 +39,13 @@ impl ExpectedRelease {
 
 /// The resources that are kept on one node for a reserved start.
 #[derive(Debug, Clone)]
-pub(crate) struct BackfillHold {
+pub(crate) struct PlannedUse {
     pub start: TimeMs,
     pub end: TimeMs,
     pub share: NodeShare,
 }
 
-impl BackfillHold {
+impl PlannedUse {
     pub fn covers(&self, at: TimeMs) -> bool {
         self.start <= at && at < self.end
     }
@@ -185,24 +185,24 @@ impl NodeTable<'_> {
         window: TimeWindow<'_>,
         is_enough: impl Fn(&FreeResources<'_>) -> bool,
     ) -> Option<FreeResources<'_>> {
-        if window.from <= self.now && window.gone.is_none() && self.slots[slot as usize].first_hold >= window.until {
+        if window.from <= self.now && window.gone.is_none() && self.slots[slot as usize].first_planned >= window.until {
             return Some(self.free.of(slot));
         }
-        // Free resources shrink only where a hold begins, so only those times need a look.
+        // Free resources shrink only where a planned use begins, so only those times need a look.
         let mut free = self.free_at(slot, window.from, window.gone);
-        for hold in self.holds_on(slot) {
-            if window.from < hold.start && hold.start < window.until {
+        for planned in self.planned_on(slot) {
+            if window.from < planned.start && planned.start < window.until {
                 if !is_enough(&free) {
                     return None;
                 }
-                free.lower_to(&self.free_at(slot, hold.start, window.gone));
+                free.lower_to(&self.free_at(slot, planned.start, window.gone));
             }
         }
         Some(free)
     }
 
-    pub fn holds_on(&self, slot: u32) -> &[BackfillHold] {
-        self.holds.get(&slot).map_or(&[], Vec::as_slice)
+    pub fn planned_on(&self, slot: u32) -> &[PlannedUse] {
+        self.planned.get(&slot).map_or(&[], Vec::as_slice)
     }
 
     /// Returns what the running jobs and those that this plan starts will free on a node.
@@ -229,9 +229,9 @@ impl NodeTable<'_> {
         if gone.is_some() {
             free.level.cpus += self.stranded_cpus_freed_early(slot, at, free.level.cpus);
         }
-        for hold in self.holds_on(slot) {
-            if hold.covers(at) {
-                free.take(&hold.share);
+        for planned in self.planned_on(slot) {
+            if planned.covers(at) {
+                free.take(&planned.share);
             }
         }
         free
@@ -244,27 +244,27 @@ impl NodeTable<'_> {
         if is_early && free_cpus.saturating_add(stranded) == self.node(slot).inventory.cpus { stranded } else { 0 }
     }
 
-    pub fn hold(&mut self, slot: u32, mut hold: BackfillHold) {
+    pub fn set_aside(&mut self, slot: u32, mut planned: PlannedUse) {
         // A job that is backfilled may get more CPUs than were counted for it.
         let surplus = self.node(slot).inventory.cpu_surplus_max(self.state.settings().cpu_unit);
-        hold.share.cpus = hold.share.cpus.saturating_add(surplus);
+        planned.share.cpus = planned.share.cpus.saturating_add(surplus);
         let here = &mut self.slots[slot as usize];
-        here.first_hold = here.first_hold.min(hold.start);
-        self.hold_starts.insert(hold.start);
-        self.holds.entry(slot).or_default().push(hold);
+        here.first_planned = here.first_planned.min(planned.start);
+        self.planned_starts.insert(planned.start);
+        self.planned.entry(slot).or_default().push(planned);
     }
 
-    /// Returns the earliest end for which a job that starts now meets the same holds as one that ends at `until`. Jobs
+    /// Returns the earliest end for which a job that starts now meets the same planned uses as one that ends at `until`. Jobs
     /// with the same horizon can share the result of a search.
     pub fn horizon(&self, until: TimeMs) -> TimeMs {
-        self.hold_starts.range(..until).next_back().map_or(self.now, |start| TimeMs(start.0 + 1))
+        self.planned_starts.range(..until).next_back().map_or(self.now, |start| TimeMs(start.0 + 1))
     }
 
-    /// Returns the times and slots, unsorted, at which this plan's jobs and holds end and at which owners lend again.
+    /// Returns the times and slots, unsorted, at which this plan's jobs and planned uses end and at which owners lend again.
     pub fn planned_ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
         let job_ends = self.started.iter().flat_map(|(slot, all)| all.iter().map(|release| (release.end, *slot)));
-        let hold_ends = self.holds.iter().flat_map(|(slot, all)| all.iter().map(|hold| (hold.end, *slot)));
-        job_ends.chain(hold_ends).chain(self.openings.iter().copied())
+        let planned_ends = self.planned.iter().flat_map(|(slot, all)| all.iter().map(|planned| (planned.end, *slot)));
+        job_ends.chain(planned_ends).chain(self.openings.iter().copied())
     }
 }
 
