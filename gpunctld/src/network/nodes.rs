@@ -105,8 +105,9 @@ impl NodeService {
             stream: StreamId(self.last_stream_id.fetch_add(1, Ordering::Relaxed) + 1),
         };
         tokio::spawn(async move {
+            let node = session.machine.who.name.clone();
             if let Err(status) = session.run(from_node, to_node).await {
-                tracing::warn!(reason = status.message(), "a node's stream ended");
+                tracing::warn!(node, reason = status.message(), "a node's stream ended");
                 error_sender.send(status).await.ignore_closed();
             }
         });

@@ -68,7 +68,7 @@ pub enum LinkError {
     #[error("the controller did not answer within {0:?}")]
     Silent(Duration),
     /// The controller refused the node, or the stream broke.
-    #[error("{}", .0.message())]
+    #[error("{}", describe(.0))]
     Refused(Box<tonic::Status>),
     #[error("the controller closed the stream")]
     Closed,
@@ -81,6 +81,11 @@ pub enum LinkError {
     Changed,
     #[error("the daemon is stopping")]
     Stop,
+}
+
+/// The message of a broken stream is only "transport error". Its causes name, for example, a rejected certificate.
+fn describe(status: &tonic::Status) -> String {
+    std::error::Error::source(status).map_or_else(|| status.message().to_owned(), with_causes)
 }
 
 impl From<tonic::Status> for LinkError {

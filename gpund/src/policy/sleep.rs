@@ -19,6 +19,8 @@ const REASON: &str = "Jobs of the cluster are running. `gpun drain --now` moves 
 pub(crate) struct SleepLock {
     holder: Option<Child>,
     last_taken: Option<Instant>,
+    /// A holder has ended by itself, and said why in the log. The next ones would repeat that with each try.
+    has_failed: bool,
 }
 
 impl SleepLock {
@@ -28,6 +30,9 @@ impl SleepLock {
         if self.holder.as_mut().is_some_and(|holder| matches!(holder.try_wait(), Ok(None))) {
             return None;
         }
+        if self.holder.is_some() && !std::mem::replace(&mut self.has_failed, true) {
+            tracing::warn!("systemd-inhibit has ended, so the machine may suspend while it has jobs; retrying");
+        }
         if self.last_taken.is_none_or(|taken| taken.elapsed() >= RETAKE_INTERVAL) {
             if !logins::has_logind() {
                 return None;
@@ -35,6 +40,9 @@ impl SleepLock {
             self.last_taken = Some(Instant::now());
             let mut command = Command::new(crate::sys::find_program("systemd-inhibit")?);
             command.args(["--what=sleep", "--mode=block", "--who=gpunion", "--why", REASON, "/bin/cat"]);
+            if self.has_failed {
+                command.stderr(Stdio::null());
+            }
             self.holder = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().ok();
         }
         Some(RETAKE_INTERVAL)

@@ -1,6 +1,6 @@
 //! `gpun logs` merges what the controllers and a job's nodes have logged about the job.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -35,7 +35,7 @@ pub struct Options {
 /// Runs the command. Its exit status is 1 if a daemon's lines are missing.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().inspect_err(controller::hint)?;
-    let (job_id, nodes) = find_job(&mut client, &args.job)?;
+    let LoggedJob { job_id, nodes, since } = find_job(&mut client, &args.job)?;
     let members = client.show_members(&pb::ShowMembersRequest {})?.members;
     let controllers = members.iter().map(|member| (format!("controller {}", member.id), Daemon::Controller(member.id)));
     let nodes = nodes.into_iter().map(|name| (format!("node {name}"), Daemon::Node(name)));
@@ -60,6 +60,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             Err(error) => return Err(error.into()),
         }
     }
+    lines.retain(|(_, line)| from_timestamp(line) >= since.as_str());
     if lines.is_empty() && status == 0 {
         complain("gpun logs: no line is about this job; it may be older than the logs");
     }
@@ -71,28 +72,40 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(status)
 }
 
-/// Returns the id of the one job that `name` means, and the nodes of all its attempts.
-fn find_job(client: &mut BlockingClient, name: &str) -> anyhow::Result<(u32, BTreeSet<String>)> {
+struct LoggedJob {
+    job_id: u32,
+    /// The nodes of all its attempts.
+    nodes: BTreeSet<String>,
+    /// The time of its submission if an earlier job had the same id. Else it is empty, because a node's clock may be slow.
+    since: String,
+}
+
+/// Returns the one job that `name` means.
+fn find_job(client: &mut BlockingClient, name: &str) -> anyhow::Result<LoggedJob> {
     let selector =
         jobid::parse(name).with_context(|| format!("`{name}` is not a job id: use a form such as 17 or 17_3"))?;
     let request =
         pb::ListRecordsRequest { jobs: vec![encode(&selector.reference())], duplicates: true, ..Default::default() };
-    let mut ids = BTreeSet::new();
-    let mut nodes = BTreeSet::new();
+    let mut nodes_by_job: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     controller::each_records(client, &request, |chunk| {
         for record in chunk.records {
-            ids.insert((record.view.job.submitted, record.view.job.id.0));
-            nodes.extend(record.view.nodes);
+            nodes_by_job
+                .entry((record.view.job.submitted, record.view.job.id.0))
+                .or_default()
+                .extend(record.view.nodes);
         }
     })?;
     // An id that has been used again means its latest job.
-    let latest = ids.last().map(|(submitted, _)| *submitted);
-    ids.retain(|(submitted, _)| Some(*submitted) == latest);
-    match Vec::from_iter(ids)[..] {
-        [] => bail!("job {name} is not in the queue or the history"),
-        [(_, id)] => Ok((id, nodes)),
-        _ => bail!("{name} is several jobs: name one of those that `sacct -X -j {name}` lists"),
-    }
+    let ((submitted, job_id), nodes) =
+        nodes_by_job.pop_last().with_context(|| format!("job {name} is not in the queue or the history"))?;
+    let since = match nodes_by_job.pop_last() {
+        None => String::new(),
+        Some(((other, _), _)) if other == submitted => {
+            bail!("{name} is several jobs: name one of those that `sacct -X -j {name}` lists")
+        }
+        Some(_) => jiff::Timestamp::from_millisecond(submitted.0.try_into()?)?.strftime("%FT%T").to_string(),
+    };
+    Ok(LoggedJob { job_id, nodes, since })
 }
 
 /// Both forms of a line begin with a time whose text sorts as the time does.

@@ -37,7 +37,7 @@ use std::{
     time::Duration,
 };
 
-use gpun_core::{Digest, State, depot::DepotEvent, job::Job};
+use gpun_core::{Digest, JobId, State, depot::DepotEvent, job::Job};
 use gpun_depot::name::{self, Name};
 use gpun_host::file;
 use gpun_proto::pb::DepotProgress;
@@ -105,6 +105,8 @@ struct TransientState {
     claimed_blobs: BTreeMap<Digest, PathBuf>,
     /// The most bytes for which a download has found no room since [`ImageStore::take_lacking_room`].
     lacking_room: u64,
+    /// The jobs for which a problem of their download has been logged.
+    warned_jobs: BTreeSet<JobId>,
 }
 
 /// Returns the architectures for which images are fetched: those of the nodes, or this machine's if there is no node.
@@ -318,6 +320,7 @@ impl ImageStore {
         let mut news = Vec::new();
         let mut progress_by_user = BTreeMap::new();
         let mut complete = BTreeSet::new();
+        self.transient.lock().warned_jobs.retain(|id| state.job(*id).is_some());
         for (image, id) in state.awaiting_images() {
             let Some(job) = state.job(id) else { continue };
             let progress =
@@ -328,6 +331,8 @@ impl ImageStore {
             }
             if progress.failed {
                 news.push(DepotEvent::Failed(id, format!("cannot fetch its image: {}", progress.problem)));
+            } else if !progress.problem.is_empty() && self.transient.lock().warned_jobs.insert(id) {
+                tracing::warn!(job = %id, why = progress.problem, "cannot fetch the job's image; retrying");
             }
         }
         news
