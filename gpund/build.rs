@@ -1,5 +1,5 @@
-//! Builds `gpun-init`, `gpun-ssh` and `gpun-preload` for embedding: always optimised, and the two programs static, whatever profile and
-//! flags gpund itself is built with. Also lists the files of the Python package, which are embedded as they are.
+//! Builds `gpun-init`, `gpun-ssh` and `gpun-preload` for embedding. The two programs are static, whatever flags gpund
+//! itself is built with. Also lists the files of the Python package, which are embedded as they are.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 fn main() -> ExitCode {
     // With the unwinder inside, the start of each job's supervisor does not load libgcc_s.
     println!("cargo::rustc-link-lib=static:-bundle,+whole-archive=gcc_eh");
-    const STATIC: &str = "-Ctarget-feature=+crt-static -Crelocation-model=static";
+    const STATIC: &str = "-Ctarget-feature=+crt-static -Crelocation-model=static -Cstrip=symbols -Cpanic=abort";
     let all = [("init", "gpun-init", STATIC), ("ssh", "gpun-ssh", STATIC), ("preload", "libgpun_preload.so", "")];
     let built = all.into_iter().try_for_each(|(folder, file, flags)| build(folder, file, flags));
     match built.and_then(|()| list_python_package()) {
@@ -59,7 +59,13 @@ fn build(folder: &str, file: &str, flags: &str) -> Result<(), String> {
     cargo.current_dir(&here).args(["build", "--quiet", "--locked", "-p", &format!("gpun-{folder}")]);
     // Beside the profiles' folders: `OUT_DIR` is another one for each profile, for clippy, and for each change of a dependency.
     let shared = out.ancestors().nth(4).unwrap_or(&out).join("embedded").join(folder);
-    let profile = if folder == "ssh" { "ssh" } else { "init" };
+    // Only `gpun-ssh` takes long to optimise, so it follows an unoptimised gpund.
+    let (profile, profile_folder) = match (folder, out.iter().nth_back(3).and_then(|outer| outer.to_str())) {
+        ("ssh", Some("debug")) => ("dev", "debug"),
+        ("ssh", Some("quick")) => ("quick", "quick"),
+        ("ssh", _) => ("ssh", "ssh"),
+        _ => ("init", "init"),
+    };
     cargo.args(["--profile", profile, "--target", &target, "--target-dir"]).arg(&shared);
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
@@ -74,12 +80,12 @@ fn build(folder: &str, file: &str, flags: &str) -> Result<(), String> {
         }
     }
     // ring's build script watches `OUT_DIR`: with ours, `gpun-ssh` would be built again for each profile.
-    cargo.env("RUSTFLAGS", flags).env_remove("OUT_DIR");
+    cargo.env("RUSTFLAGS", flags).env("CARGO_INCREMENTAL", "0").env_remove("OUT_DIR");
     let status = cargo.status().map_err(|e| format!("{cargo:?}: {e}"))?;
     if !status.success() {
         return Err(format!("{cargo:?}: {status}"));
     }
-    let built = shared.join(&target).join(profile).join(file);
+    let built = shared.join(&target).join(profile_folder).join(file);
     replace_if_other(&built, &out.join(file))
 }
 

@@ -21,7 +21,8 @@ pub fn keep(node_dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     // A file system that compresses would give zeros no room.
-    let random: Vec<u8> = rand::random_iter().take(START_BYTES as usize).collect();
+    let mut random = vec![0_u8; START_BYTES as usize];
+    rand::fill(&mut random[..]);
     fs::write(file, random.repeat(STARTS as usize))
 }
 

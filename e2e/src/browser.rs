@@ -23,6 +23,8 @@ pub const ENTER: &str = "\u{e007}";
 /// WebDriver's code for the Tab key.
 pub const TAB: &str = "\u{e004}";
 
+const SCREENSHOTS_VARIABLE: &str = "GPUN_SCREENSHOTS";
+
 /// A browser with one tab and a profile of its own. It is killed on drop.
 pub struct Browser {
     driver: Child,
@@ -151,7 +153,7 @@ impl Browser {
 
     /// Writes `NAME.png` into the folder that `GPUN_SCREENSHOTS` names, if any.
     pub fn screenshot(&self, name: &str) {
-        let Some(folder) = std::env::var_os("GPUN_SCREENSHOTS") else { return };
+        let Some(folder) = std::env::var_os(SCREENSHOTS_VARIABLE) else { return };
         let response = request(&format!("GET {}/screenshot", self.session), &[], None);
         let png = base64::engine::general_purpose::STANDARD.decode(response.json["value"].as_str().unwrap()).unwrap();
         fs::write(Path::new(&folder).join(format!("{name}.png")), png).unwrap();

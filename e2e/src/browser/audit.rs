@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::Browser;
+use super::{Browser, SCREENSHOTS_VARIABLE};
 use crate::program;
 
 /// How long a script may take. It is less than the limit of a request to the driver.
@@ -67,6 +67,9 @@ impl Browser {
 
     /// Takes a [screenshot](Browser::screenshot) that includes what one would have to scroll to.
     pub fn screenshot_whole_page(&self, name: &str) {
+        if std::env::var_os(SCREENSHOTS_VARIABLE).is_none() {
+            return;
+        }
         let sizes = self.eval("[innerWidth, innerHeight, document.documentElement.scrollHeight]");
         let [width, height, page_height]: [u32; 3] = serde_json::from_value(sizes).unwrap();
         self.resize(width, page_height);

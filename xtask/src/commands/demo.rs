@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::rocksdb::Archive;
 
 /// Unoptimised programs build in half the time, and are fast enough for the demo.
-const PROFILE: &str = "dev";
+const PROFILE: &str = "quick";
 const DEFAULT_DIR: &str = "/var/tmp/gpunion-demo";
 const TWO_NODES: &[&str] = &["--nodes", "2"];
 const HELLO_SCRIPT: &str = "examples/hello.sbatch";
@@ -68,7 +68,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
 /// Runs the demo with the programs that are built, in a cluster that is removed unless it fails.
 pub fn test(context: &Context) -> Result<()> {
     let dir = PathBuf::from(format!("{DEFAULT_DIR}-{}", std::process::id()));
-    let cluster = Cluster { gpun: context.binaries(PROFILE).join("gpun"), dir: dir.clone() };
+    let cluster = Cluster { gpun: context.binaries("dev").join("gpun"), dir: dir.clone() };
     cluster.up(TWO_NODES)?;
     let result = show_jobs(&cluster, &context.root);
     cluster.down()?;

@@ -18,7 +18,7 @@ pub struct Options {
 }
 
 pub fn run(context: &Context, suite: &str, options: &Options) -> Result<()> {
-    shell::run(context.cargo().args(["build", "--package", PACKAGE]).args(context.locked()))?;
-    let error = shell::command(context.binaries("dev").join(PACKAGE)).arg(suite).args(&options.arguments).exec();
+    shell::run(context.cargo().args(["build", "--profile", "quick", "--package", PACKAGE]).args(context.locked()))?;
+    let error = shell::command(context.binaries("quick").join(PACKAGE)).arg(suite).args(&options.arguments).exec();
     Err(error).with_context(|| format!("cannot start {PACKAGE}"))
 }

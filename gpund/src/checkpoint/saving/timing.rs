@@ -146,7 +146,8 @@ fn measure_disk(folder: &Path) -> io::Result<u64> {
     let mut file = File::create(&path)?;
     fs::remove_file(path)?;
     // The bytes are random, because a file system may compress.
-    let block: Vec<u8> = (0..1 << 17).flat_map(|_| rand::random::<u64>().to_ne_bytes()).collect();
+    let mut block = vec![0_u8; 1 << 20];
+    rand::fill(&mut block[..]);
     let started = Instant::now();
     for _ in 0..TRIAL_MIB {
         file.write_all(&block)?;
