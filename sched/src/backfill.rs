@@ -98,7 +98,7 @@ impl<'a> Planner<'a> {
             }
             return;
         };
-        let planned_nodes = self.set_aside_for(job, &start);
+        let planned_nodes = self.plan_start(job, &start);
         if self.parts[start.part].searches_behind_jobs == 1 && obstacle.is_none() {
             self.fetch_while_waiting(job, &planned_nodes);
         }
@@ -218,7 +218,7 @@ impl<'a> Planner<'a> {
                 self.table = table_before;
                 return CommonStart::NotBefore(start.at);
             }
-            nodes.push(self.set_aside_for(job, &start));
+            nodes.push(self.plan_start(job, &start));
         }
         CommonStart::Held(nodes)
     }
@@ -232,8 +232,8 @@ impl<'a> Planner<'a> {
         self.earliest_start(job, part, shape, from..NEVER)
     }
 
-    fn set_aside_for(&mut self, job: &Job, start: &FutureStart) -> Vec<NodeId> {
-        self.set_aside(start.shape, &start.nodes, TimeWindow::new(start.at, end_with(job, job.time_limit, start.at)))
+    fn plan_start(&mut self, job: &Job, start: &FutureStart) -> Vec<NodeId> {
+        self.plan_use(start.shape, &start.nodes, TimeWindow::new(start.at, end_with(job, job.time_limit, start.at)))
     }
 
     /// Returns true if no further start may be searched for in a part.
@@ -244,10 +244,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Sets aside a shape's resources on the picked nodes, and returns the ids of those nodes.
-    pub(crate) fn set_aside(&mut self, shape: usize, nodes: &[NodeTasks], window: TimeWindow<'_>) -> Vec<NodeId> {
+    pub(crate) fn plan_use(&mut self, shape: usize, nodes: &[NodeTasks], window: TimeWindow<'_>) -> Vec<NodeId> {
         let shares = self.table.shares(&self.shapes[shape].request, nodes, window);
         for (node, share) in nodes.iter().zip(shares) {
-            self.table.set_aside(node.slot, PlannedUse { start: window.from, end: window.until, share });
+            self.table.plan_use(node.slot, PlannedUse { start: window.from, end: window.until, share });
         }
         nodes.iter().map(|node| self.table.node(node.slot).id).collect()
     }

@@ -204,10 +204,10 @@ impl<'a> Planner<'a> {
         }
         self.order_preemption(job, part, &selection.victims);
 
-        // `set_aside` borrows the whole planner, so the releases are moved out for the call.
+        // `plan_use` borrows the whole planner, so the releases are moved out for the call.
         let gone = std::mem::take(&mut self.preemptions.gone);
         let window = TimeWindow { from: self.now, until: demand.until, gone: Some(&gone) };
-        let planned_nodes = self.set_aside(demand.shape, &selection.nodes, window);
+        let planned_nodes = self.plan_use(demand.shape, &selection.nodes, window);
         self.preemptions.gone = gone;
 
         let start_estimate = Some(self.when_vacated(&selection));

@@ -70,7 +70,7 @@ impl<'a> Planner<'a> {
         let start = if window.until <= expected { self.now } else { expected };
         let shares = self.table.shares(&self.shapes[fit.shape].request, &fit.nodes, window);
         for (picked, share) in fit.nodes.iter().zip(shares) {
-            self.table.set_aside(picked.slot, PlannedUse { start, end: end_with(job, limit, expected), share });
+            self.table.plan_use(picked.slot, PlannedUse { start, end: end_with(job, limit, expected), share });
         }
         self.count_against_limits(job);
         self.promise_if_uncontested(job, part, expected);

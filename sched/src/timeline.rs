@@ -244,7 +244,7 @@ impl NodeTable<'_> {
         if is_early && free_cpus.saturating_add(stranded) == self.node(slot).inventory.cpus { stranded } else { 0 }
     }
 
-    pub fn set_aside(&mut self, slot: u32, mut planned: PlannedUse) {
+    pub fn plan_use(&mut self, slot: u32, mut planned: PlannedUse) {
         // A job that is backfilled may get more CPUs than were counted for it.
         let surplus = self.node(slot).inventory.cpu_surplus_max(self.state.settings().cpu_unit);
         planned.share.cpus = planned.share.cpus.saturating_add(surplus);
