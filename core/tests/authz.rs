@@ -336,7 +336,7 @@ fn nobody_of_a_removed_machine_may_do_anything() {
     }
 }
 
-/// Returns the word for a grant in the table of `docs/security.md`.
+/// Returns the word for a grant in the table of `docs/operators/security.md`.
 fn word_in_manual(grant: Grant) -> &'static str {
     match grant {
         Grant::No => "-",
@@ -364,6 +364,6 @@ fn the_manual_prints_the_table_of_rights() {
             [row.user, row.token, row.login, row.lent_machine, row.lent_login, row.sealed_job].map(word_in_manual);
         table += &format!("| {} | {} |\n", call.description(), cells.join(" | "));
     }
-    let manual = include_str!("../../docs/security.md");
-    assert!(manual.contains(&format!("--- |\n{table}\n")), "docs/security.md should have these rows:\n{table}");
+    let manual = include_str!("../../docs/operators/security.md");
+    assert!(manual.contains(&format!("--- |\n{table}\n")), "docs/operators/security.md should have these rows:\n{table}");
 }

@@ -2,7 +2,7 @@
 //! machine without a GPU.
 //!
 //! With `GPUN_REAL_DRIVER=ROOT`, the libraries below `ROOT/usr/lib` are called instead of the test doubles. See
-//! `docs/gpus.md`.
+//! `docs/owners/gpus.md`.
 
 use std::ffi::c_int;
 use std::fs;

@@ -146,7 +146,7 @@ mod tests {
             "TimeoutStopSec=5min",
         ];
         for setting in settings {
-            assert!(unit.lines().any(|line| line == setting), "docs/owners.md relies on {setting}");
+            assert!(unit.lines().any(|line| line == setting), "docs/owners/ relies on {setting}");
         }
     }
 }

@@ -154,10 +154,10 @@ mod tests {
 
     #[test]
     fn the_list_in_the_documentation_is_this() {
-        let file = root().join("docs/compatibility.md");
+        let file = root().join("docs/users/options.md");
         let actual = std::fs::read_to_string(&file).unwrap();
         let expected = support::replace_in(&actual, &catalog()).unwrap();
-        assert!(actual == expected, "docs/compatibility.md is not what the tables say: run `cargo xtask man`");
+        assert!(actual == expected, "docs/users/options.md is not what the tables say: run `cargo xtask man`");
     }
 
     #[test]

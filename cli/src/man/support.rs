@@ -1,4 +1,4 @@
-//! Generates the list in `docs/compatibility.md` that says how each of Slurm's options is supported.
+//! Generates the list in `docs/users/options.md` that says how each of Slurm's options is supported.
 
 use std::fmt::Write as _;
 

@@ -1,7 +1,7 @@
 //! The table of rights: one row for each call, and one column for each kind of caller.
 //!
 //! gRPC, REST, the dashboard and the depot reach what they serve only by naming a [`Call`], and a call without a row
-//! does not compile. `docs/security.md` prints the table, and a test keeps the two equal.
+//! does not compile. `docs/operators/security.md` prints the table, and a test keeps the two equal.
 //!
 //! The log applies the first column to each [`Act`] when it is replayed. A change of that column in a row that
 //! [`Call::of_act`] returns therefore needs a new entry version.

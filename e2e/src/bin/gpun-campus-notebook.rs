@@ -97,7 +97,7 @@ fn start_provider(programs: &Path) -> Server {
 
 /// Returns the manual's configuration of oauth2-proxy, with this trial's addresses and secrets, and without TLS.
 fn proxy_config() -> String {
-    let mut blocks = include_str!("../../../docs/web.md").split("```\n");
+    let mut blocks = include_str!("../../../docs/operators/web.md").split("```\n");
     let example = blocks.find(|block| block.starts_with("provider = ")).expect("the manual has an example");
     let mut config = format!("http_address = '{PROXY_ADDRESS}'\ncookie_secure = false\nrequest_logging = false\n");
     for line in example.lines().filter(|line| !line.starts_with("tls_") && !line.starts_with("https_")) {

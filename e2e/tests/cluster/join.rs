@@ -333,7 +333,7 @@ fn write_file(folder: &Path, name: &str, text: &str) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Follows the steps of `docs/from-slurm.md`.
+/// Follows the steps of `docs/operators/from-slurm.md`.
 #[test]
 fn a_cluster_is_made_of_slurms_three_files() {
     let network = Network::new();

@@ -60,7 +60,7 @@ pub(super) fn check(
 }
 
 /// Writes the list of the folders that outlive the container, and of the job's output files.
-/// `docs/training-protocol.md` has its format.
+/// `docs/users/training-protocol.md` has its format.
 pub(super) fn write_folder_list(
     sys: &dyn Sys,
     dir: &JobDir,

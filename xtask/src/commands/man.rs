@@ -24,6 +24,6 @@ pub fn run(context: &Context, options: &Options) -> Result<()> {
     }
     let mut command = context.cargo();
     command.args(["run", "--quiet", "--package", "gpun-cli", "--bin", "gpun"]).args(context.locked());
-    command.args(["--", "man", "man", "--options-list", "docs/compatibility.md"]);
+    command.args(["--", "man", "man", "--options-list", "docs/users/options.md"]);
     shell::run(&mut command)
 }

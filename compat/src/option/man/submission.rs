@@ -24,7 +24,7 @@ pub const SUBMISSION: Texts = &[
         the cost of a checkpoint and from how often the machine leaves without notice; `every=auto` asks for this everywhere, and \
         `every=never` nowhere. With `training` the job's PyTorch trainings are saved too, so that they resume on any GPU, also with several GPUs \
         or nodes: the script starts again, and each training loads its state. Hugging Face's Trainer and Lightning need no change, and a plain \
-        loop needs three lines, which docs/training.md of the source shows. `training` is refused with `--no-requeue`. Words can be combined, \
+        loop needs three lines, which docs/users/training.md of the source shows. `training` is refused with `--no-requeue`. Words can be combined, \
         as in `training,every=30m`; `training,signal` saves the training but not the processes. Slurm does not have it: write it as `#GPUN --checkpoint=best`. \
         Default: the partition's setting, which is `best` in a cluster that `gpun up` has configured; else auto."),
     ("clusters", "Any other name is an error, as there is one cluster; `all` means it too. With it the answer names the cluster."),

@@ -12,7 +12,7 @@ use super::answer::{Answers, Difference};
 use super::request::{Item, Place, Request, Role};
 
 const SOURCE: &str = include_str!("deliberate.toml");
-const DOCUMENT: &str = "docs/compatibility.md";
+const DOCUMENT: &str = "docs/users/compatibility.md";
 const HEADING: &str = "## Deliberate differences\n";
 
 pub struct Row {

@@ -70,7 +70,7 @@ pub struct Options {
     /// Shrink at most this many differing requests; the others are reported whole
     #[arg(long, default_value_t = 200)]
     shrinks: usize,
-    /// Only write the table of deliberate differences into docs/compatibility.md
+    /// Only write the table of deliberate differences into docs/users/compatibility.md
     #[arg(long)]
     write_table: bool,
 }
