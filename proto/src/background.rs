@@ -2,6 +2,9 @@
 //!
 //! Nothing here limits a rate, so an idle link is used in full. A network or a kernel that does not know a mark treats
 //! the connection like any other.
+//!
+//! Of Linux's queueing disciplines, `cake` honours the DSCP, and `pfifo_fast`, `prio` and `fq` (from Linux 6.7) the
+//! socket's priority. `fq_codel` gives each connection an equal share.
 
 use std::{
     ffi::OsString,

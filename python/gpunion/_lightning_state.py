@@ -2,6 +2,9 @@
 
 The *shared* state is equal on all ranks. A rank's *own* state has its buffers and metrics, and the *progress*: the
 part that is small enough to be noted at the start of every epoch.
+
+A value that is logged with its own `sync_dist_group` is not kept, nor is what a callback did to a data set in earlier
+epochs. A failed load ends the training only if the weights or the optimiser cannot be set back.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 //! Prefers, for a large job, a node that can save it within its owner's grace. [`gpun_core::grace`] says how that is
 //! known. If no such node is free, the job starts on another.
+//!
+//! A job's size is that of its checkpoint, or the one that its last node has reported. Before that it is the memory
+//! that the job asks for, plus `--vram` for each GPU. This preference outranks a node's weight, but not `--prefer` or
+//! `--prefer-home`.
 
 use gpun_core::{MemoryMib, State, job::Job, need::MemoryNeed, node::Inventory};
 

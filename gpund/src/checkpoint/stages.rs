@@ -1,6 +1,11 @@
 //! Records how long each stage of saving or restoring a job took, and how many bytes it handled.
 //!
 //! The records are lines of JSON in the node's folder, because a job's folder is removed with its attempt.
+//!
+//! `dump` freezes the job and runs CRIU, `store` puts the images and private folders into the vault, and `sync` makes
+//! them durable. On the next node, `fetch` unpacks them, `restore` runs CRIU, and `replicate` completes that node's own
+//! copy while the job runs. `sync` and `restore` count no bytes. Chunks that were stored during the dump, or fetched
+//! ahead, do not count as transferred by `store` or `fetch`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};

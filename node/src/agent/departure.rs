@@ -3,6 +3,9 @@
 //! The parts of a job on several nodes do that together. The node that sends the job away announces it, and the controller puts the
 //! departure into every part's document. Each part counts the time until SIGTERM from the moment at which it reads that. If no
 //! controller answers within [`RELAY_WAIT_MS`], the announcing node continues alone. An announcement cannot be withdrawn.
+//!
+//! If SIGTERM ends the tasks of an `srun` in the script, that `srun` returns only after the script has had SIGTERM too,
+//! and never with 0. So the script's next line runs only if it traps the signal.
 
 use super::{AgentAction, Cause, Held, Instructions, Key, Step, after, kill};
 

@@ -6,6 +6,11 @@
 //!
 //! A dump trusts the list only if the watch answers it, which shows that all earlier events have been read, and if
 //! nobody has noted a *doubt*: a reason why writes may be missing.
+//!
+//! Writes cannot be followed once the job has started a container (a session excepted), or a step with its own image
+//! has mounted a local disk writable. Nor can they beyond `fs.fanotify.max_user_groups` jobs on a machine, or when more
+//! than 16,384 events wait. Writes to existing files go unnoticed if they come from a container that was started before
+//! the OCI runtime reported the job's start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

@@ -3,6 +3,9 @@
 //! The node sets the variables. Conda's packages also bring scripts, which must run inside the container: a generated
 //! task prolog sources them before the script, before each task that has not inherited their effect, and before the SSH
 //! server.
+//!
+//! Only the scripts' changes to variables count, and a value ends at its first line break. They need `/bin/sh` and
+//! `env` in the image. The variables that conda declares override those of `--export`.
 
 use std::io;
 use std::path::Path;

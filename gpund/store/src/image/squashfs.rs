@@ -6,6 +6,8 @@
 //!
 //! Nothing is written outside the layer. An entry is made only in a folder that was made before, and never replaces
 //! another. Devices, sockets and extended attributes are left out.
+//!
+//! A file system is refused if the destination of a symbolic link has more than 255 bytes.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
