@@ -1,8 +1,10 @@
 //! Checks our use of libcuda against NVIDIA's header, and against the answers that the real libraries return on a
 //! machine without a GPU.
 //!
-//! With `GPUN_REAL_DRIVER=ROOT`, the libraries below `ROOT/usr/lib` are called instead of the test doubles. See
-//! `docs/owners/gpus.md`.
+//! With `GPUN_REAL_DRIVER=ROOT`, the libraries below `ROOT/usr/lib` are called instead of the test doubles. Unpack
+//! them from the conda package `cuda-compat-impl` and the Debian package `libnvidia-ml1`, and run
+//! `cargo test -p gpund --test tests cuda::` as an ordinary user. That has passed with libcuda 595.45.04 and NVML
+//! 535.261.03.
 
 use std::ffi::c_int;
 use std::fs;

@@ -1,4 +1,7 @@
 //! Pauses jobs before their writes fail on the node's disk, and tells the controller which jobs only seem to run.
+//!
+//! Sealed jobs and jobs with files in `/tmp` are paused when less than a quarter of the disk's reserve is left. They
+//! run on when half of it is free, or leave after ten minutes. The pause does not count against their time limits.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

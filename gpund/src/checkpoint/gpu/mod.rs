@@ -20,6 +20,10 @@
 //!
 //! A checkpoint needs the same number and model of GPUs, and the same driver. The module `obstacle` lists the jobs that
 //! are not tried at all.
+//!
+//! The test doubles cannot show whether a restored program minds that its socket `@cuda-uvmfd-…` has a new name, or
+//! whether a real driver accepts pairs of UUIDs for only the job's GPUs, or a forked child without its descriptors and
+//! device mappings.
 
 mod memory;
 mod mover;
