@@ -20,6 +20,10 @@
 //! A partition gets at most [`crate::PlanLimits::reservations_max`] searches for jobs that wait for other jobs, and as
 //! many for jobs that wait for closed nodes. A lab's machines get one. Only the first job that waits for other jobs is
 //! searched for beyond [`crate::PlanLimits::window_s`]. A job without a reserved start can be overtaken.
+//!
+//! A promised start can still be delayed by a job that outranks it, returns to its former node or resumes, by a lab's
+//! jobs on its machines, a machine that leaves, a new reservation, a raised time limit, a limit of the account, or a
+//! change of the leader.
 
 use std::{collections::BTreeMap, ops::Range};
 

@@ -2,6 +2,8 @@
 //!
 //! The shares of such a partition's jobs and planned uses name it. So the limit is kept at every time of a plan, and backfill
 //! and preemption need no code of their own for it.
+//!
+//! The limit does not hold back a suspended job that resumes. Whole cores or sockets of unlike sizes may exceed it too.
 
 use gpun_core::{State, TimeMs, partition::Partition};
 

@@ -2,6 +2,8 @@
 //!
 //! The share of each job and of each planned use names its [`Tenant`]. So the rule is kept at every time of a plan, and
 //! backfill and preemption need no code of their own for it.
+//!
+//! A suspended job still counts. `scontrol show node` does not name the user in `Owner`.
 
 use gpun_core::tenant::Tenant;
 

@@ -1,4 +1,7 @@
 //! `sacctmgr delete`, also called `remove`.
+//!
+//! Unlike Slurm, this refuses a condition that it would not apply, such as `user=` in `delete account`. It also refuses
+//! to delete the only account of a user who is an operator, has a default workload key or coordinates another account.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,8 @@
 //! The output of `sshare`: the fair-share tree as a table or as a document.
 //!
 //! The field `Lent` is an addition to Slurm's.
+//!
+//! Unlike in Slurm, a user without an association has a row below `root`, except with `-U`.
 
 use gpun_core::{
     accounting::{Book, Rule, UsageGroup, book::BookView},

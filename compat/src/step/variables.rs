@@ -2,6 +2,10 @@
 //!
 //! The command line overrides the variable of the same option by itself. The rules here are for options that say the
 //! same thing in different ways, such as `--gpus` and a job's `SLURM_GPUS_PER_NODE`.
+//!
+//! Inside a job, `SLURM_MEM_PER_*` counts only if it differs from the job's memory on every node. `SLURM_DEBUG_FLAGS`,
+//! `SLURM_PMI_KVS_NO_DUP_KEYS`, `PMI_FANOUT`, `PMI_FANOUT_OFF_HOST` and `PMI_TIME` tune parts of Slurm that do not
+//! exist here, and are ignored.
 
 use gpun_core::{layout::GPU, spec::JobSpec};
 

@@ -1,6 +1,8 @@
 //! Derives a job's tasks, nodes and GPUs from one another, for `sbatch`, `salloc`, `srun` and the REST interface.
 //!
 //! The rules and the messages are those that Slurm 24.11 shows. `compat/tests/sizes.txt` has its recorded answers.
+//!
+//! If `--gres=gpu:N` and `--gpus-per-node` are both given, `--gres` holds. Unlike in Slurm, only it is listed.
 
 use std::collections::BTreeMap;
 

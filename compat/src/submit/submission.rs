@@ -2,6 +2,9 @@
 //!
 //! The option tables of `sbatch`, `salloc` and `srun` call one setter for each option that they find. Afterwards
 //! `Submission::finish` checks the options against each other, and derives the values that were left out.
+//!
+//! So an invalid `--dependency`, `--constraint`, `--gres`, `--array`, `--licenses` or `--nodelist` is refused even if a
+//! later one overrides it. Slurm ignores it.
 
 use gpun_core::{
     MemoryMib, TimeLimit, TimeMs,

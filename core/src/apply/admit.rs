@@ -2,6 +2,9 @@
 //!
 //! A request is refused if it could never run: because of its partitions, its reservation or its account, or because no
 //! set of nodes could hold it even if all were free. The order of the checks decides which refusal a user sees.
+//!
+//! A job with several partitions and no `--time` takes its limit from the first, shortened to the maximum of the one in
+//! which it starts. With a checkpoint, it waits for a partition that allows the whole limit, if such a one is up.
 
 use std::collections::BTreeSet;
 

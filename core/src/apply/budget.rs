@@ -1,5 +1,7 @@
 //! Charges runs to budgets, stops the jobs whose budget is spent, and resets usage. [`crate::accounting::meter`]
 //! explains the method.
+//!
+//! No job is stopped while no controller runs. An operator's change of a time limit is not checked against budgets.
 
 use super::{Applier, tick::due_ids};
 use crate::{

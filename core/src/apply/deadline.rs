@@ -1,4 +1,7 @@
 //! Ends jobs that miss their `--deadline`.
+//!
+//! A job whose time limit only just fits has five seconds to start. One without a limit gets the time until its
+//! deadline, and one that waits with a checkpoint needs only the rest of its limit.
 
 use super::{Applier, tick::due_ids};
 use crate::{

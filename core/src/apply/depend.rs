@@ -3,6 +3,8 @@
 //! A dependency is reviewed when its job is submitted or changed, and again whenever a job that it names makes
 //! progress. An index leads from each job to those that wait for it, so the queue is never searched. A condition that
 //! is met is removed from the dependency, and one that can never be met is marked as failed.
+//!
+//! An array that waits with `aftercorr` is one record with the reason `Dependency`, where Slurm shows `None`.
 
 use std::collections::BTreeSet;
 

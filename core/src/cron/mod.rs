@@ -3,6 +3,8 @@
 //! An entry of a table is one job with one id. When a run is over, the job returns to the queue with the next time of
 //! its [`Schedule`] as its begin time. So an entry never runs twice at once, and a time that passes during a run is
 //! skipped. The client has parsed the table; its text is kept only to be shown and edited.
+//!
+//! `job_submit.lua` sees an entry only when its table is installed.
 
 mod schedule;
 

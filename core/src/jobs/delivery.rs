@@ -2,6 +2,9 @@
 //!
 //! A node passes nothing on while it saves a job, and the controller may accept more until it learns of the end. The
 //! report of that end therefore says how far the node got, and the next attempt begins with the rest.
+//!
+//! If the job goes back to an earlier checkpoint, only the messages from the time of the drain are repeated among those
+//! that it had received.
 
 use minicbor::{Decode, Encode};
 

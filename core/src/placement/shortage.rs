@@ -3,6 +3,8 @@
 //!
 //! Such a shortage passes, so it counts against neither the job nor the node. The job tries its other nodes at once,
 //! each once in a *round*. It returns to the nodes of the round only after a pause, which doubles with every round.
+//!
+//! A job with `--no-requeue` fails instead if the node is not its first, because its script may have begun.
 
 use minicbor::{Decode, Encode};
 

@@ -1,4 +1,6 @@
 //! Shows requests, jobs, partitions and reservations with the fields and the unset values that a script has in Slurm.
+//!
+//! Unlike in Slurm, `job_rec` lacks `tres_*_str`, and a reservation lacks `assoc_list`.
 
 use gpun_compat::text::{array, constraint, dependency, hostlist, license};
 use gpun_core::{

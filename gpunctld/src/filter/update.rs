@@ -2,6 +2,8 @@
 //!
 //! Slurm describes a change with the same `job_desc` as a submission. So a change is turned into a request that has
 //! only the changed fields, and [`shown`] and [`written`] work on that.
+//!
+//! An update of a whole array is refused if the script changes its tasks in different ways.
 
 use gpun_core::{
     State,

@@ -4,6 +4,9 @@
 //! Each file system gets a bind of its own, so that a job has none that its user cannot reach, and none that hangs.
 //! Permissions are the node's. `/run` is left out, because the sockets of root's daemons and of the user's own session
 //! lead out of the job.
+//!
+//! A job waits in the queue if the server of a `hidden` folder does not answer and the job would have that file system
+//! all the same, as through an automounter.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -11,6 +11,9 @@
 //! Process 1 has no capability to set the kernel's counter, so a hook of the runtime does. A failure of the hook is
 //! ignored, because a job must also run on a kernel without `ns_last_pid`. The hooks run only programs of the machine,
 //! and never by a relative path, because their working folder may be the job's image.
+//!
+//! With the full range, the first attempts of jobs outside arrays differ if their ids are less than 100,000 apart, and
+//! other pairs meet once in 3,500,000. With the narrow range, those figures are 1,000 and 18,000.
 
 use serde_json::{Value, json};
 

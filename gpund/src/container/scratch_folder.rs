@@ -3,6 +3,8 @@
 //! The files lie in a *store* on that disk, which only root can enter. The supervisor binds them into the job's folder,
 //! where a checkpoint finds them beside `/tmp`. A job keeps its path when it moves. On a node without such a disk its
 //! files lie in the job's folder itself.
+//!
+//! The folder is private to the job, so `--container-mounts` does not find it. Every image has it under its own path.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;

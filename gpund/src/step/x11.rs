@@ -6,6 +6,8 @@
 //! X11 programs look for a display in three places, and all users of a node share two of them. The first is an abstract
 //! socket name, which the step's process occupies whenever the tasks can run. The second is the socket in `/tmp`. The
 //! third is a TCP port, which the form of `DISPLAY` rules out.
+//!
+//! Programs use the display's first screen. A node on which the display's number is in use cannot restore the job.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -2,6 +2,10 @@
 //!
 //! `gpun_compat::rest` knows the shapes of requests and answers. The operations are methods of [`Handler`] in the
 //! submodules.
+//!
+//! Unlike `slurmrestd`, this accepts `charset=utf-8`, chunked bodies, lists with commas in a query, and an update of
+//! one task of an array. A submission with an unknown flag creates no job, and `users_association` with an unknown
+//! account answers 500 instead of 304.
 
 mod accounting;
 mod cluster;

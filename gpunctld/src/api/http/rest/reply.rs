@@ -1,5 +1,7 @@
 //! Turns answers into responses: fitted to the version of the interface, compressed on request, and streamed if they
 //! can be long.
+//!
+//! An error in the middle of a streamed list closes the connection.
 
 use std::io::{self, Write};
 
