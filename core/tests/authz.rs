@@ -365,5 +365,8 @@ fn the_manual_prints_the_table_of_rights() {
         table += &format!("| {} | {} |\n", call.description(), cells.join(" | "));
     }
     let manual = include_str!("../../docs/operators/security.md");
-    assert!(manual.contains(&format!("--- |\n{table}\n")), "docs/operators/security.md should have these rows:\n{table}");
+    assert!(
+        manual.contains(&format!("--- |\n{table}\n")),
+        "docs/operators/security.md should have these rows:\n{table}"
+    );
 }

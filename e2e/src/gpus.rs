@@ -40,26 +40,36 @@ pub fn gpu(name: &str, memory_mib: u32, minor: u32, bus: u32) -> String {
     )
 }
 
+/// Builds the doubles for machines as [`World::up`] takes them. Each has its `driver_root` in `machines/NAME` of the result.
+pub fn build_hardware(machines: &[(&str, &str, String)]) -> tempfile::TempDir {
+    // The world cannot be in `/var/tmp`, because each job has a private one.
+    let folder = tempfile::Builder::new().prefix("gpe").tempdir_in("/srv").unwrap();
+    let world = folder.path();
+    let built = Command::new(source("build")).arg(world).output().unwrap();
+    assert!(built.status.success(), "{built:?}");
+    for (name, _, hardware) in machines {
+        let root = world.join("machines").join(name);
+        fs::create_dir_all(root.join("dev")).unwrap();
+        if hardware.contains("/properties") {
+            install_amd(&root, hardware)
+        } else {
+            install_nvidia(world, &root, hardware)
+        }
+    }
+    folder
+}
+
 impl World {
     /// Builds the doubles, and starts a cluster on them.
     ///
     /// Each of `machines` is a name, extra keys for its `[[node]]`, and its hardware. The hardware is either GPU
     /// sections for a `machine.ini`, or an AMD topology.
     pub fn up(machines: &[(&str, &str, String)], cluster_toml: &str, machine_toml: &str) -> Self {
-        // The world cannot be in `/var/tmp`, because each job has a private one.
-        let folder = tempfile::Builder::new().prefix("gpe").tempdir_in("/srv").unwrap();
+        let folder = build_hardware(machines);
         let world = folder.path();
-        let built = Command::new(source("build")).arg(world).output().unwrap();
-        assert!(built.status.success(), "{built:?}");
         let mut toml = format!("[cluster]\nname = \"gpus\"\nkill_wait_s = 1\ndef_mem_per_cpu = 200\n{cluster_toml}\n");
-        for (name, keys, hardware) in machines {
+        for (name, keys, _) in machines {
             let root = world.join("machines").join(name);
-            fs::create_dir_all(root.join("dev")).unwrap();
-            if hardware.contains("/properties") {
-                install_amd(&root, hardware)
-            } else {
-                install_nvidia(world, &root, hardware)
-            }
             toml += &format!("[[node]]\nname = \"{name}\"\ncpus = 8\nmem = 4000\ndriver_root = {root:?}\n{keys}\n");
         }
         // The doubles in a job keep its GPU memory as files in the world, so jobs must be able to write there.

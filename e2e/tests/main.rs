@@ -5,6 +5,7 @@
 mod cluster;
 mod containers;
 mod depot;
+mod guides;
 mod interactive;
 mod moves;
 mod rights;

@@ -1,5 +1,6 @@
 //! The commands of `cargo xtask`. A module's `Options` is its command line, and its `run` is the entry point.
 
+pub mod book;
 pub mod build;
 pub mod check;
 pub mod ci;

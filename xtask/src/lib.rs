@@ -16,4 +16,5 @@ pub mod parts;
 pub mod rocksdb;
 mod runner;
 mod tidy;
+mod tool;
 mod vm;

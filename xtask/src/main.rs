@@ -33,6 +33,8 @@ enum Task {
     Fuzz(commands::fuzz::Options),
     /// Write the manual pages and the list of options from the tables
     Man(commands::man::Options),
+    /// Make a book with search of the manual, and print the path of its first page
+    Book,
     /// Make a Debian package and a tarball for the machines of a cluster
     Package(commands::package::Options),
     /// Install the package on emulated Debian machines, follow the manual there, and move jobs between them
@@ -79,6 +81,7 @@ fn run(task: Task) -> Result<()> {
         Task::Soak(options) => commands::soak::run(&mut context, &options),
         Task::Fuzz(options) => commands::fuzz::run(&context, &options),
         Task::Man(options) => commands::man::run(&context, &options),
+        Task::Book => commands::book::run(&context),
         Task::Package(options) => commands::package::run(&mut context, &options),
         Task::Vm(options) => commands::vm::run(&mut context, &options),
         Task::Survive(options) => commands::suite::run(&context, "survive", &options),

@@ -1,5 +1,6 @@
 //! Checks every text file in the repository for forbidden code and text, and says what to use instead.
 
+mod links;
 mod manifests;
 mod promises;
 mod rings;
@@ -35,7 +36,8 @@ pub type Files = BTreeMap<String, String>;
 /// Reads every file that git knows or would add, and checks all of them.
 pub fn check(context: &Context) -> Result<()> {
     let files = read(context)?;
-    let findings = run_checks(&files);
+    let mut findings = run_checks(&files);
+    findings.extend(links::check(&files, &|path| context.root.join(path).exists()));
     for finding in &findings {
         println!("tidy: {finding}");
     }

@@ -394,7 +394,7 @@ const DEPOT: &[Key] = &[
         "user_gib",
         "GiB",
         "a quarter of the depot's disk, at most 100",
-        "How much one user may store there: workspaces, results and uploaded images.",
+        "How much one user may store there: workspaces, data, checkpoints, results and uploaded images.",
     ),
     (
         "images_gib",
@@ -439,7 +439,12 @@ const PARTITION: &[Key] = &[
     ("max_cpus_per_node", "number", "no limit", "The most CPUs of one node that its jobs may hold together."),
     ("root_only", "true or false", "false", "Only the superuser's jobs."),
     ("allow_accounts", "list of accounts", "all", "Only jobs of these accounts."),
-    ("deny_accounts", "list of accounts", "none", "No jobs of these accounts. Ignored if allow_accounts is given."),
+    (
+        "deny_accounts",
+        "list of accounts",
+        "none",
+        "No jobs of these accounts, not counting those below them. Ignored if allow_accounts is given.",
+    ),
     (
         "priority_job_factor",
         "number",

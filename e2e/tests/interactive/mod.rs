@@ -6,6 +6,7 @@ mod dashboard_form;
 pub mod dashboard_lists;
 mod dashboard_pages;
 mod dashboard_usage;
+mod help;
 mod notebooks;
 mod rest;
 mod sessions;

@@ -11,7 +11,7 @@ use gpun_testkit::Cluster;
 use gpun_testkit::shell::{self, is_root};
 use gpun_testkit::wait::wait_until;
 
-use super::{build, setup};
+use super::{book, build, setup};
 use crate::context::Context;
 use crate::rocksdb::Archive;
 
@@ -58,6 +58,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         cluster.down()?;
         return result;
     }
+    let result = result.and_then(|()| book::build_beside(context, &context.binaries(PROFILE)));
     let result = result.and_then(|()| serve_dashboard(&cluster));
     print_usage(&cluster);
     result?;

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use gpun_testkit::shell;
 
-use super::{build, setup};
+use super::{book, build, setup};
 use crate::conda;
 use crate::context::Context;
 use crate::metadata::{Dependency, Metadata};
@@ -84,6 +84,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     };
     let completion = shell::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
     install_other_files(&context.root, &root, &completion)?;
+    install_manual(context, &root)?;
     let mut dependencies = Metadata::load(context)?.dependencies();
     let folder_of_uplot = context.root.join("gpunctld/web/uplot");
     dependencies.push(Dependency { name: "uPlot".to_owned(), license: "MIT".to_owned(), folder: folder_of_uplot });
@@ -153,6 +154,19 @@ fn install_other_files(clone: &Path, root: &Path, completion: &str) -> Result<()
     let slurm_names = install_manual_pages(clone, root)?;
     link_commands(root, &slurm_names)?;
     install_completions(root, &slurm_names, completion)
+}
+
+/// Puts the book into the package, and beside the README the pages and examples that it links to.
+fn install_manual(context: &Context, root: &Path) -> Result<()> {
+    book::build_beside(context, &root.join(PROGRAM_DIR))?;
+    let documents = root.join("usr/share/doc/gpunion");
+    symlink("../../../lib/gpunion/book", documents.join("html"))?;
+    for path in
+        shell::read(Command::new("git").current_dir(&context.root).args(["ls-files", "docs", "examples"]))?.lines()
+    {
+        install_file(&context.root.join(path), &documents.join(path), 0o644)?;
+    }
+    Ok(())
 }
 
 fn link_commands(root: &Path, slurm_names: &[String]) -> Result<()> {

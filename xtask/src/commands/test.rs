@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 
 use super::build::EVERYTHING;
-use super::{build, check, ci, demo, setup};
+use super::{book, build, check, ci, demo, setup};
 use crate::context::Context;
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
@@ -30,6 +30,7 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     check::lint_sources(context, &mut parts);
     parts.run("Python tests", || lint::test_python_package(context));
     ci::run_static_checks(context, &mut parts);
+    parts.run("book", || book::run(context));
     let mut tally = Tally::default();
     if parts.run("build", || build::everything(context, "dev")) {
         parts.run("demo", || demo::test(context));

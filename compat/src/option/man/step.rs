@@ -19,7 +19,8 @@ pub const STEP: Texts = &[
     ("container-remap-root", "As for installing packages. To everybody else the tasks are still the user's, and they gain no right outside. Files of other users than \
         root stay theirs. Not for a container that was made without it."),
     ("cpu-bind", "Default: each task has CPUs of its own where the step has as many as all of them ask for. `none`: any CPU of the step. `map_cpu:0,2`: one CPU for \
-        each task, in turn; `mask_cpu:0x3,0xc`: several. `verbose,` before it: each task says what it is bound to. Nodes of stated sizes do not bind."),
+        each task, in turn; `mask_cpu:0x3,0xc`: several. `verbose,` before it: each task says what it is bound to. \
+        `cores`, `ldoms` and `sockets`: whole cores, NUMA nodes or sockets."),
     ("cpus-per-task", "The step gets no more CPUs than its tasks need, as with `--exact`; the tasks see the number as `SLURM_CPUS_PER_TASK`. The job's own \
         number counts here too. Default: the job's, else 1."),
     ("disable-status", "Without it a first Ctrl-C shows which tasks run, a second within a second is handed on, and a third kills the step."),
@@ -63,7 +64,7 @@ pub const STEP: Texts = &[
     ("overcommit", "Without it a step with more tasks than CPUs is refused."),
     ("overlap", "Neither waits for other steps nor lets them wait."),
     ("preserve-env", "So do `SLURM_NPROCS` and `SLURM_TASKS_PER_NODE`. Default: they describe the step."),
-    ("prolog", "A line for the shell. It runs before anything is asked of the controller. `none`: nothing."),
+    ("prolog", "A line for the shell. It runs beside srun once the job has nodes. `none`: nothing."),
     ("propagate", "The soft limits of this process that are named hold for the tasks, as far as the node's hard limits allow. The others are the \
         node's. The names are `AS`, `CORE`, `CPU`, `DATA`, `FSIZE`, `MEMLOCK`, `NOFILE`, `NPROC`, `RSS` and `STACK`; without any, all are meant. \
         Default: `propagate_limits` of the node's gpund.toml, else all."),
@@ -79,7 +80,7 @@ pub const STEP: Texts = &[
     ("test-only", "The options are checked, no step is asked for."),
     ("tres-bind", "`gres/gpu:` and what `--gpu-bind` takes. Default: as the job says."),
     ("unbuffered", "Output without labels always is; with `--label` lines stay whole."),
-    ("wait", "They get SIGTERM, and SIGKILL 30 seconds later. Default: each task ends by itself."),
+    ("wait", "They get SIGKILL. Default: each task ends by itself."),
     ("x11", "On `all` nodes of the step, the `first` (also `batch`) or the `last`. It needs `DISPLAY` and its cookie, as after `ssh -X`. The tasks can \
         see and control all your windows. When the job moves, its open windows are closed. Default: `all`."),
 ];

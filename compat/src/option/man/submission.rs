@@ -54,7 +54,8 @@ pub const SUBMISSION: Texts = &[
         With `:scratch` the job may write there, and what it writes is dropped at its end. That is the default for folders in `~/.cache`, \
         `XDG_CACHE_HOME`, `HF_HOME`, `HF_HUB_CACHE`, `HF_DATASETS_CACHE` and `TORCH_HOME`, where libraries take locks; `:ro` overrides it. \
         The job gets those of these variables that lead into a data folder."),
-    ("deadline", "Written as for `--begin`. A job whose limit would go past it is not started any more and ends in state DEADLINE, and so does one that still runs then. Default: none."),
+    ("deadline", "Written as for `--begin`. A job whose limit would go past it is refused. One that waits for too long, or still runs then, \
+        ends in state DEADLINE. Default: none."),
     ("dependency", "`after`: the other has started or was cancelled; `+MINUTES` behind the number adds to it. `afterany`: it has ended. `afterok`: \
         it has ended with 0. `afternotok`: it has failed. `aftercorr`: the task of the same number of another array has ended with 0. \
         `singleton`: no other job of the user's with this name has to run first. Several kinds stand with `,` between (all have to hold) or with `?` \
@@ -69,7 +70,7 @@ pub const SUBMISSION: Texts = &[
         or `--container-image`. `conda activate` and `module load` do not work in the job. To set variables, use `--export`."),
     ("error", "A pattern as for `--output`; `none` is /dev/null."),
     ("exclude", "A host list such as `n[1-4],gpu2`, or a file of names if the value has a `/`. Default: none."),
-    ("exclusive", "The job gets all CPUs of its nodes, and GPUs and memory as it asked for them. With `user` it gets only what it \
+    ("exclusive", "The job gets all CPUs of its nodes, all their GPUs if it asks for any, and the memory that it asks for. With `user` it gets only what it \
         asked for, on nodes that it shares only with jobs of the same user. `mcs` and `topo` are refused. Default: \
         nodes are shared."),
     ("export", "`ALL`: every variable of the caller. `NONE`: only `SLURM_*`, the rest from a login shell of the user, as with `--get-user-env`. Names: these and \
@@ -118,7 +119,8 @@ pub const SUBMISSION: Texts = &[
     ("ntasks-per-gpu", "With `--gpus` or `--gres` the number of tasks follows from it; with `--ntasks` or `--nodes` alone, that of GPUs."),
     ("ntasks-per-node", "With `--ntasks` the most on a node, otherwise the number of tasks follows from it. Default: as they fit."),
     ("ntasks-per-socket", "Default: as they fit."),
-    ("open-mode", "Default: truncate. A job that was put back into the queue and starts again follows the same rule."),
+    ("open-mode", "Default: truncate. A job that was put back into the queue and starts again follows the same rule, unless it continues \
+        from a checkpoint or a saved training."),
     ("output", "A pattern: `%j` is the job's number, `%A` and `%a` an array's and the task's, `%x` the name, `%u` the user, `%N` the host, `%%` a \
         percent sign. Folders have to be there. `none` is /dev/null. Arrays write slurm-%A_%a.out if not given."),
     ("overcommit", "Each node needs room for the CPUs of one task only. Default: each task has its CPUs."),
@@ -137,10 +139,10 @@ pub const SUBMISSION: Texts = &[
     ("requeue", "It starts again from its script's begin, with `SLURM_RESTART_COUNT` one higher. This is the default."),
     ("reservation", "The user or the account has to be let into it. Default: none; nodes that are reserved for others are not used."),
     ("resume", "The new job takes over the saves of that job of yours, and continues its training with other options, such as a longer time limit \
-        or other GPUs. Submit it from the same folder, with the same command in the script. It gets the variables that the earlier job was submitted \
+        or other GPUs. Submit it from the same folder, with the same command in the script. For 14 days, it gets the variables that the earlier job was submitted \
         with. Slurm does not have it."),
-    ("signal", "A name, with or without SIG, or a number, and how many seconds before the limit. With `B:` the script alone gets it, otherwise all \
-        of the job's processes but the script. `R:` is accepted without effect. Default: no signal."),
+    ("signal", "A name, with or without SIG, or a number, and how many seconds before the limit. With `B:` the script alone gets it, otherwise the \
+        tasks of the job's steps. `R:` is accepted without effect. Default: no signal."),
     ("sockets-per-node", "Nodes with fewer are not used. Default: any."),
     ("spread-job", "Up to the most that `--nodes` allows. Default: as few as hold the job."),
     ("tasks-per-node", "Kept for scripts that use the old name."),
@@ -166,7 +168,7 @@ pub const SUBMISSION: Texts = &[
         language and what `--export` names. It has one node. With `shared` it has your home, whatever its partition's default is. \
         Write `#GPUN --workspace=sync` in a script that Slurm runs too."),
     ("workspace-every", "Seconds, or a number with `s`, `m`, `h` or `d`. A program that saves its own state then loses at most this much when its \
-        machine is lost. Default: the partition's. Without that, a job on a lent machine that gets no periodic checkpoints sends its files to the \
+        machine is lost. Default: the partition's, or five minutes with `--checkpoint=best`. Otherwise, a job on a lent machine that gets no periodic checkpoints sends its files to the \
         depot regularly, and they come home at its end. `never` turns both off."),
     ("wrap", "It is run by /bin/sh. Not together with a script."),
 ];

@@ -2,7 +2,7 @@
 //!
 //! | key | contents | it changes |
 //! | --- | --- | --- |
-//! | `users/token` | see [`super::token`] | with each write |
+//! | `users/mark` | see [`super::fencing_token`] | with each write |
 //! | `users/UID/files/NAME` | what a user has sent | never |
 //! | `users/UID/returned/NAME` | see [`crate::returned`] | only by growing |
 //! | `users/UID/jobs/JOB/note` | a job's record | after all that it names is there |

@@ -7,6 +7,7 @@ mod cache;
 mod campus;
 mod changes;
 mod files;
+mod help;
 mod job;
 mod jobs;
 mod last_day;
@@ -82,7 +83,7 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/machines/{name}/take-back", post(machine::take_back))
         .route("/machines/{name}/lend", post(machine::lend))
         .route("/machines/{name}/hours", post(machine::set_hours));
-    assets::routes().nest("/gpunion/v1", api)
+    assets::routes().route("/help/{*file}", get(help::serve)).nest("/gpunion/v1", api)
 }
 
 /// A response with a JSON body.
