@@ -1,6 +1,8 @@
 //! Shows requests, jobs, partitions and reservations with the fields and the unset values that a script has in Slurm.
 //!
 //! Unlike in Slurm, `job_rec` lacks `tres_*_str`, and a reservation lacks `assoc_list`.
+//!
+//! `bitflags` has only the bits of `--kill-on-invalid-dep`, `--gres-flags` and `--spread-job`.
 
 use gpun_compat::text::{array, constraint, dependency, hostlist, license};
 use gpun_core::{

@@ -1,4 +1,6 @@
 //! Finds the user's display and its cookie, from `DISPLAY` and the Xauthority file.
+//!
+//! Programs in the job use the display's first screen, whichever one `DISPLAY` names.
 
 use std::{
     fs, io,

@@ -2,6 +2,8 @@
 //! version of cgroups.
 //!
 //! CRIU needs a source for every mount in a checkpoint, so the mounts that this node cannot supply are removed from it.
+//!
+//! After a move between cgroup v1 and v2, the job no longer sees `/sys/fs/cgroup`.
 
 use std::ffi::OsStr;
 use std::io;

@@ -2,6 +2,8 @@
 //!
 //! Programs such as Ray remember their node's address, and later listen on it and connect to it. eBPF programs on the
 //! job's control group replace that address in `bind` and `connect`. A sealed job has the same address everywhere.
+//!
+//! The addresses of later nodes are not kept, and UDP still reaches the first machine.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -5,6 +5,8 @@
 //!
 //! A checkpoint treats these binds like the image: it has none of their files, because the next node mounts the same
 //! trees. Only the changes to a scratch folder move with the job, since it may have them open.
+//!
+//! A scratch folder that links put under several paths has separate changes under each.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,6 @@
 //! `scontrol setdebug` and `scontrol update SlurmctldDebug=`, which change what the leading controller logs.
+//!
+//! Other controllers and the nodes keep their levels. `scontrol show config` does not show the level.
 
 use gpun_compat::scontrol::options::message;
 use gpun_proto::{
