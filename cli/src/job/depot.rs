@@ -1,7 +1,9 @@
 //! The work with the depot that precedes a submission: pins the job's image, and uploads folders.
 
 use std::{
+    fs,
     io::{self, IsTerminal},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -164,10 +166,30 @@ fn pin_registry_image(program: &str, name: &Name) -> io::Result<PinnedImage> {
 
 /// Uploads `files`, whose paths are relative to `root`, and returns the digest of their list.
 pub(super) fn upload(root: &Path, files: &FileList, line: &mut SendingLine) -> io::Result<Digest> {
-    with_depot(|depot| {
+    let mut has_read = false;
+    let name = with_depot(|depot| {
         send::for_user(depot, root, files.clone(), &mut |done_bytes, total_bytes| {
+            has_read = true;
             line.update("sending", root, Amount { done_bytes, total_bytes, files: None });
         })
+    })?;
+    if has_read && let Some(path) = first_rewritten(root, files) {
+        complain(&format!(
+            "gpun: warning: {path:?} was rewritten while it was being sent, so the job may get a mixture of its \
+             versions; if the job needs it, submit again when nothing writes to it"
+        ));
+    }
+    Ok(name)
+}
+
+/// Returns a file that has changed since it was listed. One that has grown is taken for a log, whose beginning is sound.
+fn first_rewritten(root: &Path, files: &FileList) -> Option<PathBuf> {
+    let is_one_file = root.is_file();
+    list::files(files).find_map(|listed| {
+        let path = if is_one_file { root.to_owned() } else { root.join(list::path(listed)) };
+        let now = fs::metadata(&path).ok()?;
+        let modified_ns = now.mtime().saturating_mul(1_000_000_000).saturating_add(now.mtime_nsec());
+        (modified_ns != listed.modified_ns && now.len() <= listed.size).then_some(path)
     })
 }
 
@@ -234,6 +256,20 @@ fn canonical_or_unchanged(path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rewritten_file_is_noticed_and_a_growing_one_is_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("file");
+        fs::write(&path, "old").unwrap();
+        fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        let files = walk::walk(folder.path(), ListingPurpose::Whole).unwrap();
+        assert_eq!(first_rewritten(folder.path(), &files), None);
+        for (text, is_noticed) in [("new", true), ("", true), ("old and more", false)] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(first_rewritten(folder.path(), &files).is_some(), is_noticed, "{text}");
+        }
+    }
 
     #[test]
     fn an_error_names_the_image_once() {

@@ -49,7 +49,7 @@ pub(crate) fn disk_line(disk: DepotDisk) -> String {
         return line;
     }
     format!(
-        "{line}; FULL, so files are refused: `gpun workspace usage --all` shows operators who holds the room. The rest \
+        "{line}; FULL for some files, which were refused: `gpun workspace usage --all` shows operators who holds the room. The rest \
          is other programs' files, and a reserve of twice `min_free_disk_mib`"
     )
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use gpun_host::folders::CREDENTIAL_FILE;
+use gpun_host::folders::{self, CREDENTIAL_FILE};
 use gpun_proto::{
     core::{
         TimeMs,
@@ -103,7 +103,9 @@ pub(crate) fn start_locked(
         }
     };
     wait_for_nodes(&mut client, dir, &nodes, started_nodes, started_at, &progress)?;
-    resume_drained_nodes(&mut client, &nodes)?;
+    if had_own_controller {
+        resume_drained_nodes(&mut client, dir, &nodes)?;
+    }
     let virtual_nodes: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).filter(|name| *name != host).collect();
     if let Err(error) = hostnames::set(dir, &virtual_nodes) {
         complain(&format!("gpun up: cannot update /etc/hosts, so programs cannot resolve the nodes' names: {error}"));
@@ -282,12 +284,17 @@ fn was_started(started: &[StartedNode], dir: &Path, name: &str) -> bool {
     started.iter().any(|node| node.daemon == daemon)
 }
 
-/// Resumes the nodes that `gpun down` has drained to keep jobs from starting while it stopped the cluster.
-fn resume_drained_nodes(client: &mut BlockingClient, nodes: &[Node]) -> anyhow::Result<()> {
-    let (views, _) = controller::list_nodes(client, names_of(nodes))?;
+/// Resumes the nodes that `gpun down` has drained to keep jobs from starting while it stopped the cluster. If all
+/// controllers are on this machine, those include the other machines' nodes.
+fn resume_drained_nodes(client: &mut BlockingClient, dir: &Path, nodes: &[Node]) -> anyhow::Result<()> {
+    let own = names_of(nodes);
+    let (views, _) =
+        controller::list_nodes(client, if folders::peers(dir).is_empty() { Vec::new() } else { own.clone() })?;
     for view in views {
         if view.node.drain.as_ref().is_some_and(|drain| drain.reason == stop::REASON) {
-            controller::act(client, &Act::UpdateNode { name: view.node.name, change: NodeChange::Resume })?;
+            // Another machine may be switched off.
+            let change = if own.contains(&view.node.name) { NodeChange::Resume } else { NodeChange::Undrain };
+            controller::act(client, &Act::UpdateNode { name: view.node.name, change })?;
         }
     }
     Ok(())

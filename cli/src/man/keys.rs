@@ -696,7 +696,7 @@ const MACHINE: &[Key] = &[
         "epilog_timeout_s",
         "seconds",
         "300",
-        "How long each program of `epilog` may run before it fails. 0 means without a limit.",
+        "How long each program of `epilog` may run before it fails. 0 means without a limit, or 300 for a job that has to leave.",
     ),
     (
         "task_prolog",

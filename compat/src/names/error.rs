@@ -124,7 +124,7 @@ pub fn of(refusal: &Refusal, doing: Operation) -> String {
         Refusal::TimeLimit => 2051,
         Refusal::Array => 2081,
         Refusal::QueueFull | Refusal::NoJobIds => {
-            return "Slurm temporarily unable to accept job, sleeping and retrying".to_owned();
+            return format!("Slurm temporarily unable to accept job: {refusal}; try again when jobs have ended");
         }
         Refusal::Gres => 2072,
         Refusal::Grow => 2036,

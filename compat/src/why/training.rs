@@ -77,7 +77,9 @@ pub fn how_to_continue(job: &Job) -> String {
 
 /// Returns the line that tells the user of a job with `--checkpoint=best` how it is protected on `node`.
 pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
-    let obstacle = match state.why_unsavable(job, &node.inventory) {
+    let unsavable = state.why_unsavable(job, &node.inventory);
+    let when = if matches!(unsavable, Some(Unsavable::Gpu)) { " while it uses a GPU" } else { "" };
+    let obstacle = match unsavable {
         Some(Unsavable::TurnedOff) => Some(job.spec.why_never_saved().unwrap_or("--checkpoint turns that off")),
         Some(Unsavable::SeveralNodes) => Some("it has several nodes"),
         Some(Unsavable::Gpu) => Some("this node cannot save programs on its GPU"),
@@ -85,8 +87,8 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
     };
     let mut line = match obstacle {
         None => "if it has to move, its memory is saved".to_owned(),
-        Some(why) if job.may_requeue() => format!("if it has to move, it starts again, because {why}"),
-        Some(why) => format!("if it has to move, it ends, because {why}"),
+        Some(why) if job.may_requeue() => format!("if it has to move{when}, it starts again, because {why}"),
+        Some(why) => format!("if it has to move{when}, it ends, because {why}"),
     };
     if job.spec.saves_training() {
         line.push_str("; a training with Trainer, Lightning or gpunion.resume is saved, and resumes on any GPU");

@@ -179,7 +179,8 @@ fn admit_sealed_job(state: &State, spec: &JobSpec, partition: &Partition, submit
         state.nodes_of(partition).filter(|node| spec.node_list.is_empty() || spec.node_list.contains(&node.name));
     if !spec.hold && !candidates.any(|node| node.inventory.seals) {
         return refuse(
-            "none of its nodes can run a job with --workspace=sync: `gpun doctor` on a node says what is missing",
+            "none of its nodes can run a job with --workspace=sync: they must be in its partition, and `gpun doctor` \
+             on a node says what is missing",
         );
     }
     Ok(())

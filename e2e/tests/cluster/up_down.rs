@@ -1,6 +1,6 @@
 //! Tests that `gpun down` loses no jobs, and that `gpun up` leaves running daemons and jobs alone.
 
-use gpun_e2e::{Cluster, Leftovers, User};
+use gpun_e2e::{Campus, Cluster, Leftovers, User};
 
 const TOML: &str = "[cluster]\nname = \"updown\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -62,4 +62,17 @@ fn kept_jobs_run_on_and_a_second_up_changes_nothing() {
     assert_eq!(cluster.shown(job, "ExitCode"), "3:0");
     assert_eq!(cluster.shown(job, "Restarts"), "0");
     cluster.wait_clean();
+}
+
+#[test]
+fn a_lent_machine_takes_jobs_again_after_the_whole_cluster_was_down() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0[..] else { panic!("a campus has four machines") };
+    home.begin(TOML);
+    lab.join(home, "--apart");
+    for verb in ["down", "up"] {
+        home.gpun(verb);
+        lab.gpun(verb);
+    }
+    home.wait("both nodes are idle", || (home.gpun("sinfo -h -N -o %T") == "idle\nidle\n").then_some(()));
 }

@@ -302,6 +302,13 @@ mod tests {
     }
 
     #[test]
+    fn a_partition_that_is_given_twice_stays_the_default() {
+        let text = "partition = [{name='a'}, {name='b', default=true}, {name='b', nodes='n1'}]";
+        let partitions = Config::parse(text).unwrap().partitions;
+        assert!(matches!(&partitions[..], [_, b] if b.is_default && b.nodes == ["n1"]), "{partitions:?}");
+    }
+
+    #[test]
     fn the_first_partition_is_the_default_where_none_says_so() {
         let config = Config::parse(
             "[[partition]]\nname=\"a\"\nnodes=\"n[1-3]\"\nmax_time=\"1:00:00\"\n[[partition]]\nname=\"b\"\n",

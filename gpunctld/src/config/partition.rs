@@ -181,9 +181,16 @@ pub(super) fn partitions(tables: &[PartitionTable], source: SourceText<'_>) -> a
     if tables.is_empty() {
         return Ok(vec![Partition::all_nodes("main")]);
     }
-    let mut partitions = Vec::new();
+    let mut partitions: Vec<Partition> = Vec::new();
     for (table, rank) in tables.iter().zip(0..) {
-        partitions.push(Partition { rank, ..table.to_partition(source)? });
+        let partition = Partition { rank, ..table.to_partition(source)? };
+        // Releases have accepted such a file, so it is not refused.
+        if let Some(earlier) = partitions.iter_mut().find(|earlier| earlier.name == partition.name) {
+            tracing::warn!(name = partition.name, "two [[partition]] tables have this name; using only the later one");
+            *earlier = Partition { is_default: earlier.is_default || partition.is_default, ..partition };
+        } else {
+            partitions.push(partition);
+        }
     }
     match partitions.iter().filter(|partition| partition.is_default).count() {
         0 => partitions[0].is_default = true,

@@ -72,7 +72,7 @@ fn log_report(state: &State, node: &str, JobReport { job, attempt, event }: &Job
 fn log_depot_event(event: &DepotEvent) {
     match event {
         DepotEvent::Delivered(job) => tracing::info!(%job, "its files have been delivered"),
-        DepotEvent::Kept(job, why) => tracing::info!(%job, why, "its files wait in the depot"),
+        DepotEvent::Kept(job, why) => tracing::info!(%job, why, "its files cannot come home yet"),
         DepotEvent::Failed(job, why) => tracing::warn!(%job, why, "the depot has failed the job"),
         DepotEvent::Held(job, why) | DepotEvent::FolderLost(job, _, why) => {
             tracing::warn!(%job, why, "the depot cannot supply the job")

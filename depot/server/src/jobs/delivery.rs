@@ -432,7 +432,7 @@ impl JobFiles {
         let why = if self.is_disk_short(smallest) {
             "its disk is full".to_owned()
         } else {
-            format!("your quota, `user_gib`, is {}", size(self.store.quota.limit))
+            format!("your quota, `user_gib`, was {} at the last try", size(self.store.quota.limit))
         };
         format!("the depot has no room for {what} on {node}; {why}")
     }
