@@ -140,7 +140,7 @@ fn build_once(context: &Context, key: &CacheKey, source: &Path, folder: &Path) -
 
 /// Builds the archive in the scratch folder `work` from the crate in `source`, and returns the archive's path.
 fn compile(context: &Context, key: &CacheKey, source: &Path, work: &Path) -> Result<PathBuf> {
-    let estimate = if key.archive == Archive::Quick { "about 2 minutes" } else { "about 6 minutes" };
+    let estimate = if key.archive == Archive::Quick { "about 2 minutes" } else { "about 4 minutes" };
     eprintln!("rocksdb: building {} once into {}, {} on 2 cores", key.version, context.cache.display(), estimate);
     fs::create_dir_all(work.join("src")).with_context(|| format!("cannot make {}", work.display()))?;
     fs::write(work.join("Cargo.toml"), key.manifest())?;

@@ -13,6 +13,10 @@ use crate::tool;
 
 const MDBOOK_VERSION: &str = "0.5.4";
 
+/// The book's entry in the package's licence notices.
+pub const NOTICE: &str = "\n==========\nmdBook: the manual's scripts and styles\n\nThey are under the Mozilla Public License 2.0 \
+                          (https://mozilla.org/MPL/2.0/), unless a file or the folder of fonts names another licence.\n";
+
 /// The book's folder beside the programs.
 const FOLDER: &str = "book";
 

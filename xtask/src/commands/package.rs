@@ -89,7 +89,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     let folder_of_uplot = context.root.join("gpunctld/web/uplot");
     dependencies.push(Dependency { name: "uPlot".to_owned(), license: "MIT".to_owned(), folder: folder_of_uplot });
     let notices = notices::collect(&dependencies)?;
-    fs::write(root.join("usr/share/doc/gpunion/NOTICES"), notices)?;
+    fs::write(root.join("usr/share/doc/gpunion/NOTICES"), notices + book::NOTICE)?;
 
     // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.
     let (compression, extension) = if profile == "release" { ("-Zxz", "tar.xz") } else { ("-Znone", "tar") };
