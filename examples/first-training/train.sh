@@ -2,4 +2,4 @@
 #SBATCH --job-name=first --output=train.out --gres=gpu:1 --mem=500M --time=1
 #GPUN --workspace=sync --env=.venv --data=~/datasets/celsius
 #GPUN --checkpoint=best,total=1h
-python train.py
+python convert.py
