@@ -24,8 +24,8 @@ use minicbor::{Decode, Encode};
 pub use self::{
     moved::MovedTraining,
     report::{
-        DesiredTraining, FitId, LeaveAnswer, PartTraining, ProblemKind, REASON_MAX, TrainingDeparture, TrainingProblem,
-        TrainingSave,
+        DesiredTraining, FitId, FitNeeds, LeaveAnswer, PartTraining, ProblemKind, RANK_COUNTS_MAX, REASON_MAX,
+        TrainingDeparture, TrainingProblem, TrainingSave,
     },
     resume::{RESUMABLE_DAYS, Resumption},
     status::{SaveAnswer, TrainingStatus},

@@ -11,6 +11,9 @@ use crate::MemoryMib;
 /// The most characters that are kept of [`TrainingProblem::reason`].
 pub const REASON_MAX: usize = 256;
 
+/// The most entries that are kept of [`FitNeeds::rank_counts`].
+pub const RANK_COUNTS_MAX: usize = 64;
+
 /// A digest of a fit's name, which is the same on all nodes and in all attempts. The steps of different fits cannot be
 /// compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -101,6 +104,26 @@ pub enum LeaveAnswer {
     Unsaved,
 }
 
+/// The conditions under which the fits that have saved on one node can resume, in their own words.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct FitNeeds {
+    /// The ranks of each fit on all nodes together. 0 means that it is not known.
+    #[n(0)]
+    pub ranks: u32,
+    #[n(1)]
+    pub ranks_on_node: u32,
+    /// The numbers of ranks with which all fits can resume. They always can with `ranks`.
+    #[n(2)]
+    pub rank_counts: Vec<u32>,
+    /// The major version of CUDA for which the program was built.
+    #[n(3)]
+    pub cuda_major: Option<u32>,
+    /// The lowest and the highest compute capability on which the program runs, with 86 for 8.6.
+    #[n(4)]
+    pub capabilities: Option<(u32, u32)>,
+}
+
 /// The state of the trainings on one node in one attempt. Each report replaces the one before it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
@@ -136,6 +159,9 @@ pub struct PartTraining {
     /// The fit whose step `resumed_step` is, if that is known.
     #[n(9)]
     pub resumed_fit: Option<FitId>,
+    /// `None` before the first save, and from nodes of an earlier version.
+    #[n(10)]
+    pub needs: Option<Box<FitNeeds>>,
 }
 
 impl PartTraining {
@@ -144,8 +170,11 @@ impl PartTraining {
         self.problem.as_ref().is_some_and(|problem| problem.kind == ProblemKind::NotLoaded)
     }
 
-    /// Shortens the reason of a problem and removes its control characters. The job may have written it.
+    /// Bounds what the job may have written, and removes the control characters from the reason of a problem.
     pub(crate) fn sanitize(&mut self) {
+        if let Some(needs) = &mut self.needs {
+            needs.rank_counts.truncate(RANK_COUNTS_MAX);
+        }
         if let Some(problem) = &mut self.problem {
             problem.reason = problem.reason.chars().filter(|letter| !letter.is_control()).take(REASON_MAX).collect();
         }

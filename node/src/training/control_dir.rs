@@ -6,7 +6,7 @@ use gpun_core::training::FitId;
 use serde::{Deserialize, Serialize};
 
 use super::fit_report::{FitReport, FitState, printable};
-use super::{Answer, CommittedSave, Remark, Request, RequestKind, TrainingStatus};
+use super::{Answer, CommittedSave, Remark, ReportedNeeds, Request, RequestKind, TrainingStatus};
 
 /// The storage that a job's saves must reach before they count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,6 +162,7 @@ impl ControlDir {
             self.note_facts(report);
             if self.note_save(report, now_ms) {
                 newly_saved.insert(report.fit.as_str());
+                self.note_needs(ReportedNeeds::of(report, reports));
             }
         }
         if !newly_saved.is_empty() {
@@ -203,6 +204,13 @@ impl ControlDir {
             let has_loaded = report.saved_step.is_some() && report.resumed_step.is_some_and(|step| step > 0);
             let reason = reason.clone();
             self.status.remark = Some(if has_loaded { Remark::Incomplete(reason) } else { Remark::NotLoaded(reason) });
+        }
+    }
+
+    fn note_needs(&mut self, needs: ReportedNeeds) {
+        match &mut self.status.needs {
+            Some(known) => known.narrow(&needs),
+            None => self.status.needs = Some(Box::new(needs)),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The report that a rank writes into the control directory. It is the job's word, so all of it is checked or bounded.
 
-use gpun_core::training::REASON_MAX;
+use gpun_core::training::{RANK_COUNTS_MAX, REASON_MAX};
 use serde::Deserialize;
 
 /// A larger report is ignored.
@@ -58,6 +58,11 @@ pub struct FitReport {
     /// A fit of this process has stopped before its end, as by an exception.
     #[serde(default)]
     pub unfinished: bool,
+    /// This and the following keys are those of [`gpun_core::training::FitNeeds`]. They count with a new save.
+    pub ranks: Option<u32>,
+    pub rank_counts: Option<Vec<u32>>,
+    pub cuda_major: Option<u32>,
+    pub capabilities: Option<(u32, u32)>,
 }
 
 impl FitReport {
@@ -76,6 +81,10 @@ impl FitReport {
             resumed_step: None,
             reason: None,
             unfinished: false,
+            ranks: None,
+            rank_counts: None,
+            cuda_major: None,
+            capabilities: None,
         }
     }
 
@@ -87,6 +96,9 @@ impl FitReport {
         self.reason = self.reason.as_deref().map(printable).filter(|reason| !reason.is_empty());
         self.save_ms = self.save_ms.map(|ms| ms.min(DURATION_MAX_MS));
         self.step_ms = self.step_ms.map(|ms| ms.min(DURATION_MAX_MS));
+        if let Some(counts) = &mut self.rank_counts {
+            counts.truncate(RANK_COUNTS_MAX);
+        }
         if self.state == FitState::Saved && self.saved_step.is_none() {
             self.state = FitState::Failed;
             self.reason = Some("it has answered `saved` without a `saved_step`".to_owned());

@@ -10,6 +10,7 @@
 
 mod control_dir;
 mod fit_report;
+mod needs;
 pub(crate) mod reporter;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use control_dir::{AwaitedFit, ControlDir, Storage};
 pub use fit_report::{FitReport, FitState, REPORT_BYTES_MAX, is_report_file};
+pub use needs::ReportedNeeds;
 
 #[doc(hidden)]
 pub use crate::former::training::*;
@@ -138,6 +140,9 @@ pub struct TrainingStatus {
     /// Earlier runs of the job have left saves.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_earlier_saves: bool,
+    /// The needs of all fits that have saved in this attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub needs: Option<Box<ReportedNeeds>>,
 }
 
 impl TrainingStatus {
@@ -215,6 +220,7 @@ impl TrainingStatus {
             gpu_memory: None,
             saved_fit: self.saved_fit(),
             resumed_fit: self.resumed_fit.map(FitId),
+            needs: self.needs.clone().map(|needs| Box::new((*needs).into())),
         }
     }
 

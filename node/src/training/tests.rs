@@ -73,6 +73,30 @@ fn a_request_is_answered_when_every_living_rank_has_answered_it() {
 }
 
 #[test]
+fn the_controller_learns_the_numbers_of_ranks_that_all_saved_fits_allow() {
+    let rank = |pid, fit, ranks, counts: &[u32]| FitReport {
+        ranks: Some(ranks),
+        rank_counts: Some(counts.to_vec()),
+        ..saved(pid, fit, 20)
+    };
+    let rows = [
+        (vec![], vec![1, 2, 4]),
+        (vec![training(1, "b")], vec![1, 2, 4]),
+        (vec![rank(1, "b", 4, &[2, 4, 8])], vec![2, 4]),
+        (vec![rank(1, "b", 1, &[1, 2, 4])], vec![]),
+        (vec![saved(1, "b", 5)], vec![]),
+    ];
+    for (later, counts) in rows {
+        let mut control_dir = asked(Storage::SharedFolder, RequestKind::Keep);
+        observe(&mut control_dir, &[1, 2].map(|pid| rank(pid, "a", 4, &[1, 2, 4])), 1_000);
+        observe(&mut control_dir, &later, 2_000);
+        let needs = control_dir.status().report(false).needs.unwrap();
+        assert_eq!((needs.ranks, needs.ranks_on_node, needs.rank_counts), (4, 2, counts), "{later:?}");
+    }
+    assert_eq!(rank(1, "a", 1, &[1; 65]).checked().unwrap().rank_counts, Some(vec![1; 64]));
+}
+
+#[test]
 fn the_answer_to_a_leave_follows_new_fits_and_outlasts_the_ranks() {
     let rows = [
         (vec![saved(1, "a", 20)], vec![], Some(LeaveAnswer::Saved)),
