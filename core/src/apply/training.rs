@@ -149,6 +149,7 @@ impl Job {
         let saved = part.saved;
         training.has_saves |= outlasts_job && saved.or(training.saved).is_some();
         let saved_fit = part.saved_fit;
+        let spool = part.spool;
         let is_not_loaded = part.has_not_loaded();
         let saved_before = training.parts.insert(key, part).and_then(|before| before.saved);
         // The save of an earlier attempt would not be loaded after another start either.
@@ -156,7 +157,9 @@ impl Job {
             training.saved = None;
         }
         // A node repeats its last report on each new stream.
-        if let Some(save) = saved.filter(|save| saved_before.is_none_or(|before| !before.is_same_as(*save))) {
+        if let Some(save) = saved.filter(|save| saved_before.is_none_or(|before| !before.is_same_as(*save)))
+            && !training.awaits_other_spools(spool)
+        {
             self.store_training_save(save, saved_fit);
         }
         self.update_moved_training();

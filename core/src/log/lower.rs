@@ -31,6 +31,7 @@ impl Command {
                 report.lower_task_usage(version);
                 report.lower_step_end(version);
                 report.lower_gpu_history(version);
+                report.lower_spool(version);
             }
         }
         if version < version::REQUEST_RULES
@@ -463,6 +464,14 @@ impl JobReport {
             JobEvent::MoveExpected(_) | JobEvent::SlowSave(_) => version >= version::FAST_MOVES,
             JobEvent::Stalled(_) => version >= version::FULL_DISKS,
             _ => true,
+        }
+    }
+
+    fn lower_spool(&mut self, version: u16) {
+        if version < version::SPOOLS
+            && let Some(part) = self.training_mut()
+        {
+            part.spool = None;
         }
     }
 

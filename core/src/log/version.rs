@@ -191,6 +191,9 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 /// long stays.
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
+/// A training's save can wait on its nodes' disks, and counts when it has arrived from all of them.
+pub(crate) const SPOOLS: u16 = SOUND_REPLICAS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -15,6 +15,7 @@ mod moved;
 mod orders;
 mod report;
 mod resume;
+mod spool;
 mod status;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ pub use self::{
         TrainingDeparture, TrainingProblem, TrainingSave,
     },
     resume::{RESUMABLE_DAYS, Resumption},
+    spool::SpoolProgress,
     status::{SaveAnswer, TrainingStatus},
 };
 use crate::{JobId, MemoryMib, NodeId, Refusal, checkpoint::CheckpointOptions, job::Job, spec::JobSpec};

@@ -21,6 +21,7 @@ impl State {
             returns_at_limit: job.has_time_after_limit(),
             has_saved_in_run: job.returns_at_limit(),
             is_optional: !job.spec.is_training(),
+            has_killed_part: job.training.as_ref().is_some_and(|training| training.has_killed_part()),
         })
     }
 
@@ -65,7 +66,7 @@ impl State {
         let components = self.components_or_self(job.id);
         if components.iter().any(|component| component.awaits_training_answer(|part| part.leave.is_some())) {
             Some(TrainingDeparture::Saving)
-        } else if training.is_saved_for_departure() {
+        } else if training.have_ranks_saved_to_leave() {
             Some(TrainingDeparture::Saved)
         } else {
             Some(TrainingDeparture::Unsaved)

@@ -6,6 +6,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
+use super::SpoolProgress;
 use crate::MemoryMib;
 
 /// The most characters that are kept of [`TrainingProblem::reason`].
@@ -162,6 +163,9 @@ pub struct PartTraining {
     /// `None` before the first save, and from nodes of an earlier version.
     #[n(10)]
     pub needs: Option<Box<FitNeeds>>,
+    /// `None` unless the ranks have left their newest save for the node to send.
+    #[n(11)]
+    pub spool: Option<SpoolProgress>,
 }
 
 impl PartTraining {
@@ -216,4 +220,7 @@ pub struct DesiredTraining {
     /// Set only with `returns_at_limit`: the job has saved since its script began, perhaps on its previous node.
     #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
     pub has_saved_in_run: bool,
+    /// A part has been killed, and reports its end only when it has sent its spool. The others need not wait for that.
+    #[cbor(n(5), default, skip_if = "std::ops::Not::not")]
+    pub has_killed_part: bool,
 }

@@ -41,7 +41,7 @@ impl PartTraining {
     fn leaves_nothing_unsaved(&self) -> bool {
         match self.leave {
             Some(LeaveAnswer::NoFit) => true,
-            Some(LeaveAnswer::Saved) => self.saved.is_some(),
+            Some(LeaveAnswer::Saved) => self.saved.is_some() || self.spool.is_some(),
             Some(LeaveAnswer::Unsaved) => false,
             None => self.live_fits == 0,
         }
@@ -65,8 +65,13 @@ impl JobTraining {
         self.parts.values().filter_map(|part| part.resumed_step).max()
     }
 
-    /// Returns true if a fit has answered the request to leave with a save, and no live fit has failed to do so.
+    /// Returns true if the job's next attempt repeats no step.
     pub(crate) fn is_saved_for_departure(&self) -> bool {
+        self.have_ranks_saved_to_leave() && !self.parts.values().any(PartTraining::has_unsent_save)
+    }
+
+    /// Returns true if a fit has answered the request to leave with a save, and no live fit has failed to do so.
+    pub(super) fn have_ranks_saved_to_leave(&self) -> bool {
         self.parts.values().any(|part| part.leave == Some(LeaveAnswer::Saved))
             && self.parts.values().all(PartTraining::leaves_nothing_unsaved)
     }

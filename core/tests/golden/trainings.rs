@@ -32,6 +32,7 @@ pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
 fn part(kind: ProblemKind, leave: LeaveAnswer) -> Box<PartTraining> {
     Box::new(PartTraining {
         needs: None,
+        spool: None,
         live_fits: 1,
         saved: Some(TrainingSave { step: 2, fits: 3, ran_s: 4, bytes: 5, took_ms: 6 }),
         resumed_step: Some(7),

@@ -1,6 +1,7 @@
 //! Tests jobs with `--checkpoint=training`: their admission, their orders, and what is said about their moves.
 
 mod lasting;
+mod spool;
 
 use crate::build::*;
 use gpun_core::{

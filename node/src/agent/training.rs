@@ -38,6 +38,7 @@ pub struct TrainingInstructions {
     pub returns_at_limit: bool,
     pub is_optional: bool,
     pub has_saved_in_run: bool,
+    pub has_killed_part: bool,
 }
 
 impl From<DesiredTraining> for TrainingInstructions {
@@ -47,8 +48,8 @@ impl From<DesiredTraining> for TrainingInstructions {
             TrainingDeparture::Saved => LeaveProgress::Saved,
             TrainingDeparture::Unsaved => LeaveProgress::Unsaved,
         });
-        let DesiredTraining { every_s, returns_at_limit, is_optional, has_saved_in_run, .. } = desired;
-        Self { every_s, departure, returns_at_limit, is_optional, has_saved_in_run }
+        let DesiredTraining { every_s, returns_at_limit, is_optional, has_saved_in_run, has_killed_part, .. } = desired;
+        Self { every_s, departure, returns_at_limit, is_optional, has_saved_in_run, has_killed_part }
     }
 }
 
@@ -212,10 +213,11 @@ impl AttemptFacts<'_> {
     }
 
     /// Returns true while the script of a saved job lives on another node. It would run its next line if its tasks
-    /// were killed first. The controller orders the other parts to end when the script's has.
+    /// were killed first. The controller tells the other parts when the script's has ended or been killed.
     fn awaits_end_of_script(&self) -> bool {
         let runs_script = self.held.training.as_ref().is_some_and(|status| status.runs_script);
-        self.progress_of_all_parts() == Some(LeaveProgress::Saved) && !runs_script && self.wish.end.is_none()
+        let has_ended = self.wish.end.is_some() || self.wish.training.is_some_and(|training| training.has_killed_part);
+        self.progress_of_all_parts() == Some(LeaveProgress::Saved) && !runs_script && !has_ended
     }
 
     /// Has the fits save and wait if the job has reached a time limit after which it runs again, so that no step is

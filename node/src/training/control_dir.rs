@@ -6,12 +6,12 @@ use gpun_core::training::FitId;
 use serde::{Deserialize, Serialize};
 
 use super::fit_report::{FitReport, FitState, printable};
-use super::{Answer, CommittedSave, Remark, ReportedNeeds, Request, RequestKind, TrainingStatus};
+use super::{Answer, CommittedSave, Remark, ReportedNeeds, Request, RequestKind, SpoolState, TrainingStatus};
 
 /// The storage that a job's saves must reach before they count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Storage {
-    /// The job writes them to a folder that its next node has too.
+    /// The job writes them to a folder that its next node has too, or to the spool that stands for that folder.
     SharedFolder,
     /// The job is sealed, and its node has to send them to the depot.
     Depot,
@@ -133,6 +133,13 @@ impl ControlDir {
         self.status.record_delivery(save, result);
     }
 
+    /// Records that the job's processes have been killed, after which the node sends their spool.
+    pub fn record_kill(&mut self) {
+        if self.status.spool == Some(SpoolState::Waiting) {
+            self.status.spool = Some(SpoolState::Sending);
+        }
+    }
+
     /// Returns true if a fit has reported its end here, and no rank has died or is left before the end of its fit.
     pub fn have_all_fits_finished(&self) -> bool {
         self.has_finished_fit && !self.has_broken_fit && self.status.live_fits == 0
@@ -165,10 +172,15 @@ impl ControlDir {
                 self.note_needs(ReportedNeeds::of(report, reports));
             }
         }
+        let is_spooled = reports.iter().any(|report| report.spooled);
+        if !is_spooled {
+            self.note_move_by_ranks(reports);
+        }
         if !newly_saved.is_empty() {
-            self.publish_save(&(&live_fits | &newly_saved));
+            self.publish_save(&(&live_fits | &newly_saved), is_spooled);
         }
         self.update_answer(&live, now_ms);
+        self.status.count_answer();
     }
 
     /// Takes in the last reports of a job whose processes are gone. The answer stays as it was while they lived.
@@ -249,15 +261,30 @@ impl ControlDir {
     }
 
     /// Combines the newest saves of these fits, unless one of them has none.
-    fn publish_save(&mut self, names: &BTreeSet<&str>) {
+    fn publish_save(&mut self, names: &BTreeSet<&str>, is_spooled: bool) {
         let saves: Option<Vec<FitSave>> = names.iter().map(|name| self.fits.get(*name)?.newest).collect();
         let Some(FitSave { save, at_ms }) = saves.into_iter().flatten().reduce(combine) else { return };
         self.status.settled_ms = self.status.settled_ms.max(at_ms);
         let only_fit = if names.len() == 1 { names.first() } else { None };
         self.status.last_saved_fit = only_fit.map(|name| (FitId::of(name).0, save.step));
-        match self.storage {
-            Storage::SharedFolder => self.status.count_save(save),
-            Storage::Depot => self.status.undelivered = Some(save),
+        self.status.spool = (is_spooled && self.storage == Storage::SharedFolder).then_some(SpoolState::Waiting);
+        if is_spooled || self.storage == Storage::Depot {
+            self.status.undelivered = Some(save);
+        } else {
+            self.status.undelivered = None;
+            self.status.count_save(save);
+        }
+    }
+
+    /// Takes from reports without `spooled` whether the ranks have moved a spooled save themselves. If they have died
+    /// instead, it is left to the node.
+    fn note_move_by_ranks(&mut self, reports: &[FitReport]) {
+        let (Some(SpoolState::Waiting), Some(save)) = (self.status.spool, self.status.undelivered) else { return };
+        if let Some(failed) = reports.iter().find(|report| report.state == FitState::Failed) {
+            self.status.record_delivery(save, Err(failed.reason_or_none_given()));
+        } else if reports.iter().any(|report| report.saved_step == Some(save.step)) {
+            self.status.spool = None;
+            self.status.record_delivery(save, Ok(()));
         }
     }
 

@@ -58,6 +58,9 @@ pub struct FitReport {
     /// A fit of this process has stopped before its end, as by an exception.
     #[serde(default)]
     pub unfinished: bool,
+    /// Files of the save at `saved_step` are still in the spool of some node.
+    #[serde(default)]
+    pub spooled: bool,
     /// This and the following keys are those of [`gpun_core::training::FitNeeds`]. They count with a new save.
     pub ranks: Option<u32>,
     pub rank_counts: Option<Vec<u32>>,
@@ -81,6 +84,7 @@ impl FitReport {
             resumed_step: None,
             reason: None,
             unfinished: false,
+            spooled: false,
             ranks: None,
             rank_counts: None,
             cuda_major: None,

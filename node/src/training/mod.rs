@@ -16,7 +16,9 @@ pub(crate) mod reporter;
 mod tests;
 
 use gpun_core::Attempt;
-use gpun_core::training::{FitId, LeaveAnswer, PartTraining, ProblemKind, TrainingProblem, TrainingSave};
+use gpun_core::training::{
+    FitId, LeaveAnswer, PartTraining, ProblemKind, SpoolProgress, TrainingProblem, TrainingSave,
+};
 use serde::{Deserialize, Serialize};
 
 pub use control_dir::{AwaitedFit, ControlDir, Storage};
@@ -28,6 +30,9 @@ pub use crate::former::training::*;
 
 /// The reason that is reported if the node has stopped waiting for an answer.
 const WHY_LATE: &str = "it did not reach the end of a step and save within the time allowed";
+
+/// Once a training is saved, a dump only spares it a new start. That is worth about a second of an owner's time.
+const DUMP_AFTER_SAVE_MAX_GIB: u64 = 1;
 
 /// The action that the ranks take after they have saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +99,27 @@ impl From<CommittedSave> for TrainingSave {
     }
 }
 
+/// The node's form of [`SpoolProgress`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SpoolState {
+    Waiting,
+    Sending,
+    Arrived,
+    Failed,
+}
+
+impl From<SpoolState> for SpoolProgress {
+    fn from(state: SpoolState) -> Self {
+        match state {
+            SpoolState::Waiting => Self::Waiting,
+            SpoolState::Sending => Self::Sending,
+            SpoolState::Arrived => Self::Arrived,
+            SpoolState::Failed => Self::Failed,
+        }
+    }
+}
+
 /// A fit's explanation of something other than a failed save.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -124,8 +150,11 @@ pub struct TrainingStatus {
     pub live_fits: u32,
     /// The newest save that the job's next attempt will find.
     pub saved: Option<CommittedSave>,
-    /// A newer save of a sealed job, which is not in the depot yet and so does not count.
+    /// A newer save, which does not count yet because it is only on this node: in the spool or a sealed job's folder.
     pub undelivered: Option<CommittedSave>,
+    /// See [`PartTraining::spool`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spool: Option<SpoolState>,
     /// See [`PartTraining::resumed_step`].
     pub resumed_step: Option<u64>,
     /// The number in [`PartTraining::resumed_fit`].
@@ -146,7 +175,7 @@ pub struct TrainingStatus {
 }
 
 impl TrainingStatus {
-    /// Returns true if the job has a save of this run or an earlier one, even if that has yet to reach the depot.
+    /// Returns true if the job has a save of this run or an earlier one, even if that has yet to be delivered.
     pub fn has_saves(&self) -> bool {
         self.has_earlier_saves || self.saved.is_some() || self.undelivered.is_some()
     }
@@ -158,12 +187,29 @@ impl TrainingStatus {
 
     /// Returns true if a job that leaves loses no step of any fit on this node.
     pub fn is_saved_for_leaving(&self) -> bool {
-        self.is_leaving() && self.answer == Some(Answer::Saved) && self.undelivered.is_none()
+        self.have_ranks_saved_to_leave() && self.undelivered.is_none()
     }
 
-    /// Records whether the files of a sealed job's `save` have reached the depot. An error says why not.
+    /// Returns true if the ranks wait to be killed. Their save may have yet to be delivered.
+    pub fn have_ranks_saved_to_leave(&self) -> bool {
+        self.is_leaving() && self.answer == Some(Answer::Saved)
+    }
+
+    /// Returns why a job that leaves with this much memory, including that on its GPUs, is not dumped.
+    pub fn reason_to_skip_dump(&self, memory_bytes: u64) -> Option<String> {
+        let has_unsaved_state = matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)));
+        if !self.have_ranks_saved_to_leave() || has_unsaved_state || memory_bytes <= DUMP_AFTER_SAVE_MAX_GIB << 30 {
+            return None;
+        }
+        Some(format!("a training with over {DUMP_AFTER_SAVE_MAX_GIB} GiB of memory leaves without a checkpoint of it"))
+    }
+
+    /// Records whether the files of `save` have reached the depot or the state folder. An error says why not.
     pub fn record_delivery(&mut self, save: CommittedSave, result: Result<(), String>) {
         let is_newest = self.undelivered.take_if(|newest| *newest == save).is_some();
+        if let Some(spool) = &mut self.spool {
+            *spool = if result.is_ok() { SpoolState::Arrived } else { SpoolState::Failed };
+        }
         match result {
             Ok(()) if is_newest && self.answer != Some(Answer::Failed) => self.count_save(save),
             Ok(()) => self.saved = Some(save),
@@ -189,11 +235,13 @@ impl TrainingStatus {
         self.is_leaving() && self.answer == Some(Answer::Failed)
     }
 
-    /// Counts the user's requests as answered, unless the save has yet to reach the depot.
+    /// Counts the user's requests as answered, unless the save has yet to be delivered.
     fn count_answer(&mut self) {
+        // The spool of ranks that have died is delivered only at the job's end.
+        let is_abandoned = self.spool.is_some() && self.live_fits == 0;
         if let Some(request) = self.request
             && self.answer.is_some()
-            && self.undelivered.is_none()
+            && (self.undelivered.is_none() || is_abandoned)
         {
             self.answered_saves = self.answered_saves.max(request.saves);
         }
@@ -205,6 +253,7 @@ impl TrainingStatus {
         let leave = match self.answer {
             _ if is_missed => Some(LeaveAnswer::Unsaved),
             _ if self.is_saved_for_leaving() => Some(LeaveAnswer::Saved),
+            Some(Answer::Saved) if self.is_leaving() && self.spool.is_some() => Some(LeaveAnswer::Saved),
             Some(Answer::NoFit) if self.is_leaving() => Some(LeaveAnswer::NoFit),
             Some(Answer::Failed) if self.is_leaving() => Some(LeaveAnswer::Unsaved),
             _ => None,
@@ -220,11 +269,12 @@ impl TrainingStatus {
             gpu_memory: None,
             saved_fit: self.saved_fit(),
             resumed_fit: self.resumed_fit.map(FitId),
+            spool: self.spool.map(SpoolProgress::from),
             needs: self.needs.clone().map(|needs| Box::new((*needs).into())),
         }
     }
 
-    /// Returns the fit whose step `saved` names. The last save of a sealed job may not have reached the depot.
+    /// Returns the fit whose step `saved` names. The last save may not have been delivered.
     fn saved_fit(&self) -> Option<FitId> {
         let (fit, step) = self.last_saved_fit?;
         (self.saved?.step == step).then_some(FitId(fit))

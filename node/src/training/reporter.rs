@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gpun_core::command::{JobEvent, JobReport};
-use gpun_core::training::PartTraining;
+use gpun_core::training::{PartTraining, SpoolProgress};
 
 use crate::agent::{Key, View};
 
@@ -30,6 +30,8 @@ impl LastReport {
             training.leave != self.training.leave || training.answered_saves != self.training.answered_saves;
         match self.count {
             0 => 0,
+            // The job's other parts wait for this, and a killed job cannot cause further reports.
+            _ if training.spool == Some(SpoolProgress::Sending) => 0,
             count if is_awaited || count < PROMPT_REPORTS => self.sent_ms + PROMPT_INTERVAL_MS,
             _ => self.sent_ms + INTERVAL_MS,
         }

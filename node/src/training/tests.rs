@@ -168,6 +168,72 @@ fn a_sealed_jobs_save_counts_only_in_the_depot() {
     }
 }
 
+fn with_spooled_save(kind: RequestKind) -> ControlDir {
+    let mut control_dir = asked(Storage::SharedFolder, kind);
+    observe(&mut control_dir, &[FitReport { spooled: true, ..saved(1, "a", 20) }], 1_000);
+    control_dir
+}
+
+#[test]
+fn a_spooled_save_lets_the_job_leave_and_counts_when_the_node_has_sent_it() {
+    let rows = [
+        (Ok(()), Some(20), LeaveAnswer::Saved, SpoolProgress::Arrived),
+        (Err("no room".to_owned()), None, LeaveAnswer::Unsaved, SpoolProgress::Failed),
+    ];
+    for (result, step, leave, progress) in rows {
+        let mut control_dir = with_spooled_save(RequestKind::Leave);
+        control_dir.record_kill();
+        let sent = control_dir.status().report(false);
+        assert_eq!(
+            (sent.saved, sent.leave, sent.spool),
+            (None, Some(LeaveAnswer::Saved), Some(SpoolProgress::Sending))
+        );
+
+        control_dir.record_delivery(control_dir.status().undelivered.unwrap(), result);
+        let last = control_dir.status().report(false);
+        assert_eq!((saved_step(&control_dir), last.leave, last.spool), (step, Some(leave), Some(progress)));
+    }
+}
+
+#[test]
+fn a_spooled_save_counts_when_all_ranks_have_moved_it() {
+    let moving = FitReport { spooled: true, ..saved(2, "a", 20) };
+    // The later reports, the step that counts, the state of the spool, and the user's requests that are answered.
+    let rows = [
+        (vec![saved(1, "a", 20)], Some(20), None, 3),
+        (vec![saved(1, "a", 20), moving], None, Some(SpoolState::Waiting), 0),
+        (vec![], None, Some(SpoolState::Waiting), 3),
+        (vec![failed(1, "a")], None, Some(SpoolState::Failed), 3),
+        (vec![saved(1, "a", 30)], Some(30), None, 3),
+    ];
+    for (reports, step, spool, answered) in rows {
+        let mut control_dir = with_spooled_save(RequestKind::Keep);
+        observe(&mut control_dir, &reports, 2_000);
+        let status = control_dir.status();
+        assert_eq!(
+            (saved_step(&control_dir), status.spool, status.answered_saves),
+            (step, spool, answered),
+            "{reports:?}"
+        );
+    }
+}
+
+#[test]
+fn only_a_large_job_whose_trainings_are_all_saved_leaves_without_a_dump() {
+    let rows = [
+        (vec![saved(1, "a", 20)], 1025, true),
+        (vec![saved(1, "a", 20)], 1024, false),
+        (vec![saved(1, "a", 20), FitReport::new(2, "b", FitState::Declined)], 1025, false),
+        (vec![failed(1, "a")], 1025, false),
+        (vec![], 1025, false),
+    ];
+    for (reports, mib, skips) in rows {
+        let mut control_dir = asked(Storage::SharedFolder, RequestKind::Leave);
+        observe(&mut control_dir, &reports, 1_000);
+        assert_eq!(control_dir.status().reason_to_skip_dump(mib << 20).is_some(), skips, "{reports:?}");
+    }
+}
+
 #[test]
 fn a_failed_delivery_is_reported_until_another_save_has_arrived() {
     let mut control_dir = asked(Storage::Depot, RequestKind::Keep);
