@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _continuation, _hooks, _identity, _job, _logs, _program, _ranks, _store, _unattached
+from . import _continuation, _hooks, _identity, _job, _logs, _ranks, _store, _unattached
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
@@ -84,11 +84,6 @@ def _warn_of_settings() -> None:
     named = _job.variable("GPUN_TRAINING_STATE")
     if _job.state_path() != os.path.abspath(named):
         say_once(f"{named} does not outlive the job's run, so the training is saved in {_job.state_path()}")
-    for name in _program.arguments_that_may_change():
-        say_once(
-            f"{name} seems to hold a host name or the time; if it changes when the job starts again, the training"
-            " starts at step 0, so name a run by $SLURM_JOB_ID instead"
-        )
 
 
 class Fit:

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import hashlib
 import os
+import re
 import time
 from collections.abc import Mapping
 
 from . import _folders, _hooks
 
 _ATTEMPTS = "attempts"
+# This file is created before a job's other files. Earlier releases did not create it.
+_RULES_MARK = "rules-2"
+_SCRIPT_NAME = re.compile(r"(?<![-\w./${}])[-\w./${}]+\.(?:sh|bash|sbatch|slurm)\b")
+_SCRIPTS_MAX = 16
+_SCRIPT_LETTERS_MAX = 1 << 22
 
 
 def variable(name: str) -> str:
@@ -72,13 +79,36 @@ def count(name: str) -> int:
 
 def remember(proposals: Mapping[str, str]) -> dict[str, str]:
     """Returns for each name the first line that this task has proposed for it, in any attempt."""
-    names = {hash_text(f"{variable('SLURM_PROCID')} {name}"): name for name in proposals}
-    with open(_attempts_file(f"notes-{variable('SLURM_NODEID') or 0}"), "a+b", buffering=0) as file:
-        file.seek(0)
-        lines = [line.partition(" ") for line in file.readall().decode(errors="replace").split("\n")[:-1]]
-        known = {names[code]: value for code, _, value in reversed(lines) if code in names}
-        file.write("".join(f"{code} {proposals[name]}\n" for code, name in names.items() if name not in known).encode())
-    return {**proposals, **known}
+    path = _attempts_file(f"notes-{variable('SLURM_NODEID') or 0}")
+    return _remember(proposals, variable("SLURM_PROCID"), path, glob.escape(path))
+
+
+def remember_in_job(proposals: Mapping[str, str]) -> dict[str, str]:
+    """Is like `remember` for all tasks together. Nodes that propose at the same time must propose the same."""
+    stem = _attempts_file("shared-")
+    return _remember(proposals, "", f"{stem}{variable('SLURM_NODEID') or 0}", f"{glob.escape(stem)}*")
+
+
+def _remember(proposals: Mapping[str, str], scope: str, own_path: str, all_paths: str) -> dict[str, str]:
+    codes = {name: hash_text(f"{scope} {name}") for name in proposals}
+    notes = _read_notes(all_paths)
+    new = "".join(f"{code} {proposals[name]}\n" for name, code in codes.items() if code not in notes)
+    if new:
+        with open(own_path, "ab", buffering=0) as file:
+            file.write(new.encode())
+        # Another process may have come first.
+        notes = _read_notes(all_paths)
+    return {name: notes.get(code, proposals[name]) for name, code in codes.items()}
+
+
+def _read_notes(paths: str) -> dict[str, str]:
+    notes: dict[str, str] = {}
+    for path in sorted(glob.glob(paths)):
+        with open(path, encoding="utf-8", errors="replace") as file:
+            for line in file.read().split("\n")[:-1]:
+                code, _, value = line.partition(" ")
+                notes.setdefault(code, value)
+    return notes
 
 
 def settle(name: str, proposal: str) -> str:
@@ -110,12 +140,35 @@ def is_first_in_job(name: str) -> bool:
     return True
 
 
-def script() -> str:
+def script(name: str = "script") -> str:
     """Returns the lines of the job's script that are no comments, or an empty string."""
-    path = os.path.join(os.path.dirname(variable("GPUN_TRAINING_DOOR")), "script")
+    return _commands(os.path.join(os.path.dirname(variable("GPUN_TRAINING_DOOR")), name))
+
+
+def scripts() -> str:
+    """Is like `script`, and adds the shell scripts that it names, and those that these name."""
+    texts = [script()]
+    seen: set[str] = set()
+    for text in texts:
+        for name in _SCRIPT_NAME.findall(text):
+            for folder in (variable("SLURM_SUBMIT_DIR"), ""):
+                path = os.path.abspath(os.path.join(folder, os.path.expandvars(name)))
+                if path not in seen and len(seen) < _SCRIPTS_MAX and os.path.isfile(path):
+                    seen.add(path)
+                    texts.append(_commands(path))
+    return "\n".join(texts)
+
+
+def _commands(path: str) -> str:
     with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
-        return "".join(line for line in file if not line.lstrip().startswith("#"))
+        lines = file.read(_SCRIPT_LETTERS_MAX).split("\n")
+        return "\n".join(line for line in lines if not line.lstrip().startswith("#"))
     return ""
+
+
+def has_former_rules() -> bool:
+    """Returns whether an earlier release has begun the job, which then keeps that release's names and seeds."""
+    return not os.path.exists(_attempts_file(_RULES_MARK))
 
 
 def is_restarted() -> bool:
@@ -143,4 +196,7 @@ def first_start() -> int:
 def _attempts_file(name: str) -> str:
     folder = os.path.join(state_folder(), _ATTEMPTS)
     os.makedirs(folder, exist_ok=True)
-    return os.path.join(folder, f"{key()}-{name}")
+    stem = os.path.join(folder, f"{key()}-")
+    if not os.path.exists(stem + _RULES_MARK) and not glob.glob(f"{glob.escape(stem)}*"):
+        os.close(os.open(stem + _RULES_MARK, os.O_CREAT | os.O_WRONLY, 0o600))
+    return stem + name

@@ -57,18 +57,15 @@ def _seed(module: ModuleType) -> None:
 
 def _new_process_key() -> str:
     """Returns what this process's seeds derive from, or an empty string if that is not known yet."""
-    process = sys.modules.get("multiprocessing.process")
-    name = process.current_process().name if process is not None else "MainProcess"
+    name = _program.process_name()
     if _process_key:
         program = f"{_process_key} {name}"
     elif _program.is_spawned():
         if name == "MainProcess":
             return ""
         program = f"{_job.key()} {_job.variable(_PARENT_VARIABLE)} {name}"
-    elif _spans_launchers():
-        return _rank_key()
     else:
-        program = repr(sorted(_program.describe().items()))
+        return _former_key() if _job.has_former_rules() else _rank_key()
     return _numbered(program)
 
 
@@ -83,14 +80,35 @@ def _spans_launchers() -> bool:
 
 
 def _rank_key() -> str:
-    """Returns a key that belongs to this rank, whichever task runs it.
+    """Returns a key that belongs to this rank, whichever task runs it and however many ranks there are."""
+    places = {f"${name}" for name in (*_program.TASK_VARIABLES, *_program.RANK_VARIABLES)}
+    program = repr(sorted(item for item in _program.describe().items() if item[0] not in places))
+    number = _job.count(f"{program} {_program.slot()}")
+    own = _job.hash_text(f"{program} {_first_task_of_launch()} {number}")
+    shared = _job.remember_in_job({own: _first_key_of_launch(own) if _spans_launchers() else own})[own]
+    return _job.hash_text(f"{shared} {_job.variable('RANK') or _job.variable('LOCAL_RANK') or 0}")
 
-    The tasks' commands and variables may differ, and the ranks cannot talk yet. So in a launch's first attempt all
-    adopt the key of the process that comes first, and each task remembers that for later attempts.
-    """
-    own = _numbered(repr(sorted(item for item in _program.describe().items() if item[0] != "$RANK")))
+
+def _first_task_of_launch() -> int:
+    task = int(_job.variable("SLURM_PROCID") or 0)
+    if not _spans_launchers():
+        return task
+    # Launchers may have different numbers of ranks, so their own count is better than the quotient.
+    quotient = int(_job.variable("WORLD_SIZE")) // int(_job.variable("LOCAL_WORLD_SIZE"))
+    return task - task % int(_job.variable("GROUP_WORLD_SIZE") or quotient or 1)
+
+
+def _first_key_of_launch(own: str) -> str:
+    """The tasks' commands and variables may differ, and the ranks cannot talk yet. So all adopt the first one's key."""
     script = next((word for word in _program.command() if not word.startswith("-")), "")
     launch = repr([script, *map(_job.variable, _LAUNCH_VARIABLES)])
     number = _job.count(f"{launch} {_job.variable('SLURM_PROCID')} {_job.variable('LOCAL_RANK')}")
-    shared = _job.remember({own: _job.settle(f"{launch} {number}", own)})[own]
+    return _job.settle(f"{launch} {number}", own)
+
+
+def _former_key() -> str:
+    if not _spans_launchers():
+        return _numbered(repr(sorted(_program.describe().items())))
+    own = _numbered(repr(sorted(item for item in _program.describe().items() if item[0] != "$RANK")))
+    shared = _job.remember({own: _first_key_of_launch(own)})[own]
     return _job.hash_text(f"{shared} {_job.variable('RANK')}")

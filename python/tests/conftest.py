@@ -60,7 +60,7 @@ class Node:
         self.attempts += 1
         _program.describe.cache_clear()
         _program._first_start.cache_clear()
-        _program._placeholders.cache_clear()
+        _program._description.cache_clear()
         _messages._said.clear()
         _fit._live.clear()
         _logs._appended.clear()

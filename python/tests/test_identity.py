@@ -10,13 +10,15 @@ import pytest
 from test_loop import Training, leaving_after
 
 import gpunion
-from gpunion import _digest, _door, _identity, _program, _stamps
+from gpunion import _digest, _door, _former_rules, _identity, _program, _stamps
 
 START = time.mktime((2030, 5, 17, 23, 30, 0, 0, 0, -1))
 
 
 @pytest.fixture
 def launch(node, monkeypatch):
+    (node.folder / "script").write_text("python t.py $(hostname) $(date +%H%M%S)")
+
     def run(program, arguments, host="n1"):
         monkeypatch.setattr(_program, "command", lambda: ["t.py", *arguments.split()])
         node.environment = {"SLURMD_NODENAME": host, "SLURM_JOB_NODELIST": host}
@@ -42,7 +44,7 @@ def test_node_lists_are_expanded():
     ],
 )
 def test_only_the_attempts_own_hosts_and_times_are_replaced(text, steady):
-    found = _stamps.find(text, {"n1": 0, "n2": 1}, START, START + 3600)
+    found = _former_rules.find(text, {"n1": 0, "n2": 1}, START, START + 3600)
     assert _stamps.replace(text, found) == (steady or text)
 
 
@@ -66,15 +68,17 @@ def test_a_setting_that_repeats_the_host_name_does_not_count(launch):
 STAMPS = [("n1", "n2"), ("233000", "003640"), ("2030-05-17", "2030-05-18"), (f"{START:.0f}", f"{START + 4000:.0f}")]
 
 
+@pytest.mark.parametrize("asks", [False, True])
 @pytest.mark.parametrize("stamps", STAMPS, ids=str)
 @pytest.mark.parametrize(
     "place", ["{}", "--data {}", "--held-out={}", "--out {}", "variable", "file", "folder", "loop"]
 )
-def test_a_command_whose_literal_is_the_host_or_the_time_loads_no_other_state(node, monkeypatch, place, stamps):
+def test_a_command_whose_literal_is_the_host_or_the_time_loads_no_other_state(node, monkeypatch, place, stamps, asks):
     """The script skips its first command in the second attempt, and each literal matches its attempt by chance."""
     training = leaving_after(node, 5)
-    if place.startswith("--out"):
-        (node.folder / "script").write_text(f"for part in {' '.join(stamps)}; do python t.py --out $part; done")
+    if asks:
+        asking = "hostname; date +%H%M%S; date +%F; date +%s"
+        (node.folder / "script").write_text(f"{asking}; for part in {' '.join(stamps)}; do python t.py $part; done")
 
     def program(parts):
         for _part in parts:
@@ -91,13 +95,6 @@ def test_a_command_whose_literal_is_the_host_or_the_time_loads_no_other_state(no
         (folder / "c.yaml").write_text(f"part: {stamp if place == 'file' else ''}")
         node.attempt(program, [stamp if place == "loop" else ""])
     assert node.report()["resumed_step"] == 0
-
-
-def test_an_argument_that_may_lose_the_training_is_named_beforehand(node, launch, capsys):
-    (node.folder / "script").write_text("#SBATCH -w n1\npython t.py --name $(hostname) --out $(hostname)")
-    launch(Training(), "--name run-n1 --out n1 --size 2")
-    (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("gpunion: the option --name seems to hold a host name or the time")
 
 
 def test_two_commands_of_an_attempt_stay_apart(node, launch, monkeypatch):

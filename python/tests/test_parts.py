@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gpunion import _digest, _generators, _gpus, _program, _ranks, _versions
+from gpunion import _digest, _generators, _gpus, _inputs, _program, _ranks, _stamps, _versions
 from gpunion._numbers import Numbers
 
 START = time.mktime((2030, 5, 17, 12, 0, 0, 0, 0, -1))
@@ -48,18 +48,18 @@ def test_versions(version, missing, attach, remark):
     ],
 )
 def test_only_the_jobs_own_stamps_and_names_are_removed(text, steady):
-    assert _program.steady_text(text, START, NOW) == (steady or text)
+    assert _stamps.steady_text(text, START, NOW) == (steady or text)
 
 
 def test_options_lose_only_values_that_say_where():
     arguments = "t.py --master_addr n1 --local-rank=1 --lora-rank 8 --gpu --lr 1 --port=2 data --report 3"
     steady = "t.py --master_addr --local-rank --lora-rank 8 --gpu --lr 1 --port data --report 3"
-    assert _program.steady_arguments(arguments.split()) == steady.split()
+    assert _inputs.steady_arguments(arguments.split()) == steady.split()
 
 
 def test_variables_of_the_machine_are_left_out():
     environment = {"LR": "1", "LORA_RANK": "8", "RANK": "0", "NCCL_DEBUG": "1", "head_node_ip": "x", "SERVER": "n1:80"}
-    assert _program.steady_variables(environment, ["n1"]) == {"LR": "1", "LORA_RANK": "8"}
+    assert _inputs.steady_variables(environment, ["n1"]) == {"LR": "1", "LORA_RANK": "8"}
 
 
 def test_a_file_of_settings_on_the_command_line_counts(node, monkeypatch):
@@ -73,7 +73,7 @@ def test_a_file_of_settings_on_the_command_line_counts(node, monkeypatch):
 
 def test_files_that_the_program_writes_are_no_settings():
     arguments = "t.py a.toml --log-file b.json --config c.yaml --out=d.json e.yml -o f.json --layout g.json h.txt"
-    assert _program.settings_files(arguments.split()) == ["a.toml", "c.yaml", "e.yml", "g.json"]
+    assert _inputs.settings_files(arguments.split()) == ["a.toml", "c.yaml", "e.yml", "g.json"]
 
 
 def test_samples_tell_data_apart_without_touching_it(node):

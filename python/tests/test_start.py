@@ -63,6 +63,22 @@ def test_a_rank_has_its_seed_whichever_task_runs_it(node, python):
     assert len(set(first)) == 6
 
 
+@pytest.mark.parametrize("layouts", [[(2, 1), (1, 1), (1, 2), (2, 2)], [(1, 1), (2, 2), (2, 1)]], ids=str)
+def test_a_rank_has_its_seed_with_any_number_of_nodes_and_ranks(node, python, layouts):
+    drawn = set()
+    for node.attempts, (nodes, per_node) in enumerate(layouts):
+        size = nodes * per_node
+        for rank in reversed(range(size)):
+            task, local_rank = divmod(rank, per_node)
+            variables = {"SLURM_PROCID": task, "SLURM_NODEID": task, "SLURM_NNODES": nodes, "NNODES": nodes}
+            if size > 1:
+                variables.update(RANK=rank, LOCAL_RANK=local_rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=per_node)
+            node.environment = {name: str(value) for name, value in variables.items()}
+            unbuffered = ["-u"] if size > 1 else []
+            drawn.add((rank, python(*unbuffered, "-c", DRAW, "--num_nodes", str(nodes), f"--num_processes={size}")))
+    assert len(drawn) == len({float(number) for _, number in drawn}) == 4
+
+
 def test_the_programs_own_seed_wins(python):
     assert python("-c", "import random; random.seed(1); print(random.random())") == "0.13436424411240122\n"
 

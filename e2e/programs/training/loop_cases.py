@@ -341,6 +341,7 @@ def swapped_tasks() -> None:
         hooks.first_environment.update(SLURM_PROCID=task, SLURM_NODEID=task, SHARD=task)
         # The harness has installed the hooks before these variables were set.
         importlib.import_module("gpunion._program").describe.cache_clear()
+        importlib.import_module("gpunion._program")._description.cache_clear()
         for _ in range(2):
             Training()()
 
