@@ -1,14 +1,14 @@
-"""Recognises a plain loop whose program has meanwhile loaded a checkpoint of its own.
+"""Recognises a fit that an earlier attempt has saved under another name, and gives it that name.
 
-Such a program begins at a later epoch when it starts again, and with other settings in its optimiser. It is still the
-fit that an earlier attempt saved, so it takes over that identity.
+The name changes with what depends on the machine, and with the number of ranks. It also changes for a plain loop whose
+program has loaded a checkpoint of its own: that begins at a later epoch, with other settings in its optimiser.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from . import _job
+from . import _identity, _job
 from ._identity import Identity
 from ._ranks import Ranks
 from ._store import Store
@@ -17,28 +17,52 @@ EPOCHS = "the epochs"
 OBJECTS = "the objects of gpunion.resume"
 
 
-def agree(identity: Identity, epochs: range, ranks: Ranks) -> tuple[Identity, list[int]]:
-    """Returns the fit's identity, and the start, stop and step of the range with which it first began."""
-    name, parts, first_epochs = ranks.first(lambda: _find(identity, epochs))
-    return Identity(name, parts), first_epochs
+def agree(identity: Identity, epochs: range | None, ranks: Ranks) -> tuple[Identity, list[int] | None]:
+    """Returns the fit's identity, and the start, stop and step of the range with which a plain loop first began."""
+    name, first_epochs = ranks.first(lambda: _find(identity, epochs))
+    return identity._replace(name=name), first_epochs
 
 
-def _find(identity: Identity, epochs: range) -> list[Any]:
+def _find(identity: Identity, epochs: range | None) -> list[Any]:
     store = Store(identity.name)
-    manifests = [] if store.numbers() else store.other_manifests()
-    earlier = {each["fit"]: each for each in manifests if _is_continued(each, identity, epochs)}
-    stems = {name.rpartition("-")[0] for name in earlier}
-    if len(stems) == 1:
-        # Equal fits are told apart by their order, and one that has run in this attempt is not continued.
-        stem = stems.pop()
-        manifest = earlier.get(f"{stem}-{_job.count(stem)}")
+    if store.numbers():
+        _claim(identity.name)
+    else:
+        earlier = [each for each in store.other_manifests() if each["attempt"] != _job.attempt()]
+        manifest = _moved(identity, earlier) or _continued(identity, earlier, epochs)
         if manifest is not None:
-            return [manifest["fit"], manifest["parts"], manifest["epochs"]]
-    return [identity.name, identity.parts, [epochs.start, epochs.stop, epochs.step]]
+            return [manifest["fit"], manifest.get("epochs")]
+    return [identity.name, None if epochs is None else [epochs.start, epochs.stop, epochs.step]]
 
 
-def _is_continued(manifest: dict[str, Any], identity: Identity, epochs: range) -> bool:
-    first = range(*manifest.get("epochs") or [0])
-    is_rest = len(epochs) < len(first) and epochs.stop == first.stop and first[len(first) - len(epochs) :] == epochs
-    passed_over = {EPOCHS: "", OBJECTS: ""}
-    return is_rest and {**manifest["parts"], **passed_over} == {**identity.parts, **passed_over}
+def _moved(identity: Identity, manifests: list[dict[str, Any]]) -> dict[str, Any] | None:
+    same = [each for each in manifests if not _identity.differences(identity, each)]
+    return _first_unclaimed([each for each in same if _number(each["fit"]) == _number(identity.name)])
+
+
+def _continued(identity: Identity, manifests: list[dict[str, Any]], epochs: range | None) -> dict[str, Any] | None:
+    if epochs is None:
+        return None
+    same = [each for each in manifests if {EPOCHS, OBJECTS}.issuperset(_identity.differences(identity, each))]
+    return _first_unclaimed([each for each in same if _is_rest(epochs, range(*each.get("epochs") or [0]))])
+
+
+def _is_rest(epochs: range, first: range) -> bool:
+    return len(epochs) < len(first) and epochs.stop == first.stop and first[len(first) - len(epochs) :] == epochs
+
+
+def _first_unclaimed(manifests: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """Equal fits are told apart by their order. Among unequal ones there is no telling which is meant."""
+    if len({each["fit"].rpartition("-")[0] for each in manifests}) > 1:
+        return None
+    in_order = sorted(manifests, key=lambda each: _number(each["fit"]))
+    return next((each for each in in_order if _claim(each["fit"])), None)
+
+
+def _claim(name: str) -> bool:
+    """Returns false if a fit of this name has begun in this attempt."""
+    return _job.is_first_in_attempt(f"fit {name}")
+
+
+def _number(name: str) -> int:
+    return int(name.rpartition("-")[2])

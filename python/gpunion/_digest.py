@@ -7,15 +7,18 @@ import contextlib
 import dataclasses
 import enum
 import gc
+import json
+import math
 import os
 import select
 import signal
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Callable
 
-from . import _generators, _job, _program
+from . import _generators, _job, _program, _weights
+from ._tensors import is_dense, is_instance, is_torch
 
 _SAMPLES = 8
 _SAMPLING_LIMIT_S = 60.0
@@ -24,19 +27,59 @@ _SAMPLING_LIMIT_IN_SAVE_S = 5.0
 _DEPTH_MAX = 8
 _ITEMS_MAX = 4096
 _FLOATS_SHOWN = 16
+_FIELDS_MAX = 16
+# Computed data may differ by this part of its range, as between GPUs with TF32 or with 16 bits.
+_TOLERANCE = 0.005
 # Numbers in this range may come from `time.time()`.
 _TIME_MIN = 1e9
 _TIME_MAX = 1e10
 
 
+@dataclasses.dataclass(frozen=True)
+class Varying:
+    """A property that may be another on the next machine. A fit's name has `exact`, and its traits have the rest."""
+
+    exact: object
+    steady: object = None
+    # Groups of computed values, which are compared with a tolerance.
+    numbers: Sequence[Sequence[float]] = ()
+
+
 def digest(value: object) -> str:
     """Returns a digest of a value. An object of an unknown class counts only by the name of that class."""
-    return _job.hash_text(repr(_outline(value, _DEPTH_MAX)))
+    return _job.hash_text(repr(_outline(value, _DEPTH_MAX, _exact)))
 
 
-def shapes(model: Any) -> list[object]:
+def trait(value: object) -> list[Any]:
+    """Returns what `is_alike` compares: a digest without what depends on the machine, and groups of numbers."""
+    numbers: list[Sequence[float]] = []
+
+    def steady(item: Any) -> Any:
+        if not isinstance(item, Varying):
+            return item
+        numbers.extend(item.numbers)
+        return item.steady
+
+    return [_job.hash_text(repr(_outline(value, _DEPTH_MAX, steady))), numbers]
+
+
+def is_alike(first: Sequence[Any], second: Sequence[Any]) -> bool:
+    return first[0] == second[0] and all(map(_are_close, first[1], second[1]))
+
+
+def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
+    tolerance = _TOLERANCE * (max(first, default=0) - min(first, default=0))
+    return len(first) == len(second) and all(abs(one - other) <= tolerance for one, other in zip(first, second))
+
+
+def _exact(item: Any) -> Any:
+    return item.exact if isinstance(item, Varying) else item
+
+
+def shapes(model: Any) -> Varying:
     """Returns the names and shapes of a module's parameters. Their types are left out: they may depend on the GPU."""
-    return [(name, tuple(parameter.shape)) for name, parameter in model.named_parameters()]
+    named = [(name, tuple(getattr(each, "ds_shape", each.shape))) for name, each in model.named_parameters()]
+    return Varying(named, [(_weights.plain_name(name), shape) for name, shape in named])
 
 
 def length(data: Any) -> int | None:
@@ -67,21 +110,49 @@ def data(dataset: Any, *, in_save: bool = False) -> list[object]:
         # A child cannot read samples that lie on a GPU.
         with _generators.preserved(), contextlib.suppress(Exception):
             samples = _sample(dataset, size)
-    return [size, samples or ""]
+    return [size, Varying(*json.loads(samples)) if samples else ""]
 
 
 def _sample(dataset: Any, size: int) -> str:
-    """Digests the parts of the samples that two readings agree on, which leaves out what other generators add."""
+    """Returns the fields of a `Varying` in JSON."""
+    exact = []
     steady = []
+    numbers: list[list[float]] = [[] for _ in range(_FIELDS_MAX)]
     for index in sorted({(size - 1) * number // (_SAMPLES - 1) for number in range(_SAMPLES)}):
-        readings = []
-        for _ in range(2):
-            _generators.seed_cpu(index)
-            sample = dataset[index]
-            fields = list(sample.values()) if isinstance(sample, Mapping) else sample
-            readings.append([digest(field) for field in (fields if isinstance(fields, (list, tuple)) else [fields])])
-        steady.append([first for first, second in zip(*readings) if first == second])
-    return digest(steady)
+        # Only what two readings agree on counts, which leaves out what other generators add.
+        first = list(map(digest, _fields(dataset, index)))
+        agreed = [(known, field) for known, field in zip(first, _fields(dataset, index)) if digest(field) == known]
+        exact.append([known for known, _ in agreed])
+        steady.append([_without_floats(field, group) for (_, field), group in zip(agreed, numbers)])
+        steady.append(exact[-1][_FIELDS_MAX:])
+    return json.dumps([digest(exact), digest(steady), numbers])
+
+
+def _fields(dataset: Any, index: int) -> Sequence[Any]:
+    _generators.seed_cpu(index)
+    sample = dataset[index]
+    fields = list(sample.values()) if isinstance(sample, Mapping) else sample
+    return fields if isinstance(fields, (list, tuple)) else [fields]
+
+
+def _without_floats(field: Any, numbers: list[float]) -> str:
+    """Returns a digest of all but a field's floating-point values, and adds some of those to `numbers`."""
+    found: list[float] = []
+
+    def take(item: Any) -> Any:
+        if isinstance(item, float):
+            found.append(item)
+            return None
+        if not (_is_array(item) and _is_floating(item)):
+            return item
+        found.extend(_thinned(item.reshape(-1), _ITEMS_MAX).tolist())
+        return tuple(item.shape)
+
+    outline = _outline(field, _DEPTH_MAX, take)
+    finite = list(filter(math.isfinite, found))
+    if finite:
+        numbers += [*_thinned(finite, _FLOATS_SHOWN), sum(finite) / len(finite)]
+    return _job.hash_text(repr(outline))
 
 
 def _in_child(action: Callable[[], str], limit_s: float) -> str | None:
@@ -90,7 +161,7 @@ def _in_child(action: Callable[[], str], limit_s: float) -> str | None:
     Reading a sample may advance the data set's own generator, or open a file that the loader's workers must not share.
     """
     reader, writer = os.pipe()
-    with open(reader, "rb", buffering=0) as answer:
+    with open(reader, "rb") as answer:
         with open(writer, "wb", buffering=0) as question, warnings.catch_warnings():
             warnings.simplefilter("ignore")
             child = os.fork()
@@ -100,20 +171,21 @@ def _in_child(action: Callable[[], str], limit_s: float) -> str | None:
                     gc.disable()
                     if "torch" in sys.modules:
                         sys.modules["torch"].set_num_threads(1)
-                    question.write(action().encode())
+                    question.write(f"{action()}\n".encode())
                 finally:
                     os._exit(0)
         try:
             poll = select.poll()
             poll.register(answer, select.POLLIN)
-            return answer.read(256).decode() if poll.poll(limit_s * 1000) else None
+            return answer.readline().decode() if poll.poll(limit_s * 1000) else None
         finally:
             with contextlib.suppress(OSError):
                 os.kill(child, signal.SIGKILL)
                 os.waitpid(child, 0)
 
 
-def _outline(value: Any, depth: int) -> object:
+def _outline(value: Any, depth: int, convert: Callable[[Any], Any]) -> object:
+    value = convert(value)
     if isinstance(value, enum.Enum):
         return value.name
     if isinstance(value, float) and _TIME_MIN < value < _TIME_MAX:
@@ -127,29 +199,37 @@ def _outline(value: Any, depth: int) -> object:
     if isinstance(value, argparse.Namespace) or (dataclasses.is_dataclass(value) and hasattr(value, "__dict__")):
         value = vars(value)
     if isinstance(value, Mapping):
-        return sorted(repr(_outline(item, depth - 1)) for item in value.items())
+        return sorted(repr(_outline(item, depth - 1, convert)) for item in value.items())
     if isinstance(value, (set, frozenset)):
-        return sorted(repr(_outline(item, depth - 1)) for item in value)
+        return sorted(repr(_outline(item, depth - 1, convert)) for item in value)
     if isinstance(value, (list, tuple)):
-        return len(value), [_outline(item, depth - 1) for item in value[:: len(value) // _ITEMS_MAX + 1]]
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(value, torch.Tensor):
-        if type(value) not in (torch.Tensor, torch.nn.Parameter) or value.layout != torch.strided or value.is_meta:
-            return tuple(value.shape)
-        return _outline_array(value.detach(), is_float=value.is_floating_point())
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, (numpy.ndarray, numpy.generic)):
-        if value.dtype.kind != "O":
-            return _outline_array(value, is_float=value.dtype.kind == "f")
-        return _outline(value.tolist(), depth - 1)
+        return len(value), [_outline(item, depth - 1, convert) for item in _thinned(value, _ITEMS_MAX)]
+    if _is_array(value):
+        return _outline_array(value)
+    if is_torch(value, "Tensor"):
+        return tuple(value.shape)
+    if is_instance(value, "numpy", "ndarray"):
+        return _outline(value.tolist(), depth - 1, convert)
     return type(value).__name__
 
 
-def _outline_array(array: Any, *, is_float: bool) -> object:
-    flat = array.reshape(-1)
-    if not is_float or len(flat) == 0:
-        return tuple(array.shape), flat[:: len(flat) // _ITEMS_MAX + 1].tolist()
+def _is_array(value: Any) -> bool:
+    is_of_numpy = is_instance(value, "numpy", "ndarray") or is_instance(value, "numpy", "generic")
+    return is_dense(value) or (is_of_numpy and value.dtype.kind != "O")
+
+
+def _is_floating(array: Any) -> bool:
+    return bool(array.is_floating_point() if is_dense(array) else array.dtype.kind == "f")
+
+
+def _thinned(values: Any, count: int) -> Any:
+    return values[:: len(values) // count + 1]
+
+
+def _outline_array(array: Any) -> object:
+    values = _thinned(array.reshape(-1), _ITEMS_MAX).tolist()
+    if not (_is_floating(array) and values):
+        return tuple(array.shape), values
     # Processors differ in the last bits of computed values, so only a few values count, with three digits each.
-    values = flat[:: len(flat) // _ITEMS_MAX + 1].tolist()
-    shown = [*values[:: len(values) // _FLOATS_SHOWN + 1], sum(map(abs, values))]
+    shown = [*_thinned(values, _FLOATS_SHOWN), sum(map(abs, values))]
     return tuple(array.shape), [f"{value:.3g}" for value in shown]

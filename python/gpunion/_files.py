@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
+import io
 import pickle
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from . import _gpus
+from ._tensors import is_dense, is_torch, view_key
 
 _TORCH_MAGIC = b"PK"
 
+# The device from which each mapped storage was saved, by the address of the storage.
+_saved_devices: dict[int, str] = {}
 
-def dump(value: object, file: IO[bytes]) -> None:
+
+def dump(value: object, file: io.BufferedWriter) -> None:
     torch = sys.modules.get("torch")
     if torch is None:
         pickle.dump(value, file, protocol=4)
         return
     try:
-        torch.save(value, file, pickle_protocol=4)
+        with _without_checksums(torch.serialization):
+            torch.save(value, file, pickle_protocol=4)
     except RuntimeError as error:
         # PyTorch hides the file's own error, such as a full disk, behind one about its position in the file.
         if isinstance(error.__context__, OSError):
@@ -26,26 +35,81 @@ def dump(value: object, file: IO[bytes]) -> None:
         raise
 
 
-def load(file: IO[bytes], *, to_gpu: bool = False) -> Any:
-    """Reads a value. Tensors are put on the CPU; with `to_gpu`, those that were on a GPU are put on a GPU again."""
-    magic = file.read(len(_TORCH_MAGIC))
-    file.seek(0)
-    if magic != _TORCH_MAGIC:
-        return pickle.load(file)
-    return __import__("torch").load(file, map_location=_on_gpu if to_gpu else "cpu", weights_only=False)
+def read(path: Path) -> Any:
+    """Reads a value whose tensors are mapped from the file, and so take no memory.
 
-
-def write(path: Path, value: object) -> None:
-    with path.open("wb") as file:
-        dump(value, file)
-
-
-def read(path: Path, *, to_gpu: bool = False) -> Any:
+    The program must get only copies of them, as from `unmapped`, because a later save removes the file. Nor may
+    they be held when a loader forks its workers.
+    """
     with path.open("rb") as file:
-        return load(file, to_gpu=to_gpu)
+        if file.read(len(_TORCH_MAGIC)) != _TORCH_MAGIC:
+            file.seek(0)
+            return pickle.load(file)
+    load = __import__("torch").load
+    # PyTorch can map a file since version 2.1.
+    options = {"mmap": True} if "mmap" in inspect.signature(load).parameters else {}
+    try:
+        return load(str(path), map_location=_note_device, weights_only=False, **options)
+    except RuntimeError:
+        # Some file systems cannot map a file, and some subclasses of tensors refuse a function as their location.
+        return load(str(path), map_location="cpu", weights_only=False)
 
 
-def _on_gpu(storage: Any, location: str) -> Any:
-    kind, _, saved = location.partition(":")
+def unmapped(value: Any) -> Any:
+    """Returns a copy of a value from `read`. Tensors that were saved from a GPU are on a GPU again."""
+    buffer = io.BytesIO()
+    tensors: dict[object, Any] = {}
+    _TensorTaker(buffer, tensors).dump(value)
+    buffer.seek(0)
+    return _TensorGiver(buffer, {key: _unmapped_tensor(tensor) for key, tensor in tensors.items()}).load()
+
+
+class _TensorTaker(pickle.Pickler):
+    def __init__(self, buffer: io.BytesIO, tensors: dict[object, Any]) -> None:
+        super().__init__(buffer, protocol=4)
+        self._tensors = tensors
+
+    def persistent_id(self, item: Any) -> object:
+        if not is_torch(item, "Tensor"):
+            return None
+        key = view_key(item) if is_dense(item) and item.numel() else id(item)
+        self._tensors.setdefault(key, item)
+        return key
+
+
+class _TensorGiver(pickle.Unpickler):
+    def __init__(self, buffer: io.BytesIO, tensors: dict[object, Any]) -> None:
+        super().__init__(buffer)
+        self._tensors = tensors
+
+    def persistent_load(self, key: object) -> Any:
+        return self._tensors[key]
+
+
+def _unmapped_tensor(tensor: Any) -> Any:
+    data = tensor._values() if tensor.is_sparse else tensor
+    device = "cpu"
+    # Not every layout has an address.
+    with contextlib.suppress(RuntimeError):
+        device = _saved_devices.get(data.data_ptr() - data.storage_offset() * data.element_size(), device)
+    kind, _, saved = device.partition(":")
     index = _gpus.index_for(int(saved or 0)) if kind == "cuda" else None
-    return storage if index is None else storage.cuda(index)
+    copy = tensor.detach().to(tensor.device if index is None else f"cuda:{index}", copy=True)
+    if type(tensor) is sys.modules["torch"].nn.Parameter:
+        return type(tensor)(copy, tensor.requires_grad)
+    return copy.requires_grad_(tensor.requires_grad)
+
+
+def _note_device(storage: Any, location: str) -> Any:
+    _saved_devices[storage.data_ptr()] = location
+    return storage
+
+
+@contextlib.contextmanager
+def _without_checksums(serialization: Any) -> Iterator[None]:
+    """PyTorch's checksums take most of a save's time, and the manifest has its own. Version 2.6 added the option."""
+    with contextlib.ExitStack() as stack:
+        if hasattr(serialization, "set_crc32_options"):
+            stack.callback(serialization.set_crc32_options, serialization.get_crc32_options())
+            serialization.set_crc32_options(False)
+        yield

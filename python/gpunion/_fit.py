@@ -11,14 +11,15 @@ import functools
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Callable
 
-from . import _continuation, _hooks, _identity, _job, _logs, _ranks, _store, _unattached
+from . import _continuation, _gpus, _hooks, _identity, _job, _logs, _ranks, _store, _unattached
+from ._checkpoint import Checkpoint, State
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
-from ._store import Checkpoint, Store
+from ._save import Save
+from ._store import Store
 
 # After shorter steps the ranks read a ballot one step after they cast it, so that none waits for another.
 SHORT_STEP_MS = 2000
@@ -28,7 +29,7 @@ _BALLOT_INTERVAL_MS = 1000
 STEPS_PER_BALLOT_MAX = 8
 _WAIT_POLL_S = 0.05
 
-Writer = Callable[[Path], None]
+Capture = Callable[[], State]
 
 # A process has one report, so it has at most one live fit.
 _live: list[Fit] = []
@@ -63,10 +64,7 @@ def begin(
     ranks = Ranks()
     try:
         ranks = _ranks.join()
-        identity = _identity.agree(kind, describe, ranks)
-        first_epochs = None
-        if epochs is not None:
-            identity, first_epochs = _continuation.agree(identity, epochs, ranks)
+        identity, first_epochs = _continuation.agree(_identity.agree(kind, describe, ranks), epochs, ranks)
         fit = Fit(ranks, identity, own_step, first_epochs)
     except Exception as error:  # noqa: BLE001
         ranks.leave()
@@ -103,7 +101,12 @@ class Fit:
         self._lack: str | None = None
         self._store = Store(identity.name)
         self._door = Door(identity.name, ranks.rank, ranks.size)
+        # The number and the files of the newest save that is whole in the state folder.
         self._newest_number = 0
+        self._newest_files: dict[str, list[int]] = {}
+        # The save that is not committed yet, and the committed one whose files are still in a spool.
+        self._open_save: Save | None = None
+        self._spooled_save: Save | None = None
         self._answered = 0
         self._ballot_open = False
         self._steps_per_ballot = 1
@@ -124,13 +127,14 @@ class Fit:
         else:
             if reason:
                 self._say(f"a newer checkpoint cannot be used: {reason}")
-            self._door.report(state="training", saved_step=self.checkpoint.step)
-        self._until_end = contextlib.ExitStack()
-        self._until_end.enter_context(_unattached.training())
+            counts = self.checkpoint.manifest.get("rank counts")
+            self._door.report(state="training", saved_step=self.checkpoint.step, rank_counts=counts)
+        self.until_end = contextlib.ExitStack()
+        self.until_end.enter_context(_unattached.training())
 
-    def own_file(self, folder: Path, name: str) -> Path:
-        """Returns the path of a file that only this rank writes and reads."""
-        return _store.own_file(folder, self.rank, name)
+    def own_name(self, name: str) -> str:
+        """Returns the name of a file that only this rank writes."""
+        return _store.own_name(self.rank, name)
 
     def gather(self, value: Any) -> list[Any]:
         """Returns every rank's value, or an empty list if the fit is not live. JSON must be able to hold the value."""
@@ -139,18 +143,6 @@ class Fit:
                 self._discard_ballot()
                 return self._ranks.gather(value)
         return []
-
-    def try_load(self, action: Callable[[], object]) -> bool:
-        """Runs a part of loading, and returns whether it succeeded on all ranks. If not, `start_over` was called."""
-        failure = ""
-        try:
-            action()
-        except Exception as error:  # noqa: BLE001
-            failure = explain(error)
-        failures = [other for other in self.gather(failure) or [failure] if other]
-        if failures:
-            self.start_over(f"cannot load its checkpoint: {failures[0]}")
-        return not failures
 
     def resumed(self, missing: Sequence[str] = (), remedy: str = "") -> None:
         """Restores the logs, says that `checkpoint` has been loaded, and names what is not back.
@@ -168,6 +160,11 @@ class Fit:
             self._say(f"training had finished at step {step}; its result is loaded{ending}")
         else:
             self._say(f"training resumes at step {step}{ending}")
+            if self.checkpoint.is_resized:
+                self._say(
+                    f"the number of ranks is {self.size} instead of {self.checkpoint.ranks}; accumulation keeps the"
+                    " global batch, but the random numbers differ from here on"
+                )
         if step == 0:
             # Beside step 0, a reason says why nothing was loaded.
             self._lack = None
@@ -177,10 +174,11 @@ class Fit:
         """Forgets `checkpoint`, and says why the training starts without it."""
         self.checkpoint = None
         self._newest_number = 0
+        self._newest_files = {}
         if self.live:
             self._report_fresh_start(reason)
 
-    def boundary(self, step: int, write: Writer, *, may_be_uneven: bool = False) -> None:
+    def boundary(self, step: int, capture: Capture, *, may_be_uneven: bool = False) -> None:
         """Saves if any rank's node asks for it, and then waits while any says `leave`. `step` steps are complete.
 
         `may_be_uneven` says that another rank's data may have ended here. That rank then waits for a ballot, while
@@ -191,19 +189,18 @@ class Fit:
         with self._guard():
             just_loaded = self._last_boundary is None and self.checkpoint is not None and self.checkpoint.step == step
             step_ms = self._note_step_time()
-            if self._is_asked(step_ms, may_be_uneven):
-                self._answer(step, "" if just_loaded else self._save(step, write, finished=False))
+            verdict = self._poll(step_ms, may_be_uneven)
+            if verdict is not None:
+                self._follow(verdict, step, None if just_loaded else capture)
             self._last_boundary = time.monotonic()
 
-    def finish(self, step: int, write: Writer) -> None:
+    def finish(self, step: int, capture: Capture) -> None:
         """Saves the result of a fit that ran to its end, unless that result was loaded, and closes the fit."""
         if self.live and not (self.checkpoint is not None and self.checkpoint.finished):
             with self._guard():
                 self._discard_ballot()
                 self._vote(Ballot(ending=1))
-                failure = self._save(step, write, finished=True)
-                if self._vote(self._request_ballot()).leave:
-                    self._answer(step, failure)
+                self._save_result(step, capture)
         self.close(is_wanted=True)
 
     def close(self, *, is_wanted: bool = False) -> None:
@@ -225,7 +222,8 @@ class Fit:
     def _end(self, **report: object) -> None:
         if self.live:
             self.live = False
-            self._until_end.close()
+            self._close_save()
+            self.until_end.close()
             if self in _live:
                 _live.remove(self)
             self._door.report(**report)
@@ -272,13 +270,16 @@ class Fit:
                 manifest = self._ranks.first(functools.partial(_store.read_manifest, folder))
                 if manifest["fit"] != self._identity.name:
                     raise TrainingError(f"{folder} belongs to another training")
-                self._ranks.each(functools.partial(_store.verify, folder, manifest["files"], self.rank))
+                if self.size not in manifest.get("rank counts", [self.size]):
+                    raise TrainingError(f"{folder} needs another number of ranks")
+                self._ranks.each(functools.partial(_store.verify, folder, manifest["files"], self.rank, self.size))
             except RanksError:
                 raise
             except TrainingError as error:
                 reason = reason or str(error)
                 continue
-            self.checkpoint = Checkpoint(folder, manifest["step"], manifest["finished"])
+            self.checkpoint = Checkpoint(folder, manifest, self.rank, self.size)
+            self._newest_files = manifest["files"]
             self._newest_number = number
             return reason
         return reason or self._ranks.first(lambda: _identity.difference(self._identity, self._store.other_manifests()))
@@ -299,29 +300,32 @@ class Fit:
 
     def _request_ballot(self) -> Ballot:
         request = self._read_request()
-        return Ballot(new_request=request.number not in (0, self._answered), leave=request.leave)
+        is_writing = self._open_save is not None and self._open_save.is_busy()
+        return Ballot(new_request=request.number not in (0, self._answered), leave=request.leave, writing=is_writing)
 
-    def _is_asked(self, step_ms: int, may_be_uneven: bool) -> bool:
-        """Returns, alike on all ranks, whether to save at this boundary."""
+    def _poll(self, step_ms: int, may_be_uneven: bool) -> Ballot | None:
+        """Returns, alike on all ranks, the ballot on which they have to act at this boundary."""
         self._steps_since_ballot += 1
         self._longest_ms_since_ballot = max(self._longest_ms_since_ballot, step_ms)
-        if self._ballot_open and self._read_step_ballot():
-            return True
+        if self._ballot_open and (verdict := self._read_step_ballot()):
+            return verdict
         if self._steps_since_ballot < self._steps_per_ballot and not may_be_uneven:
-            return False
+            return None
         self._door.keep_report()
         self._ranks.cast(self._request_ballot()._replace(stepping=1, step_ms=self._longest_ms_since_ballot))
         self._ballot_open = True
         self._steps_since_ballot = 0
         self._longest_ms_since_ballot = 0
-        return self._read_at_once and self._read_step_ballot()
+        return self._read_step_ballot() if self._read_at_once else None
 
-    def _read_step_ballot(self) -> bool:
+    def _read_step_ballot(self) -> Ballot | None:
         result = self._result()
         self._read_at_once = self.size == 1 or result.step_ms >= SHORT_STEP_MS
         if self.size > 1 and result.step_ms > 0:
             self._steps_per_ballot = min(_BALLOT_INTERVAL_MS // result.step_ms, STEPS_PER_BALLOT_MAX)
-        return bool(result.new_request)
+        if self._open_save is None:
+            return result if result.new_request else None
+        return result if result.leave or not result.writing else None
 
     def _discard_ballot(self) -> None:
         # A request that this ballot carried is still new at the next one.
@@ -339,55 +343,92 @@ class Fit:
         self._any_leaves = bool(result.leave)
         return result
 
-    def _save(self, step: int, write: Writer, *, finished: bool) -> str:
-        """Writes and commits a checkpoint. Returns why that failed, or an empty string."""
-        started = time.monotonic()
+    def _follow(self, verdict: Ballot, step: int, capture: Capture | None) -> None:
+        """Without `capture`, the checkpoint that was just loaded is the answer."""
+        if self._open_save is not None and not verdict.writing:
+            failure = self._try_saving(self._open_save.step, self._commit)
+            state = "failed" if failure else "saved"
+            self._door.report(state=state, request=self._answered, reason=failure or self._lack)
+        if not verdict.new_request:
+            return
+        if capture is None:
+            self._answer(step, "")
+            return
+        # If the job stays after all, no node copies what is in its spool, so the step is saved once more.
+        while True:
+            failure = self._try_saving(step, lambda: self._save(step, capture, finished=False))
+            if self._open_save is not None:
+                request = self._read_request()
+                self._answered = self._answered if request.leave else request.number
+                return
+            self._answer(step, failure)
+            if failure or self._spooled_save is None:
+                return
+
+    def _save_result(self, step: int, capture: Capture) -> None:
+        while True:
+            failure = self._try_saving(step, lambda: self._save(step, capture, finished=True))
+            if self._vote(self._request_ballot()).leave:
+                self._answer(step, failure)
+            if failure or self._spooled_save is None:
+                return
+
+    def _try_saving(self, step: int, action: Callable[[], None]) -> str:
+        """Returns why a part of saving has failed, or an empty string."""
         try:
-            number = self._ranks.first(self._store.prepare)
-            folder = self._store.unfinished(number)
-            self._ranks.each(lambda: self._write_share(folder, write))
-            self._save_logs(folder)
-            shares = self._ranks.each(lambda: _store.seal(folder, self.rank))
-            files = {name: measures for share in shares for name, measures in share.items()}
-            manifest = {
-                "fit": self._identity.name,
-                "parts": self._identity.parts,
-                "attempt": _job.attempt(),
-                "step": step,
-                "finished": finished,
-                "epochs": self._epochs,
-                "files": files,
-            }
-            self._ranks.first(lambda: self._store.commit(number, manifest))
+            action()
         except RanksError as error:
             self._answer_lost_save(error)
             raise
         except TrainingError as error:
+            self._close_save()
             if self.rank == 0:
                 self._store.remove_unfinished()
             self._say(f"cannot save the training at step {step}: {error}")
             return str(error)
-        if self.rank == 0:
-            self._store.keep_only([number] if finished else [number, self._newest_number])
-        self._newest_number = number
-        size = sum(measures[0] for measures in files.values())
-        self._door.report(saved_step=step, bytes=size, save_ms=round((time.monotonic() - started) * 1000))
         return ""
 
-    def _write_share(self, folder: Path, write: Writer) -> None:
-        # `write` may contain collectives of the program, so nothing that can fail on one rank comes before it.
-        with contextlib.suppress(OSError):
-            folder.mkdir(parents=True, exist_ok=True)
-        write(folder)
-        # By this file rank 0 knows that it sees the folder that this rank wrote to.
-        self.own_file(folder, "present").touch()
+    def _save(self, step: int, capture: Capture, *, finished: bool) -> None:
+        """Writes a save. A large one stays open if the training goes on."""
+        if self._open_save is not None:
+            self._ranks.each(self._close_save)
+        save = self._open_save = Save(self._store, self._ranks, step, self._newest_files)
+        save.write(capture, is_leaving=self._any_leaves)
+        if save.is_large and not (finished or self._any_leaves):
+            return
+        while save.is_large and self._vote(self._request_ballot()).writing:
+            if self._any_leaves:
+                save.stop_copying()
+            save.is_busy(wait_s=_WAIT_POLL_S)
+        self._commit(finished=finished)
 
-    def _save_logs(self, folder: Path) -> None:
-        own: dict[str, bool] = {}
-        with guard("find the training's logs"):
-            own = _logs.find()
-        found = self._ranks.gather(own)
-        self._ranks.each(lambda: _logs.save(folder, self.rank, found))
+    def _commit(self, *, finished: bool = False) -> None:
+        save = self._open_save
+        assert save is not None
+        counts = sorted({self.size, *(save.rank_counts if self._identity.has_equal_ranks() else ())})
+        manifest = self._identity.for_manifest()
+        manifest.update(attempt=_job.attempt(), step=save.step, finished=finished, epochs=self._epochs, ranks=self.size)
+        manifest.update({"rank counts": counts, "on gpu": _gpus.is_in_use()})
+        save.commit(manifest)
+        self._close_save()
+        if self._spooled_save is not None:
+            self._spooled_save.withdraw()
+        self._spooled_save = save if save.is_spooled else None
+        if self.rank == 0:
+            is_last = finished and not save.is_spooled
+            self._store.keep_only([save.number] if is_last else [save.number, self._newest_number])
+        size = sum(measures[0] for measures in manifest["files"].values())
+        if not save.is_spooled:
+            self._newest_number = save.number
+            self._newest_files = manifest["files"]
+        save_ms = round((time.monotonic() - save.started) * 1000)
+        spooled = save.is_spooled or None
+        self._door.report(saved_step=save.step, bytes=size, save_ms=save_ms, rank_counts=counts, spooled=spooled)
+
+    def _close_save(self) -> None:
+        if self._open_save is not None:
+            self._open_save.close()
+            self._open_save = None
 
     def _answer(self, step: int, failure: str) -> None:
         # The number is read only now: a request that reached this node during the save is answered by that save.

@@ -9,7 +9,7 @@ import functools
 import os
 from pathlib import PurePath
 
-# The node's list, beside the door. docs/training-protocol.md has its format.
+# The node's list, beside the door. docs/users/training-protocol.md has its format.
 _LIST = "training-folders"
 
 
@@ -24,6 +24,10 @@ def choose(named: str, door: str) -> str:
         if _outlives_container(folder, entries):
             return folder
     raise OSError(f"{named} does not outlive the job's run; set GPUN_TRAINING_STATE to a folder that all nodes share")
+
+
+def is_chosen_by_node(folder: str, door: str) -> bool:
+    return ("=", folder) in _read_list(door)
 
 
 def outputs(door: str) -> list[str]:

@@ -7,6 +7,15 @@ import sys
 from . import _ranks
 
 
+def is_available() -> bool:
+    return "torch" in sys.modules and bool(sys.modules["torch"].cuda.is_available())
+
+
+def is_in_use() -> bool:
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    return cuda is not None and cuda.is_initialized() and any(map(cuda.memory_allocated, range(cuda.device_count())))
+
+
 def index_for(saved: int) -> int | None:
     """Returns the GPU for a tensor that was on GPU `saved`, or `None` if there are no GPUs.
 

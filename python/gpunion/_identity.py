@@ -12,14 +12,26 @@ import itertools
 import linecache
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Callable, NamedTuple
 
 from . import _job, _program
-from ._digest import digest
+from ._digest import digest, is_alike, trait
 from ._ranks import Ranks
 
+BATCH_SIZE = "the batch size"
+TRAINER_SETTINGS = "the trainer's settings"
+_RANKS = "the number of ranks"
+# What follows from the number of ranks, or a program may compute from it. The batches of the save then count.
+_OF_THE_SIZE = (
+    _RANKS,
+    BATCH_SIZE,
+    TRAINER_SETTINGS,
+    "the argument gradient_accumulation_steps",
+    "the argument per_device_train_batch_size",
+    *(f"${name}" for name in (*_program.TASK_VARIABLES, *_program.RANK_VARIABLES)),
+)
 _SEED = "the seed"
 _CALLER = "the calling code"
 _LIBRARY_FOLDERS = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(__file__) + os.sep)
@@ -30,6 +42,15 @@ class Identity(NamedTuple):
     name: str
     # A digest of each property, by a name for messages.
     parts: dict[str, str]
+    # For each property that the framework describes, the ranks' traits, or a single one if all have the same.
+    traits: dict[str, list[Any]]
+
+    def for_manifest(self) -> dict[str, Any]:
+        return {"fit": self.name, "parts": self.parts, "traits": self.traits, "allocation": _allocation()}
+
+    def has_equal_ranks(self) -> bool:
+        """Returns false if the program itself has divided the data or the model among the ranks."""
+        return all(len(traits) == 1 for name, traits in self.traits.items() if name != _SEED)
 
 
 def agree(kind: str, describe: Callable[[], Mapping[str, object]], ranks: Ranks) -> Identity:
@@ -37,28 +58,53 @@ def agree(kind: str, describe: Callable[[], Mapping[str, object]], ranks: Ranks)
 
     The data and the seed count for each rank, in the order of the ranks. The program counts as the set of the tasks'.
     """
-    shares = ranks.each(lambda: _describe_share(describe))
+    shares, traits = zip(*ranks.each(lambda: _describe_share(describe)))
     programs = ranks.each(_describe_program)
     parts = {name: digest([share.get(name) for share in shares]) for name in shares[0]}
     parts.update(programs[0] if ranks.size == 1 else _merge_programs(programs))
-    parts["the number of ranks"] = str(ranks.size)
+    parts[_RANKS] = str(ranks.size)
     stem = f"{kind}-{_job.hash_text(repr(sorted(parts.items())))}"
     # Each node counts for itself, so the same node must count, whichever ranks it has.
     counter = min(range(ranks.size), key=lambda rank: programs[rank]["$SLURM_NODEID"])
     number = ranks.each(lambda: _job.count(stem) if ranks.rank == counter else None)[counter]
-    return Identity(f"{stem}-{number}", parts)
+    return Identity(f"{stem}-{number}", parts, {name: _merge_traits(name, traits) for name in traits[0]})
+
+
+def differences(identity: Identity, manifest: dict[str, Any]) -> list[str]:
+    """Returns the properties in which a saved fit is another, apart from those that depend on the machine."""
+    parts = manifest["parts"]
+    names = {name for name in {*parts, *identity.parts} if parts.get(name) != identity.parts.get(name)}
+    # With the same allocation, it is the script that has chosen another number of ranks, for another training.
+    can_resize = int(identity.parts[_RANKS]) in manifest.get("rank counts", ())
+    if _RANKS in names and can_resize and manifest["allocation"] != _allocation():
+        names.difference_update(_OF_THE_SIZE)
+    for name in names.intersection(identity.traits, manifest.get("traits", ())):
+        saved, present = manifest["traits"][name], identity.traits[name]
+        if (len(saved) == len(present) or name == _SEED) and all(map(is_alike, saved, present)):
+            names.remove(name)
+    return sorted(names)
+
+
+def _allocation() -> list[str]:
+    return [_job.variable("SLURM_JOB_NUM_NODES"), _job.variable("SLURM_GPUS_ON_NODE")]
+
+
+def _merge_traits(name: str, shares: Sequence[dict[str, Any]]) -> list[Any]:
+    traits = [share.get(name, trait(None)) for share in shares]
+    return traits[:1] if all(is_alike(traits[0], other) for other in traits) else traits
 
 
 def difference(identity: Identity, manifests: list[dict[str, Any]]) -> str:
     """Says how the most similar fit that an earlier attempt left unfinished differs. Returns "" if there is none."""
     candidates = []
     for manifest in manifests:
-        parts = manifest["parts"]
-        if parts.get("the job") != identity.parts["the job"]:
+        if manifest["parts"].get("the job") != identity.parts["the job"]:
             continue
         if manifest["finished"] or manifest["attempt"] == _job.attempt():
             continue
-        names = sorted(name for name in {*parts, *identity.parts} if parts.get(name) != identity.parts.get(name))
+        names = differences(identity, manifest)
+        if _RANKS in names:
+            names = [_RANKS]
         if any(name.startswith(_program.ARGUMENT_PREFIXES) for name in names):
             names = [name for name in names if name != _program.COMMAND_LINE]
         # The seed of an unseeded program follows from its other properties.
@@ -82,10 +128,11 @@ def _merge_programs(programs: list[dict[str, str]]) -> dict[str, str]:
     return {name: " ".join(sorted({program.get(name, "") for program in tasks.values()})) for name in names}
 
 
-def _describe_share(describe: Callable[[], Mapping[str, object]]) -> dict[str, str]:
+def _describe_share(describe: Callable[[], Mapping[str, object]]) -> list[dict[str, Any]]:
+    """Returns this rank's digests and its traits."""
     torch = sys.modules.get("torch")
     parts = {_SEED: torch.initial_seed() if torch is not None else None, **describe()}
-    return {name: digest(value) for name, value in parts.items()}
+    return [{name: summarize(value) for name, value in parts.items()} for summarize in (digest, trait)]
 
 
 def _calling_code() -> Iterator[object]:

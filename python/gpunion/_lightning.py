@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
-import io
 import operator
 import os
 import sys
@@ -21,10 +20,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Callable
 
-from . import _digest, _files, _fit, _generators, _job, _program, _unattached, _versions
+from . import _deepspeed, _digest, _fit, _generators, _identity, _job, _program, _unattached, _versions, _weights
+from ._checkpoint import SHARDS_FILE, Checkpoint, State, rank_counts_for
 from ._lightning_data import TrainingData
 from ._lightning_state import TrainerState, continue_tables, flush_loggers, load_model_checkpoint_state
-from ._messages import TrainingError, explain, guard, say_once
+from ._loading import Loading
+from ._messages import OTHER_RESULT, TrainingError, explain, guard, say_once
 
 TESTED_VERSIONS = ("2.2", "2.3", "2.4", "2.5", "2.6")
 
@@ -37,7 +38,7 @@ _TRAINER_NAMES = (
     "_checkpoint_connector.dump_checkpoint",
     "_checkpoint_connector.restore_callbacks",
     "_checkpoint_connector.restore_datamodule",
-    "_checkpoint_connector.restore_optimizers_and_schedulers",
+    "_checkpoint_connector.restore_lr_schedulers",
     "_checkpoint_connector.restore_precision_plugin_state",
     "_logger_connector._callback_metrics",
     "_logger_connector._current_fx",
@@ -75,6 +76,7 @@ _TRAINER_SETTINGS = (
     "min_steps",
     "val_check_interval",
 )
+_STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy", "FSDPStrategy", "DeepSpeedStrategy")
 _OPTIMIZER_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 
 Method = Callable[..., Any]
@@ -160,11 +162,10 @@ def _has(owner: object, dotted_name: str) -> bool:
 
 
 def _refusal(package: Any, strategy: Any) -> str:
-    """Returns why a strategy is not supported, or an empty string. A subclass, such as DeepSpeed's, may shard state."""
-    if type(strategy) is package.strategies.SingleDeviceStrategy:
-        return ""
-    if type(strategy) is not package.strategies.DDPStrategy:
-        return f"Lightning's strategy {type(strategy).__name__} is not supported; use one device or ddp"
+    """Returns why a strategy is not supported, or an empty string. A subclass may have state of its own."""
+    name = type(strategy).__name__
+    if name not in _STRATEGIES or type(strategy) is not getattr(package.strategies, name, None):
+        return f"Lightning's strategy {name} is not supported; use one device, ddp, fsdp or deepspeed"
     start_method = getattr(strategy, "_start_method", "popen")
     if start_method != "popen":
         return f"Lightning's strategy ddp_{start_method} is not supported; use ddp"
@@ -241,6 +242,7 @@ class _Training:
         self._reload_start: dict[str, Any] | None = None
 
     def close(self) -> None:
+        self.data.close()
         if self._fit is not None:
             self._fit.close()
 
@@ -288,14 +290,16 @@ class _Training:
 
     def advance(self, original: Method) -> None:
         epoch_loop = self._loop.epoch_loop
+        engine = self._state.engine
+        is_within_step = epoch_loop._should_accumulate() if engine is None else _deepspeed.is_accumulating(engine)
         # After the program's own `ckpt_path`, Lightning's first call may only finish the step of that checkpoint.
-        if self._fit is not None and not epoch_loop.restarting and not epoch_loop._should_accumulate():
-            self._fit.boundary(self._trainer.global_step, self._write_within_epoch)
+        if self._fit is not None and not epoch_loop.restarting and not is_within_step:
+            self._fit.boundary(self._trainer.global_step, lambda: self._capture(self._capture_epoch))
         original()
 
     def end(self, original: Method) -> None:
         if self._fit is not None:
-            self._fit.finish(self._trainer.global_step, self._write_result)
+            self._fit.finish(self._trainer.global_step, lambda: self._capture(self._capture_result))
         original()
 
     def _run_paused(self, original: Method) -> None:
@@ -308,10 +312,13 @@ class _Training:
     def _describe(self) -> dict[str, object]:
         trainer = self._trainer
         module = trainer.lightning_module
+        _weights.reshard(self._state.model)
+        if self._state.engine is not None:
+            _deepspeed.check(self._state.engine)
         return {
             "the model": [type(module).__name__, _digest.shapes(module)],
             "the hyperparameters": [_hyperparameters(module), _hyperparameters(trainer.datamodule)],
-            "the trainer's settings": [getattr(trainer, name) for name in _TRAINER_SETTINGS],
+            _identity.TRAINER_SETTINGS: [getattr(trainer, name) for name in _TRAINER_SETTINGS],
             "the optimizer": [_describe_optimizer(optimizer) for optimizer in trainer.optimizers],
             "the data": self.data.describe(),
             "the checkpoint that it starts from": _starting_checkpoint(trainer),
@@ -333,37 +340,50 @@ class _Training:
         else:
             original()
 
-    def _write_within_epoch(self, folder: Path) -> None:
-        self._write(folder, self._capture_epoch)
+    def _capture(self, capture_more: Callable[[], dict[str, Any]]) -> State:
+        is_first = self._trainer.is_global_zero
+        files = self._files(capture_more, writes_shared=is_first)
+        if is_first:
+            flush_loggers(self._trainer)
+        batches_per_step = self._trainer.accumulate_grad_batches * self._trainer.world_size
+        return State(files, rank_counts_for(batches_per_step) if self._can_change_ranks() else ())
 
-    def _write_result(self, folder: Path) -> None:
-        self._write(folder, lambda: {"loaders": self.data.capture_generators()})
-
-    def _write(self, folder: Path, capture_more: Callable[[], dict[str, Any]]) -> None:
+    def _files(self, capture_more: Callable[[], dict[str, Any]], *, writes_shared: bool) -> dict[str, Any]:
         assert self._fit is not None
         with _generators.preserved():
             # This may be a collective, so it comes before all that can fail on one rank.
             shared = self._state.capture_shared()
-        own = {**self._state.capture_own(), **capture_more()}
-        _files.write(self._fit.own_file(folder, _OWN_FILE), own)
-        if self._fit.rank == 0:
-            _files.write(folder / _SHARED_FILE, shared)
-            flush_loggers(self._trainer)
+        files = {self._fit.own_name(_OWN_FILE): {**self._state.capture_own(), **capture_more()}}
+        if self._state.is_sharded():
+            files[self._fit.own_name(SHARDS_FILE)] = shared
+        elif writes_shared:
+            files[_SHARED_FILE] = shared
+        return dict(_weights.for_file(files, [self._state.model]))
+
+    def _can_change_ranks(self) -> bool:
+        """Returns whether Lightning alone decides which batches make a step, and no setting counts a rank's batches."""
+        trainer = self._trainer
+        counts_batches = int in (type(trainer.val_check_interval), type(trainer.limit_train_batches))
+        is_scheduled = any(hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks)
+        is_automatic = trainer.lightning_module.automatic_optimization and not (counts_batches or is_scheduled)
+        return is_automatic and self.data.order() is not None and self._state.can_change_ranks()
+
+    def _capture_result(self) -> dict[str, Any]:
+        return {"loaders": self.data.capture_generators()}
 
     def _capture_epoch(self) -> dict[str, Any]:
         if self._epoch_start is None:
             raise TrainingError("the state at the start of the epoch is not known")
         return {"epoch start": self._epoch_start, "reload start": self._reload_start, "data": self.data.capture()}
 
-    def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
+    def _read(self, checkpoint: Checkpoint) -> tuple[dict[str, Any], dict[str, Any]]:
         """Returns the shared state and this rank's. They are read anew, since the program's hooks may change them."""
-        assert self._fit is not None and self._fit.checkpoint is not None
-        folder = self._fit.checkpoint.folder
-        own = _files.read(self._fit.own_file(folder, _OWN_FILE), to_gpu=True)
-        return _files.read(folder / _SHARED_FILE), own
+        shared = checkpoint.read_shared(_SHARED_FILE)
+        shared["checkpoint"] = self._state.unmapped(shared["checkpoint"])
+        return shared, self._state.unmapped(checkpoint.read_own(_OWN_FILE))
 
     def _resume(self, begin_epoch: Method) -> bool:
-        stages = [self._load_epoch_start, begin_epoch, self._load_within_epoch]
+        stages: list[Method] = [self._load_epoch_start, lambda _: begin_epoch(), self._load_within_epoch]
         self._enters_saved_epoch = self._load(stages)
         return self._enters_saved_epoch
 
@@ -371,48 +391,50 @@ class _Training:
         """Runs the stages of loading. If one fails on any rank, all return to the state that the fit began with."""
         fit = self._fit
         assert fit is not None
-        shared = io.BytesIO()
-        own = io.BytesIO()
-        if not fit.try_load(lambda: self._keep_state(shared, own)):
-            return False
-        if all(fit.try_load(stage) for stage in stages):
-            fit.resumed()
+        loading = Loading(fit)
+        loading.keep_first_state(lambda: self._files(dict, writes_shared=True))
+        if all(loading.attempt(functools.partial(stage, loading.checkpoint)) for stage in stages):
+            loading.close()
+            fit.resumed(self._state.missing, OTHER_RESULT)
             continue_tables(self._trainer)
             return True
-        # An error here reaches the program: training on from half a checkpoint would give a wrong result.
-        shared.seek(0)
-        own.seek(0)
-        self._state.undo_loading(_files.load(shared), _files.load(own, to_gpu=True))
+        loading.undo(lambda first_state: self._state.undo_loading(*self._read(first_state)))
         self._reload_start = None
         self.data.start_again()
         return False
 
-    def _keep_state(self, shared: io.BytesIO, own: io.BytesIO) -> None:
-        """Keeps the two parts apart, because the GPU may have no room for a second copy of the weights."""
-        _files.dump(self._state.capture_shared(), shared)
-        _files.dump(self._state.capture_own(), own)
-
-    def _load_result(self) -> None:
-        shared, own = self._read()
+    def _load_result(self, checkpoint: Checkpoint) -> None:
+        shared, own = self._read(checkpoint)
         self._state.restore(shared, own)
+        self._rescale(checkpoint)
         self.data.restore_generators(own["loaders"])
 
-    def _load_epoch_start(self) -> None:
-        shared, own = self._read()
-        self._epoch_start = own["epoch start"]
-        self._reload_start = own["reload start"]
-        self._state.restore_for_epoch_start(shared)
+    def _load_epoch_start(self, checkpoint: Checkpoint) -> None:
+        self._epoch_start, self._reload_start, data = self._read_place(checkpoint)
+        self.data.keep_order(data.get("order"))
+        self._state.restore_for_epoch_start(self._read(checkpoint)[0])
         if self._reload_start is not None and self._reload_start is not self._epoch_start:
-            self._state.restore_progress(own["reload start"])
+            self._state.restore_progress(self._reload_start)
             self._loop.setup_data()
-        self._state.restore_progress(own["epoch start"])
+        self._state.restore_progress(self._epoch_start)
 
-    def _load_within_epoch(self) -> None:
+    def _load_within_epoch(self, checkpoint: Checkpoint) -> None:
         self._state.watch_epoch()
-        shared, own = self._read()
-        self.data.restore_validation(own["data"])
-        self._state.restore(shared, own)
-        self.data.restore(own["data"])
+        _, _, data = self._read_place(checkpoint)
+        self.data.restore_validation(data)
+        self._state.restore(*self._read(checkpoint))
+        self._rescale(checkpoint)
+        self.data.restore(data, checkpoint)
+
+    def _read_place(self, checkpoint: Checkpoint) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Any]]:
+        own = self._state.unmapped(checkpoint.read_own(_OWN_FILE))
+        return own["epoch start"], own["reload start"], own["data"]
+
+    def _rescale(self, checkpoint: Checkpoint) -> None:
+        """Converts what counts a rank's batches to this attempt's number of ranks."""
+        self._trainer.accumulate_grad_batches = checkpoint.rescaled(self._trainer.accumulate_grad_batches)
+        batches = self._loop.epoch_loop.batch_progress.current
+        batches.load_state_dict({name: checkpoint.rescaled(count) for name, count in batches.state_dict().items()})
 
 
 def _hyperparameters(owner: Any) -> dict[str, object]:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import sys
 from collections.abc import Iterator
 from typing import Any, Callable
 
 from . import _digest, _generators, _place
+from ._checkpoint import Checkpoint
 from ._messages import TrainingError, guard
+from ._patches import replaced
 
 
 class TrainingData:
@@ -21,6 +25,29 @@ class TrainingData:
         self._replaying = False
         # The generators before each fetch of this epoch that began a shorter loader again, and so shuffled it.
         self._restarts: dict[int, dict[str, Any]] = {}
+        self._until_end = contextlib.ExitStack()
+
+    def close(self) -> None:
+        self._until_end.close()
+
+    def order(self) -> dict[str, Any] | None:
+        """Returns the settings of the `DistributedSampler` that deals the samples out to all ranks, if one does."""
+        data = sys.modules["torch"].utils.data
+        batches = [getattr(loader, "batch_sampler", None) for loader in _loaders(self._loop)]
+        if list(map(type, batches)) != [data.BatchSampler] or self._trainer.reload_dataloaders_every_n_epochs:
+            return None
+        sampler = vars(batches[0])["sampler"]
+        if type(sampler) is not data.DistributedSampler or sampler.num_replicas != self._trainer.world_size:
+            return None
+        return {"shuffle": sampler.shuffle, "seed": sampler.seed, "drop_last": sampler.drop_last}
+
+    def keep_order(self, saved: dict[str, Any] | None) -> None:
+        """Lightning gives a single device no `DistributedSampler`, and so another order than the ranks had."""
+        if saved is not None and self.order() is None:
+            (loader,) = _loaders(self._loop)
+            ranks = (self._trainer.world_size, self._trainer.global_rank)
+            sampler = sys.modules["torch"].utils.data.DistributedSampler(loader.dataset, *ranks, **saved)
+            self._until_end.enter_context(replaced(loader.batch_sampler, "sampler", sampler))
 
     def describe(self) -> list[object]:
         return [
@@ -62,6 +89,7 @@ class TrainingData:
         validation = self._loop.epoch_loop.val_loop
         return {
             "place": self._place.state(),
+            "order": self.order(),
             "restarts": self._restarts,
             # Lightning reads a loader without a length one batch ahead.
             "fetcher": {name: value for name, value in vars(fetcher).items() if name in ("fetched", "done", "batches")},
@@ -78,9 +106,12 @@ class TrainingData:
         for loop, saved in zip((self._loop, self._loop.epoch_loop.val_loop), states):
             _set_generator_states(loop, saved)
 
-    def restore(self, saved: dict[str, Any]) -> None:
+    def restore(self, saved: dict[str, Any], checkpoint: Checkpoint) -> None:
         """Returns to the saved place, and sets all generators as they were there."""
         assert self._place is not None
+        if checkpoint.is_resized:
+            saved["fetcher"]["fetched"] = checkpoint.rescaled(saved["fetcher"]["fetched"])
+            saved["place"] = _place.rescaled(saved["place"], saved["fetcher"]["fetched"])
         combined = self._followed
         if saved["place"]["epochs"] == 1:
             # The saved epoch's iterator started the persistent workers, so this one must too.

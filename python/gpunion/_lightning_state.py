@@ -1,6 +1,7 @@
 """The state of a Lightning trainer: its own checkpoint, and what that checkpoint leaves out.
 
-The *shared* state is equal on all ranks. A rank's *own* state has its buffers and metrics, and the *progress*: the
+The *shared* state is equal on all ranks, or sharded among them.
+A rank's *own* state has its buffers and metrics, and the *progress*: the
 part that is small enough to be noted at the start of every epoch.
 
 A value that is logged with its own `sync_dist_group` is not kept, nor is what a callback did to a data set in earlier
@@ -19,9 +20,11 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Callable
 
-from . import _generators, _logs
+from . import _deepspeed, _files, _generators, _logs, _weights
 from ._messages import guard, say_once
 from ._numbers import Numbers
+from ._patches import replaced
+from ._tensors import is_instance
 
 # Each of these is kept where the version of Lightning has it.
 _TRAINER_ATTRIBUTES = ("should_stop", "accumulate_grad_batches")
@@ -54,6 +57,7 @@ _CALLBACK_ATTRIBUTES = (
 _DDP_ATTRIBUTES = ("require_forward_param_sync",)
 _METRIC_ATTRIBUTES = ("_update_count", "_update_called", "_forward_cache")
 _LOGGED_ATTRIBUTES = ("has_reset", *_METRIC_ATTRIBUTES)
+_LOADED_IN_PLACE = ("state_dict", "optimizer_states", "buffers", "gradients", "outside", "engine")
 
 # Pairs of a folder that a `ModelCheckpoint` had in an earlier attempt, and the one that it has now.
 _earlier_folders: set[tuple[str | None, str | None]] = set()
@@ -64,6 +68,12 @@ class TrainerState:
         self._package = package
         self._trainer = trainer
         self._module = trainer.lightning_module
+        # FSDP1's outermost wrapper holds weights of its own.
+        is_wrapped = is_instance(trainer.model, "torch.distributed.fsdp", "FullyShardedDataParallel")
+        self.model = trainer.model if is_wrapped else self._module
+        self.engine = trainer.model if _deepspeed.is_engine(trainer.model) else None
+        # What the last loading has not brought back.
+        self.missing: list[str] = []
         self._since_fit_start: list[Numbers] = []
         self._since_epoch_start: list[Numbers] = []
         with guard("watch the attributes of the model"):
@@ -73,10 +83,28 @@ class TrainerState:
         """Call this after `on_train_epoch_start`: a value that it sets may later return to that of the fit's start."""
         self._since_epoch_start = self._watch()
 
+    def is_sharded(self) -> bool:
+        return _weights.is_sharded(self.model) or any(map(_weights.is_optimizer_sharded, self._optimizers()))
+
+    def can_change_ranks(self) -> bool:
+        return self.engine is None and _weights.can_change_ranks(self.model, self._optimizers())
+
     def capture_shared(self) -> dict[str, Any]:
-        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)
+        weights = _weights.capture_module(self.model)
+        # The strategy's own methods would gather the shards, or copy them to the CPU.
+        strategy = self._trainer.strategy
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(replaced(strategy, "lightning_module_state_dict", lambda: copy.copy(weights)))
+            stack.enter_context(replaced(strategy, "optimizer_state", self._capture_optimizer))
+            checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)
         # `on_save_checkpoint` may remove, rename or replace weights. Tensors that are in both are written once.
-        return {"checkpoint": checkpoint, "weights": self._module.state_dict()}
+        return {"checkpoint": checkpoint, "weights": weights}
+
+    def _capture_optimizer(self, optimizer: Any) -> Any:
+        return _weights.capture_optimizer(optimizer) if self.engine is None else {}
+
+    def _optimizers(self) -> list[Any]:
+        return list(self._trainer.optimizers) if self.engine is None else []
 
     def capture_own(self) -> dict[str, Any]:
         manual = not self._module.automatic_optimization
@@ -88,9 +116,12 @@ class TrainerState:
             "gradients": {name: value.grad for name, value in self._module.named_parameters() if manual},
             "metrics": metrics,
             "logged": _capture_logged(self._trainer.fit_loop.epoch_loop._results, metrics),
+            "outside": _weights.capture_outside([self.model], self._optimizers()),
+            "engine": None if self.engine is None else _deepspeed.capture(self.engine),
         }
 
     def capture_progress(self) -> dict[str, Any]:
+        _weights.reshard(self.model)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
         numbers = [watched.changed() for watched in self._since_fit_start]
         for changed, watched in zip(numbers, self._since_epoch_start):
@@ -100,20 +131,26 @@ class TrainerState:
             "attributes": [_attributes(owner, kept) for owner, kept in self._attribute_owners()],
             "trainable": {name: parameter.requires_grad for name, parameter in self._module.named_parameters()},
             "modes": {name: module.training for name, module in self._module.named_modules()},
-            "groups": [_capture_groups(optimizer, names) for optimizer in self._trainer.optimizers],
+            "groups": [_capture_groups(optimizer, names) for optimizer in self._optimizers()],
             "numbers": numbers,
             "generators": _generators.capture(),
         }
 
+    def unmapped(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Copies Lightning's checkpoint or a rank's own state, except for the large parts that are loaded in place."""
+        _weights.reshard(self.model)
+        small = {key: value for key, value in state.items() if key not in _LOADED_IN_PLACE}
+        return {**state, **_weights.into(None, small, list(self.model.parameters()))}
+
     def restore_for_epoch_start(self, shared: dict[str, Any]) -> None:
         """Loads what `on_train_epoch_start` may read. The weights may belong to modules that it has yet to make."""
         self._call_loading_hooks(shared["checkpoint"])
-        self._module.load_state_dict(shared["weights"], strict=False)
+        _weights.restore_module(self.model, shared["weights"], strict=False)
         self._trainer._checkpoint_connector._loaded_checkpoint = {}
 
     def restore(self, shared: dict[str, Any], own: dict[str, Any]) -> None:
         self._call_loading_hooks(shared["checkpoint"])
-        self._module.load_state_dict(shared["weights"], strict=self._module.strict_loading)
+        _weights.restore_module(self.model, shared["weights"], strict=self._module.strict_loading)
         self._restore_training(own)
 
     def undo_loading(self, shared: dict[str, Any], own: dict[str, Any]) -> None:
@@ -124,7 +161,7 @@ class TrainerState:
         self.restore_progress(own["progress"])
         with contextlib.suppress(Exception):
             self._call_loading_hooks(shared["checkpoint"])
-        self._module.load_state_dict(shared["weights"], strict=False)
+        _weights.restore_module(self.model, shared["weights"], strict=False)
         self._restore_training(own)
 
     def _restore_training(self, own: dict[str, Any]) -> None:
@@ -132,14 +169,18 @@ class TrainerState:
         connector = self._trainer._checkpoint_connector
         self.restore_progress(own["progress"])
         connector.restore_precision_plugin_state()
-        connector.restore_optimizers_and_schedulers()
+        for optimizer, state in zip(self._optimizers(), connector._loaded_checkpoint["optimizer_states"]):
+            _weights.restore_optimizer(optimizer, state)
+        self.missing = _weights.restore_outside([self.model], self._optimizers(), own.get("outside"))
+        if self.engine is not None:
+            _deepspeed.restore(self.engine, own["engine"])
+        connector.restore_lr_schedulers()
         connector._loaded_checkpoint = {}
         _restore_buffers(self._module, own["buffers"])
-        for name, gradient in own["gradients"].items():
-            parameter = self._module.get_parameter(name)
-            parameter.grad = None if gradient is None else gradient.to(parameter.device)
-        for name, metric in _metrics(self._module):
-            vars(metric).update(own["metrics"].get(name, {}), _computed=None)
+        _weights.restore_gradients(self._module, own["gradients"])
+        metrics = _weights.by_plain_name(own["metrics"])
+        for name, metric in _weights.by_plain_name(_metrics(self._module)).items():
+            vars(metric).update(metrics.get(name, {}), _computed=None)
         self._restore_logged(own["logged"])
         _generators.restore(own["progress"]["generators"])
 
@@ -148,12 +189,10 @@ class TrainerState:
             counter.load_state_dict(state)
         for (owner, _), attributes in zip(self._attribute_owners(), progress["attributes"]):
             vars(owner).update({name: copy.copy(value) for name, value in attributes.items()})
-        parameters = dict(self._module.named_parameters())
-        for name, parameter in parameters.items():
-            parameter.requires_grad = progress["trainable"].get(name, parameter.requires_grad)
-        for name, module in self._module.named_modules():
-            module.training = progress["modes"].get(name, module.training)
-        for optimizer, groups in zip(self._trainer.optimizers, progress["groups"]):
+        _weights.reshard(self.model)
+        _weights.restore_modes(self._module, progress["trainable"], progress["modes"])
+        parameters = _weights.by_plain_name(self._module.named_parameters())
+        for optimizer, groups in zip(self._optimizers(), progress["groups"]):
             _restore_groups(optimizer, groups, parameters)
         for watched, changed in zip(self._since_fit_start, progress["numbers"]):
             watched.restore(changed)
@@ -294,7 +333,7 @@ def _capture_logged(results: Any, metrics: dict[str, Any]) -> dict[str, dict[str
 
 def _capture_groups(optimizer: Any, names: dict[int, str]) -> list[dict[str, Any]]:
     """Returns the parameter groups. A parameter is given by its name, or if it is not the model's by its position."""
-    positions = {id(parameter): position for position, parameter in enumerate(_optimized(optimizer))}
+    positions = {id(parameter): position for position, parameter in enumerate(_weights.optimized(optimizer))}
     groups = []
     for group in optimizer.param_groups:
         settings = {name: _detached(value) for name, value in group.items() if name != "params"}
@@ -304,24 +343,22 @@ def _capture_groups(optimizer: Any, names: dict[int, str]) -> list[dict[str, Any
 
 def _restore_groups(optimizer: Any, groups: list[dict[str, Any]], parameters: dict[str, Any]) -> None:
     """Sets the parameter groups, to which fine-tuning adds at the start of an epoch."""
-    known: dict[int | str, Any] = dict(enumerate(_optimized(optimizer)))
-    known.update(parameters.items())
-    optimizer.param_groups[:] = [
-        {**_detached(group), "params": [known[key] for key in group["params"]]} for group in groups
-    ]
+    by_position = _weights.optimized(optimizer)
 
+    def find(key: int | str) -> Any:
+        return by_position[key] if isinstance(key, int) else parameters[_weights.plain_name(key)]
 
-def _optimized(optimizer: Any) -> list[Any]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    optimizer.param_groups[:] = [{**_detached(group), "params": list(map(find, group["params"]))} for group in groups]
 
 
 def _restore_buffers(module: Any, buffers: dict[str, Any]) -> None:
-    for name, saved in buffers.items():
+    owners = _weights.by_plain_name(module.named_modules())
+    for name, saved in _weights.by_plain_name(buffers).items():
         path, _, attribute = name.rpartition(".")
-        owner = module.get_submodule(path)
+        owner = owners[path]
         present = getattr(owner, attribute, None)
         if present is None or present.shape != saved.shape or saved.layout != sys.modules["torch"].strided:
-            setattr(owner, attribute, saved)
+            setattr(owner, attribute, _files.unmapped(saved))
         elif not present.equal(saved.to(present)):
             # DDP holds the buffer itself, so it is changed in place.
             present.detach().copy_(saved)

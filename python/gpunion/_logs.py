@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from . import _folders, _job, _store, _writers
+from ._checkpoint import Checkpoint
 from ._messages import guard, say, say_once
 
 # The most that text files which are open from their start add to a save.
@@ -95,7 +96,7 @@ def save(folder: Path, rank: int, found: Sequence[dict[str, bool]]) -> None:
     _store.own_file(folder, rank, _INDEX).write_text(json.dumps(entries), encoding="ascii")
 
 
-def restore(checkpoint: _store.Checkpoint, rank: int) -> None:
+def restore(checkpoint: Checkpoint, rank: int) -> None:
     """Gives each log that this attempt has emptied its contents back, or puts them beside it."""
     index = _store.own_file(checkpoint.folder, rank, _INDEX)
     if not index.exists():

@@ -9,14 +9,14 @@ The loop's own variables are loaded with the objects.
 from __future__ import annotations
 
 import functools
-import io
 import itertools
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, Callable, NamedTuple
 
 from . import _continuation, _counters, _digest, _files, _fit, _generators, _place, _stack
+from ._checkpoint import Checkpoint, State
 from ._fit import Fit
+from ._loading import Loading
 from ._messages import TrainingError, explain, guard, say_once
 from ._objects import Objects
 from ._optimizers import OptimizerWatch
@@ -63,6 +63,7 @@ class Loop:
 
     def __init__(self, fit: Fit, values: Sequence[object], objects: Objects, epochs: range) -> None:
         self._fit = fit
+        values = [*values, *objects.parts_of_engines()]
         self._watch = OptimizerWatch(values) if fit.rank == 0 else None
         self._objects = objects
         self._generators = [value for value in values if _generators.is_generator(value)]
@@ -82,7 +83,7 @@ class Loop:
         self._saved: dict[str, Any] | None = None
         # The saved state of loaders that this attempt has not seen yet, by the number of their pass.
         self._saved_loaders: dict[int, dict[str, Any]] = {}
-        self._snapshot: tuple[list[io.BytesIO], dict[str, Any]] | None = None
+        self._loading: Loading | None = None
         self._first_variables = Saved()
         # The names of what is not as it was at the save.
         self._missing: list[str] = []
@@ -95,7 +96,7 @@ class Loop:
         is_step = self._step > 0 and self._saved is None
         while self._index < len(self._epochs):
             if is_step:
-                self._fit.boundary(self._step, functools.partial(self._write, None))
+                self._boundary(None)
             with guard("note the state of the random number generators"):
                 self._top = _generators.capture(self._generators)
             self._passes = 0
@@ -104,7 +105,8 @@ class Loop:
             step_before = self._step
             yield self._epochs[self._index]
             if self._saved is not None:
-                self._fit.start_over("the epoch did not reach the loop over the batches in which it was saved")
+                assert self._loading is not None
+                self._loading.give_up("the epoch did not reach the loop over the batches in which it was saved")
                 self._starts_over = True
             if self._starts_over:
                 self._roll_back()
@@ -145,7 +147,7 @@ class Loop:
             self._follow(Variables.end_pass)
 
     def finish(self) -> None:
-        self._fit.finish(self._step, functools.partial(self._write, None, finished=True))
+        self._fit.finish(self._step, functools.partial(self._state, None, finished=True))
 
     def abandon(self, reason: str) -> None:
         self._fit.abandon(reason)
@@ -197,14 +199,13 @@ class Loop:
         """No boundary comes after the last batch: the code below the loop may need the variables that a batch sets."""
         place = current.place
         length = _digest.length(place.loader) or 0
-        write = functools.partial(self._write, current)
         fetch_next = functools.partial(next, iterator, _END)
         if self._watch is not None:
             self._watch.begin_pass(current.accumulate)
         while True:
             begins_step = place.fetched % current.accumulate == 0
             if begins_step and not current.ahead and place.fetched < length:
-                self._fit.boundary(self._step, write)
+                self._boundary(current)
             batch = place.fetch(fetch_next)
             if batch is _END:
                 if current.ahead:
@@ -213,18 +214,23 @@ class Loop:
                 return
             if begins_step:
                 if current.ahead:
-                    self._fit.boundary(self._step, write, may_be_uneven=True)
+                    self._boundary(current, may_be_uneven=True)
                 self._step += 1
             yield batch
             self._follow(Variables.end_step)
             if self._watch is not None:
                 self._watch.note_batch()
 
-    def _write(self, current: _Pass | None, folder: Path, *, finished: bool = False) -> None:
+    def _boundary(self, current: _Pass | None, *, may_be_uneven: bool = False) -> None:
+        if not self._objects.is_within_step():
+            self._fit.boundary(self._step, functools.partial(self._state, current), may_be_uneven=may_be_uneven)
+
+    def _state(self, current: _Pass | None, *, finished: bool = False) -> State:
         now = _generators.capture(self._generators)
         try:
             # An epoch may end with gradients that belong to the next one's first step.
-            states = self._objects.capture(gradients=current is not None and current.accumulate > 1)
+            has_gradients = current is not None and current.accumulate > 1
+            files = self._objects.capture(gradients=has_gradients, shared=self._fit.size > 1)
             _generators.restore(now, self._generators)
             others = {number: _capture_loader(place.loader) for number, place in self._places.items()}
             saved = {"index": self._index, "top": now, "pass": None, "loaders": {**self._saved_loaders, **others}}
@@ -238,8 +244,7 @@ class Loop:
                 saved["pass"] = current.number
                 saved["place"] = current.place.state(ahead=current.ahead)
                 saved["data"] = [*_describe_data(current.place.loader, in_save=True), current.accumulate]
-            saved["files"] = self._objects.write(folder, states, shared=self._fit.size > 1)
-            _files.write(self._fit.own_file(folder, _KIND), saved)
+            return State({**files, self._fit.own_name(_KIND): {**saved, "files": list(files)}})
         finally:
             _generators.restore(now, self._generators)
 
@@ -269,7 +274,8 @@ class Loop:
         self._fit.resumed(sorted(set(self._missing).union(*self._fit.gather(self._missing))), _REMEDY)
 
     def _end_loading(self) -> None:
-        self._snapshot = None
+        if self._loading is not None:
+            self._loading.close()
         self._first_variables = Saved()
         self._follow(Variables.end_loading)
 
@@ -277,21 +283,21 @@ class Loop:
         checkpoint = self._fit.checkpoint
         if checkpoint is None:
             return
+        loading = self._loading = Loading(self._fit)
         saved: dict[str, Any] = {}
 
         def prepare() -> None:
-            self._snapshot = (self._objects.snapshot(), _generators.capture(self._generators))
-            saved.update(_files.read(self._fit.own_file(checkpoint.folder, _KIND)))
+            saved.update(_files.unmapped(checkpoint.read_own(_KIND)))
             self._follow(take_snapshot)
 
         def take_snapshot(variables: Variables) -> None:
             self._first_variables = variables.snapshot(saved.get("variables", Saved()))
 
         def load() -> None:
-            self._objects.read(checkpoint.folder, saved["files"])
+            self._objects.load(loading.checkpoint, saved["files"])
             _generators.restore(saved["top"], self._generators)
 
-        if not self._fit.try_load(prepare):
+        if not loading.attempt(prepare, only_reads=True):
             self._roll_back()
             return
         index = len(self._epochs) - saved["epochs left"] if "epochs left" in saved else saved["index"]
@@ -299,7 +305,8 @@ class Loop:
             self._fit.start_over(f"the program's own checkpoint is newer than the one of step {checkpoint.step}")
             self._end_loading()
             return
-        if not self._fit.try_load(load):
+        loading.keep_first_state(self._first_state)
+        if not loading.attempt(load):
             self._roll_back()
             return
         self._step = checkpoint.step
@@ -315,41 +322,46 @@ class Loop:
     def _return_to_place(self, current: _Pass) -> Iterator[Any]:
         """Loads the objects again and returns the loader's iterator at the saved place, or sets `_starts_over`."""
         saved = self._saved
-        checkpoint = self._fit.checkpoint
-        assert saved is not None and checkpoint is not None
+        loading = self._loading
+        assert saved is not None and loading is not None
         self._saved = None
         loader = current.place.loader
         iterators: list[Iterator[Any]] = []
 
         def load() -> None:
-            self._objects.read(checkpoint.folder, saved["files"])
+            self._objects.load(loading.checkpoint, saved["files"])
             self._restore_variables(saved)
             data = [*_describe_data(loader), current.accumulate]
-            if any(then is not None and then != now for then, now in zip(saved["data"], data)):
+            if not all(map(_is_same_data, saved["data"], data)):
                 raise TrainingError("it was saved with other data")
 
         def replay() -> None:
             skipping = functools.partial(_place.skipping_loader, loader)
             iterators.append(current.place.replay(saved["place"], skipping=skipping))
 
-        if not (self._fit.try_load(load) and self._fit.try_load(replay)):
+        if not (loading.attempt(load) and loading.attempt(replay)):
             self._starts_over = True
             return iter(())
         # The variables are restored once more, because reading the data again may have changed them.
         self._report_resumption(saved)
         return iterators[0]
 
+    def _first_state(self) -> dict[str, Any]:
+        files = self._objects.capture(gradients=True, shared=False)
+        return {**files, _KIND: (list(files), _generators.capture(self._generators))}
+
+    def _load_first_state(self, first_state: Checkpoint) -> None:
+        names, generators = first_state.read(_KIND)
+        self._objects.forget_numbers()
+        self._objects.load(first_state, names)
+        _generators.restore(generators, self._generators)
+        self._follow(lambda variables: variables.restore(self._first_variables))
+        for loader, first in self._first_loaders:
+            _restore_loader(loader, first)
+
     def _roll_back(self) -> None:
-        if self._snapshot is not None:
-            objects, generators = self._snapshot
-            try:
-                self._objects.roll_back(objects)
-                _generators.restore(generators, self._generators)
-                self._follow(lambda variables: variables.restore(self._first_variables))
-                for loader, first in self._first_loaders:
-                    _restore_loader(loader, first)
-            except Exception as error:  # noqa: BLE001
-                self.abandon(f"its objects may hold a part of the checkpoint, which cannot be undone: {explain(error)}")
+        assert self._loading is not None
+        self._loading.undo(self._load_first_state)
         self._end_loading()
         # An `enumerate` around the epochs has counted the one that is undone.
         self._advance_counters(-self._index - 1 if self._starts_over else 0)
@@ -364,6 +376,12 @@ class Loop:
 def _describe_data(loader: Any, *, in_save: bool = False) -> list[object]:
     """Returns properties of the data. Those that are not known are `None`."""
     return [_digest.length(loader), *_digest.data(getattr(loader, "dataset", loader), in_save=in_save)]
+
+
+def _is_same_data(saved: object, present: object) -> bool:
+    if saved is None or _digest.digest(saved) == _digest.digest(present):
+        return True
+    return _digest.is_alike(_digest.trait(saved), _digest.trait(present))
 
 
 def _capture_loader(loader: object) -> dict[str, Any]:

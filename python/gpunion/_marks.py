@@ -27,8 +27,9 @@ from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodType, 
 from typing import Any, Callable
 
 from . import _digest, _generators, _job, _stack
-from ._objects import flattened, is_torch
+from ._objects import flattened
 from ._optimizers import saved_optimizers
+from ._tensors import is_torch
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
 

@@ -6,6 +6,8 @@ import contextlib
 import sys
 from collections.abc import Iterator
 
+OTHER_RESULT = "the result may differ from that of an undisturbed run"
+
 _said: set[str] = set()
 
 

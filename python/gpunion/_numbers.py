@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Callable
 
 from . import _gpus
+from ._weights import by_plain_name, plain_name
 
 _DEPTH_MAX = 3
 _TENSOR_ELEMENTS_MAX = 1 << 20
@@ -46,7 +47,8 @@ class Numbers:
 
     def restore(self, changed: dict[tuple[str, str], Any]) -> None:
         holders = self._holders()
-        for (path, name), saved in changed.items():
+        for (saved_path, name), saved in changed.items():
+            path = plain_name(saved_path)
             if path not in holders:
                 continue
             value = placed(saved)
@@ -62,13 +64,16 @@ class Numbers:
 
     def _holders(self) -> dict[str, Any]:
         named_modules = getattr(self._owner, "named_modules", None)
-        return dict(named_modules()) if callable(named_modules) else {"": self._owner}
+        return by_plain_name(named_modules()) if callable(named_modules) else {"": self._owner}
 
     def _attributes(self) -> Iterator[tuple[tuple[str, str], Any]]:
         for path, holder in self._holders().items():
-            for name, value in getattr(holder, "__dict__", {}).items():
+            attributes = getattr(holder, "__dict__", {})
+            # FSDP1 may have replaced the parameters by views of memory that it frees between steps.
+            has_views = attributes.get("_fsdp_use_orig_params") is False
+            for name, value in attributes.items():
                 is_watched = name in self._private_names if name.startswith("_") else name not in _IGNORED_NAMES
-                if is_watched and _is_numeric(value, _DEPTH_MAX):
+                if is_watched and not (has_views and _is_tensor(value)) and _is_numeric(value, _DEPTH_MAX):
                     yield (path, name), value
 
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
-import io
-import pickle
 import sys
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _digest, _files, _generators, _shards
+from . import _deepspeed, _digest, _files, _generators, _shards, _weights
+from ._checkpoint import Checkpoint
 from ._messages import TrainingError
 from ._numbers import Numbers
+from ._tensors import fingerprint, is_torch
 
 # Settings of an optimiser that a program may choose by its GPU.
 _KERNEL_SETTINGS = ("params", "param_names", "fused", "foreach", "capturable")
@@ -32,72 +30,137 @@ class Objects:
                 raise TrainingError(f"gpunion.resume cannot restore a value of type {kind}; put it into a dict")
         self._objects = list(objects)
         self._modules = [each for each in flattened(self._objects) if is_torch(each, "Module")]
-        self._numbers = [Numbers(module) for module in self._modules]
+        self._engines = _deepspeed.engines_of(self._modules)
+        for engine in self._engines:
+            _deepspeed.check(engine)
+        # An engine's own attributes are its settings and its counters, which `_deepspeed` saves.
+        self._numbers = [Numbers(each.module if _deepspeed.is_engine(each) else each) for each in self._modules]
 
     def describe(self) -> list[object]:
-        return [_describe(each) for each in self._objects]
+        return [self._describe(each) for each in self._objects]
 
-    def capture(self, *, gradients: bool = False) -> list[Any]:
-        """Returns one state for each object, and a last one for what the modules' `state_dict()` leaves out."""
-        states = [_capture(each) for each in self._objects]
+    def parts_of_engines(self) -> list[Any]:
+        """Returns what is saved with DeepSpeed's engines, although the program may not have named it."""
+        parts = [(engine, engine.optimizer, engine.basic_optimizer, engine.lr_scheduler) for engine in self._engines]
+        return [each for each in flattened(parts) if each is not None]
+
+    def is_within_step(self) -> bool:
+        return any(map(_deepspeed.is_accumulating, self._engines))
+
+    def capture(self, *, gradients: bool, shared: bool) -> dict[str, Any]:
+        """Returns a file for each object, and two for what these leave out. With `shared`, equal ones have one name."""
+        states = [self._capture(each) for each in self._objects]
         rest = [_module_rest(module, gradients=gradients) for module in self._modules]
-        numbers = [each.changed() for each in self._numbers]
-        return [_shards.to_local(state) for state in [*states, list(zip(rest, numbers))]]
+        states.append(list(zip(rest, (each.changed() for each in self._numbers))))
+        outside = _weights.capture_outside(self._modules, self._optimizers())
+        # Each rank saves its own optimiser here, so only the weights are missing.
+        weights = {key: (weight, None) for key, (weight, _) in outside.items()}
+        states.append({"outside": weights, "engines": list(map(_deepspeed.capture, self._engines))})
+        numbered = enumerate(_weights.for_file(states, self._modules))
+        return {f"object-{index}" + (f"-{fingerprint(state)}" if shared else ""): state for index, state in numbered}
 
-    def write(self, folder: Path, states: list[Any], *, shared: bool) -> list[str]:
-        """Writes states, and returns the names of their files. With `shared`, equal states of ranks share a file."""
-        names = []
-        for index, state in enumerate(states):
-            name = f"object-{index}-{_fingerprint(state)}" if shared else f"object-{index}"
-            try:
-                with (folder / name).open("xb") as file:
-                    _files.dump(state, file)
-            except FileExistsError:
-                pass
-            names.append(name)
-        return names
+    def load(self, checkpoint: Checkpoint, names: Sequence[str]) -> None:
+        states = map(checkpoint.read, names)
+        for each in self._objects:
+            self._restore(each, next(states))
+        for module, numbers, (rest, changed) in zip(self._modules, self._numbers, next(states)):
+            _restore_module_rest(module, rest)
+            numbers.restore(_files.unmapped(changed))
+        # A save of an older version lacks this file.
+        last: dict[str, Any] = next(states, {"outside": {}, "engines": []})
+        if len(last["engines"]) != len(self._engines):
+            raise TrainingError("it lacks the state of DeepSpeed")
+        _weights.restore_outside(self._modules, self._optimizers(), last["outside"])
+        for engine, state in zip(self._engines, last["engines"]):
+            _deepspeed.restore(engine, state)
 
-    def read(self, folder: Path, names: list[str]) -> None:
-        self._restore(_files.read(folder / name, to_gpu=self._needs_gpu(index)) for index, name in enumerate(names))
-
-    def snapshot(self) -> list[io.BytesIO]:
-        """Returns a copy of the present state in the machine's memory, for `roll_back`."""
-        buffers = []
-        for state in self.capture(gradients=True):
-            buffers.append(io.BytesIO())
-            _files.dump(state, buffers[-1])
-        return buffers
-
-    def roll_back(self, snapshot: list[io.BytesIO]) -> None:
-        for buffer in snapshot:
-            buffer.seek(0)
+    def forget_numbers(self) -> None:
         for numbers in self._numbers:
             numbers.reset()
-        self._restore(_files.load(buffer, to_gpu=self._needs_gpu(index)) for index, buffer in enumerate(snapshot))
 
-    def _needs_gpu(self, index: int) -> bool:
-        # Modules and optimisers copy what they load to their devices. Other objects may keep the loaded tensors.
-        if index == len(self._objects):
-            return False
-        return not (is_torch(self._objects[index], "Module") or is_torch(self._objects[index], "Optimizer"))
+    def _optimizers(self) -> list[Any]:
+        optimizers = [each for each in flattened(self._objects) if is_torch(each, "Optimizer")]
+        return [each for each in optimizers if not self._is_of_engine(each)]
 
-    def _restore(self, states: Iterator[Any]) -> None:
-        """Restores one object at a time, so that only one loaded state is in memory."""
-        parameters = [parameter for module in self._modules for parameter in module.parameters()]
-        for each in self._objects:
-            _restore(each, _shards.from_local(next(states), parameters))
-        last = _shards.from_local(next(states), parameters)
-        for module, numbers, (rest, changed) in zip(self._modules, self._numbers, last):
-            _restore_module_rest(module, rest)
-            numbers.restore(changed)
+    def _is_of_engine(self, value: object) -> bool:
+        return any(_deepspeed.has_optimizer(engine, value) for engine in self._engines)
 
+    def _describe(self, value: Any) -> object:
+        """Leaves out the values of tensors: those that a GPU drew or computed differ between models of GPU."""
+        if is_torch(value, "Module"):
+            settings = [item for module in value.modules() for item in vars(module).items() if type(item[1]) is float]
+            return _digest.shapes(value), [item for item in settings if not item[0].startswith("_")]
+        if is_torch(value, "Optimizer") or self._is_of_engine(value):
+            return [{key: group[key] for key in group if key not in _KERNEL_SETTINGS} for group in value.param_groups]
+        if is_torch(value, "Tensor"):
+            return tuple(value.shape)
+        if _has_state(value):
+            return None if _is_scaler(value) else [type(value).__name__, self._describe(value.state_dict())]
+        if isinstance(value, Mapping):
+            return {key: self._describe(item) for key, item in value.items()}
+        if isinstance(value, (list, tuple)):
+            return [self._describe(item) for item in value]
+        return value
 
-def is_torch(value: object, kind: str) -> bool:
-    torch = sys.modules.get("torch")
-    if torch is None:
-        return False
-    kinds = {"Tensor": torch.Tensor, "Module": torch.nn.Module, "Optimizer": torch.optim.Optimizer}
-    return isinstance(value, kinds[kind])
+    def _capture(self, value: Any) -> Any:
+        if self._is_of_engine(value):
+            return None
+        if is_torch(value, "Module"):
+            return _weights.capture_module(value)
+        if is_torch(value, "Optimizer"):
+            return _weights.capture_optimizer(value)
+        if _has_state(value):
+            return value.state_dict()
+        if _generators.is_generator(value):
+            state = _generators.get_state(value)
+            return state.tolist() if is_torch(state, "Tensor") else state
+        if is_torch(value, "Tensor"):
+            return value.detach()
+        if isinstance(value, Mapping):
+            return {key: self._capture_item(item) for key, item in value.items()}
+        return [self._capture_item(item) for item in value]
+
+    def _capture_item(self, item: Any) -> Any:
+        if _is_restored_in_place(item):
+            return _Nested(self._capture(item))
+        return item.detach() if is_torch(item, "Tensor") else item
+
+    def _restore(self, target: Any, state: Any) -> None:
+        if self._is_of_engine(target):
+            return
+        if is_torch(target, "Module"):
+            _weights.restore_module(target, state)
+        elif is_torch(target, "Optimizer"):
+            _weights.restore_optimizer(target, state)
+        elif _has_state(target):
+            if state or not _is_scaler(target):
+                target.load_state_dict(self._copy(state))
+        elif _generators.is_generator(target):
+            torch = sys.modules.get("torch")
+            if torch is not None and isinstance(target, torch.Generator):
+                state = torch.tensor(state, dtype=torch.uint8, device="cpu")
+            _generators.set_state(target, state)
+        elif is_torch(target, "Tensor"):
+            _shards.fill(target, state)
+        elif isinstance(target, MutableMapping):
+            items = {key: self._restored_item(target, key, item) for key, item in state.items()}
+            target.clear()
+            target.update(items)
+        else:
+            values = [self._restored_item(target, index, item) for index, item in enumerate(state)]
+            if isinstance(target, list):
+                target[:] = values
+
+    def _restored_item(self, container: Any, key: Any, item: Any) -> Any:
+        if not isinstance(item, _Nested):
+            return self._copy(item)
+        self._restore(container[key], item.state)
+        return container[key]
+
+    def _copy(self, saved: Any) -> Any:
+        if saved is None or type(saved) in (bool, int, float, str):
+            return saved
+        return _weights.into(None, saved, [parameter for module in self._modules for parameter in module.parameters()])
 
 
 def _has_state(value: object) -> bool:
@@ -121,89 +184,12 @@ def _is_trained(value: Any) -> bool:
     return is_torch(value, "Tensor") and value.requires_grad and value.is_leaf
 
 
-def _describe(value: Any) -> object:
-    """Leaves out the values of tensors: those that a GPU drew or computed differ between models of GPU."""
-    if is_torch(value, "Module"):
-        settings = [item for module in value.modules() for item in vars(module).items() if type(item[1]) is float]
-        return _digest.shapes(value), [item for item in settings if not item[0].startswith("_")]
-    if is_torch(value, "Optimizer"):
-        return [{key: group[key] for key in group if key not in _KERNEL_SETTINGS} for group in value.param_groups]
-    if is_torch(value, "Tensor"):
-        return tuple(value.shape)
-    if _has_state(value):
-        return None if _is_scaler(value) else [type(value).__name__, _describe(value.state_dict())]
-    if isinstance(value, Mapping):
-        return {key: _describe(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_describe(item) for item in value]
-    return value
-
-
 def _is_scaler(value: object) -> bool:
     """A program enables its scaler only on GPUs without bfloat16, and a disabled one has an empty state."""
     return type(value).__name__.endswith("GradScaler")
 
 
-def _capture(value: Any) -> Any:
-    if _has_state(value):
-        return value.state_dict()
-    if _generators.is_generator(value):
-        state = _generators.get_state(value)
-        return state.tolist() if is_torch(state, "Tensor") else state
-    if is_torch(value, "Tensor"):
-        return value.detach()
-    if isinstance(value, Mapping):
-        return {key: _capture_item(item) for key, item in value.items()}
-    return [_capture_item(item) for item in value]
-
-
-def _capture_item(item: Any) -> Any:
-    if _is_restored_in_place(item):
-        return _Nested(_capture(item))
-    return item.detach() if is_torch(item, "Tensor") else item
-
-
-def _restore(target: Any, state: Any) -> None:
-    if is_torch(target, "Optimizer"):
-        _restore_optimizer(target, state)
-    elif _has_state(target):
-        if state or not _is_scaler(target):
-            target.load_state_dict(state)
-    elif _generators.is_generator(target):
-        torch = sys.modules.get("torch")
-        if torch is not None and isinstance(target, torch.Generator):
-            state = torch.tensor(state, dtype=torch.uint8, device="cpu")
-        _generators.set_state(target, state)
-    elif is_torch(target, "Tensor"):
-        target.detach().copy_(state)
-    elif isinstance(target, MutableMapping):
-        items = {key: _restored_item(target, key, item) for key, item in state.items()}
-        target.clear()
-        target.update(items)
-    else:
-        values = [_restored_item(target, index, item) for index, item in enumerate(state)]
-        if isinstance(target, list):
-            target[:] = values
-
-
-def _restore_optimizer(optimizer: Any, state: Any) -> None:
-    """Loading makes new groups, but the program may set the learning rate through a variable that has an old one."""
-    groups = list(optimizer.param_groups)
-    optimizer.load_state_dict(state)
-    for group, loaded in zip(groups, optimizer.param_groups):
-        group.update(loaded)
-    optimizer.param_groups[: len(groups)] = groups
-
-
-def _restored_item(container: Any, key: Any, item: Any) -> Any:
-    if not isinstance(item, _Nested):
-        return item
-    _restore(container[key], item.state)
-    return container[key]
-
-
 def _module_rest(module: Any, *, gradients: bool) -> dict[str, Any]:
-    """Programs freeze layers and switch modes in epochs that a later attempt does not run again."""
     parameters = dict(module.named_parameters())
     return {
         "trains": {name: parameter.requires_grad for name, parameter in parameters.items()},
@@ -213,29 +199,5 @@ def _module_rest(module: Any, *, gradients: bool) -> dict[str, Any]:
 
 
 def _restore_module_rest(module: Any, rest: dict[str, Any]) -> None:
-    for name, parameter in module.named_parameters():
-        parameter.requires_grad_(rest["trains"][name])
-        if name in rest["gradients"]:
-            gradient = rest["gradients"][name]
-            parameter.grad = None if gradient is None else gradient.to(parameter.device, parameter.dtype)
-    for name, part in module.named_modules():
-        part.training = rest["modes"].get(name, part.training)
-
-
-class _HashingPickler(pickle.Pickler):
-    """Pickles a tensor as a hash of its bytes, whichever device it is on."""
-
-    def persistent_id(self, value: Any) -> object:
-        torch = sys.modules.get("torch")
-        if torch is None or type(value) is not torch.Tensor or value.layout != torch.strided or value.is_quantized:
-            return None
-        data = bytearray(value.numel() * value.element_size())
-        if data:
-            torch.frombuffer(data, dtype=value.dtype).view(value.shape).copy_(value.detach())
-        return f"{value.dtype} {tuple(value.shape)} {hashlib.sha256(data).hexdigest()}"
-
-
-def _fingerprint(state: object) -> str:
-    buffer = io.BytesIO()
-    _HashingPickler(buffer, protocol=4).dump(state)
-    return hashlib.sha256(buffer.getvalue()).hexdigest()[:32]
+    _weights.restore_modes(module, rest["trains"], rest["modes"])
+    _weights.restore_gradients(module, rest["gradients"])

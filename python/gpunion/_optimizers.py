@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ._messages import guard, say_once
-from ._objects import flattened, is_torch
+from ._objects import flattened
+from ._tensors import is_torch
 
 _WRAPPERS_MAX = 3
 

@@ -160,6 +160,20 @@ class Place:
         return digest([leaf for leaf, _ in leaves])
 
 
+def rescaled(saved: dict[str, Any], fetched: int) -> dict[str, Any]:
+    """Returns a saved place for another number of ranks, each of which has then `fetched` batches."""
+    before = {index: state for index, state in saved["before"].items() if index == 0}
+    return {**saved, "fetched": fetched, "before": before, "last batch": None, "loader": None}
+
+
+def has_fixed_order(loader: Any) -> bool:
+    """Returns whether the order of Accelerate's loader depends neither on the ranks nor on their generators."""
+    sampler = loader
+    while (inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None)) is not None:
+        sampler = inner
+    return type(sampler).__name__ in ("SeedableRandomSampler", "SequentialSampler")
+
+
 def has_persistent_workers(loader: object) -> bool:
     return bool(getattr(loader, "persistent_workers", False))
 
@@ -187,11 +201,7 @@ def _skipping_accelerate_loader(loader: Any, count: int) -> Iterable[Any] | None
     """Each rank decides by its own clock to skip, so the new loader must not need the other ranks."""
     if type(loader).__name__ != "DataLoaderShard":
         return None
-    sampler = loader
-    while (inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None)) is not None:
-        sampler = inner
-    # Any other sampler may take its order from a generator that rank 0 broadcasts.
-    if _ranks.world()[1] > 1 and type(sampler).__name__ not in ("SeedableRandomSampler", "SequentialSampler"):
+    if _ranks.world()[1] > 1 and not has_fixed_order(loader):
         return None
     shorter = sys.modules["accelerate"].skip_first_batches(loader, count)
     shorter.rng_types = None

@@ -2,6 +2,7 @@
 
 `STATE/FIT/N.part` is a save in progress. It becomes the checkpoint `STATE/FIT/N` when it has a manifest with the size
 and the checksum of every file. N counts saves. Names that begin with `rank-R.` are checked by rank R, all others by 0.
+`STATE/FIT/frozen/N` has the frozen weights that save N was the first to hold. Later manifests refer to them too.
 """
 
 from __future__ import annotations
@@ -12,48 +13,35 @@ import os
 import re
 import shutil
 import zlib
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from . import _job
 from ._messages import TrainingError
 
 MANIFEST = "manifest.json"
+FROZEN = "frozen"
 _CHUNK_BYTES = 1 << 20
 
 
-class Checkpoint(NamedTuple):
-    folder: Path
-    step: int
-    # Whether this is the result of a fit that ran to its end.
-    finished: bool
+def own_name(rank: int, name: str) -> str:
+    return f"rank-{rank}.{name}"
 
 
 def own_file(folder: Path, rank: int, name: str) -> Path:
-    return folder / f"rank-{rank}.{name}"
+    return folder / own_name(rank, name)
 
 
-def checking_rank(name: str) -> int:
+def _checking_rank(name: str) -> int:
     match = re.match(r"rank-(\d+)\.", name)
     return int(match[1]) if match else 0
 
 
-def seal(folder: Path, rank: int) -> dict[str, list[int]]:
-    """Writes a rank's files through to the disk, and returns the size and the checksum of each."""
-    files = {}
-    for path in sorted(folder.rglob("*")):
-        name = path.relative_to(folder).as_posix()
-        if checking_rank(name) == rank:
-            _sync(path)
-            if path.is_file():
-                files[name] = _measure(path)
-    return files
-
-
-def verify(folder: Path, files: dict[str, list[int]], rank: int) -> None:
+def verify(folder: Path, files: dict[str, list[int]], rank: int, size: int) -> None:
     for name, expected in files.items():
-        if checking_rank(name) == rank and _measure(folder / name) != expected:
-            raise TrainingError(f"{folder / name} is damaged")
+        if _checking_rank(name) % size == rank and measure(folder / name) != expected:
+            raise TrainingError(f"{os.path.normpath(folder / name)} is damaged")
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
@@ -94,20 +82,21 @@ class Store:
         self.unfinished(number).mkdir()
         return number
 
-    def commit(self, number: int, manifest: dict[str, Any]) -> None:
+    def commit(self, number: int, manifest: dict[str, Any], spooled: Collection[str]) -> None:
+        """The `spooled` files arrive later. Until they have, the checkpoint counts as damaged."""
         folder = self.unfinished(number)
         for name in manifest["files"]:
-            if not (folder / name).is_file():
+            if name not in spooled and not (folder / name).is_file():
                 raise TrainingError(f"cannot see {folder / name}: all nodes must share the folder")
         path = folder / MANIFEST
         path.write_text(json.dumps({"checksum": _checksum(manifest), "manifest": manifest}), encoding="ascii")
-        _sync(path)
-        _sync(folder)
+        sync(path)
+        sync(folder)
         # A save that would not be loaded must not be reported, as on a file system that gives files to another user.
         read_manifest(folder)
         folder.rename(self.committed(number))
-        _sync(self.folder)
-        _sync(self.folder.parent)
+        sync(self.folder)
+        sync(self.folder.parent)
 
     def keep_only(self, numbers: list[int]) -> None:
         for number in self.numbers():
@@ -120,6 +109,18 @@ class Store:
     def remove_unfinished(self) -> None:
         for path in self.folder.glob("*.part"):
             shutil.rmtree(path, ignore_errors=True)
+        self._remove_unneeded_weights()
+
+    def _remove_unneeded_weights(self) -> None:
+        # While a manifest cannot be read, it is not known which weights are needed.
+        with contextlib.suppress(OSError, TrainingError):
+            needed = {name for number in self.numbers() for name in read_manifest(self.committed(number))["files"]}
+            for folder in self.folder.glob(f"{FROZEN}/*"):
+                unneeded = [path for path in folder.iterdir() if f"../{path.relative_to(self.folder)}" not in needed]
+                for path in unneeded:
+                    path.unlink()
+                if not any(folder.iterdir()):
+                    folder.rmdir()
 
     def other_manifests(self) -> list[dict[str, Any]]:
         """Returns the newest manifest of each other fit in the state folder."""
@@ -136,7 +137,8 @@ def _checksum(manifest: object) -> int:
     return zlib.crc32(json.dumps(manifest, sort_keys=True).encode())
 
 
-def _measure(path: Path) -> list[int]:
+def measure(path: Path) -> list[int]:
+    """Returns the size and the checksum of a file."""
     size = 0
     checksum = 0
     with path.open("rb", buffering=0) as file:
@@ -146,7 +148,7 @@ def _measure(path: Path) -> list[int]:
     return [size, checksum]
 
 
-def _sync(path: Path) -> None:
+def sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -10,31 +10,32 @@ import copy
 import inspect
 import os
 import sys
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _files
+from . import _deepspeed, _files, _weights
+from ._checkpoint import SHARDS_FILE, Checkpoint
 from ._fit import Fit
 from ._numbers import Numbers
 
-_SHARED_FILE = "trainer.pt"
+_FILE = "trainer.pt"
 # Trainer's sums for the loss that it logs and returns. Not every version has all of them.
 _LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
+# By this attribute TRL knows which weights its vLLM has, and each attempt starts a new one.
+_OF_THE_PROCESS = {"_last_loaded_step"}
 # Larger buffers hold quantised weights or masks, which are the same on all ranks.
 _OWN_BUFFER_ELEMENTS_MAX = 1 << 20
 
 
 class Saved(NamedTuple):
-    # What all ranks have alike, as rank 0 wrote it.
-    shared: dict[str, Any]
+    checkpoint: Checkpoint
     own: dict[str, Any]
-    # What the caller of `Contents.write` added.
+    # What the caller of `Contents.files` added.
     progress: dict[str, Any]
 
 
-def read(fit: Fit, folder: Path) -> Saved:
-    own, progress = _files.read(fit.own_file(folder, _SHARED_FILE))
-    return Saved(_files.read(folder / _SHARED_FILE), own, progress)
+def read(checkpoint: Checkpoint) -> Saved:
+    """Reads the small parts of a save. The large ones are mapped only while they are loaded."""
+    return Saved(checkpoint, *_files.unmapped(checkpoint.read_own(_FILE)[:2]))
 
 
 class Contents:
@@ -48,24 +49,46 @@ class Contents:
         self._callback_numbers = {key: Numbers(callback) for key, callback in self._callbacks.items()}
         self._trainer_numbers = Numbers(trainer, _names_of_subclasses(type(trainer)))
         self._model_numbers = Numbers(trainer.model)
+        self._engine = trainer.model_wrapped if _deepspeed.is_engine(trainer.model_wrapped) else None
+        if self._engine is not None:
+            _deepspeed.check(self._engine)
+        self._optimizers = [trainer.optimizer] if self._engine is None else []
 
-    def write(self, fit: Fit, folder: Path, progress: dict[str, Any]) -> None:
-        if fit.rank == 0:
-            shared = {"model": self._weights(), "parts": _states(self._parts()), "held": _states(self._held_modules())}
-            _files.write(folder / _SHARED_FILE, shared)
-        _files.write(fit.own_file(folder, _SHARED_FILE), (self._own_state(), progress))
+    def files(self, fit: Fit, progress: dict[str, Any], *, writes_shared: bool) -> dict[str, Any]:
+        model = self._trainer.model
+        held = self._held_modules()
+        _weights.reshard(model)
+        trained: dict[str, Any] = {"outside": _weights.capture_outside([model], self._optimizers)}
+        if self._engine is not None:
+            trained["engine"] = _deepspeed.capture(self._engine)
+        files: dict[str, Any] = {fit.own_name(_FILE): (self._own_state(), progress, trained)}
+        modules = [model, *held.values()]
+        is_sharded = any(map(_weights.is_sharded, modules)) or any(map(_weights.is_optimizer_sharded, self._optimizers))
+        if is_sharded or writes_shared:
+            parts = {name: part.state_dict() for name, part in self._parts().items()}
+            parts.update(("optimizer", _weights.capture_optimizer(each)) for each in self._optimizers)
+            states = {name: _weights.capture_module(module) for name, module in held.items()}
+            name = fit.own_name(SHARDS_FILE) if is_sharded else _FILE
+            files[name] = {"model": self._weights(), "parts": parts, "held": states}
+        return dict(_weights.for_file(files, modules))
 
-    def copy_of_present(self) -> Saved:
-        """Returns the present state, with which a load that has failed halfway can be undone."""
-        shared = {"model": _on_cpu(self._weights()), "parts": _on_cpu(_states(self._parts())), "held": {}}
-        return Saved(shared, _on_cpu(self._own_state()), {})
+    def can_change_ranks(self) -> bool:
+        return self._engine is None and _weights.can_change_ranks(self._trainer.model, self._optimizers)
 
-    def load(self, saved: Saved) -> None:
+    def load(self, saved: Saved) -> list[str]:
+        """Returns what is not back."""
         trainer = self._trainer
+        shared = saved.checkpoint.read_shared(_FILE)
+        # A save of an older version lacks this part.
+        trained = dict(*saved.checkpoint.read_own(_FILE)[2:])
+        self._load_model(shared["model"], saved)
+        for optimizer in self._optimizers:
+            _weights.restore_optimizer(optimizer, shared["parts"]["optimizer"])
+        if self._engine is not None:
+            _deepspeed.restore(self._engine, trained["engine"])
         for name, part in self._parts().items():
-            if name in saved.shared["parts"]:
-                part.load_state_dict(saved.shared["parts"][name])
-        self._load_model(saved)
+            if name in shared["parts"]:
+                part.load_state_dict(_files.unmapped(shared["parts"][name]))
         vars(trainer.state).update(copy.deepcopy(saved.own["state"]))
         best = trainer.state.best_model_checkpoint
         if best is not None and not os.path.isdir(best):
@@ -73,6 +96,7 @@ class Contents:
             trainer.state.best_model_checkpoint = None
         vars(trainer).update(saved.own["loss sums"])
         self._trainer_numbers.restore(saved.own["trainer"])
+        return _weights.restore_outside([trainer.model], self._optimizers, trained.get("outside"))
 
     def load_callbacks(self, saved: Saved) -> None:
         """Loads the callbacks' state. Call it after `on_train_begin`, in which callbacks create theirs."""
@@ -80,9 +104,10 @@ class Contents:
         for key, attributes in saved.own["exported"].items():
             if key in self._callbacks:
                 vars(self._callbacks[key]).update(attributes)
+        held = saved.checkpoint.read_shared(_FILE)["held"]
         for name, module in self._held_modules().items():
-            if name in saved.shared["held"]:
-                module.load_state_dict(saved.shared["held"][name])
+            if name in held:
+                _weights.restore_module(module, held[name])
 
     def callback_numbers(self) -> dict[Any, Any]:
         return {key: numbers.changed() for key, numbers in self._callback_numbers.items()}
@@ -96,7 +121,7 @@ class Contents:
         trainer = self._trainer
         # Another kind of GPU may train without a scaler.
         scaler = getattr(trainer.accelerator, "scaler", None)
-        parts = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler, "scaler": scaler}
+        parts = {"scheduler": trainer.lr_scheduler, "scaler": scaler}
         return {name: part for name, part in parts.items() if part is not None}
 
     def _held_modules(self) -> dict[str, Any]:
@@ -115,15 +140,11 @@ class Contents:
         model = self._trainer.model
         adapters = set(getattr(model, "peft_config", ()))
         if not adapters:
-            state: dict[str, Any] = model.state_dict()
-            return state
-        groups = self._trainer.optimizer.param_groups
-        optimized = {id(parameter) for group in groups for parameter in group["params"]}
-        return {
-            name: parameter.detach()
-            for name, parameter in model.named_parameters()
-            if parameter.requires_grad or id(parameter) in optimized or adapters.intersection(name.split("."))
-        }
+            return _weights.capture_module(model)
+        optimized = {id(parameter) for optimizer in self._optimizers for parameter in _weights.optimized(optimizer)}
+        return _weights.held_parameters(
+            model, lambda name, each: each.requires_grad or id(each) in optimized or adapters & set(name.split("."))
+        )
 
     def _own_state(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -144,33 +165,26 @@ class Contents:
             },
         }
 
-    def _load_model(self, saved: Saved) -> None:
+    def _load_model(self, weights: Any, saved: Saved) -> None:
         model = self._trainer.model
-        present = dict(model.named_parameters())
         if getattr(model, "peft_config", None):
             # The `load_state_dict` of quantised layers fails without their frozen weights.
-            for name, weight in saved.shared["model"].items():
-                present[name].detach().copy_(weight)
+            _weights.fill(_weights.held_parameters(model), _weights.by_plain_name(weights))
         else:
-            model.load_state_dict(saved.shared["model"])
-        self._load_buffers(saved)
-        for name, parameter in present.items():
-            parameter.requires_grad_(saved.own["trainable"][name])
-        for name, module in model.named_modules():
-            module.training = saved.own["modes"].get(name, module.training)
-        self._model_numbers.restore(saved.own["model"])
-
-    def _load_buffers(self, saved: Saved) -> None:
-        for name, buffer in self._trainer.model.named_buffers():
-            if name in saved.own["buffers"]:
+            _weights.restore_module(model, weights)
+        buffers = _weights.by_plain_name(saved.own["buffers"])
+        for name, buffer in _weights.by_plain_name(model.named_buffers()).items():
+            if name in buffers:
                 # A cache may have grown, so the buffer takes the saved shape too.
-                buffer.data = saved.own["buffers"][name].to(buffer.device, buffer.dtype, copy=True)
+                buffer.data = buffers[name].to(buffer.device, buffer.dtype, copy=True)
+        _weights.restore_modes(model, saved.own["trainable"], saved.own["modes"])
+        self._model_numbers.restore(saved.own["model"])
 
 
 def _names_of_subclasses(kind: type) -> set[str]:
     """Returns the attributes that a subclass uses and Trainer does not, such as TRL's sums for its metrics."""
     base = sys.modules["transformers.trainer"].Trainer
-    return set().union(*map(_names_in_methods, kind.__mro__)) - _names_in_methods(base)
+    return set().union(*map(_names_in_methods, kind.__mro__)) - _names_in_methods(base) - _OF_THE_PROCESS
 
 
 def _names_in_methods(kind: type) -> set[str]:
@@ -185,20 +199,3 @@ def _exports_state(callback: object) -> bool:
 def _has_own_state(callback: object) -> bool:
     """Progress bars and the clients of trackers belong to one process, and begin anew in each attempt."""
     return _exports_state(callback) or not type(callback).__module__.startswith("transformers.")
-
-
-def _states(parts: dict[str, Any]) -> dict[str, Any]:
-    return {name: part.state_dict() for name, part in parts.items()}
-
-
-def _on_cpu(value: Any) -> Any:
-    """Returns a copy of nested dicts and lists, whose tensors are on the CPU."""
-    if isinstance(value, dict):
-        # A module's state has its layers' versions in an attribute, which a shallow copy keeps.
-        copied = copy.copy(value)
-        for key, item in value.items():
-            copied[key] = _on_cpu(item)
-        return copied
-    if isinstance(value, list):
-        return [_on_cpu(item) for item in value]
-    return value.detach().to("cpu", copy=True) if sys.modules["torch"].is_tensor(value) else value

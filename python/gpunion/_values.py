@@ -20,7 +20,7 @@ from typing import Any, Callable, Tuple
 
 from . import _numbers
 from ._marks import ATOMS, Marker, is_array, is_container, is_plain_tensor
-from ._objects import is_torch
+from ._tensors import is_torch
 
 Origin = Tuple[Any, ...]
 

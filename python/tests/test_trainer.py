@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gpunion import _trainer
+from gpunion import _trainer, _trainer_loop
 
 
 def attached_trainer(version, without=(), distributed_type="NO", **attributes):
@@ -30,8 +30,8 @@ def attached_trainer(version, without=(), distributed_type="NO", **attributes):
         ({"version": "4.46.3"}, None, "transformers 4.46.3 is not supported"),
         ({"version": "6.0.0"}, None, "transformers 6.0.0 is not supported"),
         ({"version": "5.99.0", "without": ["get_batch_samples"]}, None, "lacks get_batch_samples"),
-        ({"version": "5.27.1", "is_deepspeed_enabled": True}, None, "DeepSpeed is not supported"),
-        ({"version": "5.27.1", "is_fsdp_enabled": True}, None, "FSDP is not supported"),
+        ({"version": "5.27.1", "is_tp_enabled": True}, None, "tensor parallelism is not supported"),
+        ({"version": "5.27.1", "is_fsdp_xla_enabled": True}, None, "FSDP on XLA is not supported"),
         ({"version": "5.27.1", "distributed_type": "XLA"}, None, "XLA is not supported"),
         ({"version": "4.57.6"}, "a trial", "hyperparameter_search is not supported"),
     ],
@@ -44,9 +44,9 @@ def test_a_declined_training_runs_unchanged(node, capsys, settings, trial, reaso
     assert reason in line
 
 
-@pytest.mark.parametrize(("calls_super", "reason"), [(False, "replaces or bypasses"), (True, "FSDP is not supported")])
+@pytest.mark.parametrize(("calls_super", "reason"), [(False, "replaces or bypasses"), (True, "XLA is not supported")])
 def test_a_subclass_is_declined_for_its_loop_only_if_it_does_not_call_the_original(node, capsys, calls_super, reason):
-    class Subclass(type(attached_trainer("5.27.1", is_fsdp_enabled=True))):
+    class Subclass(type(attached_trainer("5.27.1", is_fsdp_xla_enabled=True))):
         def _inner_training_loop(self, *arguments):
             if calls_super:
                 return super()._inner_training_loop(*arguments)
@@ -65,5 +65,5 @@ def test_only_a_checkpoint_outside_the_output_folder_tells_fits_apart():
 
 def test_the_speeds_count_the_time_of_earlier_attempts():
     metrics = {"train_runtime": 10.0, "train_steps_per_second": 8.0, "train_loss": 0.5}
-    _trainer._add_runtime(metrics, 30.0)
+    _trainer_loop._add_runtime(metrics, 30.0)
     assert metrics == {"train_runtime": 40.0, "train_steps_per_second": 2.0, "train_loss": 0.5}

@@ -449,12 +449,15 @@ def test_an_object_that_is_passed_in_a_dict_is_back_in_its_variable(node):
 
 
 def test_a_save_of_an_older_version_is_loaded_without_the_variables(node, monkeypatch):
-    write = _files.write
+    dump = _files.dump
 
-    def write_as_before(path, saved):
-        write(path, {key: saved[key] for key in saved.keys() - {"variables", "counters", "epochs left"}})
+    def dump_as_before(saved, file):
+        if "files" in saved:
+            saved = {key: saved[key] for key in saved.keys() - {"variables", "counters", "epochs left"}}
+            saved["files"] = saved["files"][:-1]
+        dump(saved, file)
 
-    monkeypatch.setattr(_files, "write", write_as_before)
+    monkeypatch.setattr(_files, "dump", dump_as_before)
     script = Script(node, "for epoch in run.range(3):\n    for value in run.batches('ab'): step()", stops=[3])
     node.attempt(script)
     node.attempt(script)

@@ -3,6 +3,8 @@
 A program is a function. It calls `step()` after each optimiser step and `result(...)` at its end. Each rank of each
 attempt is forked from the calling process, which should have imported the frameworks and must not have imported
 `gpunion` or computed with several threads.
+
+If `GPUN_RELEASED_PACKAGE` names the folder `python` of a release, the first attempt of each job uses that package.
 """
 
 import compileall
@@ -37,6 +39,8 @@ class Job:
 
     folder: Path
     ranks: int = 1
+    # Whether a single rank gets the variables of `torchrun` too.
+    has_launcher: bool = False
     option: bool = True
     seed: int = 1234
     environment: dict[str, str] = field(default_factory=dict)
@@ -45,6 +49,8 @@ class Job:
     drained: int = 0
     # Unless this is set, several ranks vote at every step, so that a case knows at which step they save.
     skips_ballots: bool = False
+    # The bytes that each door's spool may hold. With `None` there is no spool.
+    spool_room: int | None = 1 << 32
     attempts: int = 0
     running: list[int] = field(default_factory=list)
 
@@ -100,6 +106,10 @@ class Job:
             port = probe.getsockname()[1]
         for rank in range(self.ranks):
             (self.door(rank) / "reports").mkdir(parents=True)
+            if self.spool_room is not None:
+                (self.door(rank) / "spool").mkdir()
+                (self.door(rank) / "spool-room").write_text(f"{self.spool_room}\n")
+        (self.folder / "training-folders").write_text(f"={self.state}\0+{self.folder}\0")
         sys.stdout.flush()
         for rank in range(self.ranks):
             child = os.fork()
@@ -143,7 +153,13 @@ class Job:
         self.start(program)
         stopped = self.wait(self.has_left)
         self.kill()
+        self.deliver()
         return stopped
+
+    def deliver(self) -> None:
+        """Copies what the ranks have left in their spools, as their nodes would."""
+        for spool in self.folder.glob(f"door-{self.attempts}-*/spool/*"):
+            shutil.copytree(spool, self.state / spool.name, ignore=shutil.ignore_patterns("*.part"), dirs_exist_ok=True)
 
     def complete(self, program: Program) -> None:
         while self.attempt(program):
@@ -163,6 +179,7 @@ _rank = 0
 def step(note: object = "") -> None:
     """Records a step, with a note that must equal that of the undisturbed run, and writes the request that is due."""
     assert _job is not None
+    assert str(_job.state) not in Path("/proc/self/maps").read_text(), "the training holds a file of its save"
     with (_job.folder / f"steps-{_rank}").open("a") as file:
         file.write(f"{note}\n")
     kind = _job.requests.get(len(_job.lines(f"steps-{_rank}")))
@@ -203,7 +220,7 @@ def _run_rank(job: Job, rank: int, port: int, program: Program) -> None:
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.environ.update(_environment(job, rank, port))
-        sys.path.insert(0, str(_import_folder))
+        sys.path.insert(0, (job.attempts == 1 and os.environ.get("GPUN_RELEASED_PACKAGE")) or str(_import_folder))
         __import__("gpunion._hooks")._hooks.install()
         if job.option and job.ranks > 1 and not job.skips_ballots:
             __import__("gpunion._fit")._fit.STEPS_PER_BALLOT_MAX = 1
@@ -222,9 +239,10 @@ def _run_rank(job: Job, rank: int, port: int, program: Program) -> None:
 
 def _environment(job: Job, rank: int, port: int) -> dict[str, str]:
     variables: dict[str, object] = {"SLURM_JOB_ID": 7, "SLURM_RESTART_COUNT": job.attempts - 1}
+    variables.update(SLURM_GPUS_ON_NODE=job.ranks)
     if job.option:
         variables.update(GPUN_TRAINING_DOOR=job.door(rank), GPUN_TRAINING_STATE=job.state, GPUN_TRAINING_SEED=job.seed)
-    if job.ranks > 1:
+    if job.ranks > 1 or job.has_launcher:
         variables.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=job.ranks, LOCAL_WORLD_SIZE=job.ranks)
         variables.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, GLOO_SOCKET_IFNAME="lo")
     return {**{name: str(value) for name, value in variables.items()}, **job.environment}

@@ -2,9 +2,12 @@
 
 import collections
 import copy
+import dataclasses
+import importlib
 import inspect
 import os
 import random
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -348,6 +351,70 @@ def attaches_to_a_newer_version() -> None:
     expect_in(equal(partial(as_version, "5.99.0"), [3]), "transformers 5.99.0 is untested")
 
 
+def with_a_recompiled_loop() -> None:
+    """Replaces the loop as Unsloth does, which also checks the name afterwards."""
+    source = textwrap.dedent(inspect.getsource(Trainer._inner_training_loop))
+    names = dict(vars(transformers.trainer))
+    exec(source.replace("_inner_training_loop", "_fast_loop", 1), names)  # noqa: S102
+    Trainer._inner_training_loop = names["_fast_loop"]
+    train()
+    assert Trainer._inner_training_loop.__name__ == "_fast_loop"
+
+
+def with_a_head_outside_the_model() -> None:
+    class WithHead(Trainer):  # type: ignore[misc]
+        def compute_loss(self, model: Any, inputs: Any, **options: Any) -> Any:
+            return model(head(inputs["x"]), inputs["labels"])["loss"]
+
+    trainer = make_trainer(kind=WithHead)
+    head = torch.nn.Linear(8, 8)
+    trainer.optimizer = torch.optim.AdamW([*trainer.model.parameters(), *head.parameters()], lr=0.01)
+    trainer.optimizer.register_step_post_hook(lambda *_: head.zero_grad())
+    record(trainer, trainer.train())
+    harness.result(head)
+
+
+def on_unlike_machines(data_shift: float = 1e-4) -> None:
+    """Each attempt has other CPUs and kernels. The second compiles its model, and has room for a larger batch."""
+    machine = int(os.environ["SLURM_RESTART_COUNT"])
+
+    def make_model() -> Any:
+        model = Regression() if machine == 1 else Cramped()
+        model.hidden = torch.compile(model.hidden, backend="eager") if machine == 1 else model.hidden
+        return model
+
+    def make_data() -> list[dict[str, Any]]:
+        # The model does not get this field, so the results can be compared bit for bit.
+        return [{**each, "cached": each["x"] + data_shift * machine} for each in make_samples(SAMPLES)]
+
+    trainer = make_trainer(make_model, make_data, auto_find_batch_size=True, per_device_train_batch_size=5)
+    settings = {"dataset_num_proc": 1 + machine, "model_init_kwargs": {"dtype": str(machine), "revision": "main"}}
+    fields = [(name, Any, dataclasses.field(default=None)) for name in settings]
+    trainer.args.__class__ = dataclasses.make_dataclass("Arguments", fields, bases=(type(trainer.args),))
+    vars(trainer.args).update(settings)
+    trainer.train()
+    harness.result(list(trainer.model.parameters()))
+
+
+def with_buffered_generations() -> None:
+    trl = importlib.import_module("trl")
+    tokenizers = importlib.import_module("tokenizers")
+    transformers.set_seed(1)
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({f"w{number}": number for number in range(16)}, "w1"))
+    config = GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    settings = {"num_iterations": 2, "num_generations": 2, "max_completion_length": 4, "per_device_train_batch_size": 4}
+    trainer = trl.GRPOTrainer(
+        GPT2LMHeadModel(config),
+        lambda completions, **_: [float(len(each)) for each in completions],
+        trl.GRPOConfig("output", max_steps=6, learning_rate=0.01, use_cpu=True, bf16=False, **settings),
+        importlib.import_module("datasets").Dataset.from_dict({"prompt": [f"w{number}" for number in range(2, 12)]}),
+        processing_class=transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="w0", pad_token="w0"),
+        callbacks=[Recorder()],
+    )
+    trainer.train()
+    harness.result(trainer.model)
+
+
 CASES: dict[str, Callable[[], object]] = {
     "dropout-and-augmentation": names_the_step,
     "last-step": stopped_at_the_last_step,
@@ -381,6 +448,11 @@ CASES: dict[str, Callable[[], object]] = {
     "two-ranks": case([2, 7], ranks=2, model=Annealed, gradient_accumulation_steps=2, **EVALUATING),
     "two-ranks-stream": case([3, 8], ranks=2, data=Stream),
     "two-ranks-two-fits": partial(equal, twice_with_one_trainer, [7], 2),
+    "recompiled-loop": partial(equal, with_a_recompiled_loop, [3, 8]),
+    "head-outside": partial(equal, with_a_head_outside_the_model, [3, 8], 2),
+    "unlike-machines": partial(equal, on_unlike_machines, [3, 8]),
+    "other-data": partial(starts_over, partial(on_unlike_machines, 0.1), "the saved training differs in the data"),
+    "grpo": partial(equal, with_buffered_generations, [3]),
     "old-version": partial(declines, partial(as_version, "4.46.3"), "transformers 4.46.3 is not supported"),
     "own-loop": partial(declines, with_own_loop, "replaces or bypasses _inner_training_loop"),
     "newer-version": attaches_to_a_newer_version,
