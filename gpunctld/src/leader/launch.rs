@@ -106,6 +106,10 @@ pub fn assemble(
         add_checkpoint(&mut container, round, job);
     }
     if !is_first_node || !job.has_batch_script() {
+        // Every rank of a training reads the script, to learn which of its arguments come from the node or the clock.
+        if container.training.is_some() && job.has_batch_script() {
+            container.script = read_blob(blobs, id, job.script)?;
+        }
         // The job's output files belong to the script, and steps bring an environment of their own.
         return Ok(pb::Launch {
             hold: true,

@@ -4,11 +4,12 @@
 //! name stays until the job ends, and later steps of the job that give the same name run in it.
 
 use std::fs::{DirBuilder, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_core::bounds::SCRIPT_MAX;
 use gpun_host::log::Discard as _;
 use gpun_node::phase::Running;
 use gpun_proto::pb::{StepContainer, StepLaunch};
@@ -73,7 +74,12 @@ impl OwnContainer {
                 return Err(io::Error::other(why));
             }
             make_room(&folder, &dir, job_spec)?;
-            JobDir::prepare(dir.path(), &container_spec(job_spec, &name, wanted, launch), b"")?;
+            // The ranks of a training read the job's script. The job owns that file, and may have enlarged it.
+            let mut script = Vec::new();
+            if job_spec.training.is_some() {
+                File::open(job.script())?.take(SCRIPT_MAX as u64).read_to_end(&mut script)?;
+            }
+            JobDir::prepare(dir.path(), &container_spec(job_spec, &name, wanted, launch), &script)?;
             let child = Command::from(dir.shim_command(&std::env::current_exe()?)?).spawn()?;
             if wanted.name.is_empty() {
                 supervisor = Some(child);
