@@ -20,9 +20,9 @@ impl Namespaces {
         Self::create(&["--net"])
     }
 
-    /// Commands in these namespaces start in the root folder.
+    /// Commands in these namespaces start in the root folder. They may change the host name too.
     pub fn of_network_and_mounts() -> Result<Self> {
-        Self::create(&["--net", "--mount"])
+        Self::create(&["--net", "--mount", "--uts"])
     }
 
     fn create(kinds: &'static [&'static str]) -> Result<Self> {

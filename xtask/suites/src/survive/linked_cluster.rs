@@ -13,7 +13,7 @@ use gpun_testkit::wait::wait_until;
 use gpun_testkit::{processes, shell};
 
 use super::machine::{LinkSpeed, Machine, Network};
-use super::{DrainReport, USER, make_python_image};
+use super::{DrainReport, USER, link_usual_libraries, make_python_image};
 
 /// The folders in which a machine keeps jobs and checkpoints.
 const STORAGE_FOLDERS: &str = "nodes vault depot";
@@ -77,7 +77,9 @@ impl MoveSite {
         let options = ["-O2", "-static-pie", "-Wall", "-Wextra", "-Werror", "-o"];
         shell::run(Command::new("cc").args(options).arg(&pages).arg(sources.join("pages.c")))?;
         let image = dir.join("image.tar");
-        make_python_image(&image, None)?;
+        let image_root = dir.join("image-root");
+        link_usual_libraries(&image_root)?;
+        make_python_image(&image, Some(&image_root))?;
         Ok(Self {
             gpun: gpun.to_owned(),
             dir: dir.to_owned(),
@@ -90,9 +92,19 @@ impl MoveSite {
     /// Calls `scenario` with a new cluster, and removes that afterwards. After a failure, the job's folder and the logs
     /// are kept, and the error says where.
     pub fn with_cluster<T>(&self, plan: ClusterPlan, scenario: impl FnOnce(&LinkedCluster) -> Result<T>) -> Result<T> {
+        self.with_prepared_cluster(plan, |_| Ok(()), scenario)
+    }
+
+    /// Like [`Self::with_cluster`], but calls `prepare` once the folders exist, before the daemons start.
+    pub fn with_prepared_cluster<T>(
+        &self,
+        plan: ClusterPlan,
+        prepare: impl FnOnce(&LinkedCluster) -> Result<()>,
+        scenario: impl FnOnce(&LinkedCluster) -> Result<T>,
+    ) -> Result<T> {
         let dir = self.dir.join("cluster");
         let cluster = LinkedCluster { site: self, plan, network: Network::create(plan.link)?, dir: dir.clone() };
-        let result = cluster.start().and_then(|()| scenario(&cluster));
+        let result = cluster.start(prepare).and_then(|()| scenario(&cluster));
         let stopped = cluster.stop();
         drop(cluster);
         let result = result.and_then(|value| stopped.map(|()| value));
@@ -158,20 +170,28 @@ impl LinkedCluster<'_> {
         self.run_gpun(&self.network.home, arguments)
     }
 
-    fn start(&self) -> Result<()> {
+    pub fn write_node_settings(&self, machine: &Machine, writable: &[&Path]) -> Result<()> {
+        Ok(fs::write(self.folder(machine).join("gpund.toml"), format!("find_gpus = false\nwritable = {writable:?}\n"))?)
+    }
+
+    pub fn wait_until_labs_are_idle(&self) -> Result<()> {
+        wait_until("both labs are idle", || {
+            let states = self.run_at_home(&["sinfo", "--noheader", "--Node", "--format=%N %T."])?;
+            Ok(self.network.labs.iter().all(|lab| states.contains(&format!("{} idle.", lab.name))).then_some(()))
+        })
+    }
+
+    fn start(&self, prepare: impl FnOnce(&LinkedCluster) -> Result<()>) -> Result<()> {
         fs::create_dir_all(self.work_folder())?;
         std::os::unix::fs::chown(self.work_folder(), Some(USER), Some(USER))?;
         for machine in self.machines() {
-            let folder = self.folder(machine);
-            fs::create_dir(&folder)?;
-            fs::write(
-                folder.join("gpund.toml"),
-                format!("find_gpus = false\nwritable = [{:?}]\n", self.work_folder()),
-            )?;
+            fs::create_dir(self.folder(machine))?;
+            self.write_node_settings(machine, &[&self.work_folder()])?;
             if self.plan.storage == Storage::OwnDisk {
                 self.mount_own_disk(machine)?;
             }
         }
+        prepare(self)?;
         let home = &self.network.home;
         // The node at home only delivers the output of sealed jobs.
         let settings = format!(

@@ -1,4 +1,4 @@
-//! Simulates machines and their network. Each machine is a network namespace and a mount namespace.
+//! Simulates machines and their network. Each machine has its own namespaces of network, mounts and host name.
 //!
 //! The machine `home` has a bridge, to which each lab's machine is connected by a veth pair. Nothing is changed in the
 //! host's own namespaces, and no route leads there.

@@ -70,12 +70,10 @@ pub(super) fn run(context: &Context, site: &TestSite, students: &[&Student], dir
     let image = dir.join("python.tar");
     link_usual_libraries(&image_root)?;
     make_python_image(&image, Some(&image_root))?;
-    let print_folder = "import site; print(site.getsitepackages()[0])";
-    let packages = shell::read(Command::new(site.packages.join("bin/python")).args(["-c", print_folder]))?;
     shell::run(Command::new("cp").arg("-r").arg(context.root.join("python/gpunion")).arg(dir))?;
 
     let cluster = GpuCluster::without_gpus(&site.cluster.gpun, dir);
-    let campus = Campus { cluster, repository: &context.root, dir, image, packages: packages.trim().into() };
+    let campus = Campus { cluster, repository: &context.root, dir, image, packages: site.import_folder()? };
     let result = campus.cluster.start().and_then(|()| campus.run_rows(students));
     let stopped = campus.cluster.stop();
     result.with_context(|| format!("not all hold; their folders and logs are in {}", dir.display()))?;

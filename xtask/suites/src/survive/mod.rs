@@ -3,12 +3,13 @@
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
 //! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
-//! [`servers`] and [`training`].
+//! [`servers`], [`training`] and [`lab_training`].
 
 mod bench;
 mod chain;
 mod containers;
 mod gpu_cluster;
+mod lab_training;
 mod linked_cluster;
 mod machine;
 mod main_job;
@@ -45,7 +46,8 @@ pub struct Options {
     /// `project` for a project in a conda environment, `training` for `--checkpoint=training`, `every page` for 20
     /// moves of a job that checks its memory, `fault` for moves during which something fails, `notebook` for JupyterLab
     /// behind a campus login, `main job` for students' programs that are drained and pass their time limit,
-    /// `between machines` for programs that notice a move
+    /// `between machines` for programs that notice a move, `two labs` for sharded trainings, `large state` for the
+    /// cost of saving a training of 2 GB, or of `--mib`
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -191,7 +193,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let uses_cluster = has_programs || has_training;
     let trials = proof::select(filter);
     let servers = servers::select(filter);
-    let uses_links = has_bench || !trials.is_empty() || !servers.is_empty();
+    let lab_rows = lab_training::select(filter);
+    let has_labs = !lab_rows.is_empty();
+    let uses_links = has_bench || has_labs || !trials.is_empty() || !servers.is_empty();
     let students = main_job::select(filter);
     let has_main_job = !students.is_empty();
     let has_scenario = has_chain || has_main_job || has_project || has_notebook;
@@ -214,7 +218,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         models: dir.join("models"),
         work: dir.join("work"),
     };
-    if uses_cluster || has_chain || has_main_job {
+    if uses_cluster || has_chain || has_main_job || has_labs {
         site.install_packages(&programs)?;
     }
 
@@ -244,6 +248,10 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         }
         result = result.and(proof::run(&move_site, &trials));
         result = result.and(servers::run(&move_site, &servers, &programs, &dir.join("caddy")));
+        if has_labs {
+            let labs = lab_training::LabSite { site: &site, moves: &move_site, repository: &context.root };
+            result = result.and(labs.run(&lab_rows, &options.bench));
+        }
     }
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));
@@ -298,6 +306,12 @@ impl TestSite {
         }
         let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input", "--requirement"];
         shell::run(Command::new(self.packages.join("bin/pip")).args(pip).arg(programs.join("requirements.txt")))
+    }
+
+    /// Returns the folder from which Python imports the packages.
+    fn import_folder(&self) -> Result<PathBuf> {
+        let print_folder = "import site; print(site.getsitepackages()[0])";
+        Ok(shell::read(Command::new(self.packages.join("bin/python")).args(["-c", print_folder]))?.trim().into())
     }
 
     /// Empties the cluster's folder and the work folder, and puts the program and the image there.

@@ -17,6 +17,7 @@ use self::report::{CaseResults, SeriesResults};
 use super::linked_cluster::MoveSite;
 
 pub(super) use self::plan::Selection;
+pub(super) use self::report::median;
 
 /// Takes the selected measurements, and prints their tables. A missed target is no failure, but a lost job is.
 pub(super) fn run(site: &MoveSite, selection: &Selection) -> Result<()> {
@@ -53,6 +54,6 @@ fn measure_all(site: &MoveSite, selection: &Selection, results: &mut Vec<SeriesR
 }
 
 /// Flushes earlier writes to disk, so that they do not slow the next measurement down.
-fn sync_disks() -> Result<()> {
+pub(super) fn sync_disks() -> Result<()> {
     shell::run(&mut Command::new("sync"))
 }

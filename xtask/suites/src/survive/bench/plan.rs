@@ -18,7 +18,7 @@ const SMALL_ROUNDS: u32 = 5;
 pub struct Selection {
     /// The sizes of the job's memory [default: 1024,8192]
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(1..=1 << 20))]
-    mib: Vec<u64>,
+    pub(crate) mib: Vec<u64>,
     /// The shares of it that are rewritten between checkpoints [default: 0,10,100]
     #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = value_parser!(u64).range(0..=100))]
     rewritten: Vec<u64>,
@@ -30,7 +30,7 @@ pub struct Selection {
     job: Option<JobKind>,
     /// The rounds of each case [default: 5; from 8192 MiB, 3 unshaped and 1 shaped]
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
-    rounds: Option<u32>,
+    pub(crate) rounds: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

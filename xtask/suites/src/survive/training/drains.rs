@@ -11,7 +11,7 @@ use super::{TrainingSite, WITHOUT_MEMORY_CHECKPOINT, batch_line, batch_line_with
 const SAVED_PHRASE: &str = "saved at step ";
 
 /// The words before the step on the job's standard error.
-pub(super) const RESUMED_PHRASE: &str = "training resumes at step ";
+pub const RESUMED_PHRASE: &str = "training resumes at step ";
 
 /// The way in which a job's script starts its program.
 #[derive(Clone, Copy)]
@@ -143,7 +143,7 @@ fn count_steps(output: &str) -> usize {
     output.lines().filter(|line| line.starts_with("step ")).count()
 }
 
-fn saved_step(report: &str) -> Result<usize> {
+pub fn saved_step(report: &str) -> Result<usize> {
     let steps = numbers_after(report, SAVED_PHRASE);
     steps.first().copied().with_context(|| format!("the drain names no step: {report}"))
 }

@@ -21,6 +21,8 @@ use gpun_testkit::wait::wait_until;
 use self::drains::{DrainedTraining, Launcher, Resumption};
 use super::{ProgramRun, TestSite};
 
+pub(super) use self::drains::{RESUMED_PHRASE, saved_step};
+
 pub(super) const PROGRAMS_DIR: &str = "e2e/programs/training";
 
 /// Each framework's name, its job's program, and the program that runs its cases without a cluster.
@@ -37,7 +39,7 @@ const HUB_VARIABLES: [&str; 7] =
     ["HF_HUB_", "HF_ENDPOINT", "SSL_CERT_", "REQUESTS_CA_BUNDLE", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
 
 /// The options of a job that can resume only from the training's own checkpoint.
-const WITHOUT_MEMORY_CHECKPOINT: &str = "--checkpoint=training,signal";
+pub(super) const WITHOUT_MEMORY_CHECKPOINT: &str = "--checkpoint=training,signal";
 
 /// One row of the table of results.
 pub(super) struct TrainingRow {
@@ -113,8 +115,14 @@ fn all_rows() -> Vec<TrainingRow> {
         let cases = CasesProgram { file, names: &[], variables: &[] };
         add(&format!("cases of {name} without a cluster"), TrainingTest::Cases(cases));
     }
-    let variables = CasesProgram { file: "variable_cases.py", names: &[], variables: &[] };
-    add("cases of a loop's variables without a cluster", TrainingTest::Cases(variables));
+    for (what, file) in [
+        ("a loop's variables", "variable_cases.py"),
+        ("sharded models", "sharded_cases.py"),
+        ("large models", "large_cases.py"),
+    ] {
+        let cases = CasesProgram { file, names: &[], variables: &[] };
+        add(&format!("cases of {what} without a cluster"), TrainingTest::Cases(cases));
+    }
     let other_package_name = CasesProgram {
         file: "lightning_cases.py",
         names: &["logged-values", "two-ranks"],
@@ -129,27 +137,36 @@ fn all_rows() -> Vec<TrainingRow> {
 /// Runs the rows, prints a table, and fails unless all hold.
 pub(super) fn run(site: &TestSite, repository: &Path, rows: &[TrainingRow]) -> Result<()> {
     let mut training_site = TrainingSite::prepare(site, repository)?;
+    print_table(rows.iter().map(|row| (row.description.as_str(), &row.test)), &site.work, |test| {
+        let summary = training_site.run_test(test);
+        if let Err(error) = &summary {
+            training_site.cancel_jobs().with_context(|| format!("{error:#}"))?;
+        }
+        summary
+    })
+}
+
+/// Prints a row with the summary of each test, and fails unless all hold. `folder` has what the failed ones have left.
+pub(super) fn print_table<'a, T>(
+    rows: impl Iterator<Item = (&'a str, T)>,
+    folder: &Path,
+    mut run_test: impl FnMut(T) -> Result<String>,
+) -> Result<()> {
     println!("\n| test | result | time |\n| --- | --- | --- |");
     let mut failures = Vec::new();
-    for row in rows {
+    for (description, test) in rows {
         let started = Instant::now();
-        let summary = match training_site.run_test(&row.test) {
+        let summary = match run_test(test) {
             Ok(summary) => summary,
             Err(error) => {
-                eprintln!("{}: {error:#}", row.description);
-                failures.push(row.description.as_str());
-                training_site.cancel_jobs()?;
+                eprintln!("{description}: {error:#}");
+                failures.push(description);
                 "fails".to_owned()
             }
         };
-        println!("| {} | {summary} | {} s |", row.description, started.elapsed().as_secs());
+        println!("| {description} | {summary} | {} s |", started.elapsed().as_secs());
     }
-    ensure!(
-        failures.is_empty(),
-        "not all hold; their folders are in {}:\n{}",
-        site.work.display(),
-        failures.join("\n")
-    );
+    ensure!(failures.is_empty(), "not all hold; their folders are in {}:\n{}", folder.display(), failures.join("\n"));
     Ok(())
 }
 
@@ -246,7 +263,7 @@ fn finish(run: &mut ProgramRun) -> Result<Vec<String>> {
 }
 
 /// Returns the numbers that follow each occurrence of `phrase`.
-fn numbers_after(text: &str, phrase: &str) -> Vec<usize> {
+pub(super) fn numbers_after(text: &str, phrase: &str) -> Vec<usize> {
     let remainders = text.split(phrase).skip(1);
     remainders.filter_map(|rest| rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()).collect()
 }
