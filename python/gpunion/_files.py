@@ -50,9 +50,11 @@ def read(path: Path) -> Any:
     options = {"mmap": True} if "mmap" in inspect.signature(load).parameters else {}
     try:
         return load(str(path), map_location=_note_device, weights_only=False, **options)
-    except RuntimeError:
-        # Some file systems cannot map a file, and some subclasses of tensors refuse a function as their location.
-        return load(str(path), map_location="cpu", weights_only=False)
+    except RuntimeError as error:
+        # Some subclasses of tensors refuse a function as their location, and some file systems cannot map a file.
+        if "map_location" not in str(error):
+            return load(str(path), map_location=_note_device, weights_only=False)
+    return load(str(path), map_location="cpu", weights_only=False, **options)
 
 
 def unmapped(value: Any) -> Any:

@@ -7,19 +7,17 @@ nothing, and the training goes on.
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable
 
-from . import _continuation, _gpus, _hooks, _identity, _job, _logs, _ranks, _store, _unattached
-from ._checkpoint import Checkpoint, State
+from . import _continuation, _hooks, _identity, _job, _logs, _ranks, _store, _unattached
+from ._checkpoint import State
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
-from ._save import Save
-from ._store import Store
+from ._saves import Saves
 
 # After shorter steps the ranks read a ballot one step after they cast it, so that none waits for another.
 SHORT_STEP_MS = 2000
@@ -91,22 +89,12 @@ class Fit:
         self.rank = ranks.rank
         self.size = ranks.size
         self.live = True
-        # The newest checkpoint that was whole when the fit began.
-        self.checkpoint: Checkpoint | None = None
         self._ranks = ranks
-        self._identity = identity
         self._own_step = own_step
-        self._epochs = epochs
         # What the report says while nothing has failed: that the fit has resumed without something.
         self._lack: str | None = None
-        self._store = Store(identity.name)
+        self._saves = Saves(ranks, identity, epochs)
         self._door = Door(identity.name, ranks.rank, ranks.size)
-        # The number and the files of the newest save that is whole in the state folder.
-        self._newest_number = 0
-        self._newest_files: dict[str, list[int]] = {}
-        # The save that is not committed yet, and the committed one whose files are still in a spool.
-        self._open_save: Save | None = None
-        self._spooled_save: Save | None = None
         self._answered = 0
         self._ballot_open = False
         self._steps_per_ballot = 1
@@ -118,7 +106,7 @@ class Fit:
         self._read_at_once = True
         self._last_boundary: float | None = None
         self._reported_step_ms = 0
-        reason = self._choose_checkpoint()
+        self.checkpoint, reason = self._saves.choose_checkpoint()
         if self.checkpoint is None:
             self._report_fresh_start(reason)
             if not reason and self.rank == 0:
@@ -173,8 +161,7 @@ class Fit:
     def start_over(self, reason: str) -> None:
         """Forgets `checkpoint`, and says why the training starts without it."""
         self.checkpoint = None
-        self._newest_number = 0
-        self._newest_files = {}
+        self._saves.forget_newest()
         if self.live:
             self._report_fresh_start(reason)
 
@@ -222,7 +209,7 @@ class Fit:
     def _end(self, **report: object) -> None:
         if self.live:
             self.live = False
-            self._close_save()
+            self._saves.close()
             self.until_end.close()
             if self in _live:
                 _live.remove(self)
@@ -247,11 +234,8 @@ class Fit:
 
     def _say_if_nothing_is_saved(self) -> None:
         """A process cannot tell a folder that was lost from one that no earlier attempt saved to."""
-        if not _job.is_restarted():
-            return
-        job = self._identity.parts["the job"]
-        if all(manifest["parts"].get("the job") != job for manifest in self._store.other_manifests()):
-            folder = self._store.folder.parent
+        if _job.is_restarted() and not self._saves.has_job_saved():
+            folder = _job.state_path()
             say(f"training starts at step {self._own_step}: the job has started again, but has no save in {folder}")
 
     def _announce(self) -> None:
@@ -260,29 +244,6 @@ class Fit:
             with guard("note the training's first start"):
                 if _job.is_first_in_job("announced"):
                     say("from here on, this training is saved for a move or its time limit, and resumes on any machine")
-
-    def _choose_checkpoint(self) -> str:
-        """Sets `checkpoint`. Returns why the newest one is not used, or an empty string."""
-        reason = ""
-        for number in self._ranks.first(self._store.numbers):
-            folder = self._store.committed(number)
-            try:
-                manifest = self._ranks.first(functools.partial(_store.read_manifest, folder))
-                if manifest["fit"] != self._identity.name:
-                    raise TrainingError(f"{folder} belongs to another training")
-                if self.size not in manifest.get("rank counts", [self.size]):
-                    raise TrainingError(f"{folder} needs another number of ranks")
-                self._ranks.each(functools.partial(_store.verify, folder, manifest["files"], self.rank, self.size))
-            except RanksError:
-                raise
-            except TrainingError as error:
-                reason = reason or str(error)
-                continue
-            self.checkpoint = Checkpoint(folder, manifest, self.rank, self.size)
-            self._newest_files = manifest["files"]
-            self._newest_number = number
-            return reason
-        return reason or self._ranks.first(lambda: _identity.difference(self._identity, self._store.other_manifests()))
 
     def _note_step_time(self) -> int:
         if self._last_boundary is None:
@@ -300,7 +261,7 @@ class Fit:
 
     def _request_ballot(self) -> Ballot:
         request = self._read_request()
-        is_writing = self._open_save is not None and self._open_save.is_busy()
+        is_writing = self._saves.open is not None and self._saves.open.is_busy()
         return Ballot(new_request=request.number not in (0, self._answered), leave=request.leave, writing=is_writing)
 
     def _poll(self, step_ms: int, may_be_uneven: bool) -> Ballot | None:
@@ -323,7 +284,7 @@ class Fit:
         self._read_at_once = self.size == 1 or result.step_ms >= SHORT_STEP_MS
         if self.size > 1 and result.step_ms > 0:
             self._steps_per_ballot = min(_BALLOT_INTERVAL_MS // result.step_ms, STEPS_PER_BALLOT_MAX)
-        if self._open_save is None:
+        if self._saves.open is None:
             return result if result.new_request else None
         return result if result.leave or not result.writing else None
 
@@ -345,8 +306,8 @@ class Fit:
 
     def _follow(self, verdict: Ballot, step: int, capture: Capture | None) -> None:
         """Without `capture`, the checkpoint that was just loaded is the answer."""
-        if self._open_save is not None and not verdict.writing:
-            failure = self._try_saving(self._open_save.step, self._commit)
+        if self._saves.open is not None and not verdict.writing:
+            failure = self._try_saving(self._saves.open.step, self._commit)
             state = "failed" if failure else "saved"
             self._door.report(state=state, request=self._answered, reason=failure or self._lack)
         if not verdict.new_request:
@@ -357,12 +318,12 @@ class Fit:
         # If the job stays after all, no node copies what is in its spool, so the step is saved once more.
         while True:
             failure = self._try_saving(step, lambda: self._save(step, capture, finished=False))
-            if self._open_save is not None:
+            if self._saves.open is not None:
                 request = self._read_request()
                 self._answered = self._answered if request.leave else request.number
                 return
             self._answer(step, failure)
-            if failure or self._spooled_save is None:
+            if failure or self._saves.spooled is None:
                 return
 
     def _save_result(self, step: int, capture: Capture) -> None:
@@ -370,7 +331,7 @@ class Fit:
             failure = self._try_saving(step, lambda: self._save(step, capture, finished=True))
             if self._vote(self._request_ballot()).leave:
                 self._answer(step, failure)
-            if failure or self._spooled_save is None:
+            if failure or self._saves.spooled is None:
                 return
 
     def _try_saving(self, step: int, action: Callable[[], None]) -> str:
@@ -381,18 +342,14 @@ class Fit:
             self._answer_lost_save(error)
             raise
         except TrainingError as error:
-            self._close_save()
-            if self.rank == 0:
-                self._store.remove_unfinished()
+            self._saves.discard()
             self._say(f"cannot save the training at step {step}: {error}")
             return str(error)
         return ""
 
     def _save(self, step: int, capture: Capture, *, finished: bool) -> None:
         """Writes a save. A large one stays open if the training goes on."""
-        if self._open_save is not None:
-            self._ranks.each(self._close_save)
-        save = self._open_save = Save(self._store, self._ranks, step, self._newest_files)
+        save = self._saves.begin(step)
         save.write(capture, is_leaving=self._any_leaves)
         if save.is_large and not (finished or self._any_leaves):
             return
@@ -403,32 +360,7 @@ class Fit:
         self._commit(finished=finished)
 
     def _commit(self, *, finished: bool = False) -> None:
-        save = self._open_save
-        assert save is not None
-        counts = sorted({self.size, *(save.rank_counts if self._identity.has_equal_ranks() else ())})
-        manifest = self._identity.for_manifest()
-        manifest.update(attempt=_job.attempt(), step=save.step, finished=finished, epochs=self._epochs, ranks=self.size)
-        manifest.update({"rank counts": counts, "on gpu": _gpus.is_in_use()})
-        save.commit(manifest)
-        self._close_save()
-        if self._spooled_save is not None:
-            self._spooled_save.withdraw()
-        self._spooled_save = save if save.is_spooled else None
-        if self.rank == 0:
-            is_last = finished and not save.is_spooled
-            self._store.keep_only([save.number] if is_last else [save.number, self._newest_number])
-        size = sum(measures[0] for measures in manifest["files"].values())
-        if not save.is_spooled:
-            self._newest_number = save.number
-            self._newest_files = manifest["files"]
-        save_ms = round((time.monotonic() - save.started) * 1000)
-        spooled = save.is_spooled or None
-        self._door.report(saved_step=save.step, bytes=size, save_ms=save_ms, rank_counts=counts, spooled=spooled)
-
-    def _close_save(self) -> None:
-        if self._open_save is not None:
-            self._open_save.close()
-            self._open_save = None
+        self._door.report(**self._saves.commit(finished=finished))
 
     def _answer(self, step: int, failure: str) -> None:
         # The number is read only now: a request that reached this node during the save is answered by that save.

@@ -15,7 +15,7 @@ from . import _frozen, _gpus, _job
 from ._checkpoint import Checkpoint
 from ._fit import Fit
 from ._messages import explain, guard
-from ._save import Files
+from ._new_save import Files
 
 _LACK_OF_MEMORY = re.compile(r"MemoryError|out of memory|can(no|')t allocate memory", re.IGNORECASE)
 

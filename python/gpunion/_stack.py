@@ -57,12 +57,7 @@ class Stack:
         if scope in self._modules:
             self._modules[scope][name] = value
             return
-        frame = self._frames[scope]
-        frame.f_locals[name] = value
-        if _LOCALS_ARE_COPIED:
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-        if _read_locals(frame).get(name) is not value:
-            raise LookupError(f"{frame.f_code.co_name} has no variable {name}")
+        assign_local(self._frames[scope], name, value)
 
     def _add_frame(self, frame: FrameType) -> str:
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
@@ -92,6 +87,14 @@ class Stack:
                     namespace = vars(value) if type(value) is ModuleType else value.__globals__
                     if is_of_program(namespace.get("__file__") or _PACKAGE_FOLDER):
                         yield namespace
+
+
+def assign_local(frame: FrameType, name: str, value: object) -> None:
+    frame.f_locals[name] = value
+    if _LOCALS_ARE_COPIED:
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    if _read_locals(frame).get(name) is not value:
+        raise LookupError(f"{frame.f_code.co_name} has no variable {name}")
 
 
 def is_of_program(path: str) -> bool:

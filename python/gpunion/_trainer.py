@@ -18,7 +18,7 @@ from . import _digest, _fit, _identity, _job, _versions
 from ._messages import guard, say, say_once
 from ._trainer_loop import STATE_FILE, NotLoaded, Pass
 
-TESTED_VERSIONS = ("4.51", "4.57", "5.0", "5.27")
+TESTED_VERSIONS = ("4.51", "4.56", "4.57", "5.0", "5.27")
 
 _KIND = "trainer"
 _LOOP = "_inner_training_loop"

@@ -23,7 +23,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, Callable
 
-from . import _fit, _generators, _place, _trainer_state
+from . import _fit, _generators, _place, _stack, _trainer_state
 from ._checkpoint import State, rank_counts_for
 from ._loading import Loading
 from ._messages import OTHER_RESULT, TrainingError, explain, guard, say
@@ -31,6 +31,7 @@ from ._patches import replaced
 from ._trainer_state import Contents, Saved
 
 STATE_FILE = "trainer_state.json"
+_OLDER_LOOP = {"steps_skipped", "epoch_iterator"}
 
 
 class NotLoaded(Exception):
@@ -63,6 +64,7 @@ class Pass:
         self._is_first_epoch = True
         self._batches: Iterator[Any] | None = None
         self._boundary_step: int | None = None
+        self._updates_to_pass = 0
         self._started = time.monotonic()
         self._earlier_runtime_s = 0.0
         # Trainer's tensor with the loss since the last log line, and what an earlier attempt had added to it.
@@ -232,6 +234,7 @@ class Pass:
     def _get_batch_samples(self, original: Callable[..., Any], iterator: Any, *args: Any, **kwargs: Any) -> Any:
         if self._saved is not None:
             self._batches = self._noted(self._return_to_place(self._saved))
+            self._advance_older_loop()
         elif self._batches is None:
             if not self._fit.live:
                 return original(iterator, *args, **kwargs)
@@ -239,13 +242,27 @@ class Pass:
                 self._place.begin_epoch()
             self._batches = self._noted(iterator)
 
+        if self._updates_to_pass > 0:
+            self._updates_to_pass -= 1
+            return [], None
+
         step = self._trainer.state.global_step
         # Trainer asks for batches again after the data has ended. Gradients may then be left over without a step.
-        if step != self._boundary_step and self._epoch.updates < self._updates_per_epoch:
+        has_stepped = step != self._boundary_step and self._trainer.accelerator.sync_gradients
+        if has_stepped and self._epoch.updates < self._updates_per_epoch:
             self._boundary_step = step
             self._fit.boundary(step, self._progress)
         self._epoch.updates += 1
         return original(self._batches, *args, **kwargs)
+
+    def _advance_older_loop(self) -> None:
+        """Before 4.57 a resumed epoch counts its batches and updates from 0, and so misses its last step."""
+        loop = next((frame for frame in _stack.callers() if _OLDER_LOOP <= set(frame.f_code.co_varnames)), None)
+        if loop is not None:
+            skipped = self._epoch.skipped_batches
+            _stack.assign_local(loop, "step", self._place.fetched - 1)
+            _stack.assign_local(loop, "steps_skipped", skipped)
+            self._updates_to_pass = self._epoch.updates - skipped // self._trainer.args.gradient_accumulation_steps
 
     def _noted(self, iterator: Iterator[Any]) -> Iterator[Any]:
         with contextlib.suppress(StopIteration):

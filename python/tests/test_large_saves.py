@@ -7,7 +7,7 @@ import threading
 import pytest
 from test_loop import STEPS, Training, leaving_after, undisturbed
 
-from gpunion import _save
+from gpunion import _new_save
 
 
 class Link:
@@ -16,7 +16,7 @@ class Link:
     def __init__(self, monkeypatch):
         self.failure = None
         self._is_open = threading.Event()
-        copy = _save.Save._copy
+        copy = _new_save.Save._copy
 
         def slow_copy(save, name):
             while not (self._is_open.wait(0.001) or save._stops_copying.is_set()):
@@ -25,7 +25,7 @@ class Link:
                 raise self.failure
             copy(save, name)
 
-        monkeypatch.setattr(_save.Save, "_copy", slow_copy)
+        monkeypatch.setattr(_new_save.Save, "_copy", slow_copy)
 
     def open(self):
         self._is_open.set()
@@ -36,7 +36,7 @@ class Link:
 
 @pytest.fixture
 def link(node, monkeypatch):
-    monkeypatch.setattr(_save, "LARGE_BYTES", 0)
+    monkeypatch.setattr(_new_save, "LARGE_BYTES", 0)
     (node.door / "spool").mkdir()
     (node.door / "spool-room").write_text(f"{1 << 30}\n")
     (node.folder / "training-folders").write_text(f"={node.state}\0+{node.folder}\0")

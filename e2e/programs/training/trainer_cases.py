@@ -419,6 +419,7 @@ CASES: dict[str, Callable[[], object]] = {
     "dropout-and-augmentation": names_the_step,
     "last-step": stopped_at_the_last_step,
     "accumulation": case([1, 2, 3], gradient_accumulation_steps=4, max_steps=-1, num_train_epochs=3),
+    "short-last-step": case([1, 5], gradient_accumulation_steps=4, per_device_train_batch_size=2),
     "by-epochs": case([6, 8], eval_strategy="epoch", save_strategy="epoch", logging_strategy="epoch"),
     "found-batch-size": finds_the_batch_size_again,
     "workers": case([2, 6, 9], dataloader_num_workers=2),

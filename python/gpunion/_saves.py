@@ -1,0 +1,111 @@
+"""Chooses among a fit's saves, adds to them, and removes those that are no longer needed."""
+
+from __future__ import annotations
+
+import functools
+import time
+
+from . import _gpus, _identity, _job, _store
+from ._checkpoint import Checkpoint
+from ._messages import TrainingError
+from ._new_save import Save
+from ._ranks import Ranks, RanksError
+
+
+class Saves:
+    def __init__(self, ranks: Ranks, identity: _identity.Identity, epochs: list[int] | None) -> None:
+        self._ranks = ranks
+        self._identity = identity
+        self._epochs = epochs
+        self._store = _store.Store(identity.name)
+        # The number and the files of the newest save that is whole in the state folder.
+        self._newest_number = 0
+        self._newest_files: dict[str, list[int]] = {}
+        # The save that is not committed yet, and the committed one whose files are still in a spool.
+        self.open: Save | None = None
+        self.spooled: Save | None = None
+
+    def choose_checkpoint(self) -> tuple[Checkpoint | None, str]:
+        """Returns the newest whole checkpoint, and why a newer one or that of a similar fit is not used."""
+        rank, size = self._ranks.rank, self._ranks.size
+        reason = ""
+        for number in self._ranks.first(self._store.numbers):
+            folder = self._store.committed(number)
+            try:
+                manifest = self._ranks.first(functools.partial(_store.read_manifest, folder))
+                if manifest["fit"] != self._identity.name:
+                    raise TrainingError(f"{folder} belongs to another training")
+                if size not in manifest.get("rank counts", [size]):
+                    raise TrainingError(f"{folder} needs another number of ranks")
+                self._ranks.each(functools.partial(_store.verify, folder, manifest["files"], rank, size))
+            except RanksError:
+                raise
+            except TrainingError as error:
+                reason = reason or str(error)
+                continue
+            self._newest_files = manifest["files"]
+            self._newest_number = number
+            return Checkpoint(folder, manifest, rank, size), reason
+        others = self._store.other_manifests
+        return None, reason or self._ranks.first(lambda: _identity.difference(self._identity, others()))
+
+    def has_job_saved(self) -> bool:
+        """Returns whether another fit of the job has a save."""
+        job = self._identity.parts["the job"]
+        return any(manifest["parts"].get("the job") == job for manifest in self._store.other_manifests())
+
+    def forget_newest(self) -> None:
+        self._newest_number = 0
+        self._newest_files = {}
+
+    def begin(self, step: int) -> Save:
+        """Begins a save, in place of one that is still open."""
+        if self.open is not None:
+            self._ranks.each(self.close)
+        self.open = Save(self._store, self._ranks, step, self._newest_files)
+        return self.open
+
+    def commit(self, *, finished: bool) -> dict[str, object]:
+        """Commits the open save, and returns what the fit's report says of it."""
+        save = self.open
+        assert save is not None
+        counts = sorted({self._ranks.size, *(save.rank_counts if self._identity.has_equal_ranks() else ())})
+        manifest = {
+            **self._identity.for_manifest(),
+            "attempt": _job.attempt(),
+            "step": save.step,
+            "finished": finished,
+            "epochs": self._epochs,
+            "ranks": self._ranks.size,
+            "rank counts": counts,
+            "on gpu": _gpus.is_in_use(),
+        }
+        save.commit(manifest)
+        self.close()
+        if self.spooled is not None:
+            self.spooled.withdraw()
+        self.spooled = save if save.is_spooled else None
+        if self._ranks.rank == 0:
+            is_last = finished and not save.is_spooled
+            self._store.keep_only([save.number] if is_last else [save.number, self._newest_number])
+        if not save.is_spooled:
+            self._newest_number = save.number
+            self._newest_files = manifest["files"]
+        return {
+            "saved_step": save.step,
+            "bytes": sum(size for size, _ in manifest["files"].values()),
+            "save_ms": round((time.monotonic() - save.started) * 1000),
+            "rank_counts": counts,
+            "spooled": save.is_spooled or None,
+        }
+
+    def close(self) -> None:
+        if self.open is not None:
+            self.open.close()
+            self.open = None
+
+    def discard(self) -> None:
+        """Removes what a failed save has written."""
+        self.close()
+        if self._ranks.rank == 0:
+            self._store.remove_unfinished()
