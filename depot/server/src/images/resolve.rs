@@ -12,7 +12,7 @@ use std::{
 use gpun_core::{Digest, cuda::CudaVersion};
 use gpun_depot::{
     name::{Name, sha256},
-    platform::Platform,
+    platform::{Document, IndexEntry, Platform, find_manifest},
     size,
 };
 use serde::{Deserialize, de::DeserializeOwned};
@@ -28,18 +28,17 @@ use crate::registry::{CONFIG_MAX_BYTES, Cause, ImageError, Repository, one_line,
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(default)]
-    manifests: Vec<Descriptor>,
+    manifests: Vec<IndexEntry>,
     config: Option<Descriptor>,
     #[serde(default)]
     layers: Vec<Descriptor>,
 }
 
-/// A reference to a blob or to another manifest.
+/// A reference to a blob.
 #[derive(Deserialize)]
 struct Descriptor {
     digest: String,
     size: u64,
-    platform: Option<Platform>,
 }
 
 /// The part of an image's configuration that says which CUDA version it needs.
@@ -83,8 +82,8 @@ impl ImageStore {
             version = format!("sha256:{digest}");
             reader.known = self.known_blobs(name, digest);
         }
-        let (top, digest) = reader.manifest(&version)?;
-        let variants = reader.variants(top, wanted)?;
+        let (_, digest) = reader.manifest(&version)?;
+        let variants = reader.variants(digest, wanted)?;
         if route.access == Access::SiteIfPublic {
             confirm_public(&repository.without_login(), digest, &variants)?;
         }
@@ -166,28 +165,18 @@ struct DocumentReader<'a> {
 
 impl DocumentReader<'_> {
     /// Returns the image for each `wanted` architecture that `top` offers. Fails if it offers none of them.
-    fn variants(&mut self, top: Manifest, wanted: &BTreeSet<String>) -> Result<BTreeMap<String, Variant>, ImageError> {
+    fn variants(&mut self, top: Digest, wanted: &BTreeSet<String>) -> Result<BTreeMap<String, Variant>, ImageError> {
         let mut selected = BTreeMap::new();
         let mut offered = BTreeSet::new();
-        for entry in &top.manifests {
-            let Some(platform) = &entry.platform else { continue };
-            let architecture = platform.uname_architecture();
-            // An index may have several variants of one architecture. The first is taken.
-            let is_first = offered.insert(architecture.clone());
-            if is_first && wanted.contains(&architecture) {
-                let (manifest, _) = self.manifest(&format!("sha256:{}", parse_digest(&entry.digest)?))?;
-                let (variant, _) = self.variant(manifest)?;
-                selected.insert(architecture, variant);
+        let top = format!("sha256:{top}");
+        for architecture in wanted {
+            if let Some(digest) = find_manifest(&top, architecture, |digest| self.document(digest, &mut offered))? {
+                let (manifest, _) = self.manifest(&digest)?;
+                selected.insert(architecture.clone(), self.variant(manifest)?.0);
             }
         }
-        // Without an index, only the image's configuration names its platform.
-        if top.config.is_some() {
-            let (variant, config) = self.variant(top)?;
-            let architecture = parse_json::<Platform>(&config)?.uname_architecture();
-            offered.insert(architecture.clone());
-            if wanted.contains(&architecture) {
-                selected.insert(architecture, variant);
-            }
+        if offered.is_empty() {
+            return Err(ImageError::new(Cause::Other, "it is not a container image: it names no platform"));
         }
         if selected.is_empty() {
             let text = format!("it is built for {}, but the cluster's nodes are {}", join(&offered), join(wanted));
@@ -196,8 +185,24 @@ impl DocumentReader<'_> {
         Ok(selected)
     }
 
+    /// Reads an index or a manifest, and adds the architectures that it names to `offered`.
+    fn document(&mut self, digest: &str, offered: &mut BTreeSet<String>) -> Result<Document, ImageError> {
+        let (manifest, _) = self.manifest(&format!("sha256:{}", parse_digest(digest)?))?;
+        if !manifest.manifests.is_empty() {
+            offered
+                .extend(manifest.manifests.iter().flat_map(|entry| &entry.platform).map(Platform::uname_architecture));
+            return Ok(Document::Index(manifest.manifests));
+        }
+        let (variant, config) = self.variant(manifest)?;
+        // A node repeats the search, and so reads the configurations of other architectures too.
+        self.record.add_blob(variant.config, config.len() as u64);
+        let platform = parse_json::<Platform>(&config).ok();
+        offered.extend(platform.as_ref().map(Platform::uname_architecture));
+        Ok(Document::Image(platform))
+    }
+
     /// Returns the image that a manifest describes, and the bytes of its configuration.
-    fn variant(&self, manifest: Manifest) -> Result<(Variant, Vec<u8>), ImageError> {
+    fn variant(&mut self, manifest: Manifest) -> Result<(Variant, Vec<u8>), ImageError> {
         let Some(descriptor) = manifest.config else {
             return Err(ImageError::new(Cause::Other, "it is not a container image: it has no configuration"));
         };
@@ -240,12 +245,14 @@ impl DocumentReader<'_> {
         fs::read(path).ok()
     }
 
-    fn store(&self, blob: Digest, bytes: &[u8]) -> Result<(), ImageError> {
+    fn store(&mut self, blob: Digest, bytes: &[u8]) -> Result<(), ImageError> {
         let mut new = self.images.store.begin(bytes.len() as u64)?;
         new.file.write_all(bytes)?;
         new.file.sync_all()?;
         self.images.note_delivery(self.name, blob)?;
-        Ok(new.keep(&self.images.blob_path(blob))?)
+        new.keep(&self.images.blob_path(blob))?;
+        self.known.insert(blob);
+        Ok(())
     }
 }
 

@@ -42,7 +42,7 @@ impl Authorization {
 #[derive(Debug, PartialEq)]
 enum Challenge {
     Basic,
-    Bearer { realm: Url, service: Option<String> },
+    Bearer { realm: Url, service: Option<String>, scope: Option<String> },
 }
 
 /// Returns the challenge to answer among those in the headers. A token is preferred, because it needs no login.
@@ -54,10 +54,21 @@ fn choose_challenge<'a>(headers: impl IntoIterator<Item = &'a str>) -> Option<Ch
         } else if challenge.scheme.eq_ignore_ascii_case("bearer")
             && let Some(realm) = parameter(&challenge, "realm").and_then(|realm| Url::parse(&realm).ok())
         {
-            return Some(Challenge::Bearer { realm, service: parameter(&challenge, "service") });
+            return Some(Challenge::Bearer {
+                realm,
+                service: parameter(&challenge, "service"),
+                scope: parameter(&challenge, "scope"),
+            });
         }
     }
     chosen
+}
+
+fn challenge_of(response: &Response) -> Option<Challenge> {
+    if response.status() != StatusCode::UNAUTHORIZED {
+        return None;
+    }
+    choose_challenge(response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()))
 }
 
 fn parameter(challenge: &http_auth::ChallengeRef<'_>, name: &str) -> Option<String> {
@@ -69,6 +80,22 @@ impl Repository {
     /// Sends a request, and again if the registry asks for a login or a new token. Returns the last response,
     /// whatever its status.
     pub(super) fn request(&self, query: &Query) -> Result<Response, ImageError> {
+        let response = self.request_from_registry(query)?;
+        if self.endpoint.serves(response.url()) || self.endpoint.is_downgrade(response.url()) {
+            return Ok(response);
+        }
+        // The registry has redirected to another one, which gets only an anonymous token of its own.
+        match challenge_of(&response) {
+            Some(Challenge::Bearer { realm, service, scope }) if !self.endpoint.is_downgrade(&realm) => {
+                let token = self.without_login().fetch_token(realm, service.as_deref(), scope.as_deref())?;
+                let redirected = Query { url: response.url().clone(), method: query.method.clone(), ..*query };
+                self.http.send(&redirected, Some(&token))
+            }
+            _ => Ok(response),
+        }
+    }
+
+    fn request_from_registry(&self, query: &Query) -> Result<Response, ImageError> {
         let known = self.authorization.lock().clone();
         if let Some(known) = &known {
             let response = self.http.send(query, Some(known))?;
@@ -91,7 +118,7 @@ impl Repository {
             challenge = self.challenge_in(&self.http.send(&self.root_query(), None)?);
         }
         let authorization = match challenge {
-            Some(Challenge::Bearer { realm, service }) => {
+            Some(Challenge::Bearer { realm, service, .. }) => {
                 self.fetch_token(realm, service.as_deref(), Some(&format!("repository:{}:pull", self.path)))?
             }
             Some(Challenge::Basic) if !self.login.is_anonymous() => Authorization::Password(self.login.clone()),
@@ -107,7 +134,7 @@ impl Repository {
         for query in [self.root_query(), self.manifest_query("latest")] {
             let mut response = self.http.send(&query, None)?;
             match self.challenge_in(&response) {
-                Some(Challenge::Bearer { realm, service }) => {
+                Some(Challenge::Bearer { realm, service, .. }) => {
                     // A token service may refuse a scope for an unknown repository, so none is named.
                     let token = self.fetch_token(realm, service.as_deref(), None)?;
                     // Harbor issues a token for a wrong password too, but refuses that token at its root.
@@ -135,10 +162,7 @@ impl Repository {
 
     /// Returns the registry's own challenge. Another host that it redirects to must not decide who gets the password.
     fn challenge_in(&self, response: &Response) -> Option<Challenge> {
-        if response.status() != StatusCode::UNAUTHORIZED || !self.endpoint.serves(response.url()) {
-            return None;
-        }
-        choose_challenge(response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()))
+        if self.endpoint.serves(response.url()) { challenge_of(response) } else { None }
     }
 
     fn fetch_token(
@@ -183,16 +207,23 @@ fn parse_token(body: &[u8]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn bearer(service: Option<&str>) -> Option<Challenge> {
-        Some(Challenge::Bearer { realm: Url::parse("https://a/t").unwrap(), service: service.map(str::to_owned) })
+    fn bearer(service: Option<&str>, scope: Option<&str>) -> Option<Challenge> {
+        Some(Challenge::Bearer {
+            realm: Url::parse("https://a/t").unwrap(),
+            service: service.map(str::to_owned),
+            scope: scope.map(str::to_owned),
+        })
     }
 
     #[test]
     fn a_token_is_preferred_to_a_password() {
         let rows = [
-            (vec![r#"Bearer realm="https://a/t",service="s",scope="repository:b:pull,push""#], bearer(Some("s"))),
-            (vec![r#"Basic realm="x", bearer Realm="https://a/t""#], bearer(None)),
-            (vec![r#"Basic realm="x""#, r#"Bearer realm="https://a/t""#], bearer(None)),
+            (
+                vec![r#"Bearer realm="https://a/t",service="s",scope="repository:b:pull,push""#],
+                bearer(Some("s"), Some("repository:b:pull,push")),
+            ),
+            (vec![r#"Basic realm="x", bearer Realm="https://a/t""#], bearer(None, None)),
+            (vec![r#"Basic realm="x""#, r#"Bearer realm="https://a/t""#], bearer(None, None)),
             (vec![r#"BASIC realm="x""#], Some(Challenge::Basic)),
             (vec![r#"Bearer realm="not an address""#, "Negotiate", "\"="], None),
         ];

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use gpun_depot::platform::{Platform, own_architecture};
+use gpun_depot::platform::{IndexEntry, Platform, own_architecture};
 use gpund_sys::budget::BadImage;
 use serde::{Deserialize, Serialize};
 
@@ -156,7 +156,7 @@ pub fn choose(index: &[u8], tag: Option<&str>) -> Result<Descriptor, BadImage> {
 }
 
 /// Returns the digest of this machine's manifest in a registry's index, or `None` if the text is not an index. Of
-/// several variants it chooses the first, as the depot does.
+/// several variants it chooses the first, as earlier depots did.
 pub fn for_this_machine(text: &[u8]) -> Result<Option<String>, BadImage> {
     let Ok(index) = parse::<Index>("index", text) else { return Ok(None) };
     for entry in index.manifests {
@@ -165,6 +165,20 @@ pub fn for_this_machine(text: &[u8]) -> Result<Option<String>, BadImage> {
         }
     }
     Err(no_image_for_this_machine())
+}
+
+/// Returns the entries of an index, or `None` if the text has none.
+pub(super) fn index_entries(text: &[u8]) -> Option<Vec<IndexEntry>> {
+    let entries = parse::<Index>("index", text).ok()?.manifests;
+    if entries.is_empty() {
+        return None;
+    }
+    Some(entries.into_iter().map(|entry| IndexEntry { digest: entry.digest, platform: entry.platform }).collect())
+}
+
+/// Returns the platform that an image's configuration names.
+pub(super) fn platform_of(config: &[u8]) -> Option<Platform> {
+    parse("configuration", config).ok()
 }
 
 /// Returns true if `name` is the tag itself or `REPOSITORY:TAG`.
@@ -176,7 +190,7 @@ fn no_such_tag(tag: Option<&str>) -> BadImage {
     BadImage(format!("there is no image with the tag {}", tag.unwrap_or("(none)")))
 }
 
-fn no_image_for_this_machine() -> BadImage {
+pub(super) fn no_image_for_this_machine() -> BadImage {
     BadImage(format!("there is no image for linux/{}", own_architecture()))
 }
 

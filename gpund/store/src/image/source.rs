@@ -12,6 +12,7 @@ use std::path::Path;
 
 use gpun_depot::client::{BUFFER, is_passing, patiently};
 use gpun_depot::image_file::{self, FORMATS_ADVICE, ImageFormat};
+use gpun_depot::platform::{Document, find_manifest};
 use gpun_depot::{list, walk::SINGLE};
 use gpun_host::log::Discard as _;
 use gpund_sys::budget::{BadImage, Budget};
@@ -312,14 +313,36 @@ impl BlobSource<'_> {
 
     /// Reads an image whose digest names either its manifest or an index of platforms.
     fn read_registry_image(&self, digest: &str) -> io::Result<Image> {
-        let chosen_from_index = manifest::for_this_machine(&self.read_by_digest(digest)?)?;
-        self.read_manifest(chosen_from_index.as_deref().unwrap_or(digest))
+        self.read_for_this_machine(digest).or_else(|error| {
+            // An earlier depot has stored only the first of several variants.
+            match manifest::for_this_machine(&self.read_by_digest(digest)?) {
+                Ok(first) => self.read_manifest(first.as_deref().unwrap_or(digest)).or(Err(error)),
+                Err(_) => Err(error),
+            }
+        })
+    }
+
+    fn read_for_this_machine(&self, top: &str) -> io::Result<Image> {
+        let found = find_manifest(top, std::env::consts::ARCH, |digest| self.read_document(digest))?;
+        self.read_manifest(&found.ok_or_else(manifest::no_image_for_this_machine)?)
+    }
+
+    fn read_document(&self, digest: &str) -> io::Result<Document> {
+        let text = self.read_by_digest(digest)?;
+        if let Some(entries) = manifest::index_entries(&text) {
+            return Ok(Document::Index(entries));
+        }
+        let config = self.read_by_digest(&manifest::config_digest(&text)?)?;
+        Ok(Document::Image(manifest::platform_of(&config)))
     }
 
     fn read_layout_image(&self, tag: Option<&str>) -> io::Result<Image> {
         let mut chosen = manifest::choose(&self.read_json("index.json")?, tag)?;
         if chosen.is_index() {
-            chosen = manifest::choose(&self.read_by_digest(chosen.digest())?, None)?;
+            match manifest::choose(&self.read_by_digest(chosen.digest())?, None) {
+                Ok(only) if !only.is_index() => chosen = only,
+                _ => return self.read_for_this_machine(chosen.digest()),
+            }
         }
         self.read_manifest(chosen.digest())
     }
@@ -414,6 +437,38 @@ mod tests {
             let error = index_archive(&File::open(&path).unwrap()).map(drop).unwrap_err().to_string();
             assert!(error.starts_with("it is not an OCI image, or its archive is damaged ("), "{error}");
             assert!(!error.contains("text\n"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_node_finds_the_manifest_that_this_or_an_earlier_depot_has_stored() {
+        use serde_json::{Value, json};
+
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("blobs/sha256")).unwrap();
+        let put = |document: Value| {
+            let digest = digest_of(document.to_string().as_bytes());
+            std::fs::write(dir.path().join(manifest::blob_path(&digest).unwrap()), document.to_string()).unwrap();
+            digest
+        };
+        let own = std::env::consts::ARCH;
+        let [right, other] = [own, "other"].map(|architecture| {
+            let layer = digest_of(b"layer");
+            let config = put(json!({ "architecture": architecture, "os": "linux", "rootfs": { "diff_ids": [layer] } }));
+            put(json!({ "config": { "digest": config }, "layers": [{ "digest": layer }] }))
+        });
+        let labelled = |digest: &str, variant: &str| json!({ "digest": digest, "platform": { "architecture": own, "os": "linux", "variant": variant } });
+        let rows = [
+            json!([{ "digest": other }, { "digest": put(json!({ "manifests": [{ "digest": right }] })) }]),
+            json!([labelled(&other, "v4"), labelled(&right, "v1")]),
+            json!([labelled(&right, "v4"), labelled(&digest_of(b"not stored"), "v1")]),
+        ];
+        let user =
+            Identity { uid: 0, gid: 0, groups: Vec::new(), user_name: "root".to_owned(), home: dir.path().into() };
+        let source = BlobSource::Folder { user: &user, path: dir.path() };
+        for entries in rows {
+            let image = source.read_registry_image(&put(json!({ "manifests": entries }))).unwrap();
+            assert_eq!(image.digest, right, "{entries}");
         }
     }
 

@@ -180,12 +180,36 @@ fn a_host_that_a_registry_redirects_to_gets_neither_token_nor_password() {
         right
     });
     // The storage first asks for a login of its own.
+    storage.refuse("/token", 401, "a login is needed");
     let image = site.pin(ALICE, "tool:1").unwrap().image.digest;
     assert_mentions(&site.wait_for_try(image), &[&storage.host, "401"]);
     storage.set_fault(|_, _| Answer::new(200, "layer"));
     site.fetch(ALICE, "tool:1");
     let requests = storage.take_requests();
-    assert!(requests.iter().all(|request| request.path == "/signed" && request.user.is_empty()), "{requests:?}");
+    assert!(
+        requests
+            .iter()
+            .all(|request| (request.path == "/signed" || request.is_for("/token?")) && request.user.is_empty()),
+        "{requests:?}"
+    );
+}
+
+#[test]
+fn a_registry_that_another_redirects_to_is_asked_anonymously() {
+    let site = TestSite::new();
+    let other = MockRegistry::start();
+    let image = other.push("tool:1", &[b"layer"], &[]);
+    other.push("secret:1", &[b"secret"], &[]);
+    other.make_private("secret", &[ALICE.account]);
+    let host = other.host.clone();
+    site.registry.set_fault(move |request, right| match right.status {
+        404 => Answer::new(307, "").with_header("Location", format!("http://{host}{}", request.path)),
+        _ => right,
+    });
+    assert_eq!(site.fetch(ALICE, "tool:1").image.digest, image.digest);
+    assert_mentions(&site.pin(ALICE, "secret:1").unwrap_err().text, &[&other.host, "401"]);
+    assert!(site.registry.take_requests().iter().any(|request| request.user == ALICE.account));
+    assert!(other.take_requests().iter().all(|request| request.user != ALICE.account));
 }
 
 #[test]

@@ -136,7 +136,7 @@ impl MockRegistry {
     }
 
     /// Stores a blob or a manifest, and returns its descriptor.
-    fn put(&self, repository: &str, kind: &str, bytes: &[u8]) -> Value {
+    pub fn put(&self, repository: &str, kind: &str, bytes: &[u8]) -> Value {
         let digest = format!("sha256:{}", digest_of(bytes));
         self.state.lock().files.insert(format!("/v2/{repository}/{kind}/{digest}"), bytes.to_vec());
         json!({ "digest": digest, "size": bytes.len() })

@@ -3,6 +3,7 @@
 mod access;
 mod downloads;
 mod errors;
+mod indexes;
 mod mock;
 mod names;
 mod sweeping;
