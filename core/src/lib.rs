@@ -31,7 +31,7 @@
 //! | [`advice`] | the way to get a refused request accepted |
 //! | [`project`] | the data folders and the environment of a sealed job, and the nodes that have them |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
-//! | [`training`] | jobs whose programs save their training, and resume on any GPU |
+//! | [`training`] | jobs whose programs save their training, and resume on other GPUs |
 //! | [`reboot`] | reboots of nodes at an operator's request |
 //! | [`moves`], [`shortage`] | why a job left its node or could not start there, and how much work it lost |
 //! | [`accounting`] | accounts, users, associations and qualities of service |

@@ -15,6 +15,7 @@ mod hooks;
 mod lasting;
 mod projects;
 mod recurring;
+mod resuming;
 mod shares;
 mod shortages;
 mod sites;
@@ -78,6 +79,7 @@ fn entries() -> Vec<Entry> {
         fault: None,
         cuda: None,
         held_by_others: None,
+        capability: None,
     };
     let gpu = GresInventory { name: "gpu".into(), kind: text("a100"), count: 2, files: list(&["/dev/a", "/dev/b"]) };
     let inventory = Inventory {
@@ -627,6 +629,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, lasting::commands(&act, &submit)),
         entry(5002, stalls::commands()),
         entry(5002, access::commands()),
+        entry(5002, resuming::commands(&submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -58,7 +58,12 @@ impl<'a> Planner<'a> {
     pub(crate) fn request_of(&self, job: &'a Job, part: usize) -> ResourceRequest<'a> {
         let access = self.reserved.access(self.state, job, self.now).unwrap_or_default();
         let barred = self.reserved.barred(self.state, job, self.now);
-        ResourceRequest::new(self.state, job, self.parts[part].partition, self.now).restricted(access, barred)
+        let partition = self.parts[part].partition;
+        let request = match self.tried_size {
+            Some(size) => ResourceRequest::as_submitted(self.state, job, partition, self.now).with_size(size),
+            None => ResourceRequest::new(self.state, job, partition, self.now),
+        };
+        request.restricted(access, barred)
     }
 
     /// Returns the shape of a job that must run on the node of this name.

@@ -74,5 +74,7 @@ pub(crate) fn of_partition(state: &State, job: &Job, partition: &Partition) -> O
     }
     let may_be_shortened = state.entry_version() >= version::REQUEST_RULES;
     let limit = if may_be_shortened { job.shortest_limit() } else { job.time_limit };
-    partition.exceeded_limit(&job.spec, limit.min(state.time_limit_in(job, partition)))
+    partition
+        .exceeded_limit(&job.spec, limit.min(state.time_limit_in(job, partition)))
+        .or_else(|| state.sizes_to_start(job, partition)?.is_empty().then_some(Reason::BadConstraints))
 }

@@ -64,6 +64,7 @@ mod queue;
 mod request;
 mod reserved;
 mod shape;
+mod sizes;
 mod start;
 mod switches;
 mod table;

@@ -37,6 +37,7 @@ use gpun_core::{
     job::{ArrayRole, Job, JobState, Reason},
     node::Node,
     partition::Partition,
+    training::JobSize,
 };
 
 use crate::{
@@ -171,6 +172,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) tally: PlannedUsage,
     /// The limit that the nodes which were last picked for this job would have exceeded.
     pub(crate) exceeded_limit: Option<(JobId, ExceededLimit)>,
+    /// The size that [`Planner::request_of`] gives the job while `sizes.rs` tries one.
+    pub(crate) tried_size: Option<JobSize>,
 
     pub(crate) work: WorkBudget,
     user_work: UserWork,
@@ -224,6 +227,7 @@ impl<'a> Planner<'a> {
             licenses_started: BTreeMap::new(),
             tally: PlannedUsage::default(),
             exceeded_limit: None,
+            tried_size: None,
             work: WorkBudget::default(),
             user_work: UserWork::default(),
             parts_buffer: Vec::new(),

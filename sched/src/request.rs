@@ -9,6 +9,7 @@ use gpun_core::{
     partition::Partition,
     spec::JobSpec,
     tenant::Tenant,
+    training::JobSize,
 };
 
 use crate::{level::FreeResources, partition_cpus::PartitionCpus, reserved::ReservationAccess};
@@ -55,7 +56,24 @@ pub(crate) struct ResourceRequest<'a> {
 }
 
 impl<'a> ResourceRequest<'a> {
+    /// Returns the request of a job, with the smallest size if it has several.
     pub fn new(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
+        let request = Self::as_submitted(state, job, partition, now);
+        match state.sizes_to_start(job, partition).as_deref() {
+            Some([smallest, ..]) => request.with_size(*smallest),
+            _ => request,
+        }
+    }
+
+    pub fn with_size(mut self, size: JobSize) -> Self {
+        self.demand.gpus_per_node = size.gpus_per_node;
+        match size.nodes {
+            Some(nodes) => Self { nodes_min: nodes, nodes_wanted: nodes, nodes_max: nodes, ..self },
+            None => self,
+        }
+    }
+
+    pub fn as_submitted(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
         let spec = &job.spec;
         let (nodes_min, mut nodes_max) = spec.node_bounds(partition);
         if state.must_restore(job) {
@@ -147,7 +165,7 @@ impl<'a> ResourceRequest<'a> {
             MemoryNeed::PerGpu(_) => 0,
         };
         let cpus = cpus.max(demand.need.mincpus);
-        let gres = demand.gres.iter().map(|request| request.count).fold(0, u32::saturating_add);
+        let gres = demand.gres_per_node().map(|(_, _, count)| count).fold(0, u32::saturating_add);
         MinFree { cpus, memory, gres, idle: demand.exclusive, whole_memory: demand.memory == MemoryNeed::Whole }
     }
 }

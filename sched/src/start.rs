@@ -48,25 +48,33 @@ impl<'a> Planner<'a> {
     ) -> bool {
         for &part in parts {
             let limit = self.shortened_limit(job, part, limit);
-            let until = end_with(job, limit.unwrap_or(job.time_limit), self.now);
             // The plan's budget stops only backfill. A job that overtakes nobody is always tried.
             let is_backfill = self.parts[part].searches_behind_jobs > 0;
             if self.parts[part].closed || (is_backfill && self.work.done() > self.limits.tests_max) {
                 continue;
             }
-            let fit = self
-                .pick_at_home(job, part, until)
-                .or_else(|| self.pick_where_expected(job, part, until))
-                .or_else(|| self.pick_where_fetched(job, part, until))
-                .or_else(|| self.pick_preferred(job, part, until));
-            let Some(fit) = fit else { continue };
-            let Some(fit) = self.fit_within_limits(job, part, fit, limit) else { continue };
+            let Some(fit) = self.pick_largest(job, part, limit) else { continue };
             if !self.wait_for_image(job, part, &fit, limit.unwrap_or(job.time_limit)) {
                 self.place(job, task, part, &fit, limit);
             }
             return true;
         }
         false
+    }
+
+    pub(crate) fn pick_within_limits(
+        &mut self,
+        job: &'a Job,
+        part: usize,
+        limit: Option<TimeLimit>,
+        until: TimeMs,
+    ) -> Option<Fit> {
+        let fit = self
+            .pick_at_home(job, part, until)
+            .or_else(|| self.pick_where_expected(job, part, until))
+            .or_else(|| self.pick_where_fetched(job, part, until))
+            .or_else(|| self.pick_preferred(job, part, until))?;
+        self.fit_within_limits(job, part, fit, limit)
     }
 
     /// Returns the limit with which a job that has `--time-min` keeps to `wanted`, to its deadline and to the

@@ -10,6 +10,7 @@ use gpun_core::{
     need::{MachineRequirements, MemoryNeed, NodeRequirements},
     node::{Inventory, Node},
     partition::Partition,
+    training::SupportedGpus,
 };
 
 use crate::{
@@ -78,6 +79,8 @@ pub enum Shortage {
     ExclusiveUser,
     /// Jobs of other users are on the node, and this job has `--exclusive=user`.
     SharedWithOtherUsers,
+    /// The node has none of these GPUs, which the job's saved training needs.
+    UnsupportedGpus(SupportedGpus),
 }
 
 /// Everything that a job waits for.
@@ -313,6 +316,12 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         && !inventory.gpus.iter().any(|gpu| request.demand.need.gpus.runs_image_on(gpu))
     {
         return Some(Shortage::Cuda(cuda));
+    }
+    if let Some(supported) = request.demand.need.gpus.supported
+        && !inventory.gpus.is_empty()
+        && !inventory.gpus.iter().any(|gpu| supported.includes(gpu))
+    {
+        return Some(Shortage::UnsupportedGpus(supported));
     }
     if let Some(used) = request.demand.need.gpus.memory_used
         && !inventory.gpus.is_empty()

@@ -20,6 +20,7 @@ mod preempt;
 mod priority;
 mod property;
 mod recurring;
+mod resuming;
 mod shortage;
 mod switches;
 mod tenants;

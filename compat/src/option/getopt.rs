@@ -25,7 +25,7 @@ const LEGACY_NAMES: &[(&str, &str)] = &[
 ];
 
 /// Long names that a prefix means only if it fits no other, so that scripts keep their abbreviations of older options.
-const YIELDING_NAMES: &[&str] = &["workspace-every"];
+const YIELDING_NAMES: &[&str] = &["gpus-min", "workspace-every"];
 
 /// An option that was found on a command line.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -322,6 +322,7 @@ fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)
         ("SLURM_NPROCS", ntasks.map(|tasks| tasks.to_string())),
         ("SLURM_NTASKS_PER_NODE", ntasks_per_node.map(|tasks| tasks.to_string())),
         ("SLURM_CPUS_PER_TASK", spec.cpus_per_task.map(|cpus| cpus.to_string())),
+        ("SLURM_GPUS_PER_NODE", spec.gpus_min.map(|_| spec.gpus_per_node_in(&facts.run.allocs).to_string())),
         ("SLURM_TRES_BIND", spec.tres_bind.clone()),
         ("SLURM_RESTART_COUNT", (job.restarts > 0).then(|| job.restarts.to_string())),
     ];

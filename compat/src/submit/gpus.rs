@@ -68,6 +68,11 @@ pub(crate) fn gpus(submission: &mut Submission, given: &GivenOption<'_>) -> SetR
     Ok(())
 }
 
+pub(crate) fn gpus_min(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.gpus_min = Some(positive_number(given)?);
+    Ok(())
+}
+
 pub(crate) fn gpus_per_socket(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     submission.spec.gres_per_socket = parse_gpu_requests(given)?;
     submission.set_variable("SLURM_GPUS_PER_SOCKET", given.value);

@@ -79,6 +79,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("gpu-bind", None, Value("type"), &["SBATCH_GPU_BIND"], Done, layout::gpu_bind, "how tasks are bound to GPUs"),
     row("gpu-freq", None, Value("spec"), &["SBATCH_GPU_FREQ"], Harmless("frequencies are left alone"), ignore, "GPU frequency"),
     row("gpus", Some('G'), Value("[type:]n"), &["SBATCH_GPUS"], Done, gpus::gpus, "GPUs for the whole job"),
+    row("gpus-min", None, Value("n"), &[], Done, gpus::gpus_min, "fewest GPUs on each node that a training accepts"),
     row("gpus-per-node", None, Value("[type:]n"), &["SBATCH_GPUS_PER_NODE"], Done, gpus::gpus_per_node, "GPUs on each node"),
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, gpus::gpus_per_socket, "GPUs for each socket"),
     row("gpus-per-task", None, Value("[type:]n"), &["SBATCH_GPUS_PER_TASK"], Done, gpus::gpus_per_task, "GPUs for each task"),

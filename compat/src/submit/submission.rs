@@ -217,6 +217,11 @@ impl Submission {
         }
         let options = SizeOptions { purpose, has_node_info: self.node_info_given, plane_size: self.plane_size };
         let size_warning = size::derive(&mut self.spec, options)?;
+        if let Some(fewest) = self.spec.gpus_min.filter(|fewest| *fewest > size::count_gpus(&self.spec.gres)) {
+            return Err(ValueError::Plain(format!(
+                "--gpus-min={fewest} needs --gres=gpu:N or --gpus-per-node=N with an N of at least {fewest}"
+            )));
+        }
         if let Some(threads) = self.spec.layout.threads_per_core {
             self.told.push(("SLURM_THREADS_PER_CORE", threads.to_string()));
         }

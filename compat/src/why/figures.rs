@@ -85,7 +85,8 @@ pub fn add_sizes(answer: &mut WhyView, nodes: &[&Node]) {
 
 /// Returns the smallest amounts that the job would need on `node` if it ran there.
 fn demands(view: &JobView, node: &Node) -> Vec<Demand> {
-    let spec = &view.job.spec;
+    let smallest = view.job.spec.with_fewest_gpus();
+    let spec = smallest.as_ref().unwrap_or(&view.job.spec);
     let inventory = &node.inventory;
     let tasks = match spec.ntasks {
         Some(tasks) if spec.nodes_max == Some(1) => tasks,

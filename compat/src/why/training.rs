@@ -7,6 +7,7 @@ use gpun_core::{
     job::{Job, JobState},
     moves::Course,
     node::Node,
+    partition::Partition,
     savable::Unsavable,
     training::{ProblemKind, RESUMABLE_DAYS, TrainingProblem, TrainingSave},
     view::WhyView,
@@ -17,6 +18,8 @@ use crate::text::jobid::shown_id;
 
 /// The time that an owner's drain allows by default.
 const USUAL_GRACE_S: u64 = 60;
+
+const SIZES_NAMED_MAX: usize = 5;
 
 const NO_REPORT: &str = "No training has reported so far, so none can be saved. If it trains already, check that a \
     plain loop calls gpunion.resume, and that PYTHONPATH still has /.gpun/python.";
@@ -91,12 +94,44 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
         Some(why) => format!("if it has to move{when}, it ends, because {why}"),
     };
     if job.spec.saves_training() {
-        line.push_str("; a training with Trainer, Lightning or gpunion.resume is saved, and resumes on any GPU");
+        line.push_str(
+            "; a training with Trainer, Lightning or gpunion.resume is saved, and resumes on any GPU that can run it",
+        );
     }
     if let Some(interval) = state.workspace_interval_on(job, node).filter(|interval| interval.comes_home) {
         line.push_str(&format!("; its files come home every {}", rounded_span(interval.every_s)));
     }
     line
+}
+
+/// Names the sizes with which the saved training of a waiting job can resume, if the job has a range of them.
+pub fn sizes_to_resume(state: &State, job: &Job, partition: &Partition) -> Option<String> {
+    let saved = &job.resume_conditions()?.size;
+    let mut texts = Vec::new();
+    for size in state.sizes_to_start(job, partition)? {
+        texts.push(size_text(size.nodes?, size.gpus_per_node.unwrap_or(0)));
+    }
+    if texts.is_empty() {
+        return Some(format!(
+            "its training was saved on {}, and can resume with no size in its range; change its NumNodes or Gres with \
+             `scontrol update`",
+            size_text(saved.nodes, saved.gpus_per_node)
+        ));
+    }
+    if texts.len() > SIZES_NAMED_MAX {
+        texts.truncate(SIZES_NAMED_MAX - 1);
+        texts.push("some larger sizes".to_owned());
+    }
+    Some(format!("its saved training can resume only on {}", texts.join(", or ")))
+}
+
+fn size_text(nodes: u32, gpus_per_node: u32) -> String {
+    let (plural, each) = if nodes == 1 { ("", "") } else { ("s", " each") };
+    match gpus_per_node {
+        0 => format!("{nodes} node{plural}"),
+        1 => format!("{nodes} node{plural} with 1 GPU{each}"),
+        gpus => format!("{nodes} node{plural} with {gpus} GPUs{each}"),
+    }
 }
 
 fn of_running_job(answer: &WhyView) -> Vec<String> {

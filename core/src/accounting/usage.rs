@@ -207,6 +207,8 @@ fn with_billing(state: &State, partition: &str, mut sum: TresSum) -> BTreeMap<Tr
 /// Returns the least that a job would hold of each resource in any of its partitions. Limits are checked against this
 /// until the job has nodes.
 pub(super) fn least_tres(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
+    let smallest = spec.with_fewest_gpus();
+    let spec = smallest.as_ref().unwrap_or(spec);
     let requested = requested_tres(state, spec);
     if state.entry_version() < version::SITES {
         return requested;

@@ -76,6 +76,9 @@ impl State {
 /// Checks everything but accounting, and returns the time limit in the first partition that accepts the job.
 pub(super) fn admit_resources(state: &State, owner: &Owner, spec: &JobSpec) -> Result<TimeLimit, Refusal> {
     spec.check_training()?;
+    spec.check_gpus_min()?;
+    let smallest = spec.with_fewest_gpus();
+    let spec = smallest.as_ref().unwrap_or(spec);
     spec.check_rehearsal()?;
     admit_array(state, spec)?;
     admit_licenses(state, spec)?;

@@ -288,6 +288,11 @@ fn matches_request(state: &State, job: &Job, partition: &Partition, allocs: &[No
     let spec = &job.spec;
     let node_count = allocs.len() as u32;
     let tasks: u64 = allocs.iter().map(|alloc| u64::from(alloc.tasks)).sum();
+    let mut demand = NodeDemand::new(spec, state.needs_to_start(job), partition, state.settings());
+    if let Some(sizes) = state.sizes_to_start(job, partition) {
+        let Some(size) = sizes.iter().find(|size| size.is_size_of(allocs)) else { return false };
+        demand.gpus_per_node = size.gpus_per_node;
+    }
     node_count >= spec.nodes_min()
         && spec.nodes_max.is_none_or(|max| node_count <= max)
         && partition.max_nodes.is_none_or(|max| node_count <= max)
@@ -295,7 +300,7 @@ fn matches_request(state: &State, job: &Job, partition: &Partition, allocs: &[No
         && has_total_gres(spec, allocs)
         && share_feature_set(state, spec, allocs)
         && matches_node_list(state, spec, allocs)
-        && allocs.iter().all(|alloc| matches_request_on_node(state, job, partition, alloc))
+        && allocs.iter().all(|alloc| matches_request_on_node(state, spec, &demand, partition, alloc))
 }
 
 fn has_total_gres(spec: &JobSpec, allocs: &[NodeAlloc]) -> bool {
@@ -324,12 +329,16 @@ fn has_features(state: &State, node: NodeId, features: &[String]) -> bool {
 }
 
 /// Returns whether the allocation on one node is what the job asks for on each.
-fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, alloc: &NodeAlloc) -> bool {
+fn matches_request_on_node(
+    state: &State,
+    spec: &JobSpec,
+    demand: &NodeDemand<'_>,
+    partition: &Partition,
+    alloc: &NodeAlloc,
+) -> bool {
     let Some(node) = state.node(alloc.node) else { return false };
-    let spec = &job.spec;
     let cpus = alloc.cpus.len();
     let gpus = gres_count(alloc, GPU, None) as u32;
-    let demand = NodeDemand::new(spec, state.needs_to_start(job), partition, state.settings());
     let need = &demand.need;
     let used_gpus = node.inventory.gpus_used(&alloc.gres);
     let shares_cpus = spec.overcommit && cpus == 0;
@@ -350,7 +359,7 @@ fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, allo
         && alloc.memory.0 == demand.memory_for(&node.inventory, cpus_counted, gpus)
         && spec.ntasks_per_node.is_none_or(|max| alloc.tasks <= max)
         && !spec.exclude.contains(&node.name)
-        && spec.gres_of_node(alloc.tasks).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))
+        && demand.gres_of(alloc.tasks, &[]).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))
 }
 
 /// Returns how many of a generic resource an allocation has. A `kind` of `None` counts all types.

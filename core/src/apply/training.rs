@@ -7,12 +7,16 @@ use crate::{
     job::Job,
     rehearsal::MEMORY_NOT_TRIED,
     run::{PartState, Run},
-    training::{FitId, JobTraining, MovedTraining, PartTraining, TrainingSave, seed_of},
+    training::{
+        FitId, FitNeeds, JobTraining, MovedTraining, PartTraining, ResumeConditions, SavedSize, SupportedGpus,
+        TrainingSave, seed_of,
+    },
     version,
 };
 
 /// The [`crate::moves::Move::detail`] of a job that had a checkpoint of its memory and starts again without it.
 const NO_ROOM_TO_RESTORE: &str = "no node that could restore its memory had room";
+const RESIZED: &str = "it has another number of nodes or GPUs now";
 
 impl Applier<'_> {
     /// Records the state of a part's trainings in all components of its job.
@@ -28,6 +32,10 @@ impl Applier<'_> {
         let orders_before = self.state.desired_training(job);
         let outlasts_job = self.version >= version::LASTING_TRAININGS;
         self.change_job_unindexed(id, |job| job.note_gpu_memory(part.gpu_memory));
+        let needs = part.needs.take().unwrap_or_default();
+        if part.saved.is_some() && self.version >= version::RESUME_CONDITIONS {
+            self.note_resume_conditions(id, &needs);
+        }
         for component in self.state.component_ids(id, |component| component.training.is_some()) {
             let store = |job: &mut Job| job.store_training((id, node), part.clone(), outlasts_job);
             // A component that has left its nodes before this one may be in the index of the queue.
@@ -40,6 +48,27 @@ impl Applier<'_> {
         if self.state.job(id).and_then(|job| self.state.desired_training(job)) != orders_before {
             self.touch_nodes_of_components(id);
         }
+    }
+
+    fn note_resume_conditions(&mut self, id: JobId, needs: &FitNeeds) {
+        let Some(job) = self.state.job(id) else { return };
+        let Some(run) = &job.run else { return };
+        let mut gpus = Vec::new();
+        for alloc in &run.allocs {
+            let Some(node) = self.state.node(alloc.node) else { continue };
+            let positions = node.inventory.gpus_used(&alloc.gres);
+            gpus.extend(positions.iter().map_while(|position| node.inventory.gpus.get(position as usize)));
+        }
+        let before = job.resume_conditions();
+        let conditions = ResumeConditions {
+            size: SavedSize::after_save(before.map(|before| &before.size), &job.spec, &run.allocs, needs),
+            gpus: SupportedGpus::after_save(before.and_then(|before| before.gpus), &gpus, needs),
+        };
+        self.change_job_unindexed(id, |job| {
+            if let Some(training) = &mut job.training {
+                training.conditions = Some(conditions);
+            }
+        });
     }
 
     /// Records what the end of a part says about its trainings. It must be called before that end is applied.
@@ -73,7 +102,10 @@ impl Applier<'_> {
         if job.spec.is_rehearsal {
             self.change_job(id, |job| job.discard_checkpoint(MEMORY_NOT_TRIED));
         } else if !self.state.can_restore_at(job, placement) {
-            self.change_job(id, |job| job.discard_checkpoint(NO_ROOM_TO_RESTORE));
+            let size = (placement.allocs.len() as u32, job.spec.gpus_per_node_in(&placement.allocs));
+            let is_resized =
+                job.resume_conditions().is_some_and(|saved| (saved.size.nodes, saved.size.gpus_per_node) != size);
+            self.change_job(id, |job| job.discard_checkpoint(if is_resized { RESIZED } else { NO_ROOM_TO_RESTORE }));
         }
     }
 
@@ -95,6 +127,9 @@ impl Applier<'_> {
             let training = job.training.get_or_insert_with(|| Box::new(first));
             training.was_interrupted = training.has_saves && training.has_unfinished_fit();
             training.parts.clear();
+            if job.spec.gpus_min.is_some() {
+                training.gpus_per_node = job.run.as_ref().map(|run| job.spec.gpus_per_node_in(&run.allocs));
+            }
             if job.checkpoint.is_none() {
                 job.forget_run_time_of_training();
             }
@@ -130,7 +165,9 @@ impl State {
         let need = self.needs_to_continue(job);
         let gpus = node.inventory.gpus_used(&alloc.gres);
         let has_failed_there = job.moved.as_ref().is_some_and(|moved| moved.failed_on.contains(&node.id));
+        let gpus_before = job.training.as_ref().and_then(|training| training.gpus_per_node);
         !has_failed_there
+            && gpus_before.is_none_or(|before| before == job.spec.gpus_per_node_in(&placement.allocs))
             && need.admits(&node.inventory)
             && gpus.iter().all(|position| need.gpus.fits_now(node.inventory.gpus.get(position as usize)))
     }

@@ -4,6 +4,8 @@
 //! conditions, separated by commas: `cuda>=12.4 brand=tesla,driver>=470,driver<471`. An alternative that names no CUDA
 //! version counts on the image's own copy of a newer driver library. Jobs always get the node's library, so such an
 //! alternative is ignored.
+//!
+//! `CUDA_VERSION` counts too, because NVIDIA's PyTorch images require only `cuda>=9.0`, whatever they contain.
 
 use std::fmt;
 
@@ -40,7 +42,10 @@ impl CudaVersion {
         if matches!(value_of(environment, "NVIDIA_DISABLE_REQUIRE"), Some("1" | "true" | "True" | "TRUE")) {
             return None;
         }
-        value_of(environment, "NVIDIA_REQUIRE_CUDA")?.split_whitespace().filter_map(Self::of_alternative).min()
+        let alternatives = value_of(environment, "NVIDIA_REQUIRE_CUDA").unwrap_or_default().split_whitespace();
+        // Some images use the variable for the tag of PyTorch's wheels, such as 121.
+        let contained = value_of(environment, "CUDA_VERSION").filter(|text| text.contains('.')).and_then(Self::parse);
+        alternatives.filter_map(Self::of_alternative).min().max(contained)
     }
 
     fn of_alternative(conditions: &str) -> Option<Self> {
@@ -96,6 +101,22 @@ mod tests {
         }
         let disabled = ["NVIDIA_REQUIRE_CUDA=cuda>=13.0", "NVIDIA_DISABLE_REQUIRE=true"].map(str::to_owned);
         assert_eq!(CudaVersion::required_by(&disabled), None);
+    }
+
+    #[test]
+    fn an_image_needs_the_version_that_it_contains() {
+        let rows = [
+            ("NVIDIA_REQUIRE_CUDA=cuda>=9.0 CUDA_VERSION=13.0.1.012", "13.0"),
+            ("NVIDIA_REQUIRE_CUDA=cuda>=12.4 CUDA_VERSION=11.8", "12.4"),
+            ("CUDA_VERSION=12.8.1", "12.8"),
+            ("CUDA_VERSION=cu121", ""),
+            ("CUDA_VERSION=121", ""),
+            ("CUDA_VERSION=13.0 NVIDIA_DISABLE_REQUIRE=1", ""),
+        ];
+        for (entries, expected) in rows {
+            let environment: Vec<String> = entries.split(' ').map(str::to_owned).collect();
+            assert_eq!(CudaVersion::required_by(&environment), CudaVersion::parse(expected), "{entries}");
+        }
     }
 
     #[test]

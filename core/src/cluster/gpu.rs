@@ -14,6 +14,7 @@ use crate::{
     job::GresAlloc,
     layout::GPU,
     node::{GresInventory, Inventory},
+    training::SupportedGpus,
 };
 
 #[doc(hidden)]
@@ -41,7 +42,7 @@ const HELD_MIN_MIB: u64 = 64;
 const ECC_CARD_SIZES: [u64; 6] = [8, 12, 16, 24, 32, 48];
 
 /// The maker of a GPU.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Vendor {
     /// Detected through NVML.
@@ -107,6 +108,9 @@ pub struct Gpu {
     /// The memory that programs outside of jobs hold, such as a desktop, as [`held_to_report`] rounds it.
     #[n(12)]
     pub held_by_others: Option<MemoryMib>,
+    /// The compute capability, with 86 for 8.6. `None` for other vendors, and on nodes of an earlier version.
+    #[n(13)]
+    pub capability: Option<u32>,
 }
 
 /// Returns the new value of [`Gpu::held_by_others`], given the one that was `reported` last.
@@ -155,13 +159,17 @@ pub struct GpuNeed<'a> {
     pub saved: Option<&'a SavedGpus>,
     /// The CUDA version that the job's image asks for.
     pub cuda: Option<CudaVersion>,
+    /// The GPUs that can run the job's saved training.
+    pub supported: Option<SupportedGpus>,
 }
 
 impl GpuNeed<'_> {
     /// Returns true if `gpu` meets the requirements when nobody else uses it. `None` is a GPU that is only configured,
     /// which meets no lower bound on memory and matches no checkpoint.
     pub fn suits(&self, gpu: Option<&Gpu>) -> bool {
-        if gpu.is_some_and(|gpu| !self.runs_image_on(gpu)) {
+        if gpu.is_some_and(|gpu| {
+            !self.runs_image_on(gpu) || self.supported.is_some_and(|supported| !supported.includes(gpu))
+        }) {
             return false;
         }
         let memory = gpu.and_then(|gpu| gpu.memory);
@@ -220,7 +228,7 @@ impl GpuNeed<'_> {
         let needed = self.saved.map_or(1, |saved| saved.count as usize);
         // The driver and the memory of GPUs that are only configured are not known.
         if node.gpus.is_empty() {
-            return needed == 0 || Self { cuda: None, memory_used: None, ..*self } == Self::default();
+            return needed == 0 || Self { cuda: None, memory_used: None, supported: None, ..*self } == Self::default();
         }
         *self == Self::default() || node.gpus.iter().filter(|gpu| self.suits(Some(gpu))).count() >= needed
     }

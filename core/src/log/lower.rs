@@ -50,6 +50,9 @@ impl Command {
         if version < version::SOUND_REPLICAS && self.needs_sound_replicas() {
             return Err(Refusal::Upgrading);
         }
+        if version < version::RESUME_CONDITIONS {
+            self.lower_below_resume_conditions()?;
+        }
         if version < version::LASTING_TRAININGS {
             self.lower_below_lasting_trainings()?;
         }
@@ -142,6 +145,30 @@ impl Command {
         match self {
             Self::ExpectJobs { .. } => return Err(Refusal::Upgrading),
             Self::RegisterNode { inventory, .. } => inventory.expects_jobs = false,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn lower_below_resume_conditions(&mut self) -> Result<(), Refusal> {
+        let is_later = |spec: &JobSpec| {
+            spec.gpus_min.is_some() || spec.resume.as_ref().is_some_and(|resume| resume.conditions.is_some())
+        };
+        match self {
+            Self::Submit(submit) if specs(submit).any(is_later) => return Err(Refusal::Upgrading),
+            Self::SetCrontab(table) if table.entries.iter().any(|entry| is_later(&entry.submit.spec)) => {
+                return Err(Refusal::Upgrading);
+            }
+            Self::RegisterNode { inventory, .. } => {
+                for gpu in &mut inventory.gpus {
+                    gpu.capability = None;
+                }
+            }
+            Self::Report { reports, .. } => {
+                for part in reports.iter_mut().filter_map(JobReport::training_mut) {
+                    part.needs = None;
+                }
+            }
             _ => {}
         }
         Ok(())

@@ -191,6 +191,10 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 /// long stays.
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
+/// A saved training restricts the GPUs and the size with which its job starts again. GPUs have a compute capability,
+/// and a job may accept fewer of them.
+pub(crate) const RESUME_CONDITIONS: u16 = SOUND_REPLICAS;
+
 /// A training's save can wait on its nodes' disks, and counts when it has arrived from all of them.
 pub(crate) const SPOOLS: u16 = SOUND_REPLICAS;
 

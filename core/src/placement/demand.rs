@@ -45,6 +45,8 @@ pub struct NodeDemand<'a> {
     pub exclusive: bool,
     /// Generic resources on each node.
     pub gres: &'a [GresRequest],
+    /// Replaces the number of GPUs in `gres`, for a job with [`JobSpec::gpus_min`].
+    pub gpus_per_node: Option<u32>,
     /// Generic resources over all nodes together, as with `--gpus`.
     pub gres_total: &'a [GresRequest],
     pub gres_per_task: &'a [GresRequest],
@@ -67,6 +69,7 @@ impl<'a> NodeDemand<'a> {
             tmp_disk: spec.tmp_disk.unwrap_or_default(),
             exclusive: spec.exclusive || partition.exclusive,
             gres: &spec.gres,
+            gpus_per_node: None,
             gres_total: &spec.gres_total,
             gres_per_task: &spec.gres_per_task,
             gres_per_socket: &spec.gres_per_socket,
@@ -109,11 +112,20 @@ impl<'a> NodeDemand<'a> {
             && self.gres_per_socket.is_empty())
     }
 
+    /// Returns `gres`, with `gpus_per_node` applied.
+    pub fn gres_per_node(&self) -> impl Iterator<Item = Counted<'a>> {
+        multiplied(self.gres, 1).map(|(name, kind, count)| match self.gpus_per_node {
+            Some(gpus) if name == GPU => (name, kind, gpus),
+            _ => (name, kind, count),
+        })
+    }
+
     /// Returns the generic resources that the job asks for on a node with `tasks` tasks.
     pub fn gres_of(&self, tasks: u32, of_total: &[u32]) -> impl Iterator<Item = Counted<'a>> {
         let sockets = self.need.layout.sockets_per_node.unwrap_or(1);
         let from_total = self.gres_total.iter().zip(of_total.to_vec());
-        let all = multiplied(self.gres, 1)
+        let all = self
+            .gres_per_node()
             .chain(multiplied(self.gres_per_socket, sockets))
             .chain(multiplied(self.gres_per_task, tasks))
             .chain(from_total.map(|(gres, count)| (gres.name.as_str(), gres.kind.as_deref(), count)));

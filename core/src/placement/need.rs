@@ -158,10 +158,11 @@ impl<'a> NodeRequirements<'a> {
         Self::for_new_start(job).with_checkpoint_of(job)
     }
 
-    /// Returns the needs of a job that starts its script, which include the GPU memory that its training has used.
+    /// Returns the needs of a job that starts its script, which include the GPUs that its training needs.
     pub(crate) fn for_new_start(job: &'a Job) -> Self {
         let mut need = Self::new(&job.spec);
         need.gpus.memory_used = job.gpu_memory_to_resume();
+        need.gpus.supported = job.gpus_to_resume();
         need
     }
 

@@ -136,8 +136,9 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         client: _,
         checkpoint: _,
         default_checkpoint: _,
-        resume: _,
+        resume,
         is_rehearsal: _,
+        gpus_min: _,
         prefer_home: _,
         vram: _,
         image,
@@ -157,6 +158,10 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         return Err(Refusal::Invalid { what: "a session that is not one batch job on one node".to_owned() });
     }
     spec.check_training()?;
+    let conditions = resume.as_ref().and_then(|resume| resume.conditions.as_ref());
+    if conditions.is_some_and(|conditions| conditions.size.rank_counts.len() > crate::training::RANK_COUNTS_MAX) {
+        return Err(Refusal::Invalid { what: "a saved training with too many numbers of ranks".to_owned() });
+    }
     let names = [
         ("the job's name", Some(name)),
         ("the account", account.as_ref()),

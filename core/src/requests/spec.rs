@@ -355,6 +355,9 @@ pub struct JobSpec {
     /// Whether the job is a rehearsal. See [`crate::rehearsal`].
     #[cbor(n(162), default, skip_if = "is_false")]
     pub is_rehearsal: bool,
+    /// The fewest GPUs on each node that the job accepts, if those of `gres` are not free.
+    #[n(163)]
+    pub gpus_min: Option<u32>,
 }
 
 fn is_false(value: &bool) -> bool {

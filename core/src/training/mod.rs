@@ -1,6 +1,6 @@
 //! Jobs with `--checkpoint=training` or `best`, whose programs save their training at a node's request.
 //!
-//! Such a job starts its script again on any nodes, and its fits load what they have saved. The saves are files of the
+//! Such a job starts its script again elsewhere, and its fits load what they have saved. The saves are files of the
 //! job. The state knows only what the job's ranks have answered, and no other job's safety relies on that.
 //!
 //! A job may have a checkpoint of its memory too. The two are compared by the run time at which they were taken:
@@ -11,10 +11,12 @@
 //! | as new | continues from memory if a node for that has room, and otherwise starts again anywhere |
 //! | older | starts again anywhere, because the checkpoint is outdated |
 
+mod gpus;
 mod moved;
 mod orders;
 mod report;
 mod resume;
+mod size;
 mod spool;
 mod status;
 
@@ -23,12 +25,14 @@ use std::collections::BTreeMap;
 use minicbor::{Decode, Encode};
 
 pub use self::{
+    gpus::SupportedGpus,
     moved::MovedTraining,
     report::{
         DesiredTraining, FitId, FitNeeds, LeaveAnswer, PartTraining, ProblemKind, RANK_COUNTS_MAX, REASON_MAX,
         TrainingDeparture, TrainingProblem, TrainingSave,
     },
     resume::{RESUMABLE_DAYS, Resumption},
+    size::{JobSize, SavedSize},
     spool::SpoolProgress,
     status::{SaveAnswer, TrainingStatus},
 };
@@ -63,6 +67,23 @@ pub struct JobTraining {
     /// The time of the runs that have ended. It is counted only for [`CheckpointOptions::total_s`].
     #[cbor(n(7), default, skip_if = "crate::checkpoint::is_zero")]
     pub used_s: u64,
+    /// `None` without saves, and for those of an earlier version.
+    #[n(8)]
+    pub conditions: Option<ResumeConditions>,
+    /// The GPUs on each node in the current or last run of a job with [`JobSpec::gpus_min`].
+    #[n(9)]
+    pub gpus_per_node: Option<u32>,
+}
+
+/// The conditions under which a job's saved trainings can resume.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct ResumeConditions {
+    #[n(0)]
+    pub size: SavedSize,
+    /// `None` if they were saved without a detected GPU.
+    #[n(1)]
+    pub gpus: Option<SupportedGpus>,
 }
 
 impl JobSpec {
@@ -126,6 +147,14 @@ impl Job {
     pub fn is_training(&self) -> bool {
         let has_fit = |training: &JobTraining| training.has_saves || training.has_seen_fit();
         self.spec.is_training() || self.training.as_deref().is_some_and(has_fit)
+    }
+
+    /// Returns the conditions of the job's saves, or of those that it will take over.
+    pub fn resume_conditions(&self) -> Option<&ResumeConditions> {
+        match &self.training {
+            Some(training) => training.conditions.as_ref(),
+            None => self.spec.resume.as_ref()?.conditions.as_ref(),
+        }
     }
 
     /// Returns the newest save of the job's training.

@@ -10,7 +10,7 @@
 
 use minicbor::{Decode, Encode};
 
-use super::{FitId, JobTraining, TrainingSave};
+use super::{FitId, JobTraining, ResumeConditions, TrainingSave};
 use crate::{
     JobId, Refusal, Shared, State, TimeLimit, TimeMs,
     checkpoint::CheckpointOptions,
@@ -40,18 +40,21 @@ pub struct Resumption {
     /// See [`JobTraining::was_interrupted`].
     #[n(5)]
     pub was_interrupted: bool,
+    #[n(6)]
+    pub conditions: Option<ResumeConditions>,
 }
 
 impl Resumption {
     /// Returns a client's request for the saves of `job`.
     pub fn of(job: JobId) -> Self {
-        Self { job, origin: job, seed: 0, saved: None, saved_fit: None, was_interrupted: false }
+        Self { job, origin: job, seed: 0, saved: None, saved_fit: None, was_interrupted: false, conditions: None }
     }
 
     /// Returns the record with which the new job begins.
     pub(crate) fn training(&self) -> JobTraining {
         let Self { seed, saved, saved_fit, was_interrupted, .. } = *self;
-        JobTraining { seed, saved, saved_fit, was_interrupted, has_saves: true, ..JobTraining::default() }
+        let conditions = self.conditions.clone();
+        JobTraining { seed, saved, saved_fit, was_interrupted, conditions, has_saves: true, ..JobTraining::default() }
     }
 }
 
@@ -85,6 +88,7 @@ impl JobSpec {
             saved: training.saved,
             saved_fit: training.saved_fit,
             was_interrupted: training.has_unfinished_fit(),
+            conditions: training.conditions.clone(),
         }));
         Ok(())
     }
@@ -198,6 +202,7 @@ impl Job {
         if let Some(training) = &mut self.training {
             training.saved = None;
             training.has_saves = false;
+            training.conditions = None;
         }
     }
 }

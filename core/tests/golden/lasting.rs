@@ -23,6 +23,7 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
         saved: Some(TrainingSave { step: 3, fits: 4, ran_s: 5, bytes: 6, took_ms: 7 }),
         saved_fit: Some(FitId(8)),
         was_interrupted: true,
+        conditions: None,
     };
     let checkpoint = Some(CheckpointOptions { total_s: 9, ..best });
     let problem = Some(TrainingProblem { kind: ProblemKind::Incomplete, reason: "without env".into() });

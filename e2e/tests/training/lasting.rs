@@ -1,8 +1,12 @@
 //! Tests that a training reaches its end: past its time limit, after a crash, and in a later job.
 
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt};
 
-use gpun_e2e::{Cluster, User, small_image};
+use gpun_e2e::{
+    Cluster, User,
+    gpus::{World, gpu},
+    small_image,
+};
 
 use super::{ALICE, TOML, TRAINING_ONLY, TrainingJob, drain};
 
@@ -109,4 +113,45 @@ fn a_job_that_trains_nothing_notices_nothing_of_its_partitions_best() {
     let line =
         format!("gpun: job {asking}: if it has to move, it starts again, because it has several nodes; a training");
     assert!(cluster.read("asking.out").starts_with(&line), "{}", cluster.read("asking.out"));
+}
+
+#[test]
+fn a_training_with_a_range_resumes_with_the_free_gpus_that_can_run_it() {
+    let gpus = |minors: &[u32], capability: &str| -> String {
+        minors
+            .iter()
+            .map(|minor| format!("{}capability = {capability}\n", gpu("A100", 128, *minor, minor + 1)))
+            .collect()
+    };
+    let machines = [("n1", "", gpus(&[0, 1], "9.0")), ("n2", "", gpus(&[2], "8.6")), ("n3", "", gpus(&[3], "6.1"))];
+    let world = World::up(&machines, "", "");
+    let folder = world.path("work");
+    fs::create_dir(&folder).unwrap();
+    fs::set_permissions(&folder, fs::Permissions::from_mode(0o777)).unwrap();
+    let program = include_str!("fit.sh").replace(",$fields}", r#",\"rank_counts\":[1,2],$fields}"#);
+    fs::write(folder.join("fit.sh"), program).unwrap();
+    let script = "echo $SLURM_JOB_NODELIST $SLURM_NNODES $SLURM_JOB_NUM_NODES \
+        $SLURM_GPUS_ON_NODE $SLURM_GPUS_PER_NODE >> range.sizes
+        ranks=$((SLURM_NNODES * SLURM_GPUS_ON_NODE))
+        srun --overcommit -n $ranks sh fit.sh range $ranks";
+    let options = [TRAINING_ONLY, "-N1-2", "--gpus-per-node=2", "--gpus-min=1"];
+    let job = TrainingJob::submit(&world.cluster, &folder, "range", &options, script);
+    job.wait_for_steps();
+
+    world.gpun(&["drain", "--now", "--node", "n1"]);
+    job.wait_for_restart(1);
+    world.gpun(&["drain", "--now", "--node", "n2"]);
+    let why = job.wait_for_why("sm_80 or later");
+    assert!(why.contains("only on 1 node with 1 GPU, or 1 node with 2 GPUs, or 2 nodes with 1 GPU each."), "{why}");
+
+    // The command that it names lets the job use the old GPU too.
+    assert!(why.contains(&format!("scontrol update job={} ReqNodeList=NODES", job.id)), "{why}");
+    world.cluster.sh(ALICE, &format!("scontrol hold {0} && scontrol update job={0} ReqNodeList=n2,n3", job.id));
+    world.gpun(&["resume", "--node", "n2"]);
+    job.wait("n2 is back", || world.cluster.sh(ALICE, "sinfo -h -n n2 -o %t").contains("idle").then_some(()));
+    world.cluster.sh(ALICE, &format!("scontrol release {}", job.id));
+    job.wait_for_restart(2);
+    job.finish();
+    job.assert_no_step_lost_or_repeated();
+    assert_eq!(job.read("sizes"), "n1 1 1 2 2\nn2 1 1 1 1\nn[2-3] 2 2 1 1\n");
 }

@@ -179,6 +179,7 @@ impl NodeGpus {
                 fault: lasting_fault.map(str::to_owned).or(passing_fault).or_else(|| trials.fault(unit)),
                 cuda: if is_amd { None } else { self.found.cuda_version() },
                 held_by_others: condition.held_by_others,
+                capability: unit.capability.map(|(major, minor)| major.saturating_mul(10).saturating_add(minor)),
             });
         }
         // This runs for every sample, and each notification makes the node register again.

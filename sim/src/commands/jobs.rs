@@ -172,7 +172,7 @@ impl Draw<'_> {
 
     fn resumption(&self) -> Resumption {
         let job = self.job_id(|job| job.training.is_some());
-        Resumption { job, origin: job, seed: 1, saved: None, saved_fit: None, was_interrupted: self.percent(50) }
+        Resumption { seed: 1, was_interrupted: self.percent(50), ..Resumption::of(job) }
     }
 
     fn dependency(&self) -> Dependency {

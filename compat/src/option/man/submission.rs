@@ -22,7 +22,7 @@ pub const SUBMISSION: Texts = &[
         io_uring. `every=30m` also saves it that \
         often, so that it can go on after its node is lost. On a lent machine that is done by default, at an interval that follows from \
         the cost of a checkpoint and from how often the machine leaves without notice; `every=auto` asks for this everywhere, and \
-        `every=never` nowhere. With `training` the job's PyTorch trainings are saved too, so that they resume on any GPU, also with several GPUs \
+        `every=never` nowhere. With `training` the job's PyTorch trainings are saved too, so that they resume on other GPUs, also with several GPUs \
         or nodes: the script starts again, and each training loads its state. Hugging Face's Trainer and Lightning need no change, and a plain \
         loop needs three lines, which docs/users/training.md of the source shows. `training` is refused with `--no-requeue`. Words can be combined, \
         as in `training,every=30m`; `training,signal` saves the training but not the processes. Slurm does not have it: write it as `#GPUN --checkpoint=best`. \
@@ -83,6 +83,9 @@ pub const SUBMISSION: Texts = &[
     ("gpu-bind", "Handed to the job's steps. The same as `--tres-bind=gres/gpu:TYPE`."),
     ("gpus", "With a type only such GPUs count; several types stand with commas between. They may lie on several nodes: one on each, then those \
         with the least taken first. Default: none."),
+    ("gpus-min", "At each start the job gets as many of the GPUs of `--gres` or `--gpus-per-node` as are free and its saved training allows. \
+        `SLURM_GPUS_ON_NODE` has the number. Needs `--checkpoint=best` or `training`, and one task on each node. It has no effect in a \
+        heterogeneous job or an exclusive partition. Write `#GPUN --gpus-min=1` in a script that Slurm runs too."),
     ("gpus-per-node", "The same as `--gres=gpu:...`. The job's environment has `CUDA_VISIBLE_DEVICES`, and it reaches no other GPU."),
     ("gpus-per-socket", "Needs `--sockets-per-node`."),
     ("gpus-per-task", "Needs `--ntasks`, `--gpus` or an exact `--nodes`; the tasks follow from either of the last two."),

@@ -3,7 +3,7 @@
 //! The reason that the scheduler acted on comes first. If it would hold the job back however many nodes were free, no
 //! shortage of resources is mentioned.
 
-use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
+use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist, why::training::sizes_to_resume};
 use gpun_core::{
     JobId, State,
     accounting::PreemptMode,
@@ -36,6 +36,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
     causes.extend(preemption(state, job));
     if let Some(why) = why {
         causes.extend(barred_by_terms(state, job, why));
+        causes.extend(saved_training(state, job, why));
     }
     causes.extend(drained_by_owner(state, job));
     causes.extend(uid_conflicts(state, job));
@@ -49,6 +50,20 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
         }
     }
     causes
+}
+
+/// Says how its saved training restricts a waiting job, and how its user can lift that.
+fn saved_training(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
+    let partition = why.partition.as_ref().and_then(|name| state.partition(name));
+    let mut texts = Vec::from_iter(partition.and_then(|partition| sizes_to_resume(state, job, partition)));
+    let lacks_gpus = why.shortages.iter().any(|(shortage, _)| matches!(shortage, Shortage::UnsupportedGpus(_)));
+    if lacks_gpus && why.nodes_fitting < why.nodes_needed {
+        texts.push(format!(
+            "to try its training on other GPUs, name their nodes: `scontrol update job={} ReqNodeList=NODES`",
+            job.id
+        ));
+    }
+    texts.into_iter().map(text_cause).collect()
 }
 
 /// Names those of the nodes that a job asks for which the cluster no longer has.
@@ -489,6 +504,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::DataCap => "a cache that is large enough for its data".to_owned(),
         Shortage::Training => "a version of gpunion with its --checkpoint or --resume".to_owned(),
         Shortage::UsedGpuMemory(used) => format!("a GPU with the {} MiB that its training has used", used.0),
+        Shortage::UnsupportedGpus(supported) => format!("a GPU that is known to run its saved training ({supported})"),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) if name == gpun_core::checkpoint::CUT_MEMORY => {
             "a version of gpunion that can restore its checkpoint".to_owned()
