@@ -241,6 +241,9 @@ fn what_a_program_without_a_memory_checkpoint_loses_depends_on_its_files() {
         (Arm::Gpunion, Interruption::Drain, training(1_000), 5 * HOUR - minute..=5 * HOUR),
         (Arm::Training, Interruption::Drain, training(1_000), 0..=0),
         (Arm::Training, Interruption::OwnersJob, training(1_000), 0..=0),
+        (Arm::Defaults, Interruption::Drain, training(1_000), 0..=0),
+        (Arm::Defaults, Interruption::Outage, training(1_000), 1..=55 * minute),
+        (Arm::Defaults, Interruption::Drain, FileSaves::default(), 5 * HOUR - minute..=5 * HOUR),
         // Periodic saves are √(2 × 20 s × 3 days) = 54 minutes apart.
         (Arm::Training, Interruption::Outage, training(1_000), 1..=55 * minute),
         // These saves miss the grace, so the last periodic one counts. Those of 70 seconds are 100 minutes apart.

@@ -17,7 +17,8 @@ pub use crate::former::arms::*;
 
 /// The arms that every campus has, each with the name that users call it by.
 pub const ARMS: [(&str, Arm); 3] = [("alone", Arm::Alone), REQUEUE_ARM, ("gpunion", Arm::Gpunion)];
-/// The further arm of a campus with trainings.
+/// This and [`TRAINING_ARM`] are the further arms of a campus with trainings.
+pub const DEFAULTS_ARM: (&str, Arm) = ("defaults", Arm::Defaults);
 pub const TRAINING_ARM: (&str, Arm) = ("training", Arm::Training);
 /// The arm with which the others' lost work is compared.
 pub(crate) const REQUEUE_ARM: (&str, Arm) = ("requeue", Arm::Requeue);
@@ -26,7 +27,7 @@ pub(crate) const REQUEUE_ARM: (&str, Arm) = ("requeue", Arm::Requeue);
 pub fn arms_of(campus: &Campus) -> Vec<(&'static str, Arm)> {
     let mut arms = ARMS.to_vec();
     if campus.work.iter().any(|job| job.files.training_step.is_some()) {
-        arms.push(TRAINING_ARM);
+        arms.extend([TRAINING_ARM, DEFAULTS_ARM]);
     }
     arms
 }

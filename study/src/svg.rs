@@ -16,7 +16,7 @@ use crate::{
 /// The colours of the series, from Okabe and Ito's palette, which suits every kind of colour vision. Of up to three
 /// series, the last always gets the last colour.
 const COLOURS: [&str; 3] = ["#999999", "#e69f00", "#0072b2"];
-const FOURTH_COLOUR: &str = "#d55e00";
+const FURTHER_COLOURS: [&str; 2] = ["#d55e00", "#009e73"];
 /// The room for the figures to the right of an arm's bar.
 const BAR_LABEL_WIDTH: f64 = 170.0;
 /// The left edge of the panels. All lengths are in pixels.
@@ -208,7 +208,7 @@ fn panel_point(top: f64, x: f64, y: f64) -> (f64, f64) {
 
 /// Returns the colours for `count` series.
 fn colours(count: usize) -> impl Iterator<Item = &'static str> {
-    COLOURS.into_iter().skip(COLOURS.len().saturating_sub(count)).chain([FOURTH_COLOUR])
+    COLOURS.into_iter().skip(COLOURS.len().saturating_sub(count)).chain(FURTHER_COLOURS)
 }
 
 /// Returns the fraction of jobs that started within each of 101 waits, whose logarithms go from 0 to `ln_longest`.

@@ -5,7 +5,7 @@
 use gpun_compat::text::saved;
 use gpun_sim::campus::{Absence, Campus, CampusJob};
 use gpun_study::{
-    arms::{ARMS, ArmResult, TRAINING_ARM, arms_of},
+    arms::{ARMS, ArmResult, DEFAULTS_ARM, TRAINING_ARM, arms_of},
     campus::{CampusDescription, EXAMPLE},
     figures::Moves,
     json,
@@ -275,7 +275,7 @@ fn the_examples_jobs_can_be_saved_as_its_shares_say() {
     assert!((25..35).contains(&percent_of(&batch, |job| job.files.own_interval.is_some())));
     assert!(batch.iter().all(|job| job.files.own_interval.is_none() || job.files.training_step.is_some()));
     assert!(sessions.iter().all(|job| job.files.own_interval.is_none() && job.files.training_step.is_none()));
-    assert_eq!(arms_of(&campus).last(), Some(&TRAINING_ARM));
+    assert_eq!(arms_of(&campus)[ARMS.len()..], [TRAINING_ARM, DEFAULTS_ARM]);
 }
 
 #[test]
@@ -315,6 +315,7 @@ fn figures_count_the_work_that_programs_really_lose() {
         ("training_percent = 100", ARMS[1], 100, restarted),
         ("training_percent = 100", ARMS[2], 100, restarted),
         ("training_percent = 100", TRAINING_ARM, 0, continued),
+        ("training_percent = 100", DEFAULTS_ARM, 0, continued),
         ("", TRAINING_ARM, 100, restarted),
         ("self_saving_percent = 100", ARMS[0], 9, went_back),
         ("self_saving_percent = 100", ARMS[1], 9, went_back),

@@ -41,6 +41,10 @@ impl<'a> CommandBuilder<'a> {
         let partitions = match self.arm {
             Arm::Alone => labs.iter().map(|lab| self.lab_partition(lab)).collect(),
             Arm::Requeue | Arm::Gpunion | Arm::Training => vec![Partition::all_nodes("all")],
+            Arm::Defaults => {
+                let best = CheckpointOptions { training: true, best: true, ..CheckpointOptions::default() };
+                vec![Partition { checkpoint: Some(best), ..Partition::all_nodes("all") }]
+            }
         };
         let has_budgets = !budgets.gpu_minutes.is_empty();
         let limits = has_budgets || !max_gpus.is_empty();
@@ -102,6 +106,9 @@ impl<'a> CommandBuilder<'a> {
     }
 
     fn checkpoint_options(&self, work: &CampusJob) -> Option<CheckpointOptions> {
+        if self.arm == Arm::Defaults {
+            return None;
+        }
         if matches!(self.arm, Arm::Alone | Arm::Requeue) {
             // `by_itself` turns checkpoints off. No simulated program saves anything when it gets a signal.
             return Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
@@ -182,6 +189,7 @@ impl Machine {
             gpus: vec![gpu; self.gpus as usize],
             lab: self.lab.clone(),
             saves_trainings: true,
+            resumes_trainings: true,
             ..Inventory::default()
         }
     }

@@ -30,6 +30,8 @@ pub(super) struct Launch {
     pub program: ProgramSpec,
     /// Whether this part starts the program. The job's other parts only take part in it.
     pub runs_script: bool,
+    /// Whether the job gets a control directory, which it may have without being a training.
+    pub saves_training: bool,
     /// See [`super::CampusJob::save_takes`].
     pub save_takes: Option<Ms>,
     /// The checkpoint of memory from which the job continues.
@@ -60,7 +62,7 @@ struct Container {
     launch: Launch,
     started: Option<Ms>,
     pause: Option<Pause>,
-    /// Set from the start of a job with `--checkpoint=training`.
+    /// Set from the start of a job with `--checkpoint=training` or `best`.
     control_dir: Option<ControlDir>,
     /// The last status of the control directory that the node has received.
     reported: Option<TrainingStatus>,
@@ -228,7 +230,7 @@ impl Host {
         if launch.runs_script {
             programs.start(key, launch.program.clone(), launch.resume, now);
         }
-        if launch.program.files.training_step.is_some() {
+        if launch.saves_training {
             *control_dir = Some(ControlDir::new(Storage::SharedFolder, launch.runs_script, now));
         }
         self.handle(Event::Running { key, started: wall(now), since_ms: now }, now);

@@ -113,6 +113,8 @@ pub enum Arm {
     Gpunion,
     /// As [`Self::Gpunion`], and trainings have `--checkpoint=training`.
     Training,
+    /// All labs share all machines, whose partition has the `best` of a new cluster. No job has `--checkpoint`.
+    Defaults,
 }
 
 /// The results of a run that the records of its jobs do not show.

@@ -374,6 +374,7 @@ impl<'a> CampusRun<'a> {
         let launch = Launch {
             program,
             runs_script: run.script_node() == Some(node),
+            saves_training: job.spec.saves_training(),
             // The memory of a job on several nodes cannot be saved.
             save_takes: if run.allocs.len() == 1 { work.save_takes } else { None },
             resume: job.checkpoint.as_ref().map(|saved| saved.manifest),

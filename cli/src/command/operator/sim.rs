@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use gpun_compat::text::saved;
 use gpun_study::{
-    arms::{ARMS, TRAINING_ARM, arms_of},
+    arms::{ARMS, DEFAULTS_ARM, TRAINING_ARM, arms_of},
     campus::{CampusDescription, EXAMPLE},
     json,
     seeds::{SEEDS_MAX, SeedResult, Study},
@@ -31,9 +31,10 @@ const MS_PER_DAY: f64 = 86_400_000.0;
 
 /// Simulate a campus, and show what sharing its machines would gain.
 ///
-/// The controller's and the nodes' own code runs on virtual time, in up to four arms. `alone`: each lab on its own
+/// The controller's and the nodes' own code runs on virtual time, in up to five arms. `alone`: each lab on its own
 /// machines. `requeue`: all share, and a job that has to leave starts again. `gpunion`: all share, and jobs get memory
-/// checkpoints. `training`, if the campus has trainings: those also have `--checkpoint=training`. Jobs that save
+/// checkpoints. `training`, if the campus has trainings: those also have `--checkpoint=training`. `defaults`,
+/// likewise: no job has an option, and the partition has the `best` of a new cluster. Jobs that save
 /// themselves do so in every arm.
 ///
 /// A trace is the output of `sacct -P`, a CSV file, or in the Standard Workload Format (SWF), and has at most 1,000,000
@@ -70,7 +71,7 @@ pub struct Options {
     /// Read a role, such as gpus, from the table's column NAME, or from none if NAME is empty; may be repeated
     #[arg(long, value_name = "ROLE=NAME", requires = "trace")]
     column: Vec<String>,
-    /// Run only this arm: alone, requeue, gpunion or training
+    /// Run only this arm: alone, requeue, gpunion, training or defaults
     #[arg(long)]
     arm: Option<String>,
     /// The number of days to simulate [default: the whole trace, or the campus's setting]
@@ -101,8 +102,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let mut only_arm = None;
     if let Some(wanted) = &args.arm {
-        only_arm = ARMS.into_iter().chain([TRAINING_ARM]).find(|(name, _)| wanted.eq_ignore_ascii_case(name));
-        ensure!(only_arm.is_some(), "--arm must be alone, requeue, gpunion or training");
+        only_arm =
+            ARMS.into_iter().chain([TRAINING_ARM, DEFAULTS_ARM]).find(|(name, _)| wanted.eq_ignore_ascii_case(name));
+        ensure!(only_arm.is_some(), "--arm must be alone, requeue, gpunion, training or defaults");
     }
     let seeds: u64 = parse_number("--seeds", args.seeds.as_deref().unwrap_or("1"))?;
     ensure!((1..=SEEDS_MAX).contains(&seeds), "--seeds is {seeds}: it must be from 1 to {SEEDS_MAX}");
@@ -143,7 +145,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 
     let mut arms = arms_of(&campus);
     if let Some(arm) = only_arm {
-        ensure!(arms.contains(&arm), "--arm training: the campus has no trainings; set training_percent in its [load]");
+        ensure!(
+            arms.contains(&arm),
+            "--arm {}: the campus has no trainings; set training_percent in its [load]",
+            arm.0
+        );
         arms = vec![arm];
     }
     let days = campus.length as f64 / MS_PER_DAY;
