@@ -8,6 +8,7 @@
 #   NAME.fail    saves fail
 #   NAME.hang    the step lasts until the file is removed
 #   NAME.large   a save has 100 MiB
+#   NAME.spool   a save has a shard of each rank, which goes through the spool; it must exist from the start
 set -eu
 
 name=$1
@@ -15,13 +16,16 @@ ranks=${2:-1}
 rank=${SLURM_PROCID:-0}
 saves=$GPUN_TRAINING_STATE/$name
 report=$GPUN_TRAINING_DOOR/reports/$name-$rank
+spool=$GPUN_TRAINING_DOOR/spool
+shards=$name-$rank
+spooled=false
 
 log() {
     if [ "$rank" = 0 ]; then echo "$*" >> "$name.log"; fi
 }
 
 write_report() {
-    fields="\"rank\":$rank,\"ranks\":$ranks,\"resumed_step\":$resumed_step"
+    fields="\"rank\":$rank,\"ranks\":$ranks,\"resumed_step\":$resumed_step,\"spooled\":$spooled"
     case $state in
         saved) fields="$fields,\"request\":$answered" ;;
         failed) fields="$fields,\"request\":$answered,\"reason\":\"the disk is full\"" ;;
@@ -63,8 +67,32 @@ commit() {
     : > "$saves/$step.part"
     if [ -e "$name.large" ]; then dd if=/dev/null of="$saves/$step.part" bs=1048576 seek=100 2> /dev/null; fi
     mv "$saves/$step.part" "$saves/$step"
+    if $spooled; then return; fi
     for file in "$saves"/*; do
         if [ "$file" != "$saves/$step" ]; then rm "$file"; fi
+    done
+}
+
+spool_shard() {
+    until read -r room < "$spool-room" && [ "$room" -gt 0 ]; do sleep 0.1; done
+    mkdir -p "$spool/$shards"
+    echo "$step" > "$spool/$shards/$step"
+    spooled=true
+}
+
+move_shard() {
+    mkdir -p "$GPUN_TRAINING_STATE/$shards"
+    # After a restore from memory, the previous node has sent it.
+    if [ -e "$spool/$shards/$step" ]; then mv "$spool/$shards/$step" "$GPUN_TRAINING_STATE/$shards"; fi
+    agree moved
+    spooled=false
+    write_report
+}
+
+has_all_shards() {
+    if [ ! -e "$name.spool" ]; then return; fi
+    for other in $(seq 0 $((ranks - 1))); do
+        grep -qsx "$1" "$GPUN_TRAINING_STATE/$name-$other/$1" || return 1
     done
 }
 
@@ -80,6 +108,7 @@ save() {
         state=failed
         return
     fi
+    if [ -e "$name.spool" ]; then spool_shard; fi
     if [ "$rank" = 0 ]; then commit; fi
     agree committed
     saved_step=$step
@@ -87,7 +116,7 @@ save() {
 
 step=0
 for file in "$saves"/*[0-9]; do
-    if [ -e "$file" ] && [ "${file##*/}" -gt "$step" ]; then step=${file##*/}; fi
+    if [ -e "$file" ] && [ "${file##*/}" -gt "$step" ] && has_all_shards "${file##*/}"; then step=${file##*/}; fi
 done
 if [ "$ranks" != 1 ]; then mkdir -p "$name.votes"; fi
 resumed_step=$step
@@ -116,6 +145,8 @@ while :; do
         if [ "$waited_at" != "$step" ]; then log "waits at $step"; fi
         waited_at=$step
         sleep 0.1
+    elif $spooled; then
+        move_shard
     elif has_vote stop; then
         break
     else

@@ -10,6 +10,7 @@ mod package;
 mod provisions;
 mod rehearsal;
 mod sealed;
+mod spool;
 
 use std::{
     fs,

@@ -12,7 +12,7 @@ use crate::moves::gpu_moves::certify;
 
 /// Checks that a job resumes at the step that a report of its move has named, and that `gpun why` says so.
 #[track_caller]
-fn assert_resumes_as_printed(job: &TrainingJob<'_>, restart: usize, printed: &str) {
+pub(super) fn assert_resumes_as_printed(job: &TrainingJob<'_>, restart: usize, printed: &str) {
     let step = job.wait_for_restart(restart);
     assert_eq!(number_after(printed, SAVED_AT), Some(step), "{printed}");
     job.wait_for_why(&format!("Its training resumed at step {step}."));

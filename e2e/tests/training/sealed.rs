@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gpun_e2e::{Campus, assert_safe, small_image};
+use gpun_e2e::{Campus, User, assert_safe, small_image};
 
 use super::{ALICE, LAST_SAVED_AT, SAVED_AT, TOML, TrainingJob, number_after};
 
@@ -60,4 +60,40 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     assert!(out.lines().all(|line| !line.contains(".gpun-training") || line.contains("could not send")), "{out}");
     // Each run has appended to the output of the one before.
     assert_safe!(out.contains("run 0\n") && out.lines().filter(|line| line.starts_with("run ")).count() > 1, "{out}");
+}
+
+#[test]
+fn the_machine_is_free_before_a_sealed_save_is_sent_and_frozen_weights_are_sent_once() {
+    const FROZEN_BYTES: u64 = 8 << 20;
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    home.begin(TOML);
+    lab.join(home, "--apart");
+    home.gpun("drain");
+    home.sh(ALICE, "mkdir p");
+    let sent_bytes = || -> u64 {
+        // This is what the switch has received from the lab's machine.
+        lab.sh(User::Root, "awk '/cable2:/ { print $2 }' /proc/net/dev").trim().parse().unwrap()
+    };
+    let options = ["--workspace=sync", &format!("--container-image={}", small_image(home)), super::TRAINING_ONLY];
+    let freeze = format!("mkdir -p $f; [ -e $f/weights ] || head -c {FROZEN_BYTES} /dev/urandom > $f/weights");
+    let line = format!("f=$GPUN_TRAINING_STATE/frozen; {freeze}; sh fit.sh lora");
+    let job = TrainingJob::submit(home, &home.work().join("p"), "lora", &options, &line);
+    job.wait_for_why("is asked to save");
+    job.save();
+    let with_weights = sent_bytes();
+    assert!(with_weights > FROZEN_BYTES);
+
+    lab.machine.cut();
+    let printed = lab.gpun("drain --now");
+    assert!(printed.contains("is yours") && printed.contains("is still being sent"), "{printed}");
+    lab.machine.mend();
+    lab.gpun("resume");
+    job.wait_for_why("Its training resumed at step ");
+    job.save();
+    assert!(sent_bytes() - with_weights < FROZEN_BYTES, "{with_weights} {}", sent_bytes());
+
+    home.sh(ALICE, &format!("cd p; : > lora.stop; gpun workspace push {} || true", job.id));
+    job.assert_completes();
+    job.assert_no_step_lost_or_repeated();
 }

@@ -17,6 +17,10 @@ pub const CONTROL_DIR: &str = "training";
 pub const REQUEST: &str = "request";
 /// The folder in the control directory into which the ranks write.
 pub const REPORTS: &str = "reports";
+/// The folder in the control directory whose files the node copies to the state folder when the job has ended.
+pub const SPOOL: &str = "spool";
+/// The file in the control directory that says how many bytes [`SPOOL`] may hold.
+pub const SPOOL_ROOM: &str = "spool-room";
 /// The folder in the run folder that holds the Python package.
 pub const PYTHON: &str = "python";
 /// The folder in the run folder at which an image gets the job's state folder, if it has it nowhere else.

@@ -32,6 +32,7 @@ use super::{
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::container::hostroot::is_system;
 use crate::container::search_paths::{SEEN_FILE, SearchPaths};
+use crate::container::spool;
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::launch::usage;
@@ -92,6 +93,9 @@ pub fn record(
     let view = ContainerView::read(dir, spec)?;
     let init_pid = dir.read_running()?.map_or(0, |running| running.init_pid);
     let open = OpenFiles::scan(pids, init_pid, &view)?;
+    if open.files.values().any(|file| spool::contains(file.name.as_path())) {
+        return Err(io::Error::other("its training is in the middle of a save"));
+    }
     let root = File::open(format!("/proc/{init_pid}/root"))?;
     let notes = CheckpointNotes {
         connections: connections::record(&open, &images)?,

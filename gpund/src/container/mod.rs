@@ -39,6 +39,7 @@ pub(crate) mod runtime_folder;
 pub(crate) mod scratch_folder;
 pub(crate) mod sealed;
 pub(crate) mod search_paths;
+pub(crate) mod spool;
 pub mod target;
 pub(crate) mod training;
 mod training_state;

@@ -12,7 +12,7 @@ use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::launch::training::{CONTROL_DIR, PYTHON, REPORTS, SAVES, in_container};
-use crate::sys::{FileKind, Sys, ensure_dir, ensure_dirs};
+use crate::sys::{FileKind, Sys, ensure_dir, ensure_dirs, ignore_not_found};
 
 /// The files of the Python package, each with its path below `/.gpun/python`. The build script lists them.
 static PACKAGE: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/python_package.rs"));
@@ -31,6 +31,12 @@ pub(super) fn provide(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<
         && let Some(job) = dir.path().ancestors().nth(2)
     {
         binds.push(Bind::plain(&JobDir::new(job).run().join(CONTROL_DIR), &in_container(CONTROL_DIR), false));
+        // The spool is sent to the state folder of the job's own container, and this step has another one.
+        let holder = spec.mounts.iter().rfind(|mount| training.state.as_path().starts_with(mount.target.as_path()));
+        if !spec.mounts_training_folder() && holder.is_some_and(|mount| mount.source != mount.target) {
+            let room = super::spool::room_file(&JobDir::new(job));
+            ignore_not_found(sys.remove_file(&room)).map_err(on_node("cannot remove", &room))?;
+        }
     }
     if spec.mounts_training_folder() {
         let state = training.state.as_path();

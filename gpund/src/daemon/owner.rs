@@ -179,6 +179,7 @@ impl Daemon {
         let in_epilog = dir.before_epilog().exists();
         let gone = in_epilog || (started.is_some() && self.has_vacated(&spec));
         let order = self.eviction_order.as_ref();
+        let unsent_save = if in_epilog { None } else { held.training.as_ref().and_then(|status| status.undelivered) };
         Some(Guest {
             job_id: key.job.0,
             attempt: key.attempt.0,
@@ -197,6 +198,7 @@ impl Daemon {
                 .training
                 .as_ref()
                 .is_some_and(|status| status.is_leaving() && status.answer.is_none()),
+            unsent_training_bytes: unsent_save.map(|save| save.bytes),
             gpus: gpus.iter().copied().collect(),
             has_released_gpus: gpu::is_released(&dir),
             dumped_bytes: if held.done.released_ms.is_some() { dumped_bytes(&dir) } else { 0 },

@@ -17,7 +17,7 @@ const GROWTH_DIVISOR: u64 = 4;
 /// How long it may take to remove or send the files of a job that has left.
 const ROOM_RETURN_MS: u64 = 10_000;
 
-const SAVED: Eviction = Eviction::Saved { within_s: EVICTION_GRACE_S };
+pub(super) const SAVED: Eviction = Eviction::Saved { within_s: EVICTION_GRACE_S };
 
 /// Returns whether jobs must be paused before their writes fail. They are resumed only with twice as much room.
 pub(super) fn is_exhausted(was_exhausted: bool, free: u64, reserve: u64) -> bool {

@@ -8,9 +8,14 @@
 //! caches and older checkpoints give way, and then jobs leave the node (`full_disk`). Files that a job holds open after
 //! it has removed their names count too. A job's dump is not the job's own writing, and counts neither against its
 //! limit nor as filling the disk. Nor does what the node prepares for its image count against its limit.
+//!
+//! A training's spool gets what the job leaves of its limit (`spool_room`). If the job's other files grow into that
+//! room, the job does not fail, but leaves as from a full disk.
 
 mod full_disk;
+mod spool_room;
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,10 +31,12 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use self::full_disk::{FullDisk, Measurement};
 use crate::checkpoint::saving::sizes;
+use crate::container::spool;
 use crate::event::Event as DaemonEvent;
 use crate::launch::folder::{CHECKPOINT, COMMANDS_AND_SOCKETS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
+use crate::launch::training::SPOOL;
 use crate::notice;
 use crate::step::own_container;
 use crate::sys::cgroup::Cgroups;
@@ -132,6 +139,8 @@ impl WriteMeter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct JobUsage {
     used: DiskUsage,
+    /// The part of `used` that is in a training's spool.
+    spool_bytes: u64,
     limit: DiskUsage,
     requested_bytes: u64,
     /// True if the job's folders are nested too deeply to be measured.
@@ -149,11 +158,23 @@ impl JobUsage {
         if self.used.files > self.limit.files {
             return Some(format!("it has more than {} files in {folders}", self.limit.files));
         }
-        if self.used.bytes > self.limit.bytes {
+        if self.bytes_beside_spool().max(self.spool_bytes) > self.limit.bytes {
             let limit = size_text(self.limit.bytes);
             return Some(format!("it wrote more than the allowed {limit} to {folders}: {}", self.advice()));
         }
         None
+    }
+
+    fn bytes_beside_spool(&self) -> u64 {
+        self.used.bytes.saturating_sub(self.spool_bytes)
+    }
+
+    /// Returns how many bytes the spool may hold, if it may take `free_bytes` more of the disk.
+    fn spool_room(&self, free_bytes: u64) -> u64 {
+        let within_limit = self.limit.bytes.saturating_sub(self.bytes_beside_spool());
+        let room = within_limit.min(self.spool_bytes.saturating_add(free_bytes));
+        // Files take more than their lengths, and the job's other files may grow before the next measurement.
+        room - room / 10
     }
 
     fn unrequested_bytes(&self) -> u64 {
@@ -210,6 +231,8 @@ struct Monitor {
     meter: WriteMeter,
     full_disk: FullDisk,
     is_exhausted: bool,
+    /// The jobs that have been sent away because they exceed their limits together with their spools.
+    over_with_spool: BTreeSet<Key>,
 }
 
 impl Monitor {
@@ -221,10 +244,14 @@ impl Monitor {
             meter: WriteMeter::default(),
             full_disk: FullDisk::default(),
             is_exhausted: false,
+            over_with_spool: BTreeSet::new(),
         }
     }
 
     fn spawn(self, cap: impl Fn() -> Option<MemoryMib> + Send + 'static) -> io::Result<()> {
+        let jobs = self.jobs.clone();
+        let percent = self.percent;
+        std::thread::Builder::new().name("gpun-spools".into()).spawn(move || spool_room::watch(&jobs, percent))?;
         std::thread::Builder::new().name("gpun-scratch".into()).spawn(move || self.run(&cap)).map(drop)
     }
 
@@ -263,6 +290,7 @@ impl Monitor {
             self.full_disk.await_room(clock::boot_ms());
             return Ok(());
         }
+        self.evict_jobs_over_with_spool(&survey)?;
         // A dump may have been removed meanwhile.
         disk.free.bytes = disk.free.bytes.max(DiskSpace::of(&self.jobs)?.free.bytes);
         let is_full = |disk: &DiskSpace| disk.free.bytes.saturating_add(survey.temporary_bytes) < disk.reserve();
@@ -276,6 +304,16 @@ impl Monitor {
         let measurement =
             Measurement { is_full: is_full(&disk), reserve: disk.reserve(), excess, now_ms: clock::boot_ms() };
         self.full_disk.decide(measurement).into_iter().try_for_each(|(key, eviction)| self.evict(key, eviction))
+    }
+
+    fn evict_jobs_over_with_spool(&mut self, survey: &Survey) -> io::Result<()> {
+        let earlier = std::mem::take(&mut self.over_with_spool);
+        for ((_, spec), usage) in survey.jobs.iter().zip(&survey.usages) {
+            if usage.used.bytes > usage.limit.bytes {
+                self.over_with_spool.insert(Key::new(spec.job_id, spec.attempt));
+            }
+        }
+        self.over_with_spool.difference(&earlier).try_for_each(|key| self.evict(*key, full_disk::SAVED))
     }
 
     fn tell_daemon(&self, event: DaemonEvent) -> io::Result<()> {
@@ -325,36 +363,52 @@ struct Survey {
 fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Survey> {
     let mut survey = Survey::default();
     let cgroups = Cgroups::detect(&Linux)?;
-    let device = fs::metadata(jobs)?.dev();
     for entry in fs::read_dir(jobs)? {
         let dir = JobDir::new(entry?.path());
         // Without a launch, the job has not been started, or has been removed.
         let Ok(spec) = dir.read_launch_outline() else { continue };
-        let requested_bytes = spec.limits.tmp_mib.saturating_mul(1 << 20);
-        let mut limit = disk.limit(percent, requested_bytes);
-        limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
         survey.temporary_bytes += sizes::dump_bytes_on_disk(&dir, &spec);
-        match tree::measure_without(dir.path(), is_written_by_node, limit) {
-            Ok(used) => {
-                let is_sealed = spec.sealed.is_some();
-                let named = used.unwrap_or_default();
-                let unnamed = measure_unlinked(&dir, &spec, &cgroups, device);
-                survey.usages.push(JobUsage {
-                    used: DiskUsage {
-                        bytes: named.bytes.saturating_add(unnamed.bytes),
-                        files: named.files.saturating_add(unnamed.files),
-                    },
-                    limit,
-                    requested_bytes,
-                    is_too_deep: used.is_none(),
-                    is_sealed,
-                });
+        match measure_job(&dir, &spec, disk, percent, &cgroups) {
+            Ok(usage) => {
+                survey.usages.push(usage);
                 survey.jobs.push((dir, spec));
             }
             Err(error) => tracing::debug!(path = %dir.path().display(), %error, "cannot measure a job's folder"),
         }
     }
     Ok(survey)
+}
+
+fn measure_job(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    disk: &DiskSpace,
+    percent: u32,
+    cgroups: &Cgroups,
+) -> io::Result<JobUsage> {
+    let requested_bytes = spec.limits.tmp_mib.saturating_mul(1 << 20);
+    let mut limit = disk.limit(percent, requested_bytes);
+    limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
+    let named = tree::measure_without(dir.path(), |folder| is_written_by_node(folder) || is_spool(folder), limit)?;
+    // Most jobs have no spool.
+    let spooled = tree::measure(&spool::folder(dir), limit).unwrap_or(Some(DiskUsage::default()));
+    let mut used = measure_unlinked(dir, spec, cgroups, fs::metadata(dir.path())?.dev());
+    for part in named.iter().chain(&spooled) {
+        used.bytes = used.bytes.saturating_add(part.bytes);
+        used.files = used.files.saturating_add(part.files);
+    }
+    Ok(JobUsage {
+        used,
+        spool_bytes: spooled.map_or(0, |spooled| spooled.bytes),
+        limit,
+        requested_bytes,
+        is_too_deep: named.is_none() || spooled.is_none(),
+        is_sealed: spec.sealed.is_some(),
+    })
+}
+
+fn is_spool(relative: &Path) -> bool {
+    relative.ends_with(SPOOL) && relative == spool::folder(&JobDir::new(""))
 }
 
 /// Measures the files without a name that a job holds in its private folders, which are on `device`.
@@ -364,7 +418,9 @@ fn measure_unlinked(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, device: 
     let root = raw::cached_status(Path::new(&format!("/proc/{}/root", running.init_pid)));
     let overlay = root.ok().map(|root| root.device).filter(|root| *root != device);
     // A plain job's shared folders may be on the same disk.
-    let is_private = |path: &Path| spec.sealed.is_some() || path.starts_with("/tmp") || path.starts_with("/var/tmp");
+    let is_private = |path: &Path| {
+        spec.sealed.is_some() || path.starts_with("/tmp") || path.starts_with("/var/tmp") || spool::contains(path)
+    };
     let pids = cgroups.processes(&Linux, &spec.cgroup());
     unlinked::measure(&pids, |found, path| Some(found) == overlay || (found == device && is_private(path)))
 }
@@ -449,11 +505,29 @@ mod tests {
         let limit = disk(50).limit(25, asked_gib * GIB);
         JobUsage {
             used: DiskUsage { bytes: used_gib * GIB, files: 10 },
+            spool_bytes: 0,
             limit,
             requested_bytes: asked_gib * GIB,
             is_too_deep: false,
             is_sealed: false,
         }
+    }
+
+    #[test]
+    fn a_spool_gets_what_limit_and_disk_leave_and_fails_a_job_only_by_its_own_size() {
+        // The GiB beside the spool, in it, and free; the room under a limit of 25; and whether the job fails.
+        let rows = [
+            (5, 0, 50, 18, false),
+            (5, 18, 32, 18, false),
+            (5, 4, 6, 9, false),
+            (25, 18, 7, 0, false),
+            (5, 26, 9, 18, true),
+        ];
+        for (beside, spooled, free, room, fails) in rows {
+            let usage = JobUsage { spool_bytes: spooled * GIB, ..job(beside + spooled, 0) };
+            assert_eq!((usage.spool_room(free * GIB), usage.violation().is_some()), (room * GIB, fails), "{usage:?}");
+        }
+        assert!(is_spool(Path::new("run/training/spool")) && !is_spool(Path::new("tmp/run/training/spool")));
     }
 
     #[test]

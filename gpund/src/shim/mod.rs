@@ -4,6 +4,7 @@ mod control_files;
 pub mod hooks;
 pub mod recover;
 pub mod socket;
+mod spool_sender;
 pub mod supervisor;
 mod transfers;
 pub mod workspace;

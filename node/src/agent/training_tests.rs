@@ -41,6 +41,7 @@ const ALL_SAVED: Happening = Document(|job| depart(job, TrainingDeparture::Saved
 const NOT_ALL_SAVED: Happening = Document(|job| depart(job, TrainingDeparture::Unsaved, 0));
 const SCRIPT_ENDED: Happening =
     Document(|job| job.end = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: TimeMs(0) }));
+const SCRIPT_KILLED: Happening = Document(|job| job.training.as_mut().unwrap().has_killed_part = true);
 const EVERY_40_S: Happening =
     Document(|job| job.training = Some(DesiredTraining { every_s: 40, ..Default::default() }));
 
@@ -288,6 +289,11 @@ fn no_part_ends_while_another_saves_and_the_scripts_ends_first() {
                     (16, SCRIPT_ENDED),
                 ],
                 "10 leave, 10 announce(55), 16 kill",
+            ),
+            (
+                "the script's node sends its spool",
+                &[(0, TWO_NODES), (0, TRAINS), (11, ALL_SAVING), (13, SAVES), (14, ALL_SAVED), (16, SCRIPT_KILLED)],
+                "11 leave, 16 kill",
             ),
             (
                 "the script's node is silent",

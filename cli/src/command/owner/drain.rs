@@ -15,7 +15,10 @@ use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask}
 use crate::{
     catalog::examples,
     machine::{
-        eviction::{FOLLOW_TIMEOUT, GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, wait_with_progress},
+        eviction::{
+            FOLLOW_TIMEOUT, GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, sending_lines,
+            wait_with_progress,
+        },
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
     out::{Out, complain, hint},
@@ -110,6 +113,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         1 => format!("{subject} {verb} yours; 1 job was cleared in {elapsed_s:.1} s."),
         count => format!("{subject} {verb} yours; {count} jobs were cleared in {elapsed_s:.1} s."),
     });
+    for line in sending_lines(&state) {
+        out.line(&line);
+    }
     print_drain_end(&state, out);
     out.flush();
     if !affected.is_empty() {

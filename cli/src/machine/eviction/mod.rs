@@ -23,7 +23,7 @@ pub(crate) use self::{
     fate::{FOLLOW_TIMEOUT, follow},
     progress::{describe_gpus, wait_with_progress},
     socket::{NodeSocket, local_nodes, look},
-    status::{drain_end_line, in_force, policy_lines, resume_lines},
+    status::{drain_end_line, in_force, policy_lines, resume_lines, sending_lines},
 };
 pub use self::{socket::WhichNode, status::guests};
 use super::{handover, outbox, reach::ReachProbe};

@@ -66,6 +66,7 @@ fn detail_lines(answer: &OwnerAnswer) -> Vec<String> {
             lines.push(format!("Job {} of {} has been asked to save its training.", guest.job_id, guest.user));
         }
     }
+    lines.extend(sending_lines(answer));
     let broken = in_force(answer).promises_broken;
     if broken > 0 {
         lines.push(format!("Jobs that a drain evicted before their promised time was up: {broken}."));
@@ -139,6 +140,18 @@ fn node_table(answer: &OwnerAnswer) -> String {
     }
     lines.extend(answer.guests.iter().map(|guest| guest_row(guest, now_ms)));
     lines.iter().map(|line| format!("{}\n", printable(line.trim_end()))).collect()
+}
+
+/// Names the saves that are still on the machine, of trainings that have stopped there.
+pub(crate) fn sending_lines(answer: &OwnerAnswer) -> Vec<String> {
+    let mut lines = Vec::new();
+    for guest in answer.guests.iter().filter(|guest| guest.gone) {
+        let Some(bytes) = guest.unsent_training_bytes else { continue };
+        let size = if bytes == 0 { String::new() } else { format!(" ({})", gpun_depot::size(bytes)) };
+        let id = guest.job_id;
+        lines.push(format!("The training of job {id}{size} is still being sent; leave the machine on."));
+    }
+    lines
 }
 
 /// Says that a drain is saving jobs, and how much of its grace is left. Returns `None` if none is.

@@ -27,6 +27,7 @@ use crate::checkpoint::{
     DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, files::named_files, gpu, room, saving::fallback, saving::handover,
     saving::in_depot, saving::retention, saving::timing, saving::vault_room,
 };
+use crate::container::spool;
 use crate::launch::attempts::read_record;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
@@ -199,6 +200,7 @@ fn take_periodic_checkpoint(
         return handover::mark_whole(dir);
     }
     copied?;
+    spool::remove(&JobDir::new(&copy))?;
     // With the images, the copy has the layout of a job's folder.
     DirBuilder::new().mode(0o700).create(copy.join("checkpoint"))?;
     fs::rename(dir.checkpoint().join("img"), copy.join(IMAGES_FOLDER))?;

@@ -44,6 +44,11 @@ impl Supervisor<'_> {
             self.unsaved_reason = Some(format!("{kind} are turned off for it"));
             return Ok(());
         }
+        if let Some(why) = self.reason_to_skip_dump() {
+            self.pending_events.push(Event::NotSaved { why: why.clone(), is_past: false });
+            self.unsaved_reason = Some(why);
+            return Ok(());
+        }
         let within = Duration::from_secs(within_s);
         if self.child_task() == Some(ChildTask::Dump(DumpPurpose::Checkpoint)) {
             let dump_time = checkpoint::dump_time(within);

@@ -7,7 +7,6 @@ use std::time::Duration;
 use gpun_host::log::Discard as _;
 use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
-use gpun_node::training::Answer;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{OWN_PROGRAM, Supervisor, log};
@@ -213,8 +212,7 @@ impl Supervisor<'_> {
         if record.started_ms == 0 {
             return DepotOccasion::NotStarted;
         }
-        let has_saved_to_leave =
-            record.training.as_ref().is_some_and(|status| status.is_leaving() && status.answer == Some(Answer::Saved));
+        let has_saved_to_leave = record.training.as_ref().is_some_and(|status| status.have_ranks_saved_to_leave());
         match (&record.leaving, end_cause(&self.dir)) {
             (Some(Leaving::Saved { .. }), _) => DepotOccasion::Saved,
             (Some(_), _) | (None, Some(Cause::Released)) => DepotOccasion::Evicted,

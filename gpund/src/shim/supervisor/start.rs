@@ -293,7 +293,7 @@ impl Supervisor<'_> {
         // Without this file, a restarted gpund merely shows the wrong phase until it has reconnected.
         write_json(&self.dir.running(), &running, false).warn_err("cannot record that the job runs");
         self.phase = Phase::Running(running);
-        self.open_control_dir();
+        self.open_control_dir(init_pid);
         if let Some(index) = self.early_exits.iter().position(|child| child.pid == init_pid) {
             let init = self.early_exits.swap_remove(index);
             self.child_ended(init);

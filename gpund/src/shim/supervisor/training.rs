@@ -1,6 +1,6 @@
 //! The supervisor's extra duties for a job with `--checkpoint=training`: it shows gpund's requests in the job's control
-//! directory, reads the ranks' reports, sends a sealed job's saves to the depot, and removes the saves that nobody
-//! needs any more.
+//! directory, reads the ranks' reports, sends a sealed job's saves to the depot and a plain job's spool to its state
+//! folder, and removes the saves that nobody needs any more.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -13,15 +13,18 @@ use gpun_node::shimlink::Event;
 use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
 
 use super::{Supervisor, has_succeeded, log};
-use crate::checkpoint::saving::handover;
+use crate::checkpoint::{handled_bytes, saving::handover};
+use crate::container::spool;
+use crate::gpu::monitor;
 use crate::launch::attempts::read_record;
 use crate::launch::shim_mode::ShimMode;
 use crate::shim::control_files::{self, ControlFiles, InnerPids};
+use crate::shim::spool_sender::SpoolSender;
 use crate::sys::ReapedChild;
 use crate::sys::clock::boot_ms;
 
 /// The time between two readings of the reports while a request waits for its answer.
-const ANSWER_INTERVAL_MS: u64 = 50;
+const ANSWER_INTERVAL_MS: u64 = 20;
 
 /// The time between two readings at all other times.
 const IDLE_INTERVAL_MS: u64 = 1_000;
@@ -46,6 +49,7 @@ pub(super) struct Trainings {
     /// The status that gpund was last sent.
     announced: Option<TrainingStatus>,
     delivery: Option<Delivery>,
+    spool: Option<SpoolSender>,
     /// By the boot clock.
     next_reading_ms: u64,
 }
@@ -66,7 +70,7 @@ impl Trainings {
 
 impl Supervisor<'_> {
     /// Begins to serve the control directory of a container that has started. The container of a step shares its job's.
-    pub(super) fn open_control_dir(&mut self) {
+    pub(super) fn open_control_dir(&mut self, init_pid: i32) {
         let Some(training) = &self.spec.training else { return };
         if self.spec.part.is_some() {
             return;
@@ -91,8 +95,36 @@ impl Supervisor<'_> {
             shown: None,
             announced: None,
             delivery: None,
+            spool: self.offer_spool(init_pid),
             next_reading_ms: 0,
         });
+    }
+
+    fn offer_spool(&self, init_pid: i32) -> Option<SpoolSender> {
+        if !spool::is_useful(&self.dir, &self.spec) {
+            return None;
+        }
+        let sender = SpoolSender::new(&self.dir, &self.spec, init_pid);
+        let offered = sender.and_then(|sender| spool::create(self.sys, &self.dir, &self.spec).map(|()| sender));
+        // A short job may have ended already.
+        offered.inspect_err(|error| tracing::debug!(%error, "cannot give the job a spool")).ok()
+    }
+
+    /// Sends the spool and removes it. The error says why a spooled save does not count.
+    fn send_spool(&self, sender: Option<SpoolSender>) -> Result<(), String> {
+        // The ranks report a save as spooled even if only those of other nodes have a spool.
+        let Some(sender) = sender else { return Ok(()) };
+        let sent = sender.send();
+        spool::remove(&self.dir).warn_err("cannot remove the job's spool");
+        sent.map_err(|error| format!("{} cannot copy the save to its folder: {error}", self.spec.node_name))
+            .inspect_err(|why| log(why))
+    }
+
+    /// See [`TrainingStatus::reason_to_skip_dump`].
+    pub(super) fn reason_to_skip_dump(&self) -> Option<String> {
+        let status = self.trainings.as_ref()?.control_dir.status();
+        let gpu_mib = monitor::read_usage(&self.dir).map_or(0, |used| used.figures().1);
+        status.reason_to_skip_dump(handled_bytes(&self.cgroups, &self.spec.cgroup()).saturating_add(gpu_mib << 20))
     }
 
     /// Carries out [`gpun_node::shimlink::ShimCommand::AskTraining`].
@@ -117,6 +149,7 @@ impl Supervisor<'_> {
     pub(in crate::shim) fn check_trainings(&mut self) -> Duration {
         let Some(trainings) = &mut self.trainings else { return Duration::MAX };
         if self.is_killed {
+            trainings.control_dir.record_kill();
             return Duration::MAX;
         }
         let now_ms = boot_ms();
@@ -167,7 +200,7 @@ impl Supervisor<'_> {
             return self.stop_delivery();
         }
         let Some(save) = status.undelivered else { return };
-        if trainings.delivery.is_some() {
+        if trainings.delivery.is_some() || self.spec.sealed.is_none() {
             return;
         }
         let spawned = self.spawn_shim(ShimMode::SendTraining, &[]);
@@ -200,11 +233,18 @@ impl Supervisor<'_> {
         true
     }
 
-    /// Puts the last state of the job's trainings into its exit record. No process of the job may be left.
+    /// Sends a plain job's spool, and puts the last state of the trainings into the exit record. No process of the job
+    /// may be left.
     pub(super) fn close_control_dir(&mut self, record: &mut ExitRecord) {
         self.stop_delivery();
         let Some(mut trainings) = self.trainings.take() else { return };
-        let control_dir = trainings.control_dir.close(&trainings.files.read().reports, boot_ms());
+        let mut control_dir = trainings.control_dir.close(&trainings.files.read().reports, boot_ms());
+        if self.spec.sealed.is_none() {
+            let sent = self.send_spool(trainings.spool);
+            if let Some(save) = control_dir.status().undelivered {
+                control_dir.record_delivery(save, sent);
+            }
+        }
         self.have_fits_finished = control_dir.have_all_fits_finished();
         record.training = Some(Box::new(control_dir.status().clone()));
     }
