@@ -12,6 +12,9 @@ INTERFACE = "eth0"
 
 
 def join_ranks() -> None:
+    # torchrun turns buffering off, and the ranks' lines would then run into each other.
+    output: Any = sys.stdout
+    output.reconfigure(write_through=False, line_buffering=True)
     groups = torch.distributed.distributed_c10d
     create = groups._new_process_group_helper
 
