@@ -1,4 +1,4 @@
-"""Lets a training continue on any GPU after gpunion has moved its job.
+"""Lets a training continue on other GPUs after gpunion has moved its job.
 
     run = gpunion.resume(model, optimizer)
     for epoch in run.range(10):

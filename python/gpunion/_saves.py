@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+from typing import Any
 
 from . import _gpus, _identity, _job, _store
 from ._checkpoint import Checkpoint
@@ -18,9 +19,9 @@ class Saves:
         self._identity = identity
         self._epochs = epochs
         self._store = _store.Store(identity.name)
-        # The number and the files of the newest save that is whole in the state folder.
+        # The number and the manifest of the newest save that is whole in the state folder.
         self._newest_number = 0
-        self._newest_files: dict[str, list[int]] = {}
+        self._newest: dict[str, Any] = {}
         # The save that is not committed yet, and the committed one whose files are still in a spool.
         self.open: Save | None = None
         self.spooled: Save | None = None
@@ -43,7 +44,7 @@ class Saves:
             except TrainingError as error:
                 reason = reason or str(error)
                 continue
-            self._newest_files = manifest["files"]
+            self._newest = manifest
             self._newest_number = number
             return Checkpoint(folder, manifest, rank, size), reason
         others = self._store.other_manifests
@@ -56,20 +57,21 @@ class Saves:
 
     def forget_newest(self) -> None:
         self._newest_number = 0
-        self._newest_files = {}
+        self._newest = {}
 
     def begin(self, step: int) -> Save:
         """Begins a save, in place of one that is still open."""
         if self.open is not None:
             self._ranks.each(self.close)
-        self.open = Save(self._store, self._ranks, step, self._newest_files)
+        self.open = Save(self._store, self._ranks, step, self._newest.get("files", {}))
         return self.open
 
     def commit(self, *, finished: bool) -> dict[str, object]:
         """Commits the open save, and returns what the fit's report says of it."""
         save = self.open
         assert save is not None
-        counts = sorted({self._ranks.size, *(save.rank_counts if self._identity.has_equal_ranks() else ())})
+        counts = sorted({self._ranks.size, *(save.rank_counts if self._may_change_ranks() else ())})
+        needs = _gpus.needs(self._newest.get("needs", {}))
         manifest = {
             **self._identity.for_manifest(),
             "attempt": _job.attempt(),
@@ -79,6 +81,7 @@ class Saves:
             "ranks": self._ranks.size,
             "rank counts": counts,
             "on gpu": _gpus.is_in_use(),
+            "needs": needs,
         }
         save.commit(manifest)
         self.close()
@@ -90,13 +93,14 @@ class Saves:
             self._store.keep_only([save.number] if is_last else [save.number, self._newest_number])
         if not save.is_spooled:
             self._newest_number = save.number
-            self._newest_files = manifest["files"]
+            self._newest = manifest
         return {
             "saved_step": save.step,
             "bytes": sum(size for size, _ in manifest["files"].values()),
             "save_ms": round((time.monotonic() - save.started) * 1000),
             "rank_counts": counts,
             "spooled": save.is_spooled or None,
+            **needs,
         }
 
     def close(self) -> None:
@@ -109,3 +113,8 @@ class Saves:
         self.close()
         if self._ranks.rank == 0:
             self._store.remove_unfinished()
+
+    def _may_change_ranks(self) -> bool:
+        """Without a launcher, a program that gets more GPUs would still be one process."""
+        has_launcher = self._ranks.size > 1 or _job.variable("RANK") or len(self._newest.get("rank counts", ())) > 1
+        return bool(has_launcher) and self._identity.has_equal_ranks()

@@ -120,6 +120,30 @@ def test_a_tensor_returns_to_a_gpu_that_the_process_uses(monkeypatch, ranks, use
     assert _gpus.index_for(saved) == chosen
 
 
+@pytest.mark.parametrize(
+    ("kernels", "device", "earlier", "capabilities"),
+    [
+        ("sm_50 sm_80 sm_90", (8, 9), {}, [80, 99]),
+        ("sm_50 sm_80 sm_90", (7, 0), {}, [70, 99]),
+        ("sm_50 sm_80 sm_90", (9, 0), {"capabilities": [70, 99]}, [70, 99]),
+        ("sm_90a sm_120 compute_120", (12, 0), {}, [90, 9999]),
+    ],
+)
+def test_a_save_names_the_gpus_that_its_pytorch_can_use(monkeypatch, kernels, device, earlier, capabilities):
+    cuda = SimpleNamespace(get_device_capability=lambda: device, get_arch_list=kernels.split)
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(cuda=cuda, version=SimpleNamespace(cuda="12.6")))
+    monkeypatch.setattr(_gpus, "is_in_use", lambda: True)
+    assert _gpus.needs(earlier) == {"cuda_major": 12, "capabilities": capabilities}
+
+
+@pytest.mark.parametrize(("shift", "label", "is_alike"), [(1e-3, 0, True), (0.1, 0, False), (0, 1, False)])
+def test_computed_data_is_compared_with_a_tolerance(node, shift, label, is_alike):
+    def trait(shift, label):
+        return _digest.trait(_digest.data([([index / 10 + shift, -1.0], label) for index in range(20)]))
+
+    assert node.attempt(lambda: _digest.is_alike(trait(0, 0), trait(shift, label))) == is_alike
+
+
 def test_only_public_numbers_that_changed_are_carried():
     class Model:
         def __init__(self, workers):

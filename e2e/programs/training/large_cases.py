@@ -164,6 +164,7 @@ def keeps_its_save(framework: str, fault: str, reason: str) -> None:
         gpus = vars(importlib.import_module("gpunion._gpus"))
         is_faulty = os.environ["SLURM_RESTART_COUNT"] == "1"
         gpus.update(is_in_use=lambda: True, is_available=lambda: not (is_faulty and fault == "no gpu"))
+        gpus.update(needs=dict)
         if is_faulty and fault == "memory":
             torch.nn.Module.load_state_dict = run_out_of_memory
         try:
