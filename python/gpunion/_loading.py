@@ -11,11 +11,11 @@ import re
 import shutil
 from typing import Any, Callable
 
-from . import _frozen, _gpus, _job
+from . import _frozen, _gpus, _job, _spool
 from ._checkpoint import Checkpoint
 from ._fit import Fit
 from ._messages import explain, guard
-from ._new_save import Files
+from ._new_save import LARGE_BYTES, Files
 
 _LACK_OF_MEMORY = re.compile(r"MemoryError|out of memory|can(no|')t allocate memory", re.IGNORECASE)
 
@@ -44,6 +44,8 @@ class Loading:
             return
         with guard("keep a copy of the training's first state"):
             values = capture()
+            if sum(size for size, _ in self.checkpoint.manifest["files"].values()) >= LARGE_BYTES:
+                _spool.wait_for_room()
             frozen = _frozen.files_of(values)
             paths = {name: self.checkpoint.paths[name] for name in frozen.keys() & self.checkpoint.paths}
             for name, value in {**values, **frozen}.items():

@@ -38,9 +38,9 @@ class Files:
         spool = _spool.folder()
         self.spool = spool and spool / folder.parent.name / _store.own_name(rank, folder.name)
 
-    def write(self, name: str, value: object) -> None:
+    def write(self, name: str, value: Any) -> None:
         if Path(name).name.startswith(_frozen.PREFIX):
-            value = _frozen.alone(value)
+            value = list(map(_frozen.alone, value))
         if self.spool is not None and _spool.write(self.spool / Path(name).name, value):
             self.paths[name] = self.spool / Path(name).name
             return
@@ -134,11 +134,11 @@ class Save:
 
     def _add_frozen(self, values: dict[str, Any]) -> None:
         stored = {Path(path).name: path for path in self._stored}
-        for name, weight in _frozen.files_of(values).items():
+        for name, weights in _frozen.files_of(values).items():
             if name in stored and os.path.isfile(os.path.normpath(self._files.folder / stored[name])):
                 self._measures[stored[name]] = self._stored[stored[name]]
             else:
-                values[f"../{_store.FROZEN}/{self.number}/{name}"] = weight
+                values[f"../{_store.FROZEN}/{self.number}/{name}"] = weights
 
     def _write_files(self, names: list[str], values: dict[str, Any]) -> int:
         # By this file rank 0 knows that it sees the folder that this rank wrote to.

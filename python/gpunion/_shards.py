@@ -11,7 +11,7 @@ from typing import Any
 
 from . import _ranks
 from ._messages import TrainingError
-from ._tensors import Holder, is_instance, mapped
+from ._tensors import Holder, found, is_instance, mapped
 
 _MODULE = "torch.distributed.tensor"
 
@@ -56,26 +56,14 @@ def to_local(state: Any) -> Any:
 
 def joined(states: Sequence[Any]) -> Any:
     """Returns the first of all ranks' states, in which each shard has the parts of the others too."""
-    parts = zip(*map(_parts_in, states))
+    shards = zip(*(found(state, is_shard) for state in states))
 
     def join(value: Any) -> Any:
         if is_shard(value):
-            value.parts = list(next(parts))
+            value.parts = [shard.local for shard in next(shards)]
         return value
 
     return mapped(states[0], join)
-
-
-def _parts_in(state: Any) -> list[Any]:
-    found: list[Any] = []
-
-    def note(value: Any) -> Any:
-        if is_shard(value):
-            found.append(value.local)
-        return value
-
-    mapped(state, note)
-    return found
 
 
 def fill(tensor: Any, saved: Any) -> None:

@@ -6,12 +6,14 @@ import contextlib
 import errno
 import io
 import os
+import time
 from pathlib import Path
 from typing import Any
 
 from . import _files, _folders, _job
 
 _RESERVATION_BYTES = 16 << 20
+_ROOM_WAIT_S = 2.0
 
 
 def folder() -> Path | None:
@@ -19,6 +21,13 @@ def folder() -> Path | None:
     door = _job.variable("GPUN_TRAINING_DOOR")
     is_offered = os.path.exists(_room_file()) and _folders.is_chosen_by_node(_job.state_path(), door)
     return Path(door, "spool") if is_offered else None
+
+
+def wait_for_room() -> None:
+    """The node measures the room only after a fit has reported."""
+    deadline = time.monotonic() + _ROOM_WAIT_S
+    while folder() is not None and _room() == 0 and time.monotonic() < deadline:
+        time.sleep(0.05)
 
 
 def write(path: Path, value: object) -> bool:
@@ -45,9 +54,13 @@ class _ReservingFile(io.BufferedWriter):
         if end > self._reserved:
             self._reserved = end + _RESERVATION_BYTES
             self.truncate(self._reserved)
-            if _used_bytes() > int(_room_file().read_text()):
+            if _used_bytes() > _room():
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return super().write(data)
+
+
+def _room() -> int:
+    return int(_room_file().read_text())
 
 
 def _room_file() -> Path:

@@ -64,6 +64,19 @@ def mapped(value: Any, convert: Callable[[Any], Any]) -> Any:
     return convert(value)
 
 
+def found(state: Any, is_wanted: Callable[[Any], bool]) -> list[Any]:
+    """Returns the wanted values of a state, in the order in which `mapped` converts them."""
+    values = []
+
+    def note(value: Any) -> Any:
+        if is_wanted(value):
+            values.append(value)
+        return value
+
+    mapped(state, note)
+    return values
+
+
 def fingerprint(state: object) -> str:
     """Returns a digest of a state, whichever devices its tensors are on."""
     buffer = io.BytesIO()
