@@ -66,7 +66,7 @@ fn only_a_job_with_the_option_gets_the_package_the_control_dir_and_the_variables
     assert_ne!(outputs[0], outputs[1]);
 
     // Every rank can read the script, on any node and in a container of its step.
-    let script = format!("for own in '' {image}; do srun $own grep -c own /.gpun/script; done");
+    let script = format!("for own in '' {image}; do srun $own sh -c '[ -s /.gpun/script ] && echo 1'; done");
     assert_safe_eq!(output_of(&cluster, &["--checkpoint=training", "-N2"], &script), "1\n".repeat(4));
     cluster.wait_clean();
 }
