@@ -77,6 +77,7 @@ _TRAINER_SETTINGS = (
     "val_check_interval",
 )
 _STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy", "FSDPStrategy", "DeepSpeedStrategy")
+_SIZE_NAMES = ("num_nodes", "nodes", "nnodes", "world_size", "num_processes")
 _OPTIMIZER_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 
 Method = Callable[..., Any]
@@ -441,7 +442,7 @@ def _hyperparameters(owner: Any) -> dict[str, object]:
     """Returns the hyperparameters of a module or a data module, without those that may depend on the node."""
     values = getattr(owner, "hparams", None) or {}
     return {
-        str(name): value
+        str(name): _digest.Varying(value) if name in _SIZE_NAMES else value
         for name, value in values.items()
         if not _program.is_place_name(str(name)) and "workers" not in str(name)
     }

@@ -89,7 +89,8 @@ class Contents:
         for name, part in self._parts().items():
             if name in shared["parts"]:
                 part.load_state_dict(_files.unmapped(shared["parts"][name]))
-        vars(trainer.state).update(copy.deepcopy(saved.own["state"]))
+        roles = {name: getattr(trainer, name)() for name in ("is_world_process_zero", "is_local_process_zero")}
+        vars(trainer.state).update(copy.deepcopy(saved.own["state"]), **roles)
         best = trainer.state.best_model_checkpoint
         if best is not None and not os.path.isdir(best):
             # An attempt that went further, and then crashed, may have rotated it away.

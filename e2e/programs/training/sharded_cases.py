@@ -169,7 +169,8 @@ def lightning_zero(stage: int, _: int) -> Any:
 
 def probing_trainer(arguments: Callable[[], dict[str, Any]]) -> None:
     class Probing(parts.TrainerCallback):  # type: ignore[name-defined,misc]
-        def on_step_end(self, *_: Any, **objects: Any) -> None:
+        def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+            assert state.is_world_process_zero == (args.process_index == 0)
             harness.step(probe(objects["model"]))
 
     settings = parts.make_arguments(**{"num_train_epochs": 4, "gradient_accumulation_steps": 2, **arguments()})
