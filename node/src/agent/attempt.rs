@@ -294,7 +294,9 @@ impl AttemptFacts<'_> {
             return step.acts.push(AgentAction::Term { key, cause });
         }
         let last_save_ms = held.done.saved_ms.unwrap_or(since_ms).max(since_ms);
-        let is_save_due = wish.save_every_s > 0 && step.due(after(last_save_ms, wish.save_every_s), now_ms);
+        let is_replaced = held.training.as_ref().is_some_and(|status| status.replaces_periodic_dumps());
+        let is_save_due =
+            wish.save_every_s > 0 && !is_replaced && step.due(after(last_save_ms, wish.save_every_s), now_ms);
         let is_busy = should_freeze || self.keep_training(step, since_ms);
         if !is_busy && self.may_dump() && (is_save_due || wish.saves > held.done.saves) {
             step.acts.push(AgentAction::Save(key));

@@ -197,11 +197,21 @@ impl TrainingStatus {
 
     /// Returns why a job that leaves with this much memory, including that on its GPUs, is not dumped.
     pub fn reason_to_skip_dump(&self, memory_bytes: u64) -> Option<String> {
-        let has_unsaved_state = matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)));
-        if !self.have_ranks_saved_to_leave() || has_unsaved_state || memory_bytes <= DUMP_AFTER_SAVE_MAX_GIB << 30 {
+        if !self.have_ranks_saved_to_leave() || self.is_worth_a_dump(memory_bytes) {
             return None;
         }
         Some(format!("a training with over {DUMP_AFTER_SAVE_MAX_GIB} GiB of memory leaves without a checkpoint of it"))
+    }
+
+    /// Returns true if the fits' saves work, and show that the job has too much memory for periodic dumps besides.
+    pub(crate) fn replaces_periodic_dumps(&self) -> bool {
+        let is_large = self.undelivered.or(self.saved).is_some_and(|save| !self.is_worth_a_dump(save.bytes));
+        is_large && self.live_fits > 0 && self.failure.is_none()
+    }
+
+    fn is_worth_a_dump(&self, memory_bytes: u64) -> bool {
+        let has_unsaved_state = matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)));
+        has_unsaved_state || memory_bytes <= DUMP_AFTER_SAVE_MAX_GIB << 30
     }
 
     /// Records whether the files of `save` have reached the depot or the state folder. An error says why not.

@@ -235,6 +235,25 @@ fn only_a_large_job_whose_trainings_are_all_saved_leaves_without_a_dump() {
 }
 
 #[test]
+fn large_saves_replace_periodic_dumps_only_while_they_work() {
+    let of_size = |mib: u64| FitReport { bytes: Some(mib << 20), ..saved(1, "a", 20) };
+    let rows = [
+        (vec![of_size(1025)], true),
+        (vec![of_size(1024)], false),
+        (vec![of_size(1025), FitReport::new(1, "a", FitState::Done)], false),
+    ];
+    for (reports, replaces) in rows {
+        let mut control_dir = asked(Storage::SharedFolder, RequestKind::Keep);
+        for report in reports.chunks(1) {
+            observe(&mut control_dir, report, 1_000);
+        }
+        assert_eq!(control_dir.status().replaces_periodic_dumps(), replaces, "{reports:?}");
+        let failing = TrainingStatus { failure: Some("no room".to_owned()), ..control_dir.status().clone() };
+        assert!(!failing.replaces_periodic_dumps());
+    }
+}
+
+#[test]
 fn a_failed_delivery_is_reported_until_another_save_has_arrived() {
     let mut control_dir = asked(Storage::Depot, RequestKind::Keep);
     observe(&mut control_dir, &[saved(1, "a", 20)], 1_000);

@@ -1,8 +1,11 @@
 //! Measures how long a large training makes its machine's owner wait, and how long a save stops it. Each round compares
 //! both with a `torch.save` of the same state to the local disk, with a sync. A missed aim is no failure.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use gpun_testkit::shell;
+use gpun_testkit::wait::wait_until;
 
 use super::super::bench::{Selection, median, sync_disks};
 use super::super::linked_cluster::{JobKind, LinkedCluster};
@@ -32,11 +35,11 @@ struct Round {
 }
 
 /// Returns what the table says: the medians of the rounds.
-pub(super) fn measure(site: &LabSite, kind: JobKind, checkpoint: &str, selection: &Selection) -> Result<String> {
+pub(super) fn measure(site: &LabSite, kind: JobKind, selection: &Selection) -> Result<String> {
     let mib = selection.mib.first().copied().unwrap_or(DEFAULT_MIB);
     let mut rounds = Vec::new();
     for _ in 0..selection.rounds.unwrap_or(DEFAULT_ROUNDS) {
-        rounds.push(site.with_cluster(kind, |cluster| take_round(site, cluster, checkpoint, mib))?);
+        rounds.push(site.with_cluster(kind, |cluster| take_round(site, cluster, mib))?);
     }
     let show = |seconds: fn(&Round) -> f64| {
         let ratio = median(rounds.iter().map(|round| seconds(round) / round.plain_save_s));
@@ -52,18 +55,22 @@ pub(super) fn measure(site: &LabSite, kind: JobKind, checkpoint: &str, selection
     ))
 }
 
-fn take_round(site: &LabSite, cluster: &LinkedCluster, checkpoint: &str, mib: u64) -> Result<Round> {
+fn take_round(site: &LabSite, cluster: &LinkedCluster, mib: u64) -> Result<Round> {
     let mut plain_save = site.python();
     plain_save.arg(site.programs().join(PROGRAM)).arg(mib.to_string());
     let plain_save_s = shell::read(plain_save.arg("--save-to").arg(site.moves.dir.join("plain.pt")))?.trim().parse()?;
 
-    let job = submit(site, cluster, checkpoint, mib)?;
+    let job = submit(site, cluster, mib)?;
     job.wait_for_steps(|times| times.len() >= WARM_UP_STEPS)?;
     sync_disks()?;
-    let asked = now();
-    cluster.run_at_home(&["checkpoint", "--wait", &job.id])?;
+    let warmed_up = now();
+    wait_until("the first periodic save has arrived", || {
+        // Frequent questions would slow the job down.
+        std::thread::sleep(Duration::from_secs(1));
+        Ok(cluster.run_at_home(&["why", &job.id])?.contains("saved at step").then_some(()))
+    })?;
     wait_for_new_step(&job)?;
-    let delays = delays_since(&job.values(), asked);
+    let delays = delays_since(&job.values(), warmed_up);
 
     sync_disks()?;
     let report = cluster.drain(job.first_lab()?)?;
@@ -76,10 +83,9 @@ fn take_round(site: &LabSite, cluster: &LinkedCluster, checkpoint: &str, mib: u6
     Ok(Round { plain_save_s, free_s: report.free_s, pause_s, lost_s: delays.iter().sum() })
 }
 
-fn submit<'a>(site: &LabSite, cluster: &'a LinkedCluster, checkpoint: &str, mib: u64) -> Result<LabJob<'a>> {
-    let checkpoint = format!("--checkpoint={checkpoint}");
+fn submit<'a>(site: &LabSite, cluster: &'a LinkedCluster, mib: u64) -> Result<LabJob<'a>> {
     let memory = format!("--mem={}", 2 * mib + SPARE_MIB);
-    let mut options = vec![checkpoint.as_str(), &memory, "--cpus-per-task=2"];
+    let mut options = vec!["--checkpoint=best,every=1m", &memory, "--cpus-per-task=2"];
     let python = match cluster.plan.kind {
         JobKind::Plain => format!("{:?}", site.site.packages.join("bin/python")),
         JobKind::Sealed => {

@@ -25,22 +25,18 @@ const LINK_BYTES_PER_S: u64 = 125_000_000;
 #[derive(Clone, Copy)]
 pub(super) enum LabTest {
     Drained(Training),
-    /// The measurements with this value of `--checkpoint`.
-    Large(JobKind, &'static str),
+    Large(JobKind),
 }
 
-const ROWS: [(&str, LabTest); 10] = [
+const ROWS: [(&str, LabTest); 8] = [
     ("training in two labs: Trainer with DDP", LabTest::Drained(Training::TwoRanks("sharded_trainer_job.py ddp"))),
     ("training in two labs: Trainer with FSDP2", LabTest::Drained(Training::TwoRanks("sharded_trainer_job.py fsdp2"))),
     ("training in two labs: Trainer with ZeRO-3", LabTest::Drained(Training::TwoRanks("sharded_trainer_job.py zero3"))),
     ("training in two labs: Lightning with FSDP2", LabTest::Drained(Training::TwoRanks("sharded_lightning_job.py"))),
     ("training in two labs: `trl sft` with LoRA", LabTest::Drained(Training::Lora)),
     ("training in two labs: from two ranks to one and back", LabTest::Drained(Training::RangeOfNodes)),
-    ("training with a large state: best, plain", LabTest::Large(JobKind::Plain, "best")),
-    ("training with a large state: best, sealed", LabTest::Large(JobKind::Sealed, "best")),
-    // The periodic saves of a job with GPUs leave its memory out, as these do.
-    ("training with a large state: no memory saved, plain", LabTest::Large(JobKind::Plain, "best,signal")),
-    ("training with a large state: no memory saved, sealed", LabTest::Large(JobKind::Sealed, "best,signal")),
+    ("training with a large state: plain", LabTest::Large(JobKind::Plain)),
+    ("training with a large state: sealed", LabTest::Large(JobKind::Sealed)),
 ];
 
 /// Returns the rows whose description contains `filter`.
@@ -61,7 +57,7 @@ impl LabSite<'_> {
         fs::create_dir_all(&self.site.models)?;
         print_table(rows.iter().copied(), &self.moves.dir, |test| match test {
             LabTest::Drained(training) => self.with_cluster(JobKind::Plain, |cluster| training.check(self, cluster)),
-            LabTest::Large(kind, checkpoint) => large::measure(self, kind, checkpoint, selection),
+            LabTest::Large(kind) => large::measure(self, kind, selection),
         })
     }
 
