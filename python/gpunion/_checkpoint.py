@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _files, _frozen, _shards, _store
+from . import _files, _shards, _store, _tensor_files
 
 # Ranks that hold different shards each write a file of this name in place of the one that they would share.
 SHARDS_FILE = "shards"
@@ -43,7 +43,7 @@ class Checkpoint:
 
     def read(self, name: str) -> Any:
         """Returns the value of a file, with mapped tensors."""
-        return _frozen.resolved(_files.read(self.paths[name]), self.read)
+        return _tensor_files.resolved(_files.read(self.paths[name]), self.read)
 
     def read_own(self, name: str) -> Any:
         """Reads this rank's file. A rank that is new takes another's."""

@@ -26,7 +26,7 @@ def dump(value: object, file: io.BufferedWriter) -> None:
         pickle.dump(value, file, protocol=4)
         return
     try:
-        with _without_checksums(torch.serialization):
+        with without_checksums():
             torch.save(value, file, pickle_protocol=4)
     except RuntimeError as error:
         # PyTorch hides the file's own error, such as a full disk, behind one about its position in the file.
@@ -108,10 +108,11 @@ def _note_device(storage: Any, location: str) -> Any:
 
 
 @contextlib.contextmanager
-def _without_checksums(serialization: Any) -> Iterator[None]:
+def without_checksums() -> Iterator[None]:
     """PyTorch's checksums take most of a save's time, and the manifest has its own. Version 2.6 added the option."""
+    serialization = sys.modules.get("torch.serialization")
     with contextlib.ExitStack() as stack:
-        if hasattr(serialization, "set_crc32_options"):
+        if serialization is not None and hasattr(serialization, "set_crc32_options"):
             stack.callback(serialization.set_crc32_options, serialization.get_crc32_options())
             serialization.set_crc32_options(False)
         yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import Any
+from typing import Any, Callable
 
 from . import _ranks
 
@@ -35,6 +35,16 @@ def needs(earlier: dict[str, Any]) -> dict[str, Any]:
     # The driver compiles PTX for any newer GPU. Other kernels run within their major version.
     highest = _ANY_NEWER if "compute" in dict(kernels) else max(built) // 10 * 10 + 9
     return {"cuda_major": int(torch.version.cuda.partition(".")[0]), "capabilities": [lowest, highest]}
+
+
+def prepare_for_threads() -> Callable[[], None]:
+    """Waits for this thread's work on its GPU, and returns what another thread calls first so that it uses no other."""
+    if not is_in_use():
+        return lambda: None
+    cuda = sys.modules["torch"].cuda
+    index = index_for(cuda.current_device())
+    cuda.current_stream(index).synchronize()
+    return lambda: cuda.set_device(index)
 
 
 def index_for(saved: int) -> int | None:

@@ -11,7 +11,7 @@ import re
 import shutil
 from typing import Any, Callable
 
-from . import _frozen, _gpus, _job, _spool
+from . import _gpus, _job, _spool, _tensor_files
 from ._checkpoint import Checkpoint
 from ._fit import Fit
 from ._messages import explain, guard
@@ -46,7 +46,7 @@ class Loading:
             values = capture()
             if sum(size for size, _ in self.checkpoint.manifest["files"].values()) >= LARGE_BYTES:
                 _spool.wait_for_room()
-            frozen = _frozen.files_of(values)
+            frozen = _tensor_files.of(values)
             paths = {name: self.checkpoint.paths[name] for name in frozen.keys() & self.checkpoint.paths}
             for name, value in {**values, **frozen}.items():
                 if name not in paths:

@@ -7,15 +7,17 @@ them to the state folder and syncs them. If the job leaves, they stay in the spo
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import threading
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _files, _frozen, _logs, _spool, _store
+from . import _files, _gpus, _logs, _spool, _store, _tensor_files
 from ._checkpoint import State
 from ._messages import guard
 from ._ranks import Ranks
@@ -23,6 +25,7 @@ from ._store import Store
 
 # A smaller save is committed before the next step.
 LARGE_BYTES = 32 << 20
+_WRITING_THREADS = 4
 _CHUNK_BYTES = 1 << 20
 # A copy is synced this often, so that little is left to wait for when it has to stop.
 _SYNC_BYTES = 32 << 20
@@ -39,8 +42,8 @@ class Files:
         self.spool = spool and spool / folder.parent.name / _store.own_name(rank, folder.name)
 
     def write(self, name: str, value: Any) -> None:
-        if Path(name).name.startswith(_frozen.PREFIX):
-            value = list(map(_frozen.alone, value))
+        if Path(name).name.startswith(_tensor_files.FROZEN_PREFIX):
+            value = list(map(_tensor_files.alone, value))
         if self.spool is not None and _spool.write(self.spool / Path(name).name, value):
             self.paths[name] = self.spool / Path(name).name
             return
@@ -95,7 +98,7 @@ class Save:
         names, counts = zip(*self._ranks.each(take_state))
         self.rank_counts = set(counts[0]).intersection(*counts)
         own = sorted(set(values).difference(*names[: self._ranks.rank]))
-        self.is_large = sum(self._ranks.each(lambda: self._write_files(own, values))) >= LARGE_BYTES
+        self.is_large = sum(self._ranks.each(lambda: self._write_files(own, values, is_leaving))) >= LARGE_BYTES
         self._write_logs()
         if not self.is_large:
             self._seal()
@@ -134,17 +137,29 @@ class Save:
 
     def _add_frozen(self, values: dict[str, Any]) -> None:
         stored = {Path(path).name: path for path in self._stored}
-        for name, weights in _frozen.files_of(values).items():
+        for name, weights in _tensor_files.of(values).items():
             if name in stored and os.path.isfile(os.path.normpath(self._files.folder / stored[name])):
                 self._measures[stored[name]] = self._stored[stored[name]]
             else:
                 values[f"../{_store.FROZEN}/{self.number}/{name}"] = weights
 
-    def _write_files(self, names: list[str], values: dict[str, Any]) -> int:
+    def _write_files(self, names: list[str], values: dict[str, Any], is_leaving: bool) -> int:
         # By this file rank 0 knows that it sees the folder that this rank wrote to.
         self._files.destination(_store.own_name(self._ranks.rank, "present")).touch()
-        for name in names:
-            self._files.write(name, values[name])
+        parts = [part for name in names for part in _tensor_files.split(name, values[name]).items()]
+        # Each thread holds a copy in host memory of the tensor that it is writing.
+        one_large_tensor = threading.Lock()
+
+        def write(part: tuple[str, Any]) -> None:
+            with one_large_tensor if _tensor_files.has_large_tensor(part) else contextlib.nullcontext():
+                self._files.write(*part)
+            if is_leaving:
+                self._measure_and_sync(part[0])
+
+        pool = ThreadPoolExecutor(_WRITING_THREADS, initializer=_gpus.prepare_for_threads())
+        # The threads share this setting of PyTorch, and must not take it back from each other.
+        with _files.without_checksums(), pool:
+            list(pool.map(write, parts))
         return sum(path.stat().st_size for path in self._files.paths.values())
 
     def _write_logs(self) -> None:
@@ -158,16 +173,20 @@ class Save:
         files = self._files
         try:
             files.paths.update((path.name, path) for path in files.folder.glob(_store.own_name(self._ranks.rank, "*")))
-            for name, path in list(files.paths.items()):
-                self._measures[name] = _store.measure(path)
-                if not files.is_spooled(name):
-                    _store.sync(path)
-                elif not self._stops_copying.is_set():
+            for name in list(files.paths):
+                if name not in self._measures:
+                    self._measure_and_sync(name)
+                if files.is_spooled(name) and not self._stops_copying.is_set():
                     self._copy(name)
             for folder in {path.parent for path in files.paths.values()} - {files.spool, files.folder}:
                 _store.sync(folder)
         except Exception as error:  # noqa: BLE001
             self._failure = error
+
+    def _measure_and_sync(self, name: str) -> None:
+        self._measures[name] = _store.measure(self._files.paths[name])
+        if not self._files.is_spooled(name):
+            _store.sync(self._files.paths[name])
 
     def _copy(self, name: str) -> None:
         destination = self._files.destination(name)

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, Callable
 
-from . import _files, _frozen, _shards
+from . import _files, _shards, _tensor_files
 from ._messages import TrainingError
 from ._tensors import is_instance, is_torch
 
@@ -67,7 +67,7 @@ def can_change_ranks(module: Any, optimizers: Sequence[Any]) -> bool:
 def for_file(state: Any, modules: Iterable[Any]) -> Any:
     """Returns a state with the shards of its distributed tensors, and with the modules' frozen weights marked."""
     frozen = [_held(each) for module in modules for each in _parameters(module).values() if not each.requires_grad]
-    return _frozen.marked(_shards.to_local(state), map(_shards.local, frozen))
+    return _tensor_files.mark_frozen(_shards.to_local(state), map(_shards.local, frozen))
 
 
 def into(present: Any, saved: Any, parameters: Sequence[Any] = ()) -> Any:

@@ -164,7 +164,7 @@ def keeps_its_save(framework: str, fault: str, reason: str) -> None:
         gpus = vars(importlib.import_module("gpunion._gpus"))
         is_faulty = os.environ["SLURM_RESTART_COUNT"] == "1"
         gpus.update(is_in_use=lambda: True, is_available=lambda: not (is_faulty and fault == "no gpu"))
-        gpus.update(needs=dict)
+        gpus.update(needs=dict, prepare_for_threads=lambda: None)
         if is_faulty and fault == "memory":
             torch.nn.Module.load_state_dict = run_out_of_memory
         try:
@@ -182,6 +182,7 @@ def keeps_its_save(framework: str, fault: str, reason: str) -> None:
 
 CASES: dict[str, harness.Program] = {
     "two-ranks": partial(trainer_cases.equal, Training(frozen=2), [1, 3, 6], 2),
+    "several-files": partial(trainer_cases.equal, Training("lightning", trained=24), [2, 4]),
     "small-spool": partial(harness.compare, Training(frozen=4), [2, 4], spool_room=24 * MIB),
     "no-spool": partial(harness.compare, Training(), [2], spool_room=None),
     "lost-spool": spool_that_never_arrives,
