@@ -5,7 +5,7 @@
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read as _};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -77,7 +77,10 @@ impl OwnContainer {
             // The ranks of a training read the job's script. The job owns that file, and may have enlarged it.
             let mut script = Vec::new();
             if job_spec.training.is_some() {
-                File::open(job.script())?.take(SCRIPT_MAX as u64).read_to_end(&mut script)?;
+                // A forged checkpoint may have brought a link or a pipe of that name.
+                let file =
+                    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(job.script())?;
+                file.take(SCRIPT_MAX as u64).read_to_end(&mut script)?;
             }
             JobDir::prepare(dir.path(), &container_spec(job_spec, &name, wanted, launch), &script)?;
             let child = Command::from(dir.shim_command(&std::env::current_exe()?)?).spawn()?;
