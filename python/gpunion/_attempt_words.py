@@ -48,6 +48,10 @@ def find(named_texts: Iterable[tuple[str, str]]) -> dict[tuple[str, str], dict[s
     return words
 
 
+def value_of(name: str, text: str) -> str:
+    return (text[len(name) :] if text.startswith(name) else text).strip("=: \"'}")
+
+
 def replace(text: str, words: Mapping[str, str]) -> str:
     return _HOST_LIST.sub(HOST, _stamps.replace(text, words))
 
@@ -61,7 +65,7 @@ class _Attempt:
         self._span = (_job.attempt_start(), time.time())
 
     def words_in(self, name: str, text: str) -> dict[str, str]:
-        value = (text[len(name) :] if text.startswith(name) else text).strip("=: \"'}")
+        value = value_of(name, text)
         if value in self._sizes and is_size_name(name):
             return {value: SIZE}
         words = {host: HOST for host in self._hosts if _stamps.has_word(text, host)}

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable
 
-from . import _continuation, _hooks, _identity, _job, _logs, _ranks, _store, _unattached
+from . import _continuation, _hooks, _identity, _job, _logs, _program, _ranks, _run_files, _store, _unattached
 from ._checkpoint import State
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
@@ -141,6 +141,9 @@ class Fit:
             return
         with guard("restore the training's logs"):
             _logs.restore(self.checkpoint, self.rank)
+        if self.rank == 0:
+            with guard("copy the files that the run wrote under its earlier name"):
+                _run_files.bring(self.checkpoint.manifest.get("run names", {}), _program.run_names())
         step = self.checkpoint.step
         self._lack = f"without {', '.join(missing)}" if missing else None
         ending = f" {self._lack}; {remedy}" if missing else ""
@@ -383,7 +386,8 @@ class Fit:
         """The node may kill this rank as soon as it has answered a `leave`, so all ranks learn of that first."""
         try:
             if self._vote(Ballot(leave=request.leave)).leave:
-                self._say(f"training is saved at step {step}, and waits for its job to be moved")
+                where = "" if self._saves.spooled is None else " on its node's disk"
+                self._say(f"training is saved at step {step}{where}, and waits for its job to be moved")
                 # A rank casts this second ballot only when it has the result of the first.
                 self._vote(Ballot(leave=1))
         finally:

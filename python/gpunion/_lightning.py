@@ -84,6 +84,8 @@ Method = Callable[..., Any]
 
 # The fits that are running, by the `id` of their trainer. An attribute of the trainer would be copied and pickled.
 _trainings: dict[int, _Training] = {}
+# Their data is followed from the call of `fit` on, because `estimated_stepping_batches` begins to read it.
+_data: dict[int, TrainingData] = {}
 
 
 def attach(module: ModuleType) -> None:
@@ -94,11 +96,15 @@ def attach(module: ModuleType) -> None:
         if _job.active():
             try:
                 _admit(package_name, trainer)
+                _data[id(trainer)] = TrainingData(trainer)
             except Exception as error:  # noqa: BLE001
                 _fit.decline(_KIND, explain(error))
         # The finders of the learning rate and the batch size take steps before the fit begins.
-        with _unattached.training():
-            return original(trainer, *arguments, **options)
+        try:
+            with _unattached.training():
+                return original(trainer, *arguments, **options)
+        finally:
+            _data.pop(id(trainer), None)
 
     _wrap(module.Trainer, "fit", fit)
     loggers = importlib.import_module(f"{package_name}.loggers")
@@ -205,9 +211,9 @@ def _during_training(handler: Callable[[_Training, Method], Any]) -> Method:
 
 def _for_training_data(handler: Callable[[TrainingData, Method], Any]) -> Method:
     def wrapper(original: Method, loader: Any) -> Any:
-        for training in list(_trainings.values()):
-            if training.data.follows(loader):
-                return handler(training.data, functools.partial(original, loader))
+        for data in list(_data.values()):
+            if data.follows(loader):
+                return handler(data, functools.partial(original, loader))
         return original(loader)
 
     return wrapper
@@ -215,7 +221,7 @@ def _for_training_data(handler: Callable[[TrainingData, Method], Any]) -> Method
 
 def _run_stage(package: Any, original: Method, trainer: Any) -> Any:
     """Marks the fit itself. The trial runs of Lightning's tuner come before it, and are not saved."""
-    if not trainer.training or id(trainer) in _trainings or _refusal(package, trainer.strategy):
+    if not trainer.training or id(trainer) in _trainings or id(trainer) not in _data:
         return original(trainer)
     _trainings[id(trainer)] = _Training(package, trainer)
     try:
@@ -228,7 +234,7 @@ class _Training:
     """One fit. Each public method that takes `original` is called in place of a method of Lightning's loops."""
 
     def __init__(self, package: Any, trainer: Any) -> None:
-        self.data = TrainingData(trainer)
+        self._data = _data[id(trainer)]
         # While this is set, Lightning's loops run as they are.
         self.paused = False
         self._trainer = trainer
@@ -243,7 +249,7 @@ class _Training:
         self._reload_start: dict[str, Any] | None = None
 
     def close(self) -> None:
-        self.data.close()
+        self._data.close()
         if self._fit is not None:
             self._fit.close()
 
@@ -321,7 +327,7 @@ class _Training:
             "the hyperparameters": [_hyperparameters(module), _hyperparameters(trainer.datamodule)],
             _identity.TRAINER_SETTINGS: [getattr(trainer, name) for name in _TRAINER_SETTINGS],
             "the optimizer": [_describe_optimizer(optimizer) for optimizer in trainer.optimizers],
-            "the data": self.data.describe(),
+            "the data": self._data.describe(),
             "the checkpoint that it starts from": _starting_checkpoint(trainer),
         }
 
@@ -367,15 +373,15 @@ class _Training:
         counts_batches = int in (type(trainer.val_check_interval), type(trainer.limit_train_batches))
         is_scheduled = any(hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks)
         is_automatic = trainer.lightning_module.automatic_optimization and not (counts_batches or is_scheduled)
-        return is_automatic and self.data.order() is not None and self._state.can_change_ranks()
+        return is_automatic and self._data.order() is not None and self._state.can_change_ranks()
 
     def _capture_result(self) -> dict[str, Any]:
-        return {"loaders": self.data.capture_generators()}
+        return {"loaders": self._data.capture_generators()}
 
     def _capture_epoch(self) -> dict[str, Any]:
         if self._epoch_start is None:
             raise TrainingError("the state at the start of the epoch is not known")
-        return {"epoch start": self._epoch_start, "reload start": self._reload_start, "data": self.data.capture()}
+        return {"epoch start": self._epoch_start, "reload start": self._reload_start, "data": self._data.capture()}
 
     def _read(self, checkpoint: Checkpoint) -> tuple[dict[str, Any], dict[str, Any]]:
         """Returns the shared state and this rank's. They are read anew, since the program's hooks may change them."""
@@ -401,18 +407,18 @@ class _Training:
             return True
         loading.undo(lambda first_state: self._state.undo_loading(*self._read(first_state)))
         self._reload_start = None
-        self.data.start_again()
+        self._data.start_again()
         return False
 
     def _load_result(self, checkpoint: Checkpoint) -> None:
         shared, own = self._read(checkpoint)
         self._state.restore(shared, own)
         self._rescale(checkpoint)
-        self.data.restore_generators(own["loaders"])
+        self._data.restore_generators(own["loaders"])
 
     def _load_epoch_start(self, checkpoint: Checkpoint) -> None:
         self._epoch_start, self._reload_start, data = self._read_place(checkpoint)
-        self.data.keep_order(data.get("order"))
+        self._data.keep_order(data.get("order"))
         self._state.restore_for_epoch_start(self._read(checkpoint)[0])
         if self._reload_start is not None and self._reload_start is not self._epoch_start:
             self._state.restore_progress(self._reload_start)
@@ -422,10 +428,10 @@ class _Training:
     def _load_within_epoch(self, checkpoint: Checkpoint) -> None:
         self._state.watch_epoch()
         _, _, data = self._read_place(checkpoint)
-        self.data.restore_validation(data)
+        self._data.restore_validation(data)
         self._state.restore(*self._read(checkpoint))
         self._rescale(checkpoint)
-        self.data.restore(data, checkpoint)
+        self._data.restore(data, checkpoint)
 
     def _read_place(self, checkpoint: Checkpoint) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Any]]:
         own = self._state.unmapped(checkpoint.read_own(_OWN_FILE))

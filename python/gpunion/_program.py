@@ -32,6 +32,7 @@ class _Description(NamedTuple):
     parts: dict[str, str]
     # What stands for the attempt's words where a framework's settings repeat them.
     placeholders: dict[str, str]
+    run_names: dict[str, str]
 
 
 @functools.lru_cache(maxsize=None)
@@ -44,6 +45,11 @@ def describe() -> dict[str, str]:
 def steady(text: str) -> str:
     """Removes the job's dates from a text, and the words that the program's inputs have from the attempt."""
     return _stamps.replace(_without_dates(text), _description().placeholders)
+
+
+def run_names() -> dict[str, str]:
+    """Returns the values among the program's inputs that hold the attempt's host or time, each by what counts of it."""
+    return _description().run_names
 
 
 def steady_value(name: str, value: str) -> str:
@@ -100,7 +106,15 @@ def _description() -> _Description:
         parts["the size of its launch"] = repr(sizes)
     # A size or a job's ID alone is a number that settings and data may hold for other reasons.
     repeated = [(word, stand_in) for word, stand_in in found if stand_in == TIME or not word.isdecimal()]
-    return _Description(parts, {_without_dates(word): stand_in for word, stand_in in repeated})
+    return _Description(parts, {_without_dates(word): stand_in for word, stand_in in repeated}, _run_names(words))
+
+
+def _run_names(words: Mapping[tuple[str, str], Mapping[str, str]]) -> dict[str, str]:
+    return {
+        f"{name} {_attempt_words.replace(text, own)}": _attempt_words.value_of(name, text)
+        for (name, text), own in words.items()
+        if {HOST, TIME}.intersection(own.values())
+    }
 
 
 def _place_in_script(form: str, stamps: list[str]) -> str:
@@ -128,7 +142,7 @@ def _former_description(inputs: _Inputs) -> _Description:
             text = _stamps.replace(text, {_job.variable("SLURM_JOB_ID"): _job.origin()})
         return _stamps.replace(_without_dates(text), placeholders)
 
-    return _Description(inputs.parts(read), placeholders)
+    return _Description(inputs.parts(read), placeholders, {})
 
 
 class _Inputs:

@@ -6,7 +6,7 @@ import functools
 import time
 from typing import Any
 
-from . import _gpus, _identity, _job, _store
+from . import _gpus, _identity, _job, _program, _store
 from ._checkpoint import Checkpoint
 from ._messages import TrainingError
 from ._new_save import Save
@@ -38,7 +38,7 @@ class Saves:
                     raise TrainingError(f"{folder} belongs to another training")
                 if size not in manifest.get("rank counts", [size]):
                     raise TrainingError(f"{folder} needs another number of ranks")
-                self._ranks.each(functools.partial(_store.verify, folder, manifest["files"], rank, size))
+                self._ranks.each(functools.partial(_store.verify, folder, manifest, rank, size))
             except RanksError:
                 raise
             except TrainingError as error:
@@ -82,6 +82,7 @@ class Saves:
             "rank counts": counts,
             "on gpu": _gpus.is_in_use(),
             "needs": needs,
+            "run names": _program.run_names(),
         }
         save.commit(manifest)
         self.close()

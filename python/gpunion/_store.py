@@ -38,9 +38,13 @@ def _checking_rank(name: str) -> int:
     return int(match[1]) if match else 0
 
 
-def verify(folder: Path, files: dict[str, list[int]], rank: int, size: int) -> None:
-    for name, expected in files.items():
-        if _checking_rank(name) % size == rank and measure(folder / name) != expected:
+def verify(folder: Path, manifest: dict[str, Any], rank: int, size: int) -> None:
+    for name, expected in manifest["files"].items():
+        if _checking_rank(name) % size != rank:
+            continue
+        if not (folder / name).exists():
+            raise TrainingError(f"the save of step {manifest['step']} has not arrived whole in {folder}")
+        if measure(folder / name) != expected:
             raise TrainingError(f"{os.path.normpath(folder / name)} is damaged")
 
 

@@ -349,6 +349,7 @@ class Pass:
         self._fit.resumed(self._load_again(saved), OTHER_RESULT)
         with guard("set the generators as they were after the training"):
             _generators.restore(saved.progress["generators"])
+        self._fit.close(is_wanted=True)
         return saved.progress["output"]
 
     def _progress(self) -> State:

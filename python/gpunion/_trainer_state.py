@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 import os
 import sys
 from typing import Any, NamedTuple
 
-from . import _deepspeed, _files, _weights
+from . import _deepspeed, _files, _shards, _weights
 from ._checkpoint import SHARDS_FILE, Checkpoint
 from ._fit import Fit
 from ._numbers import Numbers
+from ._tensors import is_dense
 
 _FILE = "trainer.pt"
 # Trainer's sums for the loss that it logs and returns. Not every version has all of them.
@@ -24,6 +26,7 @@ _LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_
 _OF_THE_PROCESS = {"_last_loaded_step"}
 # Larger buffers hold quantised weights or masks, which are the same on all ranks.
 _OWN_BUFFER_ELEMENTS_MAX = 1 << 20
+_SAMPLES = 32
 
 
 class Saved(NamedTuple):
@@ -97,7 +100,26 @@ class Contents:
             trainer.state.best_model_checkpoint = None
         vars(trainer).update(saved.own["loss sums"])
         self._trainer_numbers.restore(saved.own["trainer"])
-        return _weights.restore_outside([trainer.model], self._optimizers, trained.get("outside"))
+        missing = _weights.restore_outside([trainer.model], self._optimizers, trained.get("outside"))
+        return missing if self._has_saved_base(saved) else [*missing, "its base model, which has changed"]
+
+    def _has_saved_base(self, saved: Saved) -> bool:
+        if saved.checkpoint.is_resized and _FILE not in saved.checkpoint.paths:
+            return True
+        present = self._sample_of_base()
+        earlier = saved.own.get("base", {})
+        pairs = [pair for name, values in earlier.items() for pair in zip(values, present.get(name, ()))]
+        # Another GPU may hold the base in another data type.
+        return all(math.isclose(*pair, rel_tol=0.02, abs_tol=1e-4) for pair in pairs)
+
+    def _sample_of_base(self) -> dict[str, list[float]]:
+        """Returns some values of the frozen weights that are not saved."""
+        model = self._trainer.model
+        if not getattr(model, "peft_config", None):
+            return {}
+        frozen = _weights.held_parameters(model, lambda _, each: not (each.requires_grad or _is_quantized(each)))
+        names = list(frozen)[:: len(frozen) // _SAMPLES + 1]
+        return {name: _shards.local(frozen[name]).reshape(-1)[:_SAMPLES].tolist() for name in names}
 
     def load_callbacks(self, saved: Saved) -> None:
         """Loads the callbacks' state. Call it after `on_train_begin`, in which callbacks create theirs."""
@@ -154,6 +176,7 @@ class Contents:
             "state": dict(vars(trainer.state)),
             "loss sums": {name: getattr(trainer, name) for name in _LOSS_SUMS if hasattr(trainer, name)},
             "buffers": {name: each for name, each in model.named_buffers() if each.numel() <= _OWN_BUFFER_ELEMENTS_MAX},
+            "base": self._sample_of_base(),
             "trainable": {name: parameter.requires_grad for name, parameter in model.named_parameters()},
             "modes": {name: module.training for name, module in model.named_modules()},
             "model": self._model_numbers.changed(),
@@ -180,6 +203,10 @@ class Contents:
                 buffer.data = buffers[name].to(buffer.device, buffer.dtype, copy=True)
         _weights.restore_modes(model, saved.own["trainable"], saved.own["modes"])
         self._model_numbers.restore(saved.own["model"])
+
+
+def _is_quantized(parameter: Any) -> bool:
+    return not (is_dense(parameter) or _shards.is_distributed(parameter)) or not parameter.is_floating_point()
 
 
 def _names_of_subclasses(kind: type) -> set[str]:

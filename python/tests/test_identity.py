@@ -202,3 +202,21 @@ def test_a_loop_that_the_program_leaves_on_purpose_is_finished(node, monkeypatch
     with contextlib.suppress(ValueError, SystemExit):
         node.attempt(program)
     assert (node.report()["state"], "unfinished" in node.report()) == ("done", way in ("raise", "exit"))
+
+
+@pytest.mark.parametrize(
+    ("argument", "file"), [("runs/{}/", "runs/{}/best/a.pt"), ("--name=at-{}", "out/at-{}/a.pt"), ("at-{}", "at-{}.pt")]
+)
+def test_a_run_with_a_new_name_gets_the_files_of_its_earlier_one(node, launch, argument, file):
+    (node.folder / "script").write_text(f"python t.py {argument.format('$(hostname)')}")
+    training = leaving_after(node, 5)
+    launch(training, argument.format("n1"), "n1")
+    earlier, present = (node.folder / file.format(host) for host in ("n1", "n2"))
+    earlier.parent.mkdir(parents=True, exist_ok=True)
+    for suffix in (".pt", ".old"):
+        earlier.with_suffix(suffix).write_text("best")
+    os.utime(earlier, (time.time(), time.time()))
+    os.utime(earlier.with_suffix(".old"), (0, 0))
+    launch(training, argument.format("n2"), "n2")
+    assert (earlier.read_text(), present.read_text()) == ("best", "best")
+    assert not present.with_suffix(".old").exists()

@@ -375,6 +375,13 @@ def after_tuner() -> None:
     harness.result(model)
 
 
+class OneCycle(WithoutScheduler):
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.01)
+        plan = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": plan, "interval": "step"}]
+
+
 def with_saved_settings() -> None:
     """Uses the callback of `LightningCLI` without the parser, which needs another package."""
 
@@ -494,6 +501,7 @@ CASES: dict[str, Callable[[], object]] = {
         max_epochs=5,
         reload_dataloaders_every_n_epochs=2,
     ),
+    "estimated-steps": case([2, 4, 9], model_class=OneCycle, data=lambda: loader(num_workers=1)),
     "slow-data": slow_data,
     "manual-optimization": case([3, 8], model_class=Manual),
     "fine-tuning": case([8, 14], model_class=WithoutScheduler, callbacks=lambda: [pl.callbacks.BackboneFinetuning(1)]),

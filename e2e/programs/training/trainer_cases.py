@@ -157,10 +157,14 @@ def finds_the_batch_size_again() -> None:
 
 def stopped_at_the_last_step() -> None:
     expect_in(equal(train, [14]), "training had finished at step 14")
+    with harness.new_job(requests={14: "leave"}) as job:
+        job.complete(train)
+        job.expect("unfinished" not in job.reports()[0], "its saves would be kept")
 
 
-def with_lora() -> None:
+def with_lora(*, changes_base: bool = False) -> None:
     def make_model() -> Any:
+        torch.rand(int(os.environ["SLURM_RESTART_COUNT"]) * changes_base)
         config = GPT2Config(vocab_size=32, n_positions=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
         adapter = peft.LoraConfig(r=2, lora_dropout=0.1, fan_in_fan_out=True, task_type="CAUSAL_LM")
         return peft.get_peft_model(GPT2LMHeadModel(config), adapter)
@@ -169,6 +173,12 @@ def with_lora() -> None:
         return [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(32, (SAMPLES, 8))]
 
     train(model=make_model, data=make_texts)
+
+
+def names_a_changed_base() -> None:
+    with harness.new_job(requests={3: "leave"}) as job:
+        job.complete(partial(with_lora, changes_base=True))
+        expect_in(job.output(), "resumes at step 3 without its base model, which has changed")
 
 
 def with_meddling_callback() -> None:
@@ -430,6 +440,7 @@ CASES: dict[str, Callable[[], object]] = {
     "stream-with-accumulation": case([2, 3, 4], data=Stream, gradient_accumulation_steps=2),
     "ignore-data-skip": case([4], ignore_data_skip=True, eval_on_start=True, save_only_model=True, **EVALUATING),
     "lora": partial(equal, with_lora, [3, 8]),
+    "changed-base": names_a_changed_base,
     "callback": partial(equal, with_meddling_callback, [2, 4, 7]),
     "logs-of-two-ranks": partial(equal, with_logging_callback, [2, 7], 2),
     "subclass": partial(equal, with_counting_subclass, [2, 7]),
