@@ -97,3 +97,30 @@ fn the_machine_is_free_before_a_sealed_save_is_sent_and_frozen_weights_are_sent_
     job.assert_completes();
     job.assert_no_step_lost_or_repeated();
 }
+
+#[test]
+fn a_sealed_training_loses_no_step_under_a_quota_that_cannot_hold_its_memory_too() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    home.begin(&format!("{TOML}[depot]\nuser_gib = 0.05\n"));
+    lab.join(home, "--apart");
+    home.gpun("drain");
+    home.sh(ALICE, "mkdir p");
+    let options = ["--workspace=sync", &format!("--container-image={}", small_image(home)), "--checkpoint=best"];
+    // A checkpoint of memory includes /tmp, and has 25 of the quota's 51 MiB.
+    let line = "s=$GPUN_TRAINING_STATE; mkdir -p $s; head -c 26214400 /dev/urandom > /tmp/memory; \
+                head -c 15728640 /dev/urandom > $s/weights; sh fit.sh tight";
+    let job = TrainingJob::submit(home, &home.work().join("p"), "tight", &options, line);
+    job.wait_for_why("is asked to save");
+    for _ in 0..2 {
+        let printed = lab.gpun("drain --now");
+        job.wait("it has left", || home.sh(ALICE, "squeue -h -o %T").contains("PENDING").then_some(()));
+        let step = number_after(&job.why(), SAVED_AT).expect(&printed);
+        lab.gpun("resume");
+        job.wait_for_why(&format!("Its training resumed at step {step}"));
+    }
+    home.sh(ALICE, &format!("cd p; : > tight.stop; gpun workspace push {} || true", job.id));
+    job.assert_completes();
+    assert_eq!(job.starts().len(), 3);
+    job.assert_no_step_lost_or_repeated();
+}

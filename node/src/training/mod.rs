@@ -203,6 +203,13 @@ impl TrainingStatus {
         Some(format!("a training with over {DUMP_AFTER_SAVE_MAX_GIB} GiB of memory leaves without a checkpoint of it"))
     }
 
+    /// Returns why a job that leaves is not dumped, however small it is, if its save goes to the depot. The dump would be
+    /// stored first, and under the same quota.
+    pub fn reason_to_skip_sealed_dump(&self) -> Option<String> {
+        let is_saved = self.have_ranks_saved_to_leave() && !self.has_unsaved_state();
+        is_saved.then(|| "a sealed job keeps its room in the depot for the saves of its training".to_owned())
+    }
+
     /// Returns true if the fits' saves work, and show that the job has too much memory for periodic dumps besides.
     pub(crate) fn replaces_periodic_dumps(&self) -> bool {
         let is_large = self.undelivered.or(self.saved).is_some_and(|save| !self.is_worth_a_dump(save.bytes));
@@ -210,8 +217,11 @@ impl TrainingStatus {
     }
 
     fn is_worth_a_dump(&self, memory_bytes: u64) -> bool {
-        let has_unsaved_state = matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)));
-        has_unsaved_state || memory_bytes <= DUMP_AFTER_SAVE_MAX_GIB << 30
+        self.has_unsaved_state() || memory_bytes <= DUMP_AFTER_SAVE_MAX_GIB << 30
+    }
+
+    fn has_unsaved_state(&self) -> bool {
+        matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)))
     }
 
     /// Records whether the files of `save` have reached the depot or the state folder. An error says why not.

@@ -235,6 +235,18 @@ fn only_a_large_job_whose_trainings_are_all_saved_leaves_without_a_dump() {
 }
 
 #[test]
+fn a_sealed_job_is_dumped_only_if_its_saves_lack_something() {
+    let declined = FitReport::new(2, "b", FitState::Declined);
+    let skips =
+        [vec![saved(1, "a", 20)], vec![saved(1, "a", 20), declined], vec![failed(1, "a")], vec![]].map(|reports| {
+            let mut control_dir = asked(Storage::Depot, RequestKind::Leave);
+            observe(&mut control_dir, &reports, 1_000);
+            control_dir.status().reason_to_skip_sealed_dump().is_some()
+        });
+    assert_eq!(skips, [true, false, false, false]);
+}
+
+#[test]
 fn large_saves_replace_periodic_dumps_only_while_they_work() {
     let of_size = |mib: u64| FitReport { bytes: Some(mib << 20), ..saved(1, "a", 20) };
     let rows = [

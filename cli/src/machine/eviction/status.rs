@@ -149,7 +149,12 @@ pub(crate) fn sending_lines(answer: &OwnerAnswer) -> Vec<String> {
         let Some(bytes) = guest.unsent_training_bytes else { continue };
         let size = if bytes == 0 { String::new() } else { format!(" ({})", gpun_depot::size(bytes)) };
         let id = guest.job_id;
-        lines.push(format!("The training of job {id}{size} is still being sent; leave the machine on."));
+        let state = if guest.awaits_depot {
+            "waits on this machine for the depot, which is full or not responding"
+        } else {
+            "is still being sent; leave the machine on"
+        };
+        lines.push(format!("The training of job {id}{size} {state}."));
     }
     lines
 }
@@ -271,6 +276,15 @@ mod tests {
         for (grace_end_ms, guests, expected) in rows {
             let answer = OwnerAnswer { grace_end_ms, guests, ..OwnerAnswer::default() };
             assert_eq!(saving_line(&answer, 1500).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_training_that_waits_for_the_depot_is_not_being_sent() {
+        for awaits_depot in [false, true] {
+            let guest = Guest { gone: true, unsent_training_bytes: Some(1), awaits_depot, ..Guest::default() };
+            let lines = sending_lines(&OwnerAnswer { guests: vec![guest], ..OwnerAnswer::default() });
+            assert_eq!(lines[0].contains("being sent"), !awaits_depot, "{lines:?}");
         }
     }
 

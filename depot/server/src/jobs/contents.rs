@@ -410,11 +410,14 @@ impl JobFiles {
         Ok(())
     }
 
+    pub(crate) fn vault_bytes(&self) -> u64 {
+        bytes_below(&self.folder.join("vault"))
+    }
+
     /// Removes the job's checkpoints.
     pub fn remove_vault(&self) -> io::Result<()> {
-        let vault = self.folder.join("vault");
-        let bytes = bytes_below(&vault);
-        ignore_not_found(fs::remove_dir_all(vault))?;
+        let bytes = self.vault_bytes();
+        ignore_not_found(fs::remove_dir_all(self.folder.join("vault")))?;
         self.store.quota.release(self.key.uid, bytes);
         Ok(())
     }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use gpun_depot::{KEPT_DAYS, error::DepotError, file_count, list, merge::unsafe_link_note, size};
+use gpun_depot::{
+    KEPT_DAYS, error::DepotError, file_count, list, merge::unsafe_link_note, size, training::is_training_path,
+};
 use gpun_proto::pb::{DepotJobStatus, DepotUnsent, DepotUnsentFile, FileEntry};
 
 use super::{
@@ -303,7 +305,16 @@ impl JobFiles {
     fn unsent_lines(&self, unsent: &DepotUnsent, attempt: &AttemptRecord) -> Vec<String> {
         let node = &attempt.node;
         let mut lines = Vec::new();
-        for file in &unsent.first {
+        let is_of_save = |file: &&DepotUnsentFile| {
+            self.record.saves_training && is_training_path(&file.path) && file.problem.is_empty()
+        };
+        if let Some(largest) = unsent.first.iter().filter(is_of_save).map(|file| file.size).max() {
+            lines.push(format!(
+                "the files of a save of its training are still on {node}: {}",
+                self.no_room_text(largest)
+            ));
+        }
+        for file in unsent.first.iter().filter(|file| !is_of_save(file)) {
             let why = self.why_unsent(file, attempt);
             lines.push(format!("{} ({}) is still on {node}: {why}", quoted(&file.path), size(file.size)));
         }

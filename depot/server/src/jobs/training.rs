@@ -1,6 +1,7 @@
 //! Keeps a job's saved training for its next run, and hands it to a job that resumes it.
 
 use std::{
+    collections::HashSet,
     fs::{self, File},
     path::PathBuf,
 };
@@ -13,15 +14,15 @@ use gpun_depot::{
     training::{TRAINING_FOLDER, only_training, without_training},
 };
 use gpun_host::file::ignore_not_found;
-use gpun_proto::pb::FileList;
+use gpun_proto::pb::{DepotOccasion, DepotSnapshot, FileList};
 
 use super::{
-    JobContext, JobFiles, JobKey, JobTable,
+    DepositTicket, JobContext, JobFiles, JobKey, JobTable,
     contents::{Garbage, ListReader},
     record::JobRecord,
     target::only_in,
 };
-use crate::{settings::Settings, store::in_folder};
+use crate::{quota::BLOCK_BYTES, settings::Settings, store::in_folder};
 
 /// The saves of a job that has ended, with the path of each of their contents.
 struct Saves {
@@ -45,6 +46,29 @@ impl JobFiles {
     /// Returns false also if the depot has lost the lists of the job's files.
     pub fn has_saved_training(&self) -> bool {
         self.lists().saved_training(&self.record).is_ok_and(|saves| !saves.entries.is_empty())
+    }
+
+    /// Returns how many bytes of a snapshot's `lacking` contents belong to a save that is newer than the job's
+    /// checkpoints of memory.
+    pub(crate) fn newer_save_bytes(
+        &self,
+        context: JobContext<'_>,
+        ticket: DepositTicket,
+        snapshot: &DepotSnapshot,
+        lacking: &[(Digest, u64)],
+    ) -> Result<u64, DepotError> {
+        let Some(job) = context.job else { return Ok(0) };
+        let is_running = job.holds_resources() && job.attempt.0 == ticket.attempt;
+        let is_training =
+            job.training.iter().flat_map(|training| training.parts.values()).any(|part| part.live_fits > 0);
+        let is_without_dump = matches!(ticket.occasion, DepotOccasion::Periodic | DepotOccasion::Evicted);
+        if !is_running || !is_training || !is_without_dump || job.checkpoint.is_none() {
+            return Ok(0);
+        }
+        let saves = only_training(&*self.lists().get(&snapshot.restart)?);
+        let of_saves: HashSet<Digest> = list::contents(&saves).collect();
+        let unsent = lacking.iter().filter(|(content, _)| of_saves.contains(content));
+        Ok(unsent.map(|(_, size)| BLOCK_BYTES.max(*size)).fold(0, u64::saturating_add))
     }
 
     /// Returns the job's saves if they are in `folder` of its workspace.

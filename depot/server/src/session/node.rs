@@ -446,6 +446,9 @@ impl Session<'_> {
         {
             room = self.snapshot_room(&state, key, ticket, wanted)?;
         }
+        if room.for_others < wanted && self.give_up_checkpoints_for_save(&state, snapshot, &lacking)? {
+            room = self.snapshot_room(&state, key, ticket, wanted)?;
+        }
         // Making room may have removed the user's copy of a file that the job has moved.
         if self.depot.store.quota.used(key.uid) < used {
             lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
@@ -457,6 +460,28 @@ impl Session<'_> {
             room_for_others: room.for_others,
             is_disk_short: room.is_disk_short,
             ..DepotNeeds::default()
+        })
+    }
+
+    /// Removes the job's checkpoints of memory if only they keep a newer save of its training out. Returns true if so.
+    fn give_up_checkpoints_for_save(
+        &self,
+        state: &State,
+        snapshot: &DepotSnapshot,
+        lacking: &[(Digest, u64)],
+    ) -> Result<bool, DepotError> {
+        let (key, ticket) = self.deposit_scope()?;
+        let room = self.depot.store.user_room(key.uid)?;
+        self.with_job(state, key, |files, context| {
+            let bytes = files.newer_save_bytes(context, ticket, snapshot, lacking)?;
+            let may_fill = files.reserve_access(context, ticket).for_others;
+            let fits = |room: UserRoom| bytes <= if may_fill { room.for_results() } else { room.for_others() };
+            if fits(room) || !fits(room.after_freeing(files.vault_bytes())) {
+                return Ok(false);
+            }
+            tracing::info!(job = key.id.0, "removing a job's checkpoints to make room for the save of its training");
+            files.remove_vault()?;
+            Ok(true)
         })
     }
 

@@ -16,7 +16,7 @@ use super::{outliving::checkpoint, pins::as_node, world::World};
 use crate::{disk::account::Demand, jobs::JobKey, store::entries};
 
 /// Returns whether the depot has served the request.
-fn ask(world: &World, attempt: &SealedAttempt, act: Act, kind: &str, name: [u8; 32], bytes: &[u8]) -> bool {
+pub(super) fn ask(world: &World, attempt: &SealedAttempt, act: Act, kind: &str, name: [u8; 32], bytes: &[u8]) -> bool {
     let object = DepotObject { act: act.into(), kind: kind.to_owned(), name: name.to_vec(), size: bytes.len() as u64 };
     as_node(world, attempt, |client| client.ask_with(Ask::Object(object), bytes).is_ok())
 }

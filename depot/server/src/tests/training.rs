@@ -20,10 +20,14 @@ use gpun_depot::{
     error::DepotError,
     sync_agent::PullScope,
 };
-use gpun_proto::pb::{DepotJobStatuses, DepotOccasion, depot_ask::Ask};
+use gpun_proto::{
+    pb::{DepotJobStatuses, DepotOccasion, depot_ask::Ask, depot_object},
+    vault::CHUNKS,
+};
 
 use super::{
     cases::{print_and_deliver, start_after_requeue},
+    checkpoints::ask,
     outliving::{checkpoint, lent_world, own_process},
     world::{World, write},
 };
@@ -72,6 +76,11 @@ fn saves(workspace: &Path) -> Vec<String> {
     let mut names: Vec<String> = whole.map(|save| save.file_name().unwrap().display().to_string()).collect();
     names.sort();
     names
+}
+
+fn status_lines(world: &World) -> String {
+    let ask = || Client::connect(&world.socket())?.call::<DepotJobStatuses>(Ask::Jobs("1".to_owned()));
+    world.with_depot(ask).unwrap().jobs[0].lines.join("\n")
 }
 
 fn lose_machine(world: &World, attempt: &SealedAttempt) {
@@ -130,10 +139,7 @@ fn the_save_and_the_settings_of_a_job_that_has_moved_are_not_missing_until_it_en
     write(&first.files.home, ".config/settings", "1");
     world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
     world.end(&first, EndKind::Released);
-    let status_lines = || {
-        let ask = || Client::connect(&world.socket())?.call::<DepotJobStatuses>(Ask::Jobs("1".to_owned()));
-        world.with_depot(ask).unwrap().jobs[0].lines.join("\n")
-    };
+    let status_lines = || status_lines(&world);
     let second = start(&world);
     assert!(!status_lines().contains("come home") && !status_lines().contains("pull --all"), "{}", status_lines());
 
@@ -162,6 +168,47 @@ fn a_save_without_room_fails_and_leaves_the_one_before() {
     assert_ne!(world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap(), DepositOutcome::Complete);
     world.end(&first, EndKind::Lost);
     assert_eq!(saves(&world.start().files.workspace), ["10"]);
+}
+
+#[test]
+fn checkpoints_of_memory_give_way_only_to_a_save_that_then_fits() {
+    // The occasion, the size of the save, whether it arrives, and whether the checkpoint stays.
+    let rows = [
+        (DepotOccasion::Periodic, 1, true, true),
+        (DepotOccasion::Periodic, 500, true, false),
+        (DepotOccasion::Periodic, 900, false, true),
+        (DepotOccasion::Evicted, 800, true, false),
+        (DepotOccasion::Saved, 500, false, true),
+    ];
+    for (occasion, kib, arrives, stays) in rows {
+        let (_temp, world) = lent_world(None);
+        world.set_quota(1 << 20);
+        submit(&world);
+        let attempt = start(&world);
+        assert!(ask(&world, &attempt, depot_object::Act::Put, CHUNKS, [1; 32], &vec![0; 600 << 10]));
+        world.report(&attempt, JobEvent::Saved(checkpoint()));
+        world.report(&attempt, JobEvent::Training(Box::new(PartTraining { live_fits: 1, ..PartTraining::default() })));
+        save(&attempt, 10, kib << 10);
+        let has_arrived = match occasion {
+            DepotOccasion::Periodic => deposit(&world, &attempt, STATE).is_ok(),
+            _ => world.with_depot(|| attempt.deposit(occasion)).unwrap() == DepositOutcome::Complete,
+        };
+        let has_stayed = ask(&world, &attempt, depot_object::Act::Head, CHUNKS, [1; 32], &[]);
+        assert_eq!((has_arrived, has_stayed), (arrives, stays), "{occasion:?} {kib}");
+    }
+}
+
+#[test]
+fn the_files_of_a_save_without_room_share_one_line() {
+    let (_temp, world) = lent_world(None);
+    world.set_quota(1 << 20);
+    submit(&world);
+    let attempt = start(&world);
+    save(&attempt, 10, 2 << 20);
+    write(&attempt.files.workspace, &format!("{STATE}/10/optimiser"), vec![0; 2 << 20]);
+    deposit(&world, &attempt, STATE).unwrap_err();
+    let lines = status_lines(&world);
+    assert!(lines.matches("still on").count() == 1 && lines.contains("a save of its training"), "{lines}");
 }
 
 #[test]

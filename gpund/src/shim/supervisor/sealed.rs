@@ -188,7 +188,7 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    fn check_training_is_carried(&self) -> Result<(), String> {
+    pub(super) fn check_training_is_carried(&self) -> Result<(), String> {
         let Some(training) = &self.spec.training else { return Ok(()) };
         workspace::check_training_is_carried(&self.dir, &self.spec, training.state.as_path())
             .map_err(|error| error.to_string())

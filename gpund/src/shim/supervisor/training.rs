@@ -123,6 +123,9 @@ impl Supervisor<'_> {
     /// See [`TrainingStatus::reason_to_skip_dump`].
     pub(super) fn reason_to_skip_dump(&self) -> Option<String> {
         let status = self.trainings.as_ref()?.control_dir.status();
+        if self.spec.sealed.is_some() {
+            return status.reason_to_skip_sealed_dump().filter(|_| self.check_training_is_carried().is_ok());
+        }
         let gpu_mib = monitor::read_usage(&self.dir).map_or(0, |used| used.figures().1);
         status.reason_to_skip_dump(handled_bytes(&self.cgroups, &self.spec.cgroup()).saturating_add(gpu_mib << 20))
     }
