@@ -16,9 +16,15 @@ pub struct Mount<'a> {
     pub superblock_options: &'a str,
     escaped_root: &'a str,
     escaped_point: &'a str,
+    options: &'a str,
 }
 
 impl Mount<'_> {
+    /// Returns false if this mount is read-only, whatever its file system is.
+    pub fn is_writable(&self) -> bool {
+        self.options.split(',').any(|option| option == "rw")
+    }
+
     /// Returns the mount point, with its escapes decoded.
     pub fn point(&self) -> PathBuf {
         unescape(self.escaped_point).into()
@@ -42,11 +48,12 @@ fn parse_line(line: &str) -> Option<Mount<'_>> {
     let device = fields.nth(2)?;
     let escaped_root = fields.next()?;
     let escaped_point = fields.next()?;
+    let options = fields.next().unwrap_or_default();
     // These fields are the type, the source and the options.
     let mut fields = file_system_fields.splitn(3, ' ');
     let file_system = fields.next().unwrap_or_default();
     let superblock_options = fields.nth(1).unwrap_or_default();
-    Some(Mount { device, file_system, superblock_options, escaped_root, escaped_point })
+    Some(Mount { device, file_system, superblock_options, escaped_root, escaped_point, options })
 }
 
 /// Decodes the octal escapes in a path from mountinfo, such as `\040` for a blank.

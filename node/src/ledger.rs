@@ -103,21 +103,27 @@ impl Record {
 
     /// Returns the message that says how to continue the saved training of a job which has ended for good.
     pub fn resume_notice(&self, exit: &ExitRecord) -> Option<&str> {
-        let Self { wish, notices, done, .. } = self;
+        let Self { notices, done, .. } = self;
         let status = exit.training.as_ref()?;
-        let training = wish.training.unwrap_or_default();
-        let returns = training.returns_at_limit && (status.saved.is_some() || training.has_saved_in_run);
         let leaves_saves = match ended_how(exit, done) {
             EndKind::Exited => (exit.code, exit.signal) != (0, 0) || status.live_fits > 0,
-            EndKind::TimeLimit => !returns,
+            EndKind::TimeLimit => self.ends_training_at_limit(exit),
             EndKind::Ordered => done.cause == Some(Cause::Cancelled),
             how => how == EndKind::OutOfMemory,
         };
         (leaves_saves && status.has_saves() && !notices.resumable.is_empty()).then_some(&notices.resumable)
     }
 
+    /// Returns true if a training has reached its time limit, and its job does not return to the queue.
+    fn ends_training_at_limit(&self, exit: &ExitRecord) -> bool {
+        let Some(status) = &exit.training else { return false };
+        let training = self.wish.training.unwrap_or_default();
+        let returns = training.returns_at_limit && (status.saved.is_some() || training.has_saved_in_run);
+        ended_how(exit, &self.done) == EndKind::TimeLimit && !returns
+    }
+
     /// Returns the message for an ordered end without the SIGTERM that it usually comes with. A job that has to leave
-    /// its node is killed at once, and may be frozen until then.
+    /// its node is killed at once, and may be frozen until then. So is a training that has saved at its time limit.
     fn kill_notice(&self, exit: &ExitRecord) -> Option<&str> {
         let Self { wish, notices, done, .. } = self;
         let cause = done.cause?;
@@ -125,7 +131,8 @@ impl Record {
         // Only the node of a batch script is given `taken_back`.
         let has_output = exit.started_ms > 0 && !notices.taken_back.is_empty();
         let may_continue = matches!(exit.leaving, Some(Leaving::Saved { .. })) && cause != Cause::Cancelled;
-        if done.term_ms.is_some() || !wish.ends_without_saving() || !has_output || may_continue {
+        let is_ended = wish.ends_without_saving() || self.ends_training_at_limit(exit);
+        if done.term_ms.is_some() || !is_ended || !has_output || may_continue {
             return None;
         }
         Some(notices.of_order(wish).unwrap_or(plain_notice))
@@ -791,10 +798,16 @@ mod tests {
             let record = Record {
                 wish: Instructions { training: Some(training), ..Instructions::default() },
                 warning: None,
-                notices: Notices { resumable: "requeue".into(), ..Notices::default() },
+                notices: Notices {
+                    resumable: "requeue".into(),
+                    time_limit: "limit".into(),
+                    taken_back: "owner".into(),
+                    ..Notices::default()
+                },
                 done: Sent { cause: Some(Cause::TimeLimit), ..Sent::default() },
             };
             assert_eq!(record.resume_notice(&exit), expected);
+            assert_eq!(record.end_notice(&exit), expected.and(Some("limit")));
         }
     }
 

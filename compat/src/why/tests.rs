@@ -332,6 +332,8 @@ fn the_save_of_an_earlier_run_is_explained_by_what_became_of_it() {
     let timed_out = Job { state: JobState::Timeout, ..restarted.clone() };
 
     let part = PartTraining { live_fits: 1, resumed_step: Some(0), ..PartTraining::default() };
+    let parts = [((JobId(1), NodeId(1)), PartTraining { resumed_step: Some(20), ..part.clone() })].into();
+    let rescued = Job { training: Some(Box::new(JobTraining { parts, ..training.clone() })), ..restarted.clone() };
     let parts = [((JobId(1), NodeId(1)), part)].into();
     let fallen_back = MovedTraining { saved, resumed_step: Some(0), ..MovedTraining::default() };
     let without_save = Job {
@@ -342,6 +344,7 @@ fn the_save_of_an_earlier_run_is_explained_by_what_became_of_it() {
     // Each row has a job, a text that the explanation has, and one that it lacks.
     let rows = [
         (restarted, "has not yet resumed in this run", "none can be saved"),
+        (rescued, "resumed at step 20", "last saved"),
         (timed_out, "`scontrol requeue ", "not yet resumed"),
         (without_save, "began at step 0 although a save was reported", "scontrol requeue"),
     ];

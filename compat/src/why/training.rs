@@ -83,7 +83,9 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
     let unsavable = state.why_unsavable(job, &node.inventory);
     let when = if matches!(unsavable, Some(Unsavable::Gpu)) { " while it uses a GPU" } else { "" };
     let obstacle = match unsavable {
-        Some(Unsavable::TurnedOff) => Some(job.spec.why_never_saved().unwrap_or("--checkpoint turns that off")),
+        Some(Unsavable::TurnedOff) => {
+            Some(job.spec.why_never_saved().unwrap_or("its --checkpoint does not save memory"))
+        }
         Some(Unsavable::SeveralNodes) => Some("it has several nodes"),
         Some(Unsavable::Gpu) => Some("this node cannot save programs on its GPU"),
         _ => None,
@@ -150,7 +152,10 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
     if let Some(step) = status.resumed_step.filter(|step| *step > 0 && !is_incomplete) {
         lines.push(format!("Its training resumed at step {step}."));
     }
-    lines.extend(saved.map(last_save));
+    // A save that a node has sent after its failure was never reported.
+    let has_saved_in_run =
+        job.training.iter().flat_map(|training| training.parts.values()).any(|part| part.saved.is_some());
+    lines.extend(saved.filter(|save| has_saved_in_run || status.resumed_step <= Some(save.step)).map(last_save));
     lines.extend(status.problem.map(problem_sentence));
     if let Some(training) = &job.training
         && let total_s @ 1.. = job.spec.protection().total_s

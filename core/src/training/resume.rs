@@ -134,6 +134,9 @@ impl Job {
 
     fn training_to_take_over(&self) -> Result<&JobTraining, Refusal> {
         let id = self.id;
+        if self.state.is_final() && !self.is_over() {
+            return refuse(format!("job {id} is still completing; try again in a moment"));
+        }
         if !self.is_over() {
             return refuse(format!(
                 "job {id} has not ended; with --checkpoint=total=TIME, a training continues past its limit by itself"

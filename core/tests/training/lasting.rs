@@ -121,6 +121,8 @@ fn one_job_at_a_time_takes_a_training_over() {
     world.start_again("n2", third);
     assert_eq!(world.job(third).training_origin(), first);
     assert_eq!(world.job(third).training_save().map(|save| save.step), Some(28));
+    world.cancel(third);
+    assert_refused(world.resume(third), "try again in a moment");
 }
 
 #[test]

@@ -70,9 +70,31 @@ fn the_machine_is_free_before_any_spool_is_sent_and_the_save_counts_after_all() 
     let shards = job.state_folder().join("fit-1");
     cluster.sh(ALICE, &format!("chmod 500 {shards:?}"));
     let printed = drain(&cluster, "n1", "--now");
-    assert!(printed.contains("n2 cannot copy the save to its folder: Permission denied"), "{printed}");
+    let failure = format!("n2 cannot copy the save to {}: Permission denied", job.state_folder().display());
+    assert!(printed.contains(&failure), "{printed}");
+    job.wait("its output says so", || job.read("out").contains(&failure).then_some(()));
     assert_eq!((number_after(&printed, SAVED_AT), job.wait_for_restart(2)), (Some(step), step), "{printed}");
     cluster.sh(ALICE, &format!("chmod 700 {shards:?}"));
+    job.finish();
+    cluster.wait_clean();
+}
+
+#[test]
+fn a_spool_is_sent_when_its_machine_is_back_after_a_power_cut() {
+    let cluster = start_cluster(1);
+    let job = start_spooling(&cluster, &[super::TRAINING_ONLY], "sh fit.sh fit");
+    let mut delay = delay_spool(&cluster, "n1");
+    let (mut draining, _) = read_lines(&cluster, "exec gpun drain --now --grace 1h --node n1", 2);
+    draining.kill().unwrap();
+    draining.wait().unwrap();
+    cluster.power_off();
+    delay.wait().unwrap();
+    let step = job.logged("step ").pop().unwrap();
+    assert!(!job.state_folder().join(format!("fit-0/{step}")).exists());
+
+    cluster.start();
+    cluster.sh(User::Root, "gpun resume --node n1");
+    assert_eq!(job.wait_for_restart(1), step);
     job.finish();
     cluster.wait_clean();
 }
@@ -111,5 +133,17 @@ fn the_spool_of_a_job_in_an_image_is_sent_at_its_time_limit() {
     job.wait_for_restart(1);
     job.finish();
     job.assert_no_step_lost_or_repeated();
+    cluster.wait_clean();
+}
+
+#[test]
+fn the_output_names_the_last_time_limit_and_a_save_that_has_not_arrived() {
+    let cluster = Cluster::up(&["--nodes", "1", "--mem", "1000"], &TOML.replace("kill_wait_s = 2", "kill_wait_s = 60"));
+    let job = start_spooling(&cluster, &["--checkpoint=best,total=1h", "-t10"], "sh fit.sh fit");
+    cluster.sh(ALICE, &format!("mkdir -p -m 500 {:?}", job.state_folder().join("fit-0")));
+    cluster.sh(User::Root, &format!("scontrol update jobid={} timelimit=0:1", job.id));
+    let out = job.wait("it has ended", || Some(job.read("out")).filter(|out| out.contains("DUE TO TIME LIMIT")));
+    assert_eq!(out.matches("DUE TO TIME LIMIT").count(), 1, "{out}");
+    assert!(out.contains("the last save of its training does not count") && out.contains("n1 cannot copy"), "{out}");
     cluster.wait_clean();
 }

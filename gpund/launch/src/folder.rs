@@ -38,6 +38,7 @@ pub const SHARE: &str = "share";
 /// | `page-server.failed` | CRIU writes files of pages from now on |
 /// | `salt` | the secret salt of the names of the job's chunks |
 /// | `parcel/` | see [`super::pending_upload`] |
+/// | `spool-target.json` | the path of a training's state folder on the machine |
 /// | `phase.json` | [`Running`] |
 /// | `before-epilog.json` | [`ExitRecord`], only on a node with an epilog |
 /// | `exit.json` | [`ExitRecord`] |

@@ -5,6 +5,7 @@ pub mod hooks;
 pub mod recover;
 pub mod socket;
 mod spool_sender;
+mod spool_target;
 pub mod supervisor;
 mod transfers;
 pub mod workspace;

@@ -12,9 +12,11 @@ use gpun_node::agent::Key;
 use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase};
 use gpun_proto::pb::DepotOccasion;
 
-use super::{socket, supervisor};
+use super::spool_sender::SpoolSender;
+use super::{socket, spool_target, supervisor};
 use crate::checkpoint::saving::waiting_dump;
 use crate::container::hostroot::mount_points;
+use crate::container::spool;
 use crate::launch::folder::{JobDir, is_missing_or_torn, read_json};
 use crate::launch::pending_upload::PendingUpload;
 use crate::launch::spec::LaunchSpec;
@@ -196,6 +198,14 @@ fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Res
     Ok(())
 }
 
+/// Sends a plain job's spool, unless its supervisor has done so. The ranks find out whether the save is complete.
+fn rescue_spool(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
+    let Some(state) = spool_target::read(dir)?.filter(|_| spool::folder(dir).exists()) else { return Ok(()) };
+    supervisor::release_resources(sys, spec, cgroups)?;
+    let sent = SpoolSender::of_orphan(dir, spec, state)?.send();
+    sent.and(spool::remove(dir))
+}
+
 /// Removes an orphan's runtime, mounts, processes, cgroups, files and socket.
 fn remove_remains(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
     kill_workers(sys, &dir.bundle())?;
@@ -210,6 +220,7 @@ fn remove_remains(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitR
     // This comes before the clean-up and stops it on failure, because that would remove the only copy of a sealed job's
     // results.
     rescue_files(dir, spec, record)?;
+    rescue_spool(sys, dir, spec, &cgroups).warn_err("cannot send the spool of a job without a supervisor");
     let cleaned = supervisor::clean(sys, dir, spec, &cgroups);
     let socket_removed = socket::remove_socket(sys, dir);
     unmounted.and(cleaned).and(socket_removed)

@@ -2,6 +2,9 @@
 //!
 //! The job controls both folders. So the copy has the user's rights, finds the state folder among the mounts of the
 //! job's container, and follows no link below either folder. It can write only where the job itself could.
+//!
+//! An orphan has no container, and its state folder comes from [`super::spool_target`]. A later attempt may be using that
+//! folder, so an orphan replaces no file, and brings back no save that has been removed.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -29,10 +32,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The means to send the spool of one attempt.
 pub(super) struct SpoolSender {
     spool: PathBuf,
-    /// The container's mount namespace, which would otherwise lose its mounts with its last process.
-    mounts: File,
-    root: File,
-    /// The state folder's path below `root`.
+    /// `None` for an orphan.
+    container: Option<Container>,
+    /// The state folder's path in the container, or else on the machine.
     state: PathBuf,
     user: Identity,
     umask: u32,
@@ -40,14 +42,28 @@ pub(super) struct SpoolSender {
     bytes_max: u64,
 }
 
+struct Container {
+    /// The mount namespace, which would otherwise lose its mounts with its last process.
+    _mounts: File,
+    root: File,
+}
+
 impl SpoolSender {
     /// Prepares for the end of the running container whose process 1 is `init_pid`.
     pub(super) fn new(dir: &JobDir, spec: &LaunchSpec, init_pid: i32) -> io::Result<Self> {
+        let container = Container {
+            _mounts: File::open(format!("/proc/{init_pid}/ns/mnt"))?,
+            root: File::open(format!("/proc/{init_pid}/root"))?,
+        };
+        let state = spec.training_folder_in_container().ok_or(io::ErrorKind::NotFound)?;
+        Ok(Self { container: Some(container), ..Self::of_orphan(dir, spec, state)? })
+    }
+
+    pub(super) fn of_orphan(dir: &JobDir, spec: &LaunchSpec, state: PathBuf) -> io::Result<Self> {
         Ok(Self {
             spool: spool::folder(dir),
-            mounts: File::open(format!("/proc/{init_pid}/ns/mnt"))?,
-            root: File::open(format!("/proc/{init_pid}/root"))?,
-            state: spec.training_folder_in_container().ok_or(io::ErrorKind::NotFound)?,
+            container: None,
+            state,
             user: spec.identity.clone(),
             umask: spec.umask,
             bytes_max: gpun_disk::account_of(dir.path())?.size.min(spec.limits.disk_max.unwrap_or(u64::MAX)),
@@ -55,7 +71,7 @@ impl SpoolSender {
     }
 
     pub(super) fn send(self) -> io::Result<()> {
-        let Self { spool, mounts, root, state, user, umask, bytes_max } = self;
+        let Self { spool, container, state, user, umask, bytes_max } = self;
         let spool = File::open(spool)?;
         let files = list_files(&spool, bytes_max)?;
         if files.is_empty() {
@@ -63,14 +79,26 @@ impl SpoolSender {
         }
         run_until_stalled(STALL_TIMEOUT, move |progress| {
             as_user(user.uid, user.gid, &user.groups, || {
-                let state = raw::open_in_root(&raw::descriptor_path(&root), &state)?;
+                let state = match &container {
+                    Some(container) => raw::open_in_root(&raw::descriptor_path(&container.root), &state)?,
+                    None => open_without_links(&state)?,
+                };
+                let is_orphan = container.is_none();
                 // This frees the job's `/dev/shm` for the machine's owner.
-                drop((mounts, root));
-                let copier = Copier { spool, state, umask, progress };
+                drop(container);
+                let copier = Copier { spool, state, umask, is_orphan, progress };
                 files.iter().try_for_each(|path| copier.copy(path))
             })
         })
     }
+}
+
+fn open_without_links(folder: &Path) -> io::Result<File> {
+    let opened = File::options().read(true).custom_flags(libc::O_DIRECTORY).open(folder)?;
+    if fs::read_link(raw::descriptor_path(&opened))? != folder {
+        return Err(io::Error::other(format!("the path {} has a link in it", folder.display())));
+    }
+    Ok(opened)
 }
 
 /// Tells [`run_until_stalled`] that its work advances.
@@ -141,18 +169,23 @@ struct Copier {
     spool: File,
     state: File,
     umask: u32,
+    is_orphan: bool,
     progress: Progress,
 }
 
 impl Copier {
     fn copy(&self, path: &Path) -> io::Result<()> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        if self.is_orphan && !self.is_awaited(path) {
+            return self.progress.report();
+        }
         let source = read_below(&self.spool, path)?;
         let opened = raw::open_or_make(&self.state, parent, true, self.umask)?;
         let folder = raw::descriptor_path(&opened);
         // Another node may be sending a file of the same name.
         let unfinished = folder.join(format!("{:016x}.part", rand::random::<u64>()));
-        if let Err(error) = self.write(&source, &unfinished).and_then(|()| fs::rename(&unfinished, folder.join(name))) {
+        if let Err(error) = self.write(&source, &unfinished).and_then(|()| self.rename(&unfinished, &folder.join(name)))
+        {
             fs::remove_file(&unfinished).log_err();
             return Err(error);
         }
@@ -164,6 +197,25 @@ impl Copier {
             }
         }
         Ok(())
+    }
+
+    /// Returns false if the file has arrived, or if its save's folder, `FIT/NUMBER`, is gone.
+    fn is_awaited(&self, path: &Path) -> bool {
+        let exists = |path: &Path| raw::open_below(&self.state, path, 0).is_ok();
+        // The first component is `.`.
+        let save: PathBuf = path.components().take(3).collect();
+        let is_numbered = save.file_name().is_some_and(|name| name.as_encoded_bytes().iter().all(u8::is_ascii_digit));
+        let is_removed = is_numbered && save != path && !exists(&save);
+        !is_removed && !exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        if !self.is_orphan {
+            return fs::rename(from, to);
+        }
+        // NFS has no rename that refuses to replace a file.
+        fs::hard_link(from, to)?;
+        fs::remove_file(from)
     }
 
     fn write(&self, source: &File, target: &Path) -> io::Result<()> {
@@ -206,10 +258,13 @@ mod tests {
     }
 
     fn send(root: &Path, state: &Path) -> io::Result<()> {
+        send_from(Some(Container { _mounts: File::open(root)?, root: File::open(root)? }), root, state)
+    }
+
+    fn send_from(container: Option<Container>, root: &Path, state: &Path) -> io::Result<()> {
         let sender = SpoolSender {
             spool: root.join("spool"),
-            mounts: File::open(root)?,
-            root: File::open(root)?,
+            container,
             state: state.into(),
             user: Identity { uid: UID, ..crate::launch::testing::spec().identity },
             umask: 0o022,
@@ -248,6 +303,22 @@ mod tests {
 
         File::create(root.join("spool/holes")).unwrap().set_len(1 << 40).unwrap();
         assert!(send(root, Path::new("/state")).unwrap_err().to_string().contains("more than 128"));
+    }
+
+    #[test]
+    fn an_orphan_follows_no_link_replaces_no_file_and_brings_back_no_save() {
+        let temp = root_with(&["fit/6/a", "fit/7/a", "fit/7/b", "fit/frozen/7/a"]);
+        let root = &temp.path().canonicalize().unwrap();
+        let fit = root.join("state/fit");
+        as_user(UID, UID, &[], || fs::create_dir_all(fit.join("7"))).unwrap();
+        fs::write(fit.join("7/a"), "newer").unwrap();
+        symlink("state", root.join("link")).unwrap();
+        send_from(None, root, &root.join("link")).unwrap_err();
+        send_from(None, root, &root.join("state")).unwrap();
+        let found = ["7/a", "7/b", "frozen/7/a"].map(|name| fs::read_to_string(fit.join(name)).unwrap());
+        assert_eq!(found, ["newer", "fit/7/b", "fit/frozen/7/a"]);
+        assert_eq!(fs::read_dir(fit.join("7")).unwrap().count(), 2);
+        assert!(!fit.join("6").exists());
     }
 
     #[test]

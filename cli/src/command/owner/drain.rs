@@ -16,8 +16,8 @@ use crate::{
     catalog::examples,
     machine::{
         eviction::{
-            FOLLOW_TIMEOUT, GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, sending_lines,
-            wait_with_progress,
+            FOLLOW_TIMEOUT, GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, print_sending_end,
+            sending_lines, wait_with_progress,
         },
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
@@ -124,6 +124,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let reach = node.wait_until_heard(probe)?;
     follow(&affected, &mut node, reach, out)?;
+    print_sending_end(&state, &mut node, out)?;
     Ok(0)
 }
 

@@ -149,6 +149,10 @@ fn fate_of_former(former: &FormerGuest) -> String {
         Some(step) if former.is_training_complete => {
             return format!("can start again elsewhere, and its training was saved at step {step}");
         }
+        // No save has failed, as when the training had finished. `reason` is about the job's memory.
+        Some(step) if former.training_problem.is_empty() => {
+            return format!("has stopped here. If it may run again, it starts from its training's save at step {step}");
+        }
         Some(step) => ("its training was not saved again", format!("the save at step {step}")),
         None => ("was not saved", "an earlier save or its beginning".to_owned()),
     };
@@ -249,6 +253,10 @@ mod tests {
         let saved = FormerGuest { training_step: Some(12), is_training_complete: true, ..plain.clone() };
         let late = FormerGuest { training_problem: "no answer".to_owned(), ..plain.clone() };
         let rows = [
+            (
+                FormerGuest { training_step: Some(30), ..plain.clone() },
+                "has stopped here. If it may run again, it starts from its training's save at step 30",
+            ),
             (
                 plain,
                 "has stopped here, and was not saved: it uses NCCL. If it may run again, it starts from an earlier \

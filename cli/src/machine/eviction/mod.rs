@@ -146,3 +146,13 @@ fn poll_drained_node(node: &mut NodeSocket) -> anyhow::Result<OwnerAnswer> {
     }
     Ok(state)
 }
+
+/// Says whether the trainings that were being sent in the state `before` still are.
+pub(crate) fn print_sending_end(before: &OwnerAnswer, node: &mut NodeSocket, out: &mut Out) -> anyhow::Result<()> {
+    let now = node.look()?;
+    let unsent_jobs = outbox::jobs_with_unsent_work(&node.dir, &before.node);
+    for line in status::sending_end_lines(before, &now, &unsent_jobs) {
+        out.line(&line);
+    }
+    Ok(())
+}

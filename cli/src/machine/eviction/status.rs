@@ -159,6 +159,24 @@ pub(crate) fn sending_lines(answer: &OwnerAnswer) -> Vec<String> {
     lines
 }
 
+/// Follows up on the [`sending_lines`] of `before`. `unsent_jobs` have files that wait for the depot.
+pub(super) fn sending_end_lines(before: &OwnerAnswer, now: &OwnerAnswer, unsent_jobs: &[String]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for id in before.guests.iter().filter(|guest| is_sending(guest)).map(|guest| guest.job_id) {
+        let goes_on = now.guests.iter().any(|guest| guest.job_id == id && is_sending(guest));
+        lines.push(if goes_on || unsent_jobs.contains(&id.to_string()) {
+            format!("The sending for job {id} goes on; leave the machine on.")
+        } else {
+            format!("The sending for job {id} has ended.")
+        });
+    }
+    lines
+}
+
+fn is_sending(guest: &Guest) -> bool {
+    guest.gone && guest.unsent_training_bytes.is_some()
+}
+
 /// Says that a drain is saving jobs, and how much of its grace is left. Returns `None` if none is.
 fn saving_line(answer: &OwnerAnswer, now_ms: u64) -> Option<String> {
     if answer.grace_end_ms == 0 {
@@ -286,6 +304,17 @@ mod tests {
             let lines = sending_lines(&OwnerAnswer { guests: vec![guest], ..OwnerAnswer::default() });
             assert_eq!(lines[0].contains("being sent"), !awaits_depot, "{lines:?}");
         }
+    }
+
+    #[test]
+    fn the_sending_has_ended_when_neither_the_guest_nor_its_files_are_left() {
+        let guest = Guest { job_id: 7, gone: true, unsent_training_bytes: Some(1), ..Guest::default() };
+        let sending = OwnerAnswer { guests: vec![guest], ..OwnerAnswer::default() };
+        let empty = OwnerAnswer::default();
+        assert_eq!(sending_end_lines(&sending, &empty, &[]), ["The sending for job 7 has ended."]);
+        assert!(sending_end_lines(&sending, &sending, &[])[0].contains("goes on"));
+        assert!(sending_end_lines(&sending, &empty, &["7".to_owned()])[0].contains("goes on"));
+        assert!(sending_end_lines(&empty, &empty, &[]).is_empty());
     }
 
     #[test]

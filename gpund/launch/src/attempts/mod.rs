@@ -208,8 +208,17 @@ pub fn end_cause(dir: &JobDir) -> Option<Cause> {
 /// Returns the line that tells a job's user why an attempt has ended, unless it has been written or none is needed.
 pub fn end_notice(dir: &JobDir, exit: &gpun_node::phase::ExitRecord) -> Option<String> {
     let record = read_record(dir)?;
-    let lines: Vec<&str> = record.end_notice(exit).into_iter().chain(record.resume_notice(exit)).collect();
+    let unsent = exit.training.as_ref().filter(|status| status.spool == Some(gpun_node::training::SpoolState::Failed));
+    let why = unsent.and_then(|status| status.failure.as_ref());
+    let lost = why.map(|why| lost_save_notice(exit.job_id, why).replace('{', "{brace}"));
+    let lines: Vec<&str> =
+        [record.end_notice(exit), lost.as_deref(), record.resume_notice(exit)].into_iter().flatten().collect();
     (!lines.is_empty()).then(|| lines.join("\n"))
+}
+
+/// Returns the line that corrects the ranks' own message about a save which has not arrived.
+pub fn lost_save_notice(job_id: u32, why: &str) -> String {
+    format!("gpun: job {job_id}: the last save of its training does not count (see `gpun why {job_id}`): {why}")
 }
 
 /// Returns whether the controller has asked an attempt to make room for another job.

@@ -208,7 +208,7 @@ pub fn clean(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) 
 /// Removes what other jobs wait for: processes, cgroups and the runtime's state.
 ///
 /// For a stopped container without hooks, `runc delete` does the same, but takes 4 ms.
-fn release_resources(sys: &dyn Sys, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
+pub(in crate::shim) fn release_resources(sys: &dyn Sys, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
     let cgroup_removed = remove_cgroup(sys, cgroups, &spec.cgroup());
     checkpoint::unmount_remains(sys, spec);
     let state_removed = remove_runtime_state(sys, &spec.runc_root.join(spec.container_id()));

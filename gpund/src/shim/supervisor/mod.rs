@@ -65,6 +65,7 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::{ReapedChild, Sys, fuse};
 
 pub use finish::clean;
+pub(super) use finish::release_resources;
 
 /// How long a process may resist SIGKILL, as in a hung file system, before the supervisor abandons its cgroup.
 const KILL_PATIENCE: Duration = Duration::from_secs(30);

@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord, Phase};
-use gpun_node::shimlink::Event;
+use gpun_node::shimlink::{Event, ShimCommand};
 use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
 
 use super::{Supervisor, has_succeeded, log};
 use crate::checkpoint::{handled_bytes, saving::handover};
 use crate::container::spool;
 use crate::gpu::monitor;
-use crate::launch::attempts::read_record;
+use crate::launch::attempts::{lost_save_notice, read_record};
 use crate::launch::shim_mode::ShimMode;
 use crate::shim::control_files::{self, ControlFiles, InnerPids};
 use crate::shim::spool_sender::SpoolSender;
+use crate::shim::spool_target;
 use crate::sys::ReapedChild;
 use crate::sys::clock::boot_ms;
 
@@ -104,6 +105,7 @@ impl Supervisor<'_> {
         if !spool::is_useful(&self.dir, &self.spec) {
             return None;
         }
+        spool_target::record(&self.dir, &self.spec, init_pid).log_err();
         let sender = SpoolSender::new(&self.dir, &self.spec, init_pid);
         let offered = sender.and_then(|sender| spool::create(self.sys, &self.dir, &self.spec).map(|()| sender));
         // A short job may have ended already.
@@ -111,12 +113,14 @@ impl Supervisor<'_> {
     }
 
     /// Sends the spool and removes it. The error says why a spooled save does not count.
-    fn send_spool(&self, sender: Option<SpoolSender>) -> Result<(), String> {
+    fn send_spool(&self, sender: Option<SpoolSender>, save: Option<CommittedSave>) -> Result<(), String> {
         // The ranks report a save as spooled even if only those of other nodes have a spool.
-        let Some(sender) = sender else { return Ok(()) };
+        let Some((sender, training)) = sender.zip(self.spec.training.as_ref()) else { return Ok(()) };
         let sent = sender.send();
         spool::remove(&self.dir).warn_err("cannot remove the job's spool");
-        sent.map_err(|error| format!("{} cannot copy the save to its folder: {error}", self.spec.node_name))
+        let size = save.filter(|save| save.bytes > 0).map(|save| format!(" of {}", gpun_depot::size(save.bytes)));
+        let (size, folder) = (size.unwrap_or_default(), training.state.lossy());
+        sent.map_err(|error| format!("{} cannot copy the save{size} to {folder}: {error}", self.spec.node_name))
             .inspect_err(|why| log(why))
     }
 
@@ -130,7 +134,7 @@ impl Supervisor<'_> {
         status.reason_to_skip_dump(handled_bytes(&self.cgroups, &self.spec.cgroup()).saturating_add(gpu_mib << 20))
     }
 
-    /// Carries out [`gpun_node::shimlink::ShimCommand::AskTraining`].
+    /// Carries out [`ShimCommand::AskTraining`].
     pub(super) fn ask_training(&mut self, request: Option<Request>) -> Result<(), String> {
         let trainings = self.trainings.as_mut().ok_or("it does not run, or does not save its training")?;
         // The answer of a job that has been killed says what it has lost, and has to stay.
@@ -230,6 +234,12 @@ impl Supervisor<'_> {
             (_, 0) => Err(self.last_log_line()),
             (_, signal) => Err(format!("the process that sends it to the depot was killed by signal {signal}")),
         };
+        if let Err(why) = &result {
+            let text = lost_save_notice(self.spec.job_id, why) + "\n";
+            if let Err(error) = self.act(ShimCommand::Notice { text }) {
+                log(&format!("cannot warn of the save that has not arrived: {error}"));
+            }
+        }
         if let Some(trainings) = &mut self.trainings {
             trainings.control_dir.record_delivery(delivery.save, result);
         }
@@ -243,7 +253,7 @@ impl Supervisor<'_> {
         let Some(mut trainings) = self.trainings.take() else { return };
         let mut control_dir = trainings.control_dir.close(&trainings.files.read().reports, boot_ms());
         if self.spec.sealed.is_none() {
-            let sent = self.send_spool(trainings.spool);
+            let sent = self.send_spool(trainings.spool, control_dir.status().undelivered);
             if let Some(save) = control_dir.status().undelivered {
                 control_dir.record_delivery(save, sent);
             }
