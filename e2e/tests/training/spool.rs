@@ -141,7 +141,13 @@ fn the_output_names_the_last_time_limit_and_a_save_that_has_not_arrived() {
     let cluster = Cluster::up(&["--nodes", "1", "--mem", "1000"], &TOML.replace("kill_wait_s = 2", "kill_wait_s = 60"));
     let job = start_spooling(&cluster, &["--checkpoint=best,total=1h", "-t10"], "sh fit.sh fit");
     cluster.sh(ALICE, &format!("mkdir -p -m 500 {:?}", job.state_folder().join("fit-0")));
+    // The fit must miss the request that comes shortly before the limit.
+    job.create("hang");
+    job.wait("it hangs", || job.read("log").contains("hangs").then_some(()));
     cluster.sh(User::Root, &format!("scontrol update jobid={} timelimit=0:1", job.id));
+    let request = cluster.dir().join(format!("nodes/n1/jobs/{}.1/run/training/request", job.id));
+    job.wait("it has to leave", || fs::read_to_string(&request).ok().filter(|line| line.contains("leave")));
+    job.remove("hang");
     let out = job.wait("it has ended", || Some(job.read("out")).filter(|out| out.contains("DUE TO TIME LIMIT")));
     assert_eq!(out.matches("DUE TO TIME LIMIT").count(), 1, "{out}");
     assert!(out.contains("the last save of its training does not count") && out.contains("n1 cannot copy"), "{out}");
