@@ -18,6 +18,8 @@ class State(NamedTuple):
     files: dict[str, Any]
     # The numbers of ranks that can resume from it besides the present one.
     rank_counts: Sequence[int] = ()
+    # Whether it lacks something that the training needs.
+    is_partial: bool = False
 
 
 def rank_counts_for(batches_per_step: int) -> list[int]:

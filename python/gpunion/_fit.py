@@ -246,7 +246,7 @@ class Fit:
         if _job.variable(_hooks.BEST_VARIABLE):
             with guard("note the training's first start"):
                 if _job.is_first_in_job("announced"):
-                    say("from here on, this training is saved for a move or its time limit, and resumes on any machine")
+                    say("from here on, this training is saved for a move or its time limit, and resumes elsewhere")
 
     def _note_step_time(self) -> int:
         if self._last_boundary is None:

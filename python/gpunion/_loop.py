@@ -244,7 +244,9 @@ class Loop:
                 saved["pass"] = current.number
                 saved["place"] = current.place.state(ahead=current.ahead)
                 saved["data"] = [*_describe_data(current.place.loader, in_save=True), current.accumulate]
-            return State({**files, self._fit.own_name(_KIND): {**saved, "files": list(files)}})
+            variables = saved.get("variables")
+            is_partial = not isinstance(variables, Saved) or bool(variables.at_risk())
+            return State({**files, self._fit.own_name(_KIND): {**saved, "files": list(files)}}, is_partial=is_partial)
         finally:
             _generators.restore(now, self._generators)
 

@@ -71,6 +71,7 @@ class Save:
         self.started = time.monotonic()
         self.number = ranks.first(store.prepare)
         self.is_large = False
+        self.is_partial = False
         self.rank_counts: set[int] = set()
         # Whether any rank has left files for its node to copy, and where this rank has.
         self.is_spooled = False
@@ -93,9 +94,10 @@ class Save:
             state = capture()
             values.update(state.files)
             self._add_frozen(values)
-            return [list(values), list(state.rank_counts)]
+            return [list(values), list(state.rank_counts), state.is_partial]
 
-        names, counts = zip(*self._ranks.each(take_state))
+        names, counts, are_partial = zip(*self._ranks.each(take_state))
+        self.is_partial = any(are_partial)
         self.rank_counts = set(counts[0]).intersection(*counts)
         own = sorted(set(values).difference(*names[: self._ranks.rank]))
         self.is_large = sum(self._ranks.each(lambda: self._write_files(own, values, is_leaving))) >= LARGE_BYTES

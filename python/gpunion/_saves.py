@@ -101,6 +101,7 @@ class Saves:
             "save_ms": round((time.monotonic() - save.started) * 1000),
             "rank_counts": counts,
             "spooled": save.is_spooled or None,
+            "partial": save.is_partial or None,
             **needs,
         }
 

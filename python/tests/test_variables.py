@@ -478,3 +478,10 @@ def test_packages_in_a_folder_of_any_name_are_not_the_program(tmp_path, monkeypa
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "offer"), str(tmp_path / "src")])
     assert not _stack.is_of_program(str(tmp_path / "offer/torch/__init__.py"))
     assert _stack.is_of_program(str(tmp_path / "src/mine.py"))
+
+
+@pytest.mark.parametrize(("source", "partial"), [("iter(range(9))", True), ("range(9)", None)])
+def test_a_save_that_lacks_a_variable_tells_the_node(node, source, partial):
+    text = f"numbers = {source}\nfor epoch in run.range(3):\n    next(iter(numbers))\n    step()"
+    node.attempt(Script(node, text, stops=[1]))
+    assert node.last_report.get("partial") is partial

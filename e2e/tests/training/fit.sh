@@ -31,6 +31,7 @@ write_report() {
         failed) fields="$fields,\"request\":$answered,\"reason\":\"the disk is full\"" ;;
     esac
     if [ -n "$saved_step" ]; then fields="$fields,\"saved_step\":$saved_step"; fi
+    if [ -n "${SAVE_BYTES:-}" ]; then fields="$fields,\"bytes\":$SAVE_BYTES"; fi
     echo "{\"protocol\":1,\"pid\":$$,\"fit\":\"$name\",\"state\":\"$state\",$fields}" > "$report.tmp"
     mv "$report.tmp" "$report.json"
 }

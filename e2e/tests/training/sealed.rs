@@ -109,7 +109,7 @@ fn a_sealed_training_loses_no_step_under_a_quota_that_cannot_hold_its_memory_too
     let options = ["--workspace=sync", &format!("--container-image={}", small_image(home)), "--checkpoint=best"];
     // A checkpoint of memory includes /tmp, and has 25 of the quota's 51 MiB.
     let line = "s=$GPUN_TRAINING_STATE; mkdir -p $s; head -c 26214400 /dev/urandom > /tmp/memory; \
-                head -c 15728640 /dev/urandom > $s/weights; sh fit.sh tight";
+                head -c 15728640 /dev/urandom > $s/weights; SAVE_BYTES=15728640 sh fit.sh tight";
     let job = TrainingJob::submit(home, &home.work().join("p"), "tight", &options, line);
     job.wait_for_why("is asked to save");
     for _ in 0..2 {

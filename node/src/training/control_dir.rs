@@ -154,6 +154,7 @@ impl ControlDir {
             reports.iter().filter(|report| report.state.is_live() && live_pids.contains(&report.pid)).collect();
         let live_fits: BTreeSet<&str> = live.iter().map(|report| report.fit.as_str()).collect();
         self.status.live_fits = u32::try_from(live_fits.len()).unwrap_or(u32::MAX);
+        self.status.has_partial_save = live.iter().any(|report| report.partial);
         self.has_finished_fit |= reports.iter().any(|report| report.state == FitState::Done);
         self.has_broken_fit |= reports.iter().filter(|report| report.state.is_live()).count() > live.len();
         self.has_broken_fit |= reports.iter().any(|report| report.unfinished);

@@ -61,6 +61,9 @@ pub struct FitReport {
     /// Files of the save at `saved_step` are still in the spool of some node.
     #[serde(default)]
     pub spooled: bool,
+    /// That save lacks a part of the state, which only a checkpoint of memory keeps.
+    #[serde(default)]
+    pub partial: bool,
     /// This and the following keys are those of [`gpun_core::training::FitNeeds`]. They count with a new save.
     pub ranks: Option<u32>,
     pub rank_counts: Option<Vec<u32>>,
@@ -85,6 +88,7 @@ impl FitReport {
             reason: None,
             unfinished: false,
             spooled: false,
+            partial: false,
             ranks: None,
             rank_counts: None,
             cuda_major: None,

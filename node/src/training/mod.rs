@@ -34,6 +34,9 @@ const WHY_LATE: &str = "it did not reach the end of a step and save within the t
 /// Once a training is saved, a dump only spares it a new start. That is worth about a second of an owner's time.
 const DUMP_AFTER_SAVE_MAX_GIB: u64 = 1;
 
+/// A save of this size hardly competes with a dump for a quota.
+const SAVE_BESIDE_DUMP_MAX_BYTES: u64 = 8 << 20;
+
 /// The action that the ranks take after they have saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -169,6 +172,9 @@ pub struct TrainingStatus {
     /// Earlier runs of the job have left saves.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_earlier_saves: bool,
+    /// See [`FitReport::partial`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_partial_save: bool,
     /// The needs of all fits that have saved in this attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub needs: Option<Box<ReportedNeeds>>,
@@ -203,11 +209,13 @@ impl TrainingStatus {
         Some(format!("a training with over {DUMP_AFTER_SAVE_MAX_GIB} GiB of memory leaves without a checkpoint of it"))
     }
 
-    /// Returns why a job that leaves is not dumped, however small it is, if its save goes to the depot. The dump would be
+    /// Returns why a job that leaves is not dumped, even with little memory, if its save goes to the depot. The dump would be
     /// stored first, and under the same quota.
     pub fn reason_to_skip_sealed_dump(&self) -> Option<String> {
         let is_saved = self.have_ranks_saved_to_leave() && !self.has_unsaved_state();
-        is_saved.then(|| "a sealed job keeps its room in the depot for the saves of its training".to_owned())
+        let needs_room = self.undelivered.is_some_and(|save| save.bytes > SAVE_BESIDE_DUMP_MAX_BYTES);
+        (is_saved && needs_room)
+            .then(|| "a sealed job keeps its room in the depot for the saves of its training".to_owned())
     }
 
     /// Returns true if the fits' saves work, and show that the job has too much memory for periodic dumps besides.
@@ -221,7 +229,7 @@ impl TrainingStatus {
     }
 
     fn has_unsaved_state(&self) -> bool {
-        matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)))
+        self.has_partial_save || matches!(self.remark, Some(Remark::Declined(_) | Remark::Incomplete(_)))
     }
 
     /// Records whether the files of `save` have reached the depot or the state folder. An error says why not.

@@ -224,6 +224,7 @@ fn only_a_large_job_whose_trainings_are_all_saved_leaves_without_a_dump() {
         (vec![saved(1, "a", 20)], 1025, true),
         (vec![saved(1, "a", 20)], 1024, false),
         (vec![saved(1, "a", 20), FitReport::new(2, "b", FitState::Declined)], 1025, false),
+        (vec![FitReport { partial: true, ..saved(1, "a", 20) }], 1025, false),
         (vec![failed(1, "a")], 1025, false),
         (vec![], 1025, false),
     ];
@@ -235,15 +236,17 @@ fn only_a_large_job_whose_trainings_are_all_saved_leaves_without_a_dump() {
 }
 
 #[test]
-fn a_sealed_job_is_dumped_only_if_its_saves_lack_something() {
+fn a_sealed_job_is_dumped_only_if_its_saves_are_tiny_or_lack_something() {
+    let large = || FitReport { bytes: Some(9 << 20), ..saved(1, "a", 20) };
     let declined = FitReport::new(2, "b", FitState::Declined);
-    let skips =
-        [vec![saved(1, "a", 20)], vec![saved(1, "a", 20), declined], vec![failed(1, "a")], vec![]].map(|reports| {
+    let skips = [vec![large()], vec![saved(1, "a", 20)], vec![large(), declined], vec![failed(1, "a")], vec![]].map(
+        |reports| {
             let mut control_dir = asked(Storage::Depot, RequestKind::Leave);
             observe(&mut control_dir, &reports, 1_000);
             control_dir.status().reason_to_skip_sealed_dump().is_some()
-        });
-    assert_eq!(skips, [true, false, false, false]);
+        },
+    );
+    assert_eq!(skips, [true, false, false, false, false]);
 }
 
 #[test]

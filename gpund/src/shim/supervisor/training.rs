@@ -128,7 +128,10 @@ impl Supervisor<'_> {
     pub(super) fn reason_to_skip_dump(&self) -> Option<String> {
         let status = self.trainings.as_ref()?.control_dir.status();
         if self.spec.sealed.is_some() {
-            return status.reason_to_skip_sealed_dump().filter(|_| self.check_training_is_carried().is_ok());
+            self.check_training_is_carried().ok()?;
+            if let Some(reason) = status.reason_to_skip_sealed_dump() {
+                return Some(reason);
+            }
         }
         let gpu_mib = monitor::read_usage(&self.dir).map_or(0, |used| used.figures().1);
         status.reason_to_skip_dump(handled_bytes(&self.cgroups, &self.spec.cgroup()).saturating_add(gpu_mib << 20))
