@@ -34,6 +34,25 @@ fn node_names(world: &World) -> Vec<String> {
 }
 
 #[test]
+fn an_invitation_for_many_counts_machines_and_can_be_revoked() {
+    let many = |secret, role| Act::InviteMany { secret: digest(secret), role, valid_s: 60, machines: 3 };
+    let mut world = World::new();
+    assert_eq!(world.act(&ALICE, many(1, Role::Apart)), Err(Refusal::AccessDenied));
+    assert!(world.act(&ROOT, many(1, Role::Controller)).is_err());
+
+    // A repeated request and a name that is taken do not count.
+    world.act(&ROOT, many(1, Role::Apart)).unwrap();
+    let rows = [("a", 1, true), ("a", 1, true), ("a", 2, false), ("b", 2, true), ("c", 3, true), ("d", 4, false)];
+    for (name, key, joins) in rows {
+        assert_eq!(world.apply(join(1, name, key)) == Outcome::Joined { role: Role::Apart }, joins, "{name} {key}");
+    }
+
+    world.act(&ROOT, many(2, Role::Apart)).unwrap();
+    world.act(&ROOT, Act::Invite { secret: digest(2), role: Role::Apart, valid_s: 0 }).unwrap();
+    assert_eq!(world.apply(join(2, "d", 4)), Outcome::Refused(Refusal::Invitation));
+}
+
+#[test]
 fn an_invitation_lets_one_machine_in() {
     let mut world = World::new();
     assert_eq!(world.act(&ALICE, invite(1)), Err(Refusal::AccessDenied));

@@ -53,7 +53,9 @@ impl Applier<'_> {
             Act::Bar { name, uid } => decide(self.state, who, act, None).and_then(|()| self.bar(name, *uid)),
             Act::LiftBar { name } => decide(self.state, who, act, None).and_then(|()| self.lift_bar(name)),
             Act::Account(changes) => self.change_accounting(who, changes),
-            Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. } => self.change_machines(who, act),
+            Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Dismiss { .. } => {
+                self.change_machines(who, act)
+            }
             _ => Ok(0),
         }
     }
@@ -125,6 +127,7 @@ impl Applier<'_> {
             | Act::DeleteReservation { .. }
             | Act::Account(_)
             | Act::Invite { .. }
+            | Act::InviteMany { .. }
             | Act::Admit { .. }
             | Act::Dismiss { .. }
             | Act::Bar { .. }

@@ -17,7 +17,11 @@ impl Applier<'_> {
     pub(super) fn change_machines(&mut self, who: &Identity, act: &Act) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
         match act {
-            Act::Invite { secret, role, valid_s } => self.invite(*secret, *role, *valid_s)?,
+            Act::Invite { secret, role, valid_s } => self.invite(*secret, *role, *valid_s, 1)?,
+            Act::InviteMany { role: Role::Controller, .. } => {
+                return Err(Refusal::Invalid { what: "an invitation for several controllers".to_owned() });
+            }
+            Act::InviteMany { secret, role, valid_s, machines } => self.invite(*secret, *role, *valid_s, *machines)?,
             Act::Admit { name, role, key } => self.admit_machine(name, *role, *key)?,
             Act::Dismiss { name } => self.dismiss_machine(name)?,
             _ => return Ok(0),
@@ -26,7 +30,7 @@ impl Applier<'_> {
         Ok(1)
     }
 
-    fn invite(&mut self, secret: Digest, role: Role, valid_s: u32) -> Result<(), Refusal> {
+    fn invite(&mut self, secret: Digest, role: Role, valid_s: u32, uses: u32) -> Result<(), Refusal> {
         let until = self.now.plus_s(u64::from(valid_s));
         let invited = &mut self.state.machines.make_mut().invited;
         // No tick removes expired invitations, so this keeps them from filling the limit.
@@ -35,6 +39,7 @@ impl Applier<'_> {
             return Err(Refusal::TooLong { what: format!("{INVITED_MAX} invitations are open: wait until some end") });
         }
         invited.insert(secret, Invitation { role, until });
+        self.state.machines.make_mut().set_invitation_uses(secret, uses);
         Ok(())
     }
 
@@ -102,7 +107,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Admits a machine that presents an invitation, uses the invitation up, and returns the machine's role.
+    /// Admits a machine that presents an invitation, counts that use of it, and returns the machine's role.
     pub(super) fn join(&mut self, secret: Digest, name: &str, key: Digest) -> Result<Role, Refusal> {
         let machines = &self.state.machines;
         let member = machines.members.get(name);
@@ -125,7 +130,8 @@ impl Applier<'_> {
         if role != Role::Controller || self.version < version::CONTROLLERS {
             self.admit_machine(name, role, key)?;
         }
-        self.state.machines.make_mut().invited.remove(&secret);
+        let uses = self.state.machines.invitation_uses.get(&secret).copied().unwrap_or(1);
+        self.state.machines.make_mut().set_invitation_uses(secret, uses - 1);
         self.dirty.machines = true;
         Ok(role)
     }

@@ -167,7 +167,7 @@ impl Call {
             | Act::UpdateReservation { .. }
             | Act::DeleteReservation { .. } => Self::ChangeCluster,
             Act::Account(_) => Self::ChangeAccounts,
-            Act::Invite { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,
+            Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,
             Act::Bar { .. } | Act::LiftBar { .. } => Self::BarUsers,
             Act::Dismiss { .. } => Self::RemoveMachine,
         }

@@ -69,7 +69,7 @@ pub struct Machine {
     pub since: TimeMs,
 }
 
-/// An invitation, with which one machine can join the cluster.
+/// An invitation, with which a machine can join the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Invitation {
     #[n(0)]
@@ -106,9 +106,21 @@ pub struct Machines {
     /// that a former user's jobs close no node to the person who has the uid now.
     #[cbor(n(6), default, skip_if = "BTreeMap::is_empty")]
     pub(crate) refused_names: BTreeMap<u32, BTreeMap<String, Vec<NodeId>>>,
+    /// How many machines may still use each invitation that is for more than one.
+    #[cbor(n(10), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) invitation_uses: BTreeMap<Digest, u32>,
 }
 
 impl Machines {
+    /// Sets how many machines may still use an invitation, and removes it if none may.
+    pub(crate) fn set_invitation_uses(&mut self, secret: Digest, uses: u32) {
+        if uses == 0 {
+            self.invited.remove(&secret);
+        }
+        self.invitation_uses.insert(secret, uses);
+        self.invitation_uses.retain(|secret, uses| *uses > 1 && self.invited.contains_key(secret));
+    }
+
     /// Returns the nodes on which the owner's uid has another name, in ascending order.
     pub fn closed_to_owner(&self, owner: &crate::job::Owner) -> &[NodeId] {
         let by_name = self.refused_names.get(&owner.uid).and_then(|names| names.get(&owner.user));

@@ -563,6 +563,18 @@ pub enum Act {
         #[n(2)]
         valid_s: u32,
     },
+    /// Like [`Act::Invite`], for several machines, which cannot be controllers.
+    #[n(70)]
+    InviteMany {
+        #[n(0)]
+        secret: Digest,
+        #[n(1)]
+        role: Role,
+        #[n(2)]
+        valid_s: u32,
+        #[n(3)]
+        machines: u32,
+    },
     /// Adds a machine to the cluster without an invitation. It replaces any machine of the same name.
     #[n(51)]
     Admit {
@@ -628,6 +640,7 @@ impl Act {
             | Self::UpdateReservation { .. }
             | Self::DeleteReservation { .. }
             | Self::Invite { .. }
+            | Self::InviteMany { .. }
             | Self::Admit { .. }
             | Self::Dismiss { .. }
             | Self::Depot(_)

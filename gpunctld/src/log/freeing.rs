@@ -42,7 +42,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::DeleteReservation { .. }
             | Act::Account(_)
             | Act::LiftBar { .. }
-            | Act::Invite { .. } => false,
+            | Act::Invite { .. } | Act::InviteMany { .. } => false,
         },
         Command::SetCrontab(table) => table.text.is_empty() && table.entries.is_empty(),
         // A node that comes back has to register before it is told which jobs to end.

@@ -50,6 +50,9 @@ impl Draw<'_> {
             },
             2 DeleteReservation => Act::DeleteReservation { name: self.name(RESERVATIONS) },
             1 Invite => Act::Invite { secret: self.digest(), role: role(), valid_s: self.below(9000) },
+            1 InviteMany => {
+                Act::InviteMany { secret: self.digest(), role: role(), valid_s: 9000, machines: self.below(4) }
+            },
             1 Admit => Act::Admit { name: self.name(NODES), role: role(), key: self.digest() },
             1 Dismiss => Act::Dismiss { name: self.name(NODES) },
             8 Depot => Act::Depot(self.depot_event()),

@@ -1,9 +1,9 @@
-//! `gpun invite` creates an invitation with which one other machine can join the cluster.
+//! `gpun invite` creates an invitation with which other machines can join the cluster.
 //!
 //! The invitation holds the controllers' addresses, the cluster's public key and a random secret. The controller stores
 //! only a digest of the secret.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, num::NonZeroU32};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -24,7 +24,7 @@ use crate::{
     random,
 };
 
-/// Print a command with which one other machine joins this cluster.
+/// Print a command with which another machine joins this cluster.
 ///
 /// The new machine is lent: it runs jobs, and its owner can take it back at any time with `gpun drain --now`. Its root
 /// can act only on the jobs that it runs. With --apart it needs neither the cluster's users nor their homes, and takes
@@ -37,6 +37,7 @@ use crate::{
     ("gpun invite --apart --lab physics", "for the machine of a lab"),
     ("gpun invite", "for a machine that has the cluster's users and homes"),
     ("gpun invite --submit --for 1d", "for a login node"),
+    ("gpun invite --apart --machines 40 --json", "one invitation for a classroom, for a tool such as Ansible"),
     ("gpun invite --controller", "run it twice: three controllers survive the loss of a machine"),
 ]))]
 pub struct Options {
@@ -55,6 +56,15 @@ pub struct Options {
     /// How long the invitation is valid, such as 2d (default 1h)
     #[arg(long = "for", value_name = "TIME")]
     span: Option<String>,
+    /// How many machines can join with the invitation
+    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "controller")]
+    machines: NonZeroU32,
+    /// End this invitation before its time; machines that have joined with it stay
+    #[arg(long, value_name = "INVITATION", exclusive = true)]
+    revoke: Option<String>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
 }
 
 impl Options {
@@ -95,6 +105,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let cluster_key = PublicKey::read(&key_file).with_context(|| {
         format!("cannot read {}: run `gpun invite` on a machine with a controller", key_file.display())
     })?;
+    if let Some(text) = &args.revoke {
+        revoke(text, cluster_key)?;
+        out.line("No more machines can join with that invitation. `gpun machines` lists those that have joined.");
+        return Ok(0);
+    }
     let secret = random::bytes()?;
 
     let mut client = controller::connect()?;
@@ -106,26 +121,50 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let members = client.show_members(&pb::ShowMembersRequest {})?.members;
     let controllers: Vec<String> = members.into_iter().map(|member| member.address).collect();
-    let secret_digest = Digest(*blake3::hash(&secret).as_bytes());
-    membership::change(&mut client, &Act::Invite { secret: secret_digest, role, valid_s })?;
+    let machines = args.machines.get();
+    let act = match machines {
+        1 => Act::Invite { secret: digest_of(&secret), role, valid_s },
+        _ => Act::InviteMany { secret: digest_of(&secret), role, valid_s, machines },
+    };
+    membership::change(&mut client, &act)?;
 
     if are_all_loopback(&controllers) {
         complain(&loopback_warning(&controllers));
-    }
-    if role == Role::Provider {
-        out.line(PROVIDER_NOTE);
     }
     let prefix = match role {
         Role::Controller => FOR_CONTROLLER,
         Role::Apart => FOR_APART,
         Role::Provider | Role::Submit => "",
     };
-    let invitation = Invitation { controllers, cluster: cluster_key, secret }.to_text();
-    let validity = format_duration(valid_s);
-    out.line(&format!(
-        "Run this as root on the new machine within {validity}:\n\n  gpun join {prefix}{invitation}{lab_option}"
-    ));
+    let invitation = format!("{prefix}{}", Invitation { controllers, cluster: cluster_key, secret }.to_text());
+    let command = format!("gpun join {invitation}{lab_option}");
+    if args.json {
+        let fields = serde_json::json!({
+            "invitation": invitation, "command": command, "role": role.name(), "machines": machines, "valid_s": valid_s,
+        });
+        out.line(&fields.to_string());
+        return Ok(0);
+    }
+    if role == Role::Provider {
+        out.line(PROVIDER_NOTE);
+    }
+    let place = if machines == 1 { "the new machine".to_owned() } else { format!("up to {machines} new machines") };
+    out.line(&format!("Run this as root on {place} within {}:\n\n  {command}", format_duration(valid_s)));
     Ok(0)
+}
+
+fn digest_of(secret: &[u8]) -> Digest {
+    Digest(*blake3::hash(secret).as_bytes())
+}
+
+/// Replaces an invitation by one that has expired.
+fn revoke(text: &str, cluster_key: PublicKey) -> anyhow::Result<()> {
+    let without_prefix = text.split_once('@').map_or(text, |(_, rest)| rest);
+    let invitation = Invitation::parse(without_prefix)
+        .context("--revoke: that is not an invitation: give the word that follows `gpun join`")?;
+    ensure!(invitation.cluster == cluster_key, "--revoke: that invitation was not made with this cluster's key");
+    let expired = Act::Invite { secret: digest_of(&invitation.secret), role: Role::Provider, valid_s: 0 };
+    membership::change(&mut controller::connect()?, &expired)
 }
 
 fn check_lab_exists(client: &mut BlockingClient, lab: &str) -> anyhow::Result<()> {
