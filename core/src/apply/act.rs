@@ -52,6 +52,7 @@ impl Applier<'_> {
             }
             Act::Bar { name, uid } => decide(self.state, who, act, None).and_then(|()| self.bar(name, *uid)),
             Act::LiftBar { name } => decide(self.state, who, act, None).and_then(|()| self.lift_bar(name)),
+            Act::Announce(text) => decide(self.state, who, act, None).and_then(|()| self.announce(text)),
             Act::Account(changes) => self.change_accounting(who, changes),
             Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Dismiss { .. } => {
                 self.change_machines(who, act)
@@ -132,6 +133,7 @@ impl Applier<'_> {
             | Act::Dismiss { .. }
             | Act::Bar { .. }
             | Act::LiftBar { .. }
+            | Act::Announce(_)
             | Act::Depot(_) => Ok(()),
         }
     }

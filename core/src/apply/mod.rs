@@ -20,6 +20,7 @@ mod access;
 mod accounting;
 mod act;
 mod admit;
+mod announce;
 mod arrival;
 mod broken;
 mod budget;

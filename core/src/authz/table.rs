@@ -140,6 +140,7 @@ rights_table! {
     MoveJobFiles    Root          No            No            MachineRoot   No         No      "fetch and deposit the files of a node's jobs"
     BarUsers        Operator      No            No            No            No         No      "bar users, or see who is barred"
     ReadLogs        Operator      No            No            No            No         No      "read the daemons' logs about a job"
+    ShowHealth      No            No            Operator      No            No         No      "see controllers, depot and disks in the dashboard"
 }
 
 impl Call {
@@ -165,6 +166,7 @@ impl Call {
             | Act::DeletePartition { .. }
             | Act::CreateReservation(_)
             | Act::UpdateReservation { .. }
+            | Act::Announce(_)
             | Act::DeleteReservation { .. } => Self::ChangeCluster,
             Act::Account(_) => Self::ChangeAccounts,
             Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,

@@ -109,9 +109,16 @@ pub struct Machines {
     /// How many machines may still use each invitation that is for more than one.
     #[cbor(n(10), default, skip_if = "BTreeMap::is_empty")]
     pub(crate) invitation_uses: BTreeMap<Digest, u32>,
+    #[n(15)]
+    pub(crate) announcement: Option<String>,
 }
 
 impl Machines {
+    /// Returns the operators' message to all users, which has no control characters.
+    pub fn announcement(&self) -> Option<&str> {
+        self.announcement.as_deref()
+    }
+
     /// Sets how many machines may still use an invitation, and removes it if none may.
     pub(crate) fn set_invitation_uses(&mut self, secret: Digest, uses: u32) {
         if uses == 0 {

@@ -592,6 +592,9 @@ pub enum Act {
         #[n(0)]
         name: String,
     },
+    /// Replaces the operators' message to all users. An empty text removes it.
+    #[n(75)]
+    Announce(#[n(0)] String),
     /// Reports an event in the depot.
     #[n(54)]
     Depot(#[n(0)] DepotEvent),
@@ -646,6 +649,7 @@ impl Act {
             | Self::Depot(_)
             | Self::Bar { .. }
             | Self::LiftBar { .. }
+            | Self::Announce(_)
             | Self::Account(_) => None,
         }
     }

@@ -188,7 +188,7 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 /// Replicas are compared, and jobs with a broken record are held. Every update of a job is checked against the limits
 /// on size, and so is an account's name in lower case. A run is charged to budgets until it has left its nodes. Users
 /// can be barred, tokens revoked, and the user ids of names corrected. Job ids wrap, and the history has an index of
-/// long stays.
+/// long stays. Operators can announce a message.
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
 /// A saved training restricts the GPUs and the size with which its job starts again. GPUs have a compute capability,

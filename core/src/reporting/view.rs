@@ -162,6 +162,12 @@ pub struct ClusterView {
 impl ClusterView {
     /// The key in [`Self::more`] of the names of the nodes' generic resources, which are separated by commas.
     pub const GRES_TYPES: &str = "GresTypes";
+    /// The key in [`Self::more`] of the operators' message to all users, if there is one.
+    pub const ANNOUNCEMENT: &str = "Announcement";
+
+    pub fn announcement(&self) -> Option<&str> {
+        self.more.iter().find(|(key, _)| key == Self::ANNOUNCEMENT).map(|(_, text)| text.as_str())
+    }
 }
 
 /// The extent of the history of ended jobs.

@@ -42,6 +42,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::DeleteReservation { .. }
             | Act::Account(_)
             | Act::LiftBar { .. }
+            | Act::Announce(_)
             | Act::Invite { .. } | Act::InviteMany { .. } => false,
         },
         Command::SetCrontab(table) => table.text.is_empty() && table.entries.is_empty(),

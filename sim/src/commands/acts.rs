@@ -58,6 +58,7 @@ impl Draw<'_> {
             8 Depot => Act::Depot(self.depot_event()),
             20 Account => Act::Account(self.list(100, || self.accounting_change())),
             1 Bar => Act::Bar { name: self.one_of(["amy", "bob"]).to_owned(), uid: self.maybe(60, || self.uid()) },
+            1 Announce => Act::Announce(self.one_of(["", "Maintenance on Friday", "two\nlines"]).to_owned()),
             4 LiftBar => Act::LiftBar { name: self.name(["amy", "bob"]) },
         })
     }
