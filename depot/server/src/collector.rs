@@ -129,7 +129,7 @@ impl Depot {
             for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
                 // Folders may share their contents, so only a sweep shows what is gained. Doubling bounds the sweeps.
                 let mut count = 1;
-                while bytes <= quota.limit
+                while bytes <= quota.limit()
                     && !quota.has_room(uid, bytes)
                     && self.forget_spare_data(uid, &jobs, sweep, unused_min, count)?
                 {
@@ -138,7 +138,7 @@ impl Depot {
                 }
             }
         }
-        Ok(quota.limit.saturating_sub(quota.used(uid).unwrap_or(0)))
+        Ok(quota.limit().saturating_sub(quota.used(uid).unwrap_or(0)))
     }
 
     /// Removes the records of up to `count` data folders that may give way, the longest unused first. Returns false if

@@ -77,7 +77,7 @@ use self::{
     copy::Copier,
     images::ImageStore,
     jobs::{JobContext, JobKey, JobTable},
-    settings::Settings,
+    settings::{CurrentSettings, Settings},
     store::BlobStore,
 };
 
@@ -135,7 +135,7 @@ pub trait ClusterLink: Send + Sync {
 /// keeps no right that its machine has lost.
 pub struct Depot {
     cluster: Box<dyn ClusterLink>,
-    settings: Settings,
+    settings: CurrentSettings,
     store: Arc<BlobStore>,
     images: Arc<ImageStore>,
     jobs: JobTable,
@@ -154,13 +154,22 @@ struct FolderUpload {
 impl Depot {
     /// Creates a controller's depot, and writes nothing yet. `keep_free` bytes of its disk are left to the
     /// cluster's state.
-    pub fn new(link: Box<dyn ClusterLink>, cluster: &Path, mut settings: Settings, keep_free: u64) -> Arc<Self> {
+    pub fn new(link: Box<dyn ClusterLink>, cluster: &Path, settings: Settings, keep_free: u64) -> Arc<Self> {
         let folder = settings.folder.clone().unwrap_or_else(|| cluster.join("depot"));
-        match disk::measure(&folder) {
+        let depot = Self::with_link(link, folder, settings.clone(), keep_free);
+        depot.set_settings(settings);
+        depot
+    }
+
+    /// Replaces the settings. The folder and the copy stay as they were at the start.
+    pub fn set_settings(&self, mut settings: Settings) {
+        match disk::measure(&self.store.root) {
             Ok(disk) => settings.fit_to_disk(disk.size),
             Err(error) => tracing::warn!(%error, "cannot measure the depot's disk; assuming that it is large"),
         }
-        Self::with_link(link, folder, settings, keep_free)
+        self.store.quota.set_limit(settings.user_bytes());
+        self.images.settings.set(settings.clone());
+        self.settings.set(settings);
     }
 
     fn with_link(cluster: Box<dyn ClusterLink>, folder: PathBuf, settings: Settings, keep_free: u64) -> Arc<Self> {
@@ -169,7 +178,7 @@ impl Depot {
         let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
         Arc::new(Self {
             cluster,
-            settings,
+            settings: CurrentSettings::new(settings),
             jobs: JobTable::new(store.clone()),
             store,
             images,
@@ -280,7 +289,7 @@ impl Depot {
     fn overdue(&self, state: &State, job: &Job, now: TimeMs) -> Option<DepotEvent> {
         let waited_s = now.since_s(job.ended?);
         match job.undelivered.as_ref()? {
-            Undelivered::Due if job.is_returning() && waited_s >= self.settings.deliver_within_s => {
+            Undelivered::Due if job.is_returning() && waited_s >= self.settings.get().deliver_within_s => {
                 let context = JobContext::new(state, JobKey::of(job), &self.settings);
                 let why = self.jobs.with_job(job, |files| files.why_overdue(context));
                 Some(DepotEvent::Kept(job.id, why.unwrap_or_else(|error| error.to_string())))

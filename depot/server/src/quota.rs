@@ -8,6 +8,7 @@ use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::Path,
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
@@ -23,7 +24,7 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The limit that each user has, and each user's running sum.
 pub struct Quota {
     /// The most bytes that one user may have.
-    pub limit: u64,
+    limit: AtomicU64,
     usage: Mutex<BTreeMap<u32, UserUsage>>,
 }
 
@@ -35,7 +36,15 @@ struct UserUsage {
 
 impl Quota {
     pub fn new(limit: u64) -> Self {
-        Self { limit, usage: Mutex::default() }
+        Self { limit: limit.into(), usage: Mutex::default() }
+    }
+
+    pub fn limit(&self) -> u64 {
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    pub fn set_limit(&self, limit: u64) {
+        self.limit.store(limit, Ordering::Relaxed);
     }
 
     /// Returns a user's sum, or `None` if the user's folder has not been counted yet.
@@ -44,7 +53,7 @@ impl Quota {
     }
 
     pub fn has_room(&self, uid: u32, bytes: u64) -> bool {
-        self.used(uid).unwrap_or(0).saturating_add(bytes) <= self.limit
+        self.used(uid).unwrap_or(0).saturating_add(bytes) <= self.limit()
     }
 
     /// Replaces a user's sum with the size of the user's folder.
@@ -75,7 +84,7 @@ impl Quota {
     /// Adds bytes to a counted user's sum, unless it would exceed the limit by more than `overdraft`.
     pub fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
         if let Some(usage) = self.usage.lock().get_mut(&uid)
-            && usage.bytes.saturating_add(bytes) <= self.limit.saturating_add(overdraft)
+            && usage.bytes.saturating_add(bytes) <= self.limit().saturating_add(overdraft)
         {
             usage.bytes += bytes;
             return Ok(());
@@ -88,7 +97,7 @@ impl Quota {
         DepotError::NoRoom(format!(
             "this exceeds the {} that a user may have in the depot (`user_gib` in gpunion.toml); `gpun workspace \
              usage` shows which of your jobs hold the room",
-            size(self.limit)
+            size(self.limit())
         ))
     }
 

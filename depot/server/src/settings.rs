@@ -1,11 +1,12 @@
 //! The `[depot]` table of `gpunion.toml`.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use gpun_depot::{
     bucket::S3_SCHEME,
     name::{self, Name},
 };
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::registry::Endpoint;
@@ -48,12 +49,29 @@ pub struct Settings {
     pub deliver_within_s: u64,
 }
 
+/// The settings of a running depot, which `gpun reload` can replace.
+pub struct CurrentSettings(Mutex<Arc<Settings>>);
+
+impl CurrentSettings {
+    pub(crate) fn new(settings: Settings) -> Self {
+        Self(Mutex::new(Arc::new(settings)))
+    }
+
+    pub(crate) fn get(&self) -> Arc<Settings> {
+        self.0.lock().clone()
+    }
+
+    pub(crate) fn set(&self, settings: Settings) {
+        *self.0.lock() = Arc::new(settings);
+    }
+}
+
 /// A login that the depot uses for all users, above all for its higher limit of pulls.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SiteLogin {
     pub user: String,
-    /// The password is not in `gpunion.toml`, because that file is copied to other machines.
+    /// The password is not in `gpunion.toml`, because users can read that file.
     pub password_file: PathBuf,
     /// The private repositories that every user may use through this login. A final `*` matches any rest of a name.
     #[serde(default)]

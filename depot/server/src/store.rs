@@ -62,7 +62,7 @@ const FLUSHES_AT_ONCE: usize = 32;
 
 /// Stores files under the hashes of their contents, separately for each user.
 pub struct BlobStore {
-    root: PathBuf,
+    pub(crate) root: PathBuf,
     pub disk: Disk,
     pub quota: Quota,
     pub recall: Recall,
@@ -271,8 +271,8 @@ impl BlobStore {
         if self.quota.used(uid).is_none() {
             self.quota.count(uid, &self.user(uid));
         }
-        let in_quota = self.quota.limit.saturating_sub(self.quota.used(uid).unwrap_or(0));
-        Ok(UserRoom { quota: self.quota.limit, in_quota, on_disk: self.disk.balance()?.room() })
+        let in_quota = self.quota.limit().saturating_sub(self.quota.used(uid).unwrap_or(0));
+        Ok(UserRoom { quota: self.quota.limit(), in_quota, on_disk: self.disk.balance()?.room() })
     }
 
     /// Begins a file, if the disk has room for that size.

@@ -80,7 +80,7 @@ impl BlobStore {
         // A node could delete files and have them read back, to get round the quota. A file that was lost by accident
         // may still be counted, so the user may overdraw the quota once.
         let quota = &self.quota;
-        if quota.used(uid).is_some() && quota.charge(uid, size.max(BLOCK_BYTES), quota.limit).is_err() {
+        if quota.used(uid).is_some() && quota.charge(uid, size.max(BLOCK_BYTES), quota.limit()).is_err() {
             return Ok(());
         }
         fetch(self, remote, root, key, size)

@@ -31,7 +31,7 @@ impl Depot {
         users.sort_by_key(|user| (Reverse(user.bytes), user.uid));
         Ok(DepotUsage {
             disk: Some(self.store.disk.describe()?),
-            quota: self.store.quota.limit,
+            quota: self.store.quota.limit(),
             image_bytes: if only_uid.is_none() { bytes_below(&self.store.images()) } else { 0 },
             users,
         })

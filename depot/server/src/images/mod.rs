@@ -50,7 +50,7 @@ use super::{
     collector::may_read_data,
     disk::account::{Holding, Worth},
     registry::{Cause, HttpClient, ImageError, Login, Repository},
-    settings::Settings,
+    settings::{CurrentSettings, Settings},
     store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, age, entries, name_of, touch},
 };
 
@@ -123,7 +123,7 @@ pub fn architectures(state: &State) -> BTreeSet<String> {
 pub struct ImageStore {
     store: Arc<BlobStore>,
     tags: TagStore,
-    settings: Settings,
+    pub(crate) settings: CurrentSettings,
     /// The runtime on which registries are dialled.
     runtime: Handle,
     transient: Mutex<TransientState>,
@@ -140,7 +140,7 @@ impl ImageStore {
         Self {
             tags: TagStore::new(store.images().join("tags")),
             store,
-            settings,
+            settings: CurrentSettings::new(settings),
             runtime,
             transient: Mutex::default(),
             blob_released: Condvar::new(),
@@ -356,7 +356,7 @@ impl ImageStore {
             let record = self.read_record(image).unwrap_or_default();
             let added: Vec<_> = record.blobs().filter(|(blob, _)| !kept_blobs.contains(blob)).collect();
             let bytes_with_image = kept_bytes.saturating_add(total_size(added.iter().copied()));
-            let lifetime = if bytes_with_image > self.settings.images_bytes() { YOUNG } else { UNUSED };
+            let lifetime = if bytes_with_image > self.settings.get().images_bytes() { YOUNG } else { UNUSED };
             if unused_for.is_some_and(|unused_for| unused_for > lifetime) {
                 self.remove_record(image)?;
                 continue;

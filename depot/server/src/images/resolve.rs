@@ -89,7 +89,7 @@ impl ImageStore {
         }
         let mut record = reader.record;
         add_variants(&mut record, variants)?;
-        let limit = self.settings.images_bytes();
+        let limit = self.settings.get().images_bytes();
         if record.bytes > limit {
             let text =
                 format!("its size is {}, but the depot keeps at most {} of images", size(record.bytes), size(limit));

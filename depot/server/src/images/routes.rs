@@ -84,15 +84,16 @@ impl Routes {
 impl ImageStore {
     /// Returns the address of a registry, unless the cluster does not allow it.
     pub(super) fn endpoint_of(&self, registry: &str) -> Result<Endpoint, ImageError> {
-        self.settings.endpoint_of(registry).map_err(|why| ImageError::new(Cause::Other, why))
+        self.settings.get().endpoint_of(registry).map_err(|why| ImageError::new(Cause::Other, why))
     }
 
     /// Returns the routes to the repository of `name`. Fails if the cluster does not allow its registry.
     pub(super) fn routes(&self, name: &Name, login: &Login) -> Result<Routes, ImageError> {
         let registry = self.endpoint_of(&name.registry)?;
-        let builder = RouteBuilder { http: HttpClient::new(self.runtime.clone())?, settings: &self.settings, name };
+        let settings = self.settings.get();
+        let builder = RouteBuilder { http: HttpClient::new(self.runtime.clone())?, settings: &settings, name };
         let mut earlier = Vec::new();
-        if let Some(mirror) = self.settings.mirror_of(&name.registry) {
+        if let Some(mirror) = settings.mirror_of(&name.registry) {
             let route = builder.site_route(&mirror).unwrap_or_else(|| builder.own_route(&mirror, &Login::default()));
             earlier.push(Route { is_mirror: true, ..route });
         }

@@ -97,7 +97,7 @@ impl JobContext<'_> {
     fn patience(&self) -> Duration {
         // This stays below `deliver_within_s`, so that a sync agent's own problem is reported before the job is
         // overdue.
-        PATIENCE_MAX.min(Duration::from_secs(self.settings.deliver_within_s / 2))
+        PATIENCE_MAX.min(Duration::from_secs(self.settings.get().deliver_within_s / 2))
     }
 }
 
@@ -260,7 +260,7 @@ impl JobFiles {
         if plan.is_at_home && !restores {
             return Ok(());
         }
-        let limit = settings::bytes(context.settings.results_gib);
+        let limit = settings::bytes(context.settings.get().results_gib);
         if plan.new_bytes > limit && !claimant.is_pull {
             let why =
                 format!("they total {}, but at most {} come back automatically", size(plan.new_bytes), size(limit));
@@ -334,7 +334,7 @@ impl JobFiles {
             return Ok(false);
         };
         let smallest = attempt.unsent_results.as_ref().and_then(|unsent| unsent.smallest);
-        let may_fit = attempt.unsent_output > 0 || smallest.is_some_and(|size| size <= self.store.quota.limit);
+        let may_fit = attempt.unsent_output > 0 || smallest.is_some_and(|size| size <= self.store.quota.limit());
         let last_progress = *self.activity.last_progress.get_or_insert_with(Instant::now);
         let is_advancing = self.activity.open_uploads > 0 || last_progress.elapsed() < context.patience();
         Ok(may_fit && is_advancing && self.record.needs_pull.is_none())
@@ -432,7 +432,7 @@ impl JobFiles {
         let why = if self.is_disk_short(smallest) {
             "its disk is full".to_owned()
         } else {
-            format!("your quota, `user_gib`, was {} at the last try", size(self.store.quota.limit))
+            format!("your quota, `user_gib`, was {} at the last try", size(self.store.quota.limit()))
         };
         format!("the depot has no room for {what} on {node}; {why}")
     }

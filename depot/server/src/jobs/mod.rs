@@ -63,7 +63,7 @@ use self::{
     refresh::RefreshRequest,
 };
 use super::{
-    settings::Settings,
+    settings::CurrentSettings,
     store::{BlobStore, age, entries, in_folder},
 };
 
@@ -101,11 +101,11 @@ pub struct JobContext<'a> {
     pub state: &'a State,
     /// `None` once the state has forgotten the job.
     pub job: Option<&'a Job>,
-    pub settings: &'a Settings,
+    pub settings: &'a CurrentSettings,
 }
 
 impl<'a> JobContext<'a> {
-    pub fn new(state: &'a State, key: JobKey, settings: &'a Settings) -> Self {
+    pub fn new(state: &'a State, key: JobKey, settings: &'a CurrentSettings) -> Self {
         let job = state.job(key.id).map(|job| &**job).filter(|job| JobKey::of(job) == key);
         Self { state, job, settings }
     }

@@ -299,7 +299,7 @@ impl JobFiles {
         if self.is_disk_short(bytes) {
             return "the depot's disk is full".to_owned();
         }
-        format!("the depot has no room (your quota is {})", size(self.store.quota.limit))
+        format!("the depot has no room (your quota is {})", size(self.store.quota.limit()))
     }
 
     fn unsent_lines(&self, unsent: &DepotUnsent, attempt: &AttemptRecord) -> Vec<String> {
@@ -325,7 +325,7 @@ impl JobFiles {
     }
 
     fn why_unsent(&self, file: &DepotUnsentFile, attempt: &AttemptRecord) -> String {
-        let limit = self.store.quota.limit;
+        let limit = self.store.quota.limit();
         if !file.problem.is_empty() {
             let folder = format!("nodes/{}/outbox/{}.{}", attempt.node, self.key.id, attempt.number);
             format!("{}; the machine's owner can find it in {folder} in the cluster's folder", file.problem)

@@ -22,7 +22,7 @@ use super::{
     record::JobRecord,
     target::only_in,
 };
-use crate::{quota::BLOCK_BYTES, settings::Settings, store::in_folder};
+use crate::{quota::BLOCK_BYTES, settings::CurrentSettings, store::in_folder};
 
 /// The saves of a job that has ended, with the path of each of their contents.
 struct Saves {
@@ -116,7 +116,7 @@ impl JobTable {
     ///
     /// They are with the newest job that has any of that origin. That need not be the job which was named, because one
     /// that fails before its start takes nothing. The caller must not hold a job's lock.
-    pub fn hand_over_training(&self, state: &State, settings: &Settings, job: &Job) -> Result<(), DepotError> {
+    pub fn hand_over_training(&self, state: &State, settings: &CurrentSettings, job: &Job) -> Result<(), DepotError> {
         let Some(resume) = &job.spec.resume else { return Ok(()) };
         let has_begun = self.with_job(job, |files| Ok(files.record.attempt > 0 || files.record.snapshot.is_some()))?;
         if has_begun {

@@ -154,7 +154,7 @@ impl Session<'_> {
 /// Returns the names of the contents in a job's data folders. Its user wrote the lists, so no more names are kept than
 /// a quota has room for.
 fn contents_of_data(store: &BlobStore, job: &Job) -> HashSet<Digest> {
-    let most = list::ENTRIES_MAX.max((store.quota.limit / BLOCK_BYTES) as usize);
+    let most = list::ENTRIES_MAX.max((store.quota.limit() / BLOCK_BYTES) as usize);
     let mut contents = HashSet::new();
     for folder in job.spec.distinct_data_folders() {
         let path = store.file(job.owner.uid, folder.list);

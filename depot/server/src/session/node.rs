@@ -292,7 +292,7 @@ impl Session<'_> {
     pub(super) fn open_deposit(&mut self, asked: DepotAttempt) -> Result<DepotAdmission, DepotError> {
         self.set_scope(SessionScope::User);
         let ticket = DepositTicket { attempt: asked.attempt, occasion: asked.occasion(), opened: Instant::now() };
-        let mut admission = DepotAdmission { quota: self.depot.store.quota.limit, ..DepotAdmission::default() };
+        let mut admission = DepotAdmission { quota: self.depot.store.quota.limit(), ..DepotAdmission::default() };
         admission.set_verdict(Verdict::Done);
         let (state, key) = match self.authorize_deposit(asked) {
             // The node has nothing to send, so it need not ask again.
@@ -382,7 +382,7 @@ impl Session<'_> {
         ticket: DepositTicket,
         wanted: WantedRoom,
     ) -> Result<bool, DepotError> {
-        let limit = self.depot.store.quota.limit;
+        let limit = self.depot.store.quota.limit();
         let for_result = charged_size(wanted.for_result, limit);
         let for_other = charged_size(wanted.for_other, limit);
         let Some(smallest) = for_result.or(for_other) else { return Ok(false) };
@@ -394,7 +394,7 @@ impl Session<'_> {
     /// Returns the room of a user. If `wanted` bytes do not fit beside the share of results, things give way first.
     fn free_room(&self, uid: u32, wanted: u64) -> Result<UserRoom, DepotError> {
         let store = &self.depot.store;
-        let in_quota = self.depot.quota_room_beside(uid, wanted, UserRoom::results_share(store.quota.limit))?;
+        let in_quota = self.depot.quota_room_beside(uid, wanted, UserRoom::results_share(store.quota.limit()))?;
         self.depot.make_disk_room(Demand::Parts(UserRoom::with_results_share(wanted.min(in_quota))))?;
         Ok(store.user_room(uid)?)
     }

@@ -52,12 +52,12 @@ pub(super) fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
 impl Session<'_> {
     /// Returns the default image and the limits that `sbatch` must observe.
     pub(super) fn terms(&self) -> DepotAnswer {
-        let settings = &self.depot.settings;
+        let settings = self.depot.settings.get();
         let terms = DepotTerms {
             default_image: settings.default_image.clone(),
             bytes_max: settings::bytes(settings.workspace_gib),
             files_max: settings.workspace_files,
-            user_bytes_max: self.depot.store.quota.limit,
+            user_bytes_max: self.depot.store.quota.limit(),
             env_image: settings.env_image.clone().unwrap_or_default(),
         };
         DepotAnswer { terms: Some(terms), ..DepotAnswer::default() }

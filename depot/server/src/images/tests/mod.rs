@@ -66,7 +66,7 @@ impl TestSite {
 
     /// Replaces the store by a new one on the same folder, with changed settings.
     fn restart(&mut self, change: impl FnOnce(&mut Settings)) {
-        let mut settings = self.images.settings.clone();
+        let mut settings = Settings::clone(&self.images.settings.get());
         change(&mut settings);
         self.images = open_store(self.folder.path(), settings, &self.runtime);
     }
