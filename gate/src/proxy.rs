@@ -34,8 +34,8 @@ const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which browsers keep a cookie, in seconds. The cookie is valid only as long as the job lives.
 const COOKIE_LIFETIME_S: u64 = 400 * 86_400;
 
-const NOT_ADMITTED: &str = "This browser is not authorised, or the app has ended. A link works once, within a minute: get a \
-    new one from the dashboard, `gpun notebook` or `gpun publish`.";
+const NOT_ADMITTED: &str = "This browser is not authorised, or the app has ended. A link works once, within a minute. \
+    Open a notebook again in the dashboard, or get a new link in the same way as the last.";
 
 type Response = hyper::Response<Either<Incoming, Full<Bytes>>>;
 
@@ -106,15 +106,15 @@ impl Gate {
             TunnelError::NotListening => {
                 let text = format!(
                     "Nothing is listening at {} in job {job}. If the job has started again, open its notebook \
-                     again in the dashboard or with `gpun notebook {job}`.",
+                     again in the same way as before, which starts a new server.",
                     endpoint.target
                 );
                 page(StatusCode::BAD_GATEWAY, &text, &reload_soon)
             }
             TunnelError::Unreachable => {
                 let text = format!(
-                    "Job {job} is waiting for a node, or cannot be reached: see `gpun why {job}`. This page will \
-                     retry."
+                    "Job {job} is waiting for a node, or cannot be reached. Its page in the dashboard says why. This \
+                     page will retry."
                 );
                 page(StatusCode::SERVICE_UNAVAILABLE, &text, &reload_soon)
             }

@@ -91,6 +91,13 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
             gate.apps.change(|apps| apps.log_out(again.uid));
             return Ok(Published::default());
         }
+        if again.wants_site {
+            return Ok(Published { address: gate.site.origin("*"), ..Published::default() });
+        }
+        if let Some(gid) = again.gid {
+            let endpoint = Endpoint { uid: again.uid, gid, job: request.job_id, target: request.target };
+            return publish(gate, &label_of(&request.name, again.uid)?, endpoint);
+        }
         return look_up(gate, &request, again);
     }
     let label = label_of(&request.name, caller.uid())?;

@@ -6,6 +6,7 @@ import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";
 import { filesCard } from "./files.js";
 import { count, NONE, time } from "./format.js";
+import { notebookLink } from "./notebook.js";
 import { gpuCard } from "./gpus.js";
 import { stateBadge, waits } from "./jobs.js";
 import { outputView } from "./output.js";
@@ -73,9 +74,7 @@ export function jobPage(id) {
   const { status, action } = outcome();
 
   async function openNotebook() {
-    /** @type {{link: string}} */
-    const { link } = await post(`${path}/notebook`);
-    if (!/^https?:\/\//i.test(link)) throw new Error("The notebook was not opened: its link is not http or https.");
+    const link = await notebookLink(id);
     open(link, "_blank", "noopener,noreferrer");
     return h("a", { href: link, target: "_blank", rel: "noopener noreferrer" }, "If no tab has opened, use this link.");
   }

@@ -17,7 +17,7 @@ const STAGES = {
   ready: ["Ready", "free", "The notebook keeps running when you close its tab. Stop it when you are done."],
   leaving: ["Being saved", "taken_back", "The notebook is leaving its machine, to move or to sleep."],
   asleep: ["Asleep", "away", "The notebook was idle and has been saved. Open it to continue where you were."],
-  ending: ["Ending", "away", "The notebook has ended, and its files are on their way home."],
+  ending: ["Ending", "away", "The notebook has ended, and its files are not at home yet."],
   ended: ["Ended", "away", "The notebook has ended. Start another on the same project to continue with its files."],
 };
 
@@ -26,6 +26,17 @@ let awaited = /** @type {string | null} */ (null);
 
 /** @param {NotebookSession} notebook */
 const stageBadge = ({ stage }) => badge(STAGES[stage][0], STAGES[stage][1]);
+
+/** Returns a one-time link to a job's notebook, once its app has started. @param {string} id */
+export async function notebookLink(id) {
+  for (;;) {
+    /** @type {Notebook} */
+    const { link } = await post(`jobs/${id}/notebook`);
+    if (link === null) continue;
+    if (!/^https?:\/\//i.test(link)) throw new Error("The notebook was not opened: its link is not http or https.");
+    return link;
+  }
+}
 
 /** @param {OfferedPreset} preset */
 function summary({ app, image, gpus, gpu_kind, cpus, memory_mib, time_limit_s }) {
@@ -50,8 +61,13 @@ function startForm({ presets, projects }) {
   const { status, action } = outcome();
   const start = action(async () => {
     const preset = choices.find((choice) => choice.checked)?.value;
-    /** @type {Submitted} */
-    const { id } = await post("notebooks", { preset, project: project.value.trim() });
+    const wanted = { preset, project: project.value.trim() };
+    let { id } = /** @type {Submitted} */ (await post("notebooks", wanted));
+    while (id === null) {
+      fill(status, note("The project's files are being sent. This goes on if you close the page."));
+      ({ id } = /** @type {Submitted} */ (await post("notebooks", wanted)));
+    }
+    if (!status.isConnected) return;
     awaited = String(id);
     location.hash = `#/notebooks/${id}`;
   });
@@ -121,9 +137,7 @@ export function notebookPage(id) {
     awaited = stage === "ready" ? null : id;
     if (stage !== "ready") return post(`notebooks/${id}/wake`).then(() => null);
     fill(status, note("Starting the app…"));
-    /** @type {Notebook} */
-    const { link } = await post(`jobs/${id}/notebook`);
-    if (!/^https?:\/\//i.test(link)) throw new Error("The notebook was not opened: its link is not http or https.");
+    const link = await notebookLink(id);
     // A browser would block a new tab, because the click may be minutes old.
     if (location.hash === address) location.assign(link);
     return null;

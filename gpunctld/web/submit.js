@@ -75,11 +75,14 @@ export function submitPage(me) {
     field("Environment", environment, "The folder of a conda, uv or venv environment, such as .venv."),
     field("Data", data, "Other folders that the job reads, one on each line, such as ~/datasets/digits."),
   );
-  place.oninput = () => {
+  function showPlace() {
     project.hidden = !place.value;
     // A home cannot be copied as a whole.
     if (place.value && folder.value === me.home) folder.value = `${me.home}/projects/my-project`;
-  };
+  }
+  place.oninput = showPlace;
+  if (me.are_all_gpus_apart) place.value = "sync";
+  showPlace();
 
   function script() {
     const resources = directives("#SBATCH", [

@@ -28,7 +28,7 @@ partitions: Array<string>,
 /**
  * The values of KIND in `--gres=gpu:KIND:1`.
  */
-gpu_kinds: Array<string>, has_presets: boolean, };
+gpu_kinds: Array<string>, are_all_gpus_apart: boolean, has_presets: boolean, };
 
 /**
  * A job, as one row of a table shows it.
@@ -473,9 +473,9 @@ export type Extended = { message: string, };
  */
 export type Notebook = {
 /**
- * The link works once.
+ * The link works once. It is null while the app is starting, and the page then repeats its request.
  */
-link: string, };
+link: string | null, };
 
 /**
  * A kind of notebook. A value that is null is left to the cluster's defaults.

@@ -24,6 +24,8 @@ const PASSED_ON: u8 = 32;
 const LOGIN_SOCKET: u8 = 33;
 /// The first byte of [`Opening::JobLog`].
 const JOB_LOG: u8 = 34;
+/// The only byte of [`Opening::CampusCheck`].
+const CAMPUS_CHECK: u8 = 40;
 
 /// The sockets that users have in the cluster's folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +98,8 @@ pub enum Opening {
     LoginSocket,
     /// The leader asks another controller for its lines about a job, which come as one frame.
     JobLog(JobId),
+    /// The leader sends a `CheckControllerRequest` in one frame, and gets `CampusFindings` in another.
+    CampusCheck,
 }
 
 impl Opening {
@@ -103,6 +107,7 @@ impl Opening {
         match self {
             Self::Errand(preamble) => preamble.to_bytes(),
             Self::LoginSocket => vec![LOGIN_SOCKET],
+            Self::CampusCheck => vec![CAMPUS_CHECK],
             Self::JobLog(job) => [&[JOB_LOG], &job.0.to_be_bytes()[..]].concat(),
             Self::PassedOn(socket, caller) => {
                 // The length fits in one byte, because a machine's name has at most 64 bytes.
@@ -116,6 +121,9 @@ impl Opening {
         let kind = from.read_u8().await?;
         if kind == LOGIN_SOCKET {
             return Ok(Self::LoginSocket);
+        }
+        if kind == CAMPUS_CHECK {
+            return Ok(Self::CampusCheck);
         }
         if kind == JOB_LOG {
             return Ok(Self::JobLog(JobId(from.read_u32().await?)));

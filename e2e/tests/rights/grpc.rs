@@ -40,7 +40,10 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ShowRecords, &["Controller/ListRecords", "Controller/ShowAccounting", "Lists/ShowAccounting"]),
     (Call::ShowRecords, &["Controller/Why", "Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
     (Call::ListShares, &["Queue/ListShares"]),
-    (Call::ManageCluster, &["Controller/ChangeMember", "Controller/Admit", "Members/TakeNumber"]),
+    (
+        Call::ManageCluster,
+        &["Controller/ChangeMember", "Controller/Admit", "Members/TakeNumber", "Members/CheckCampus"],
+    ),
     (Call::ManageCluster, &["Members/Configure", "Members/Rekey", "Members/SetLogLevel", "Members/HandOver"]),
     (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
     (Call::MakeToken, &["Web/MakeToken", "Web/RevokeToken"]),

@@ -304,6 +304,11 @@ impl Members for GrpcService {
         Ok(metered_response(service.job_log(request.into_inner()).await?))
     }
 
+    async fn check_campus(&self, request: Request<pb::CheckCampusRequest>) -> GrpcResult<pb::CampusFindings> {
+        let (service, _) = self.permit(&request, Call::ManageCluster)?;
+        Ok(Response::new(pb::CampusFindings { findings: service.check_campus(request.into_inner().user).await? }))
+    }
+
     async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<Self::FetchBackupStream> {
         let (service, caller) = self.permit(&request, Call::ReadSecrets)?;
         Ok(stream_listing(service, service.fetch_backup(&caller).await?, connection_of(&request)))

@@ -6,6 +6,7 @@
 pub mod access;
 mod as_user;
 mod backup;
+pub(crate) mod campus_check;
 mod campus_login;
 mod crontab;
 mod filtering;
@@ -25,6 +26,7 @@ mod resume;
 pub mod service;
 mod step;
 mod submission;
+mod web_proxies;
 
 use gpun_core::Refusal;
 use gpun_raft_store::{MirrorError, ProposeError, ReadError};

@@ -51,7 +51,7 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
     }
     let name = machine.name.clone();
     match opening {
-        Opening::PassedOn(..) | Opening::LoginSocket | Opening::JobLog(_) => None,
+        Opening::PassedOn(..) | Opening::LoginSocket | Opening::JobLog(_) | Opening::CampusCheck => None,
         Opening::Errand(Preamble::SealedCalls(user)) => {
             let caller = sealed_job_from_node(user, name);
             Some(Forwarded { destination: Destination::Socket(UserSocket::Calls, caller), local: None })

@@ -33,6 +33,9 @@ static TICKET_KEY: LazyLock<[u8; 32]> = LazyLock::new(rand::random);
 /// Limits the requests that wait for a file or another process at the same time.
 static SLOW_REQUESTS: Semaphore = Semaphore::const_new(16);
 
+/// Limits the requests to the web proxy. They are quick, but a whole class may send them at once.
+static PROXY_REQUESTS: Semaphore = Semaphore::const_new(128);
+
 /// Issues a ticket to a user who may act as the machine's owner.
 pub fn ticket(uid: u32) -> String {
     token::sign(&*TICKET_KEY, &json!({"uid": uid, "exp": probe::now().as_s() + TICKET_LIFETIME_S}))
@@ -59,7 +62,8 @@ pub struct Dashboard {
 impl Dashboard {
     /// Answers a request. An error becomes a refusal, whose text speaks of this node as "it".
     pub async fn answer(self, NodeAsk { number, ask }: NodeAsk) -> NodeAnswer {
-        let turn = SLOW_REQUESTS.try_acquire();
+        let turns = if matches!(ask, Some(node_ask::Ask::App(_))) { &PROXY_REQUESTS } else { &SLOW_REQUESTS };
+        let turn = turns.try_acquire();
         let answer = match ask {
             // The owner needs no turn, so that users' requests cannot keep a machine from being taken back.
             Some(node_ask::Ask::Owner(request)) => self.for_owner(request).await.map(Answer::Owner),
@@ -84,7 +88,7 @@ impl Dashboard {
         Ok(Answer::GpuHistory(encode(&recorder.report())))
     }
 
-    /// Asks this machine's web proxy for the address of an app that is published already, or for a link to it.
+    /// Passes a request on to this machine's web proxy. It must name the user whom it concerns.
     async fn link_to_app(self, request: Publish) -> io::Result<Answer> {
         if request.again.is_none() {
             return Err(io::Error::other("only users can publish apps"));

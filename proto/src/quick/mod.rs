@@ -416,6 +416,10 @@ impl BlockingClient {
         show_job_log, "Members/ShowJobLog", ShowJobLogRequest, JobLog
     );
     unary!(
+        /// Tests what a student's notebook needs.
+        check_campus, "Members/CheckCampus", CheckCampusRequest, CampusFindings
+    );
+    unary!(
         /// Replaces the cluster's key.
         rekey, "Members/Rekey", RekeyRequest, RekeyReply
     );

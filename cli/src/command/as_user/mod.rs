@@ -68,12 +68,15 @@ fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {
         Task::OpenApp(request) => return notebook::open(&request, out),
         Task::ImageProgress(digest) => out.write_all(&frame(&notebook::image_progress(&digest)?))?,
         Task::ListFolders(parent) => out.write_all(&notebook::folder_names(&parent)?)?,
+        Task::CreateFolder(path) => fs::create_dir(&path).with_context(|| format!("cannot create {path}"))?,
+        Task::RemoveFolder(path) => fs::remove_dir(&path).with_context(|| format!("cannot remove {path}"))?,
     }
     Ok(0)
 }
 
 fn submit(job: pb::SealedSubmission, out: &mut impl Write) -> anyhow::Result<u8> {
     let folder = job.folder.clone();
+    let is_trial = job.is_session && job.options.last().is_some_and(|option| option == "--test-only");
     let is_new = job.creates_folder && fs::symlink_metadata(&folder).is_err();
     if is_new {
         fs::create_dir_all(&folder).with_context(|| format!("cannot create the folder {folder}"))?;
@@ -92,7 +95,7 @@ fn submit(job: pb::SealedSubmission, out: &mut impl Write) -> anyhow::Result<u8>
                 )]
                 let _ = fs::remove_dir(&folder);
             }
-            Ok(status.max(1))
+            Ok(if is_trial { status } else { status.max(1) })
         }
     }
 }

@@ -17,11 +17,11 @@ use crate::{
     },
 };
 
-/// How long an app may take to listen. The controller and the page wait a little longer.
-const START_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long an app may take to listen. The controller waits a little longer.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 const FOLDERS_MAX: usize = 200;
 
-/// Starts an app in a job unless it runs, publishes it, and prints a one-time link. Returns the exit status.
+/// Starts an app in a job unless it runs, and prints the path of its socket. Returns the exit status.
 pub(super) fn open(request: &pb::OpenApp, out: &mut impl Write) -> anyhow::Result<u8> {
     // A user's configuration of ssh can run programs, and she may have no shell on this machine.
     let ssh_options = ["-F", "/dev/null"];
@@ -33,6 +33,11 @@ pub(super) fn open(request: &pb::OpenApp, out: &mut impl Write) -> anyhow::Resul
         }
         AppStart::Failed => return Ok(1),
     };
+    if request.only_starts {
+        out.write_all(publish.target.as_bytes())?;
+        return Ok(0);
+    }
+    // A controller of an earlier version, which has not been restarted yet, expects a link.
     let published = gate::ask(&cluster::dir(), &publish)?.context("the web proxy has stopped: tell the operators")?;
     out.write_all(published.link.as_bytes())?;
     Ok(0)

@@ -53,8 +53,16 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         machines: login.tickets.keys().collect(),
         partitions: partitions.iter().map(|partition| &partition.name).collect(),
         gpu_kinds: gres.filter_map(|gres| gres.kind.as_ref()).collect(),
+        are_all_gpus_apart: are_all_gpus_apart(&state),
         has_presets: !Preset::all(state.settings()).is_empty(),
     }))
+}
+
+/// Returns whether there are GPUs, and only sealed jobs can get them.
+fn are_all_gpus_apart(state: &State) -> bool {
+    let present = state.nodes().filter(|node| !node.is_gone());
+    let mut with_gpus = present.filter(|node| node.inventory.gres.iter().any(|gres| gres.name == "gpu")).peekable();
+    with_gpus.peek().is_some() && with_gpus.all(|node| node.inventory.apart)
 }
 
 /// Describes the nodes, and the page of the queue that the query asks for.

@@ -1,7 +1,5 @@
 //! The dashboard's answers about one job: its row in a table, its details and output, and actions on it.
 
-use std::collections::BTreeMap;
-
 use axum::extract::{Path, RawQuery};
 use gpun_compat::{
     format::job::JobRow,
@@ -21,7 +19,7 @@ use gpun_core::{
     view::{JobView, WhyView},
 };
 use gpun_proto::{
-    encode, gate,
+    encode,
     pb::{self, node_answer, node_ask::Ask},
 };
 use jiff::tz::TimeZone;
@@ -98,48 +96,6 @@ impl Browser {
         Ok(())
     }
 
-    /// Shuts all browsers out of the user's notebooks, at each web proxy where [`Self::find_notebook`] looks.
-    pub(super) async fn log_out_of_notebooks(&self) -> Result<(), Error> {
-        let uid = self.caller.uid();
-        let again = Some(pb::PublishAgain { uid, wants_link: false, logs_out: true });
-        let request = pb::Publish { again, ..Default::default() };
-        let state = self.service.view();
-        let started = state.jobs().filter(|job| job.owner.uid == uid && job.attempt.0 > 0 && !job.is_over());
-        let nodes: BTreeMap<_, _> =
-            started.filter_map(|job| submitted_on(&state, job)).map(|node| (node.id, node)).collect();
-        for node in nodes.into_values() {
-            if let Err(error) = self.service.ask_node(node, Ask::App(request.clone())).await {
-                tracing::debug!(%error, "no web proxy on a node has taken a logout");
-            }
-        }
-        let cluster_dir = self.service.about.cluster_dir.clone();
-        if let Err(error) = blocking(move || gate::ask(cluster_dir.as_ref(), &request)).await? {
-            tracing::warn!(%error, "the web proxy has not taken a logout; the user's notebooks stay open");
-        }
-        Ok(())
-    }
-
-    /// Looks up a job's notebook at the web proxy of this machine, or else at that of the machine where the job was
-    /// submitted. With `wants_link`, the answer has a new one-time link.
-    async fn find_notebook(&self, job: &Job, wants_link: bool) -> Result<Option<pb::Published>, Error> {
-        self.require_output_of(job)?;
-        let service = &self.service;
-        let again = Some(pb::PublishAgain { uid: job.owner.uid, wants_link, logs_out: false });
-        let request =
-            pb::Publish { name: gate::notebook_name(job.id.0), job_id: job.id.0, again, ..Default::default() };
-        let cluster_dir = service.about.cluster_dir.clone();
-        let local_request = request.clone();
-        if let Ok(Some(published)) = blocking(move || gate::ask(cluster_dir.as_ref(), &local_request)).await? {
-            return Ok(Some(published));
-        }
-        let state = service.view();
-        let Some(node) = submitted_on(&state, job) else { return Ok(None) };
-        Ok(match service.ask_node(node, Ask::App(request)).await {
-            Ok(node_answer::Answer::App(published)) => Some(published),
-            _ => None,
-        })
-    }
-
     /// Returns the text of `gpun why` for a job, which may have left the state. Its times are in UTC, and the page
     /// converts them.
     async fn explain(&self, view: &JobView) -> Result<String, Error> {
@@ -179,7 +135,7 @@ impl Browser {
 }
 
 /// Returns the node on the machine where a job was submitted, provided that it has the users' homes.
-fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
+pub(super) fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
     let host = job.spec.submit_host.as_ref()?;
     state.nodes().map(|node| &**node).find(|node| node.inventory.host_name == *host && !node.inventory.apart)
 }
@@ -199,7 +155,7 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     };
     let is_yours = browser.may(Call::InspectJob, job);
     let gpus = browser.held_gpus(&state, job, is_yours);
-    let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job, false).await, Ok(Some(_)));
+    let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job).await, Ok(Some(_)));
     let render = browser.render_context();
     let mut stays: Vec<_> = attempts.iter().filter_map(|record| stay_of(&record.view)).collect();
     stays.sort_by_key(|stay| stay.start);
@@ -306,19 +262,6 @@ pub async fn extend(
         Some(why) => format!("The job gets only {} more: {why}.", time::long(got_s)),
     };
     Ok(Json::of(&types::Extended { message: &message }))
-}
-
-/// Returns a one-time link to a job's notebook.
-pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
-    let browser = request.permit(Call::ReadOutput)?;
-    let (_, view) = browser.find_attempts(id).await?;
-    if let Some(link) = browser.open_notebook(&view.job).await? {
-        return Ok(Json::of(&types::Notebook { link: &link }));
-    }
-    match browser.find_notebook(&view.job, true).await? {
-        Some(published) => Ok(Json::of(&types::Notebook { link: &published.link })),
-        None => Err(Error::NotFound(browser.why_no_notebook(&view.job).await?)),
-    }
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ pub async fn log_out(request: LoggedIn) -> Result<impl IntoResponse, Error> {
     browser.service.log_out(&browser.login).await?;
     // A lent machine can name any user, and its logins open no notebook.
     if browser.caller.confined_to().is_none() {
-        browser.log_out_of_notebooks().await?;
+        browser.log_out_of_notebooks().await;
     }
     Ok(set_cookie(&browser.http, "", 0))
 }

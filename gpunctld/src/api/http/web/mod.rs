@@ -15,7 +15,9 @@ mod list;
 mod login;
 mod machine;
 mod notebook;
+mod notebook_link;
 mod report;
+mod slow_work;
 mod submit;
 mod types;
 
@@ -74,7 +76,7 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/jobs/{id}/gpus", get(job::gpus))
         .route("/jobs/{id}/cancel", post(jobs::cancel))
         .route("/jobs/{id}/extend", post(jobs::extend))
-        .route("/jobs/{id}/notebook", post(jobs::notebook))
+        .route("/jobs/{id}/notebook", post(notebook_link::open))
         .route("/presets", get(notebook::presets))
         .route("/notebooks", get(notebook::list).post(notebook::start))
         .route("/notebooks/{id}", get(notebook::show))

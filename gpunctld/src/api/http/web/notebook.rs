@@ -1,9 +1,8 @@
 //! The dashboard's notebooks: sealed sessions that are started from a preset, each on a folder in `~/projects`.
 //!
-//! The controller keeps nothing about them but the job. Each time that one is opened, a process of the job's user
-//! starts the app unless it runs, and publishes it at this machine's web proxy.
+//! The controller keeps nothing about them but the job. [`super::notebook_link`] opens them.
 
-use std::{collections::BTreeSet, path::Path as FilePath, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::extract::Path;
 use gpun_compat::{scancel, why};
@@ -15,30 +14,28 @@ use gpun_core::{
     view::JobView,
 };
 use gpun_depot::{client::read_frame, size};
-use gpun_proto::{
-    gate,
-    pb::{self, as_user::Task},
-};
+use gpun_proto::pb::{self, as_user::Task};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Browser, Json, JsonBody, JsonResult, LoggedIn, cache::Cache, submit::projects_folder, types};
+use super::{
+    Browser, Json, JsonBody, JsonResult, LoggedIn, cache::Cache, notebook_link::choose_proxy, slow_work::SlowWork,
+    submit::projects_folder, types,
+};
 use crate::{
-    api::{Error, as_user::QUERY_TIMEOUT, blocking, read::views::job_view},
+    api::{Error, as_user::QUERY_TIMEOUT, blocking, read::views::job_view, service::Service},
     config::preset::{NotebookApp, Preset},
     log::propose::clock_now,
 };
 
 const PROJECT_NAME_MAX_BYTES: usize = 64;
-/// How long opening a notebook may take. A page waits for a minute.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(55);
 const DOWNLOAD_CACHE_TIME: Duration = Duration::from_secs(2);
-const NO_PROXY_MESSAGE: &str = "No notebook can be opened, because no web proxy runs on the controller's machine. Ask \
-    the cluster's operators to start gpunion-gate there.";
 
 /// The uid and the project of each notebook whose files are being sent, and which therefore is not a job yet.
 static STARTING: Mutex<BTreeSet<(u32, String)>> = Mutex::new(BTreeSet::new());
+/// The submissions of notebooks, by the uid and the request.
+static SUBMISSIONS: SlowWork<(u32, StartRequest), JobId> = SlowWork::new();
 
 /// The downloads of images, by the user's uid and the image.
 pub type DownloadCache = Cache<(u32, Digest), Option<ImageDownload>>;
@@ -109,7 +106,7 @@ pub struct NotebookSession {
     pub download: Option<ImageDownload>,
 }
 
-fn stage_of(job: &Job) -> NotebookStage {
+pub(super) fn stage_of(job: &Job) -> NotebookStage {
     if job.is_over() {
         return NotebookStage::Ended;
     }
@@ -192,46 +189,13 @@ fn require_unused(state: &State, uid: u32, project: &str) -> Result<(), Error> {
     let Some((job, _)) = notebooks_of(state, uid).find(|(job, _)| job.spec.name == project) else { return Ok(()) };
     let id = job.id;
     Err(Error::Invalid(if job.state.is_final() {
-        format!("The files of {project} are still on their way home from notebook {id}. Try again in a moment.")
+        format!("The files of {project} have not come home from notebook {id} yet. Its page says what they wait for.")
     } else {
         format!("The project {project} is in use by notebook {id}. Open that one, or stop it first.")
     }))
 }
 
 impl Browser {
-    async fn has_web_proxy(&self) -> Result<bool, Error> {
-        let cluster_dir = self.service.about.cluster_dir.clone();
-        blocking(move || gate::is_listening(FilePath::new(&cluster_dir))).await
-    }
-
-    /// Starts the app of a notebook that is ready, and returns a one-time link to it. Returns `None` for any other job,
-    /// and if this machine has no web proxy.
-    pub(super) async fn open_notebook(&self, job: &Job) -> Result<Option<String>, Error> {
-        let Some(app) = NotebookApp::of(&job.spec) else { return Ok(None) };
-        let is_own = job.owner.uid == self.caller.uid();
-        if !is_own || stage_of(job) != NotebookStage::Ready || !self.has_web_proxy().await? {
-            return Ok(None);
-        }
-        let task = Task::OpenApp(pb::OpenApp { job_id: job.id.0, app: app.name().to_owned() });
-        let runner = self.service.user_runner(&job.owner);
-        // The process must outlast a browser that leaves, because it ends the ssh that it has started.
-        let opening = tokio::spawn(async move { runner.run(task, OPEN_TIMEOUT).await });
-        let (link, _) = opening.await.map_err(Error::internal)??;
-        Ok(Some(String::from_utf8_lossy(&link).into_owned()))
-    }
-
-    /// Says why a job has no notebook that can be opened.
-    pub(super) async fn why_no_notebook(&self, job: &Job) -> Result<String, Error> {
-        let id = job.id;
-        if NotebookApp::of(&job.spec).is_none() {
-            return Ok(format!("The job has no notebook: `gpun notebook {id}` starts one."));
-        }
-        if !self.has_web_proxy().await? {
-            return Ok(NO_PROXY_MESSAGE.to_owned());
-        }
-        Ok(format!("Notebook {id} is not ready to be opened. Its page under Notebooks shows its state."))
-    }
-
     /// Asks the depot about a download. It answers only the user who wants the image, and may be unreachable.
     async fn image_download(&self, owner: &Owner, image: Digest) -> Result<Option<ImageDownload>, Error> {
         let task = Task::ImageProgress(image.0.to_vec());
@@ -267,17 +231,22 @@ pub async fn presets(request: LoggedIn) -> JsonResult {
     Ok(Json::of(&Presets { presets: offered.collect(), projects }))
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct StartRequest {
     preset: String,
     project: String,
 }
 
-pub async fn start(
-    request: LoggedIn,
-    JsonBody(StartRequest { preset, project }): JsonBody<StartRequest>,
-) -> JsonResult {
+/// Starts a notebook. The answer has no id while the project's files are being sent, and the page then asks again.
+pub async fn start(request: LoggedIn, JsonBody(wanted): JsonBody<StartRequest>) -> JsonResult {
     let browser = request.permit(Call::Submit)?;
+    let owner = browser.service.owner(browser.caller.identity().clone()).await?;
+    let id = SUBMISSIONS.wait((owner.uid, wanted.clone()), submit(browser.service.clone(), owner, wanted)).await?;
+    Ok(Json::of(&types::Submitted { id: id.map(|id| id.0), submission: None }))
+}
+
+async fn submit(service: Arc<Service>, owner: Owner, wanted: StartRequest) -> Result<JobId, Error> {
+    let StartRequest { preset, project } = wanted;
     if !is_project_name(&project) {
         return Err(Error::Invalid(format!(
             "{project:?} is not a valid name for a project. Use at most {PROJECT_NAME_MAX_BYTES} letters, digits, \
@@ -285,19 +254,16 @@ pub async fn start(
         )));
     }
     // The claim comes before the state is read, so that an earlier start shows in one of the two.
-    let claim = ProjectClaim::take(browser.caller.uid(), &project)?;
-    let state = browser.service.fresh_view().await?;
+    let _claim = ProjectClaim::take(owner.uid, &project)?;
+    let state = service.fresh_view().await?;
     let Some(chosen) = Preset::all(state.settings()).into_iter().find(|each| each.name == preset) else {
         return Err(Error::NotFound(format!(
             "There is no preset {preset:?}. Reload the page to see the present ones."
         )));
     };
-    require_unused(&state, browser.caller.uid(), &project)?;
+    require_unused(&state, owner.uid, &project)?;
     // Without the proxy, the session would hold a GPU that nobody can use.
-    if !browser.has_web_proxy().await? {
-        return Err(Error::Invalid(NO_PROXY_MESSAGE.to_owned()));
-    }
-    let owner = browser.service.owner(browser.caller.identity().clone()).await?;
+    choose_proxy(&service).await?;
     let session = pb::SealedSubmission {
         folder: format!("{}/{project}", projects_folder(&owner)),
         creates_folder: true,
@@ -305,20 +271,17 @@ pub async fn start(
         is_session: true,
         ..Default::default()
     };
-    let runner = browser.service.user_runner(&owner);
-    // The submission and its claim outlast a page that has stopped waiting.
-    let submission = tokio::spawn(async move {
-        let _claim = claim;
-        runner.submit(session).await
-    });
-    let (id, _) = submission.await.map_err(Error::internal)?.map_err(|error| match error {
+    let runner = service.user_runner(&owner);
+    // The submission may outlast this leader's term.
+    drop((service, state));
+    let (id, _) = runner.submit(session).await.map_err(|error| match error {
         Error::Invalid(why) => Error::Invalid(format!(
             "The notebook cannot start: {why}. If that is about its image or its resources, tell the cluster's \
              operators, who have set up {preset:?}."
         )),
         other => other,
     })?;
-    Ok(Json::of(&types::Submitted { id: Some(id.0), submission: None }))
+    Ok(id)
 }
 
 pub async fn list(request: LoggedIn) -> JsonResult {

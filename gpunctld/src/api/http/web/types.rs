@@ -30,6 +30,7 @@ pub struct Me<'a> {
     pub partitions: Vec<&'a String>,
     /// The values of KIND in `--gres=gpu:KIND:1`.
     pub gpu_kinds: BTreeSet<&'a String>,
+    pub are_all_gpus_apart: bool,
     pub has_presets: bool,
 }
 
@@ -315,8 +316,8 @@ pub struct Extended<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Notebook<'a> {
-    /// The link works once.
-    pub link: &'a str,
+    /// The link works once. It is null while the app is starting, and the page then repeats its request.
+    pub link: Option<&'a str>,
 }
 
 #[cfg(test)]

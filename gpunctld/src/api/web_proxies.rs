@@ -1,0 +1,88 @@
+//! Finds the site's web proxies, and passes requests on to them.
+//!
+//! A proxy may run on any login node or controller's machine. It is not registered anywhere: the leader asks all those
+//! machines, so a proxy that has failed is never chosen. Each proxy has an address of its own, and they share nothing.
+
+use futures_util::future::join_all;
+use gpun_core::{NodeId, State, machine::Role};
+use gpun_proto::{
+    gate,
+    pb::{self, node_answer::Answer, node_ask::Ask},
+};
+
+use super::{Error, blocking, service::Service};
+
+/// A machine on which a web proxy may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ProxyHost {
+    /// The leader's machine, which need not have a node.
+    Own,
+    Node(NodeId),
+}
+
+/// A web proxy that has answered. One that is reached in several ways counts once for each.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WebProxy {
+    /// The wildcard address, such as `https://*.apps.example.edu`.
+    pub site: String,
+    pub host: ProxyHost,
+}
+
+/// Returns the machines that may serve everybody's notebooks. A lent machine may not, because it could send browsers
+/// to any address.
+pub(crate) fn trusted_hosts(state: &State) -> Vec<ProxyHost> {
+    let mut hosts = vec![ProxyHost::Own];
+    for (name, machine) in &state.machines().members {
+        if matches!(machine.role, Role::Submit | Role::Controller)
+            && let Some(node) = state.node_named(name)
+        {
+            hosts.push(ProxyHost::Node(node.id));
+        }
+    }
+    hosts
+}
+
+impl Service {
+    pub(crate) async fn ask_proxy(&self, host: ProxyHost, request: pb::Publish) -> Result<pb::Published, Error> {
+        let absent = || Error::NotFound("The web proxy has stopped. Try again.".to_owned());
+        let ProxyHost::Node(id) = host else {
+            let cluster_dir = self.about.cluster_dir.clone();
+            let answer = blocking(move || gate::ask(cluster_dir.as_ref(), &request)).await?;
+            return answer.map_err(Error::internal)?.ok_or_else(absent);
+        };
+        let state = self.view();
+        match self.ask_node(state.node(id).ok_or_else(absent)?, Ask::App(request)).await? {
+            Answer::App(published) => Ok(published),
+            _ => Err(absent()),
+        }
+    }
+
+    /// Sends a request to several machines at once, and returns the answers of the proxies that have carried it out.
+    pub(crate) async fn ask_proxies(
+        &self,
+        mut hosts: Vec<ProxyHost>,
+        request: &pb::Publish,
+    ) -> Vec<(ProxyHost, pb::Published)> {
+        hosts.sort();
+        hosts.dedup();
+        let answers = join_all(hosts.iter().map(|host| self.ask_proxy(*host, request.clone()))).await;
+        let mut done = Vec::new();
+        for (host, answer) in hosts.into_iter().zip(answers) {
+            match answer {
+                Ok(published) => done.push((host, published)),
+                Err(error) => tracing::trace!(?host, %error, "no web proxy has carried out a request"),
+            }
+        }
+        done
+    }
+
+    /// Returns the proxies that run now. They are sorted by address, so every leader chooses the same.
+    pub(crate) async fn web_proxies(&self) -> Vec<WebProxy> {
+        let again = Some(pb::PublishAgain { wants_site: true, ..Default::default() });
+        let answers = self.ask_proxies(trusted_hosts(&self.view()), &pb::Publish { again, ..Default::default() }).await;
+        let mut proxies: Vec<_> =
+            answers.into_iter().map(|(host, published)| WebProxy { site: published.address, host }).collect();
+        proxies.sort();
+        proxies
+    }
+}
