@@ -24,6 +24,7 @@
 pub mod admission;
 pub mod background;
 pub mod caller;
+mod certificate;
 pub mod client;
 pub mod encryption;
 mod former;
