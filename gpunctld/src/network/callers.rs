@@ -73,7 +73,7 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
 fn from_controller(opening: Opening) -> Option<Destination> {
     match opening {
         Opening::PassedOn(socket, caller) => Some(Destination::Socket(socket, caller)),
-        Opening::JobLog(_) => None,
+        Opening::JobLog(_) | Opening::CampusCheck => None,
         Opening::LoginSocket => Some(Destination::LoginSocket),
         Opening::Errand(Preamble::Http(None)) => Some(Destination::RestAddress),
         Opening::Errand(preamble) => {
