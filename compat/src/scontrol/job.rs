@@ -345,7 +345,9 @@ fn training_line(job: &Job) -> Option<String> {
     let resumed_step = job.training_status().and_then(|status| status.resumed_step);
     let [saved, resumed] =
         [saved_step, resumed_step].map(|step| step.map_or_else(|| "None".to_owned(), |step| step.to_string()));
-    Some(format!("Checkpoint={} TrainingSavedStep={saved} TrainingResumedStep={resumed}", checkpoint::show(options)))
+    let gpus_min = job.spec.gpus_min.map(|gpus| format!(" GpusMin={gpus}")).unwrap_or_default();
+    let options = checkpoint::show(options);
+    Some(format!("Checkpoint={options} TrainingSavedStep={saved} TrainingResumedStep={resumed}{gpus_min}"))
 }
 
 /// Returns the lines for a sealed job's data folders, environment and interval, which Slurm does not have.

@@ -124,7 +124,11 @@ pub fn sizes_to_resume(state: &State, job: &Job, partition: &Partition) -> Optio
         texts.truncate(SIZES_NAMED_MAX - 1);
         texts.push("some larger sizes".to_owned());
     }
-    Some(format!("its saved training can resume only on {}", texts.join(", or ")))
+    let because = match saved.rank_counts.len() {
+        0 | 1 => "it cannot change its number of ranks",
+        _ => "its ranks must divide its global batch",
+    };
+    Some(format!("its saved training can resume only on {}, because {because}", texts.join(", or ")))
 }
 
 fn size_text(nodes: u32, gpus_per_node: u32) -> String {

@@ -200,7 +200,11 @@ fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Res
 
 /// Sends a plain job's spool, unless its supervisor has done so. The ranks find out whether the save is complete.
 fn rescue_spool(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
-    let Some(state) = spool_target::read(dir)?.filter(|_| spool::folder(dir).exists()) else { return Ok(()) };
+    if !spool::folder(dir).exists() {
+        return Ok(());
+    }
+    let state = spool_target::read(dir)?;
+    let state = state.ok_or_else(|| io::Error::other("only its container could reach the folder of its saves"))?;
     supervisor::release_resources(sys, spec, cgroups)?;
     let sent = SpoolSender::of_orphan(dir, spec, state)?.send();
     sent.and(spool::remove(dir))

@@ -5,6 +5,7 @@ use gpun_core::{
     depot::{DepotEvent, DepotPrimary},
     job::{Hold, Job, JobState, SignalScope},
     machine::Role,
+    people::PersonChange,
 };
 
 use super::{Draw, NODES, PARTITIONS, RESERVATIONS};
@@ -50,8 +51,11 @@ impl Draw<'_> {
             },
             2 DeleteReservation => Act::DeleteReservation { name: self.name(RESERVATIONS) },
             1 Invite => Act::Invite { secret: self.digest(), role: role(), valid_s: self.below(9000) },
-            1 InviteMany => {
-                Act::InviteMany { secret: self.digest(), role: role(), valid_s: 9000, machines: self.below(4) }
+            1 InviteMany => Act::InviteMany {
+                secret: self.digest(),
+                role: role(),
+                valid_s: 9000,
+                machines: self.below(4),
             },
             1 Admit => Act::Admit { name: self.name(NODES), role: role(), key: self.digest() },
             1 Dismiss => Act::Dismiss { name: self.name(NODES) },
@@ -59,6 +63,16 @@ impl Draw<'_> {
             20 Account => Act::Account(self.list(100, || self.accounting_change())),
             1 Bar => Act::Bar { name: self.one_of(["amy", "bob"]).to_owned(), uid: self.maybe(60, || self.uid()) },
             1 Announce => Act::Announce(self.one_of(["", "Maintenance on Friday", "two\nlines"]).to_owned()),
+            1 RevokeTokens => Act::RevokeTokens { name: self.user() },
+            4 ChangePerson => {
+                let change = match self.below(6) {
+                    0 => PersonChange::RenameTo(self.user()),
+                    1 => PersonChange::EndJobs,
+                    2 => PersonChange::Forget,
+                    _ => PersonChange::Identify,
+                };
+                Act::ChangePerson { uid: self.uid(), name: self.user(), change }
+            },
             4 LiftBar => Act::LiftBar { name: self.name(["amy", "bob"]) },
         })
     }

@@ -165,7 +165,7 @@ pub(super) fn sending_end_lines(before: &OwnerAnswer, now: &OwnerAnswer, unsent_
     for id in before.guests.iter().filter(|guest| is_sending(guest)).map(|guest| guest.job_id) {
         let goes_on = now.guests.iter().any(|guest| guest.job_id == id && is_sending(guest));
         lines.push(if goes_on || unsent_jobs.contains(&id.to_string()) {
-            format!("The sending for job {id} goes on; leave the machine on.")
+            format!("The sending for job {id} has not finished; leave the machine on.")
         } else {
             format!("The sending for job {id} has ended.")
         });
@@ -312,8 +312,8 @@ mod tests {
         let sending = OwnerAnswer { guests: vec![guest], ..OwnerAnswer::default() };
         let empty = OwnerAnswer::default();
         assert_eq!(sending_end_lines(&sending, &empty, &[]), ["The sending for job 7 has ended."]);
-        assert!(sending_end_lines(&sending, &sending, &[])[0].contains("goes on"));
-        assert!(sending_end_lines(&sending, &empty, &["7".to_owned()])[0].contains("goes on"));
+        assert!(sending_end_lines(&sending, &sending, &[])[0].contains("has not finished"));
+        assert!(sending_end_lines(&sending, &empty, &["7".to_owned()])[0].contains("has not finished"));
         assert!(sending_end_lines(&empty, &empty, &[]).is_empty());
     }
 
