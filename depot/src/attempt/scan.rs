@@ -27,23 +27,29 @@ const DEEPEST_BYTES: usize = 16 << 10;
 /// The bytes that the name of its contents and its framing add to a scanned entry.
 const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
-/// Folders in a job's home that hold only downloads, compiled code or installed packages.
-const HOME_CACHES: [&str; 20] = [
+/// Folders in a job's home that hold only downloads, compiled code, installed packages or an editor's own state.
+const HOME_CACHES: [&str; 26] = [
     ".cache",
     ".cargo",
     ".conda",
+    ".config/code-server",
     ".cupy",
     ".cursor-server",
     ".gradle",
+    ".ipython",
     ".julia",
+    ".jupyter",
     ".local/bin",
     ".local/lib",
+    ".local/share/code-server",
     ".local/share/gpunion",
+    ".local/share/jupyter",
     ".local/share/uv",
     ".m2",
     ".mamba",
     ".npm",
     ".nv",
+    ".openvscode-server",
     ".pyenv",
     ".rustup",
     ".triton",
