@@ -72,7 +72,8 @@ mod values;
 // The folders group the files by subject. A module's path does not name its folder: it is `gpun_core::job`.
 use cluster::{access, primary};
 pub use cluster::{
-    cpus, cuda, desired, gpu, lending, logins, machine, node, partition, reboot, reservation, settings, topology,
+    cpus, cuda, desired, gpu, lending, logins, machine, node, partition, people, reboot, reservation, settings,
+    topology,
 };
 pub use jobs::{client, delivery, job, job_ref, mail, message, rehearsal, run, session};
 use log::change;

@@ -11,6 +11,7 @@ mod api;
 mod config;
 mod depot;
 mod filter;
+mod holder;
 mod keys;
 mod leader;
 mod leadership;

@@ -71,6 +71,8 @@ const AUDIENCES: [Audience; 3] = [
             "import",
             "invite",
             "machines",
+            "announce",
+            "people",
             "bar",
             "logs",
             "controller",

@@ -14,7 +14,7 @@ use std::{ffi::OsString, path::Path};
 use clap::{Arg, ArgAction, FromArgMatches, Subcommand, builder::Styles};
 use gpun_compat as compat;
 
-use self::operator::{bar, install_links, invite, logs, report, sim};
+use self::operator::{announce, bar, install_links, invite, logs, people, report, sim};
 pub use self::operator::{controller, down, import, machines, status, up};
 pub use self::owner::{doctor, drain, join};
 use self::owner::{leave, policy, resume, take};
@@ -103,6 +103,8 @@ enum OwnCommand {
     Invite(invite::Options),
     Join(join::Options),
     Leave(leave::Options),
+    Announce(announce::Options),
+    People(people::Options),
     Bar(bar::Options),
     Logs(logs::Options),
     Machines(machines::Options),
@@ -147,6 +149,8 @@ impl OwnCommand {
             Self::Join(options) => join::run(options, out),
             Self::Leave(options) => leave::run(options, out),
             Self::Logs(options) => logs::run(options, out),
+            Self::Announce(options) => announce::run(options, out),
+            Self::People(options) => people::run(options, out),
             Self::Bar(options) => bar::run(options, out),
             Self::Machines(options) => machines::run(options, out),
             Self::InstallLinks(options) => install_links::run(options, out),

@@ -53,6 +53,12 @@ impl Applier<'_> {
             Act::Bar { name, uid } => decide(self.state, who, act, None).and_then(|()| self.bar(name, *uid)),
             Act::LiftBar { name } => decide(self.state, who, act, None).and_then(|()| self.lift_bar(name)),
             Act::Announce(text) => decide(self.state, who, act, None).and_then(|()| self.announce(text)),
+            Act::ChangePerson { uid, name, change } => {
+                decide(self.state, who, act, None).and_then(|()| self.change_person(who, *uid, name, change))
+            }
+            Act::RevokeTokens { name } => {
+                decide(self.state, who, act, None).and_then(|()| self.revoke_all_tokens(name))
+            }
             Act::Account(changes) => self.change_accounting(who, changes),
             Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Dismiss { .. } => {
                 self.change_machines(who, act)
@@ -133,6 +139,8 @@ impl Applier<'_> {
             | Act::Dismiss { .. }
             | Act::Bar { .. }
             | Act::LiftBar { .. }
+            | Act::ChangePerson { .. }
+            | Act::RevokeTokens { .. }
             | Act::Announce(_)
             | Act::Depot(_) => Ok(()),
         }

@@ -152,6 +152,7 @@ impl Applier<'_> {
             self.dirty.ledgers.insert(group);
         }
         correction.correct_optional(&mut self.state.meta.usage_period_start);
+        self.correct_removal_times(|time| correction.correct_optional(time));
         self.shift_request_expiry(|forget| correction.correct(forget));
         for uid in self.state.crontabs.clone().keys() {
             self.reschedule_cron_jobs(*uid);

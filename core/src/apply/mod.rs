@@ -43,6 +43,7 @@ mod machine;
 mod mail;
 mod node;
 mod partition;
+mod people;
 mod place;
 mod preempt;
 mod prefetch;

@@ -42,7 +42,7 @@ impl Applier<'_> {
     /// Creates a step of a running job. A repeated request returns the same step.
     pub(super) fn create_step(&mut self, who: &Identity, mut new: NewStep) -> Result<Outcome, Refusal> {
         let job = self.state.jobs.get(&new.job).ok_or(Refusal::UnknownJob)?.clone();
-        if who.uid != job.owner.uid && who.uid != 0 {
+        if !self.state.owns(who.uid, &job) && who.uid != 0 {
             return Err(Refusal::AccessDenied);
         }
         if let Some(step) = self.state.steps_of(new.job).find(|step| step.request == new.request) {

@@ -150,15 +150,16 @@ fn grant_covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'
         (Grant::Yes | Grant::Root | Grant::Operator | Grant::PlainJobHere | Grant::Ticket, _) | (_, Subject::Any) => {
             true
         }
-        (Grant::Own | Grant::OwnOrOperator, Subject::Job(job)) if owns(caller, job) => true,
+        (Grant::Own | Grant::OwnOrOperator, Subject::Job(job)) if state.owns(caller.uid(), job) => true,
         (Grant::Own, _) => is_root,
         (Grant::OwnOrOperator, _) => is_operator(state, caller.identity()),
-        (Grant::OwnHere, Subject::Job(job)) => owns(caller, job) && runs_here(state, caller, job),
+        (Grant::OwnHere, Subject::Job(job)) => state.owns(caller.uid(), job) && runs_here(state, caller, job),
         // An owner may ask where the evicted jobs went.
         (Grant::Guests, Subject::Job(job)) => {
-            (is_root || owns(caller, job)) && (runs_here(state, caller, job) || was_saved_here(state, caller, job))
+            (is_root || state.owns(caller.uid(), job))
+                && (runs_here(state, caller, job) || was_saved_here(state, caller, job))
         }
-        (Grant::Itself, Subject::Job(job)) => is_itself(caller, job) && runs_here(state, caller, job),
+        (Grant::Itself, Subject::Job(job)) => is_itself(state, caller, job) && runs_here(state, caller, job),
         (Grant::MachineRoot, Subject::Machine(name)) => caller.machine() == Some(name),
         (Grant::OwnLab, Subject::Account(account)) => {
             node_of(state, caller).is_some_and(|node| node.inventory.lab.as_deref() == Some(account))
@@ -171,14 +172,10 @@ fn is_private(state: &State, caller: &Caller, subject: Subject<'_>) -> bool {
     matches!(subject, Subject::Job(job) if !Viewer::new(state, caller).sees_job(job))
 }
 
-fn owns(caller: &Caller, job: &Job) -> bool {
-    job.owner.uid == caller.uid()
-}
-
 /// Returns whether the caller is a process of this sealed job.
-fn is_itself(caller: &Caller, job: &Job) -> bool {
+fn is_itself(state: &State, caller: &Caller, job: &Job) -> bool {
     let Caller::SealedJob { job: own, .. } = caller else { return false };
-    owns(caller, job) && job.spec.is_sealed() && own.is_none_or(|own| own == job.id)
+    state.owns(caller.uid(), job) && job.spec.is_sealed() && own.is_none_or(|own| own == job.id)
 }
 
 fn node_of<'a>(state: &'a State, caller: &Caller) -> Option<&'a Node> {
@@ -202,7 +199,7 @@ fn was_saved_here(state: &State, caller: &Caller, job: &Job) -> bool {
 fn has_plain_job_here(state: &State, caller: &Caller) -> bool {
     let Some(node) = node_of(state, caller) else { return false };
     let mut jobs = node.taken.jobs.iter().filter_map(|id| state.job(*id));
-    jobs.any(|job| owns(caller, job) && !job.spec.is_sealed())
+    jobs.any(|job| state.owns(caller.uid(), job) && !job.spec.is_sealed())
 }
 
 /// Returns whether a lent machine or a sealed job may make this change: to a job's labels, or to give up time, priority

@@ -50,7 +50,7 @@ impl<'a> Viewer<'a> {
     }
 
     fn answers_for(&self, job: &Job) -> bool {
-        job.owner.uid == self.caller.uid()
+        self.state.owns(self.caller.uid(), job)
             || job.spec.account.as_deref().is_some_and(|account| self.coordinates(account))
     }
 

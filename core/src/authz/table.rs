@@ -7,7 +7,7 @@
 //! [`Call::of_act`] returns therefore needs a new entry version.
 
 use super::Caller;
-use crate::command::Act;
+use crate::{command::Act, people::PersonChange};
 
 /// A cell of the table: which callers of one kind may make a call, and about which subjects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,7 +138,7 @@ rights_table! {
     UseOwnFiles     Yes           No            No            No            No         No      "send and fetch their own files, or log in to a registry"
     PinImage        Yes           No            No            PlainJobHere  No         No      "have the depot fetch an image"
     MoveJobFiles    Root          No            No            MachineRoot   No         No      "fetch and deposit the files of a node's jobs"
-    BarUsers        Operator      No            No            No            No         No      "bar users, or see who is barred"
+    BarUsers        Operator      No            No            No            No         No      "list, bar or remove users, or revoke their tokens"
     ReadLogs        Operator      No            No            No            No         No      "read the daemons' logs about a job"
     ShowHealth      No            No            Operator      No            No         No      "see controllers, depot and disks in the dashboard"
 }
@@ -170,7 +170,10 @@ impl Call {
             | Act::DeleteReservation { .. } => Self::ChangeCluster,
             Act::Account(_) => Self::ChangeAccounts,
             Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,
-            Act::Bar { .. } | Act::LiftBar { .. } => Self::BarUsers,
+            Act::ChangePerson { change: PersonChange::Identify | PersonChange::RenameTo(_), .. } => Self::ActAsAnother,
+            Act::Bar { .. } | Act::LiftBar { .. } | Act::ChangePerson { .. } | Act::RevokeTokens { .. } => {
+                Self::BarUsers
+            }
             Act::Dismiss { .. } => Self::RemoveMachine,
         }
     }

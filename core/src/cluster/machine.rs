@@ -111,6 +111,11 @@ pub struct Machines {
     pub(crate) invitation_uses: BTreeMap<Digest, u32>,
     #[n(15)]
     pub(crate) announcement: Option<String>,
+    #[cbor(n(20), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) user_ids: BTreeMap<u32, crate::people::UserIdRecord>,
+    /// The key is a user's name.
+    #[cbor(n(21), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) tokens_revoked_until: BTreeMap<String, TimeMs>,
 }
 
 impl Machines {

@@ -10,6 +10,7 @@ pub mod logins;
 pub mod machine;
 pub mod node;
 pub mod partition;
+pub mod people;
 pub(crate) mod primary;
 pub mod reboot;
 pub mod reservation;

@@ -615,6 +615,22 @@ pub enum Act {
         #[n(0)]
         name: String,
     },
+    /// Changes the record of the person who has, or had, this id and this name.
+    #[n(77)]
+    ChangePerson {
+        #[n(0)]
+        uid: u32,
+        #[n(1)]
+        name: String,
+        #[n(2)]
+        change: crate::people::PersonChange,
+    },
+    /// Refuses all tokens and logins that a user has got so far.
+    #[n(78)]
+    RevokeTokens {
+        #[n(0)]
+        name: String,
+    },
 }
 
 impl Act {
@@ -649,6 +665,8 @@ impl Act {
             | Self::Depot(_)
             | Self::Bar { .. }
             | Self::LiftBar { .. }
+            | Self::ChangePerson { .. }
+            | Self::RevokeTokens { .. }
             | Self::Announce(_)
             | Self::Account(_) => None,
         }

@@ -108,6 +108,7 @@ impl Command {
                 | Self::HoldBrokenJob { .. }
                 | Self::SetUserId { .. }
                 | Self::RevokeToken { .. }
+                | Self::Act { act: Act::ChangePerson { .. } | Act::RevokeTokens { .. }, .. }
                 | Self::Act { act: Act::Announce(_), .. }
                 | Self::Act { act: Act::Bar { .. } | Act::LiftBar { .. } | Act::InviteMany { .. }, .. }
         )

@@ -189,6 +189,8 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 /// on size, and so is an account's name in lower case. A run is charged to budgets until it has left its nodes. Users
 /// can be barred, tokens revoked, and the user ids of names corrected. Job ids wrap, and the history has an index of
 /// long stays. Operators can announce a message.
+///
+/// The people of each user id are recorded, and can be renamed and removed. See [`crate::people`].
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
 /// A saved training restricts the GPUs and the size with which its job starts again. GPUs have a compute capability,

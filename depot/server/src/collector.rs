@@ -88,6 +88,7 @@ impl Depot {
             sealed.entry(job.owner.uid).or_default().push(job);
         }
         for uid in self.store.users() {
+            self.remove_jobs_of_former_holders(state, uid)?;
             self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), self.new_sweep(uid, SweepDepth::Routine))?;
         }
         self.remove_interrupted_writes()?;

@@ -25,6 +25,7 @@
 //! | [`returned`] | the paths that jobs have returned to each folder |
 //! | [`data`] | users' data folders, and uploads that have broken off |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
+//! | [`removal`] | the deletion of all files of a person |
 //! | [`disk`] | the room on the disk, and what gives way when it is short |
 //! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
 //! | [`traffic`] | how many bytes its connections have carried |
@@ -43,6 +44,7 @@ mod images;
 mod jobs;
 mod quota;
 mod registry;
+mod removal;
 mod returned;
 mod session;
 pub mod settings;
@@ -115,6 +117,11 @@ pub trait ClusterLink: Send + Sync {
 
     /// Returns whether the state gives this user id the rights of a person who no longer has it.
     fn has_others_rights(&self, who: &Identity) -> bool;
+
+    /// Fails unless the files of a user id belong to the person who has it now.
+    fn require_holder(&self, _uid: u32) -> Result<(), DepotError> {
+        Ok(())
+    }
 
     /// Returns the number of this controller.
     fn own_number(&self) -> u64;

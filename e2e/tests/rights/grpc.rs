@@ -47,7 +47,7 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ManageCluster, &["Members/Configure", "Members/Rekey", "Members/SetLogLevel", "Members/HandOver"]),
     (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
     (Call::MakeToken, &["Web/MakeToken", "Web/RevokeToken"]),
-    (Call::BarUsers, &["Web/ListBarred"]),
+    (Call::BarUsers, &["Web/ListBarred", "Web/ListPeople"]),
     (Call::ReadLogs, &["Members/ShowJobLog"]),
     (Call::MakeLoginLink, &["Web/MakeLink"]),
 ];

@@ -12,7 +12,7 @@ use std::{
 };
 
 use gpun_core::{
-    Command, Outcome, Refusal, TimeMs,
+    Command, Outcome, Refusal, State, TimeMs,
     authz::{Call, Caller, Subject, authorize, is_operator},
     command::Identity,
     logins::{LoginId, LoginOwner},
@@ -41,10 +41,15 @@ const TICKETS_MAX_BYTES: usize = 2500;
 const KEY_MIN_BYTES: usize = 16;
 
 /// A dashboard login. Its fields are the claims of the signed cookie.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Login {
     uid: u32,
     gid: u32,
+    /// The user's name. Logins of earlier releases have neither it nor `issued_ms`.
+    #[serde(default)]
+    name: Option<String>,
+    #[serde(default)]
+    issued_ms: u64,
     /// The lent machine on which the link was made.
     lent: Option<String>,
     /// When that machine joined, in milliseconds. This distinguishes it from a later machine of the same name.
@@ -63,6 +68,20 @@ pub struct Login {
 }
 
 impl Login {
+    fn of(state: &State, user: &Identity) -> Self {
+        let name = state.present_person(user.uid).map(|person| person.name.clone());
+        let issued_ms = time_of_issue(state, name.as_deref().unwrap_or_default()).0;
+        Self { uid: user.uid, gid: user.gid, name, issued_ms, ..Self::default() }
+    }
+
+    /// Returns whether the user id has gone to somebody else, or all of the user's logins were revoked.
+    fn is_withdrawn(&self, state: &State) -> bool {
+        let issued = TimeMs(self.issued_ms);
+        !state.is_of_present_person(self.uid, self.name.as_deref(), issued)
+            || (self.name.iter().chain(state.present_person(self.uid).map(|person| &person.name)))
+                .any(|name| Some(issued) <= state.tokens_revoked_until(name))
+    }
+
     fn owner(&self) -> LoginOwner {
         // A lent machine can claim to be any user, so its links and logouts are counted for the machine as a whole.
         match &self.lent {
@@ -166,6 +185,11 @@ fn lifespan_s(claims: &serde_json::Value, now_s: u64) -> u64 {
     expires_s.saturating_sub(issued_s)
 }
 
+/// Returns the time for a new token or login, which is after the last revocation whatever the clock says.
+fn time_of_issue(state: &State, name: &str) -> TimeMs {
+    state.tokens_revoked_until(name).map_or(clock_now(), |until| clock_now().max(TimeMs(until.0.saturating_add(1))))
+}
+
 /// Returns the id under which the end of a login or of a token is recorded.
 fn id_of(secret: &str, expires_s: u64) -> LoginId {
     let digest = blake3::hash(secret.as_bytes());
@@ -181,6 +205,10 @@ pub(super) async fn refuse_if_expired(name: String) -> Result<(), Error> {
 /// A token that has the cluster's signature, and has not expired.
 struct VerifiedToken {
     user: String,
+    /// A service that signs tokens states no id.
+    uid: Option<u64>,
+    /// 0 if the token does not say.
+    issued: TimeMs,
     id: LoginId,
     lifespan_s: u64,
 }
@@ -204,15 +232,17 @@ impl Service {
             name = self.owner(caller.identity().clone()).await?.user;
         }
         // A token with an unknown name would be of no use.
-        self.user_of_token(&name).await?;
+        let uid = self.user_of_token(&name).await?.uid;
         if !self.may_act_as_another(caller) && !self.is_name_of(caller, &name).await? {
             return Err(Refusal::AccessDenied.into());
         }
         self.access.check_lifespan(request.lifespan_s).map_err(Error::Invalid)?;
         let now_s = clock_now().as_s();
         let expires_s = now_s + request.lifespan_s.min(u32::MAX.into());
+        let own = json!({"uid": uid, "issued_ms": time_of_issue(&self.view(), &name).0});
         // Without `jti`, two tokens of the same second would be equal, and be revoked together.
-        let claims = json!({"exp": expires_s, "iat": now_s, "jti": token::random_secret(), "sun": name});
+        let claims =
+            json!({"exp": expires_s, "iat": now_s, "jti": token::random_secret(), "sun": name, "gpunion": own});
         Ok(token::sign(&self.token_key().await?, &claims))
     }
 
@@ -225,7 +255,16 @@ impl Service {
         let name =
             name.ok_or_else(|| Error::Unauthenticated("the token has no user name in the claim `sun`".to_owned()))?;
         let id = id_of(text, claims["exp"].as_f64().map_or(u64::MAX, |seconds| seconds.ceil() as u64));
-        Ok(VerifiedToken { user: name.to_owned(), id, lifespan_s: lifespan_s(&claims, now_s) })
+        let own = &claims["gpunion"];
+        let issued =
+            TimeMs(own["issued_ms"].as_u64().unwrap_or((claims["iat"].as_f64().unwrap_or(0.0) * 1000.0) as u64));
+        Ok(VerifiedToken {
+            user: name.to_owned(),
+            uid: own["uid"].as_u64(),
+            issued,
+            id,
+            lifespan_s: lifespan_s(&claims, now_s),
+        })
     }
 
     /// Revokes a token, which anybody who has it may do. Returns the name of its user.
@@ -286,14 +325,11 @@ impl Service {
         }
         let now_s = clock_now().as_s();
         let login = Login {
-            uid: caller.uid(),
-            gid: caller.identity().gid,
             lent: caller.confined_to().map(str::to_owned),
             joined_ms: caller.confined_to().and_then(|machine| self.joined_ms(machine)),
-            person: None,
             tickets,
-            proof: String::new(),
             exp: now_s + LINK_LIFETIME_S,
+            ..Login::of(&self.view(), caller.identity())
         };
         let secret = token::random_secret();
         self.access.add_link(&secret, login, now_s);
@@ -319,15 +355,22 @@ impl<'a> Authenticator<'a> {
 
     /// Returns the caller that a valid token names.
     pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
-        let VerifiedToken { user, id, lifespan_s } = self.0.verify_token(text).await?;
+        let VerifiedToken { user, uid, issued, id, lifespan_s } = self.0.verify_token(text).await?;
         // The limit also holds for tokens that a service has signed, or that were made before it was set.
         self.0.access.check_lifespan(lifespan_s).map_err(Error::Unauthenticated)?;
-        if self.0.view().is_token_revoked(&user, id) {
+        let state = self.0.view();
+        if state.is_token_revoked(&user, id) || Some(issued) <= state.tokens_revoked_until(&user) {
             return Err(Error::Unauthenticated(
                 "the token was revoked: get a new one with `scontrol token`".to_owned(),
             ));
         }
-        Ok(Caller::Token(self.0.user_of_token(&user).await?))
+        let who = self.0.user_of_token(&user).await?;
+        if uid.is_some_and(|uid| uid != u64::from(who.uid)) {
+            return Err(Error::Unauthenticated(format!(
+                "the token is from a time when {user:.80} had another user id: get a new one with `scontrol token`"
+            )));
+        }
+        Ok(Caller::Token(who))
     }
 
     /// Returns the caller for a request that also names a user. Root may name anyone, and others only themselves.
@@ -372,16 +415,7 @@ impl<'a> Authenticator<'a> {
                 "{person} is an operator of this cluster, and operators cannot use the campus login. Run `gpun web`."
             )));
         }
-        Ok(self.begin(Login {
-            uid: user.uid,
-            gid: user.gid,
-            lent: None,
-            joined_ms: None,
-            person: Some(person.to_owned()),
-            tickets: BTreeMap::new(),
-            proof: String::new(),
-            exp: 0,
-        }))
+        Ok(self.begin(Login { person: Some(person.to_owned()), ..Login::of(&self.0.view(), &user) }))
     }
 
     /// Adds a proof and the time to a login, and signs it.
@@ -424,6 +458,7 @@ impl<'a> Authenticator<'a> {
         let state = self.0.view();
         login.exp > clock_now().as_s()
             && !state.is_barred(login.uid)
+            && !login.is_withdrawn(&state)
             && !state.machines().is_logged_out(&login.owner(), login.id())
     }
 }
@@ -434,8 +469,7 @@ mod tests {
 
     fn login(uid: u32, lent: Option<&str>) -> Login {
         let lent = lent.map(str::to_owned);
-        let tickets = BTreeMap::new();
-        Login { uid, gid: 1, lent, joined_ms: None, person: None, tickets, proof: String::new(), exp: 10 }
+        Login { uid, gid: 1, lent, exp: 10, ..Login::default() }
     }
 
     #[test]

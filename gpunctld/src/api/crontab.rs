@@ -19,7 +19,9 @@ impl Service {
     pub async fn crontab(&self, caller: &Caller, user: Option<u32>) -> Result<Option<Vec<u8>>, Error> {
         let state = self.fresh_view().await?;
         let uid = user.unwrap_or(caller.uid());
-        if uid != caller.uid() {
+        if uid == caller.uid() {
+            self.require_holder(uid).await?;
+        } else {
             require(&state, caller, Call::InspectJob, Subject::Other)?;
         }
         Ok(state.crontab(uid).map(table::show))
@@ -35,6 +37,8 @@ impl Service {
         if other_user.is_some() {
             require(&self.view(), caller, Call::ActAsAnother, Subject::Any)?;
         }
+        let uid = other_user.unwrap_or(caller.uid());
+        self.require_holder(uid).await?;
         check_size(&request)?;
         let mut reply = pb::SetCrontabReply::default();
         let mut entries = Vec::new();
@@ -51,7 +55,6 @@ impl Service {
         }
         let now = self.proposer.log_time();
         let zone = blocking(move || schedule::zone_offsets(&TimeZone::system(), now)).await?;
-        let uid = other_user.unwrap_or(caller.uid());
         let new = NewCrontab { uid, who: caller.identity().clone(), text: request.text, zone, entries };
         match self.proposer.propose(Command::SetCrontab(Box::new(new))).await? {
             Outcome::EntryRefused { entry, refusal } => Ok(refused(reply, entry, &refusal)),

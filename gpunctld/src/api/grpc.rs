@@ -367,6 +367,11 @@ impl Web for GrpcService {
         Ok(Response::new(pb::RevokeTokenReply { user: service.revoke_token(&request.get_ref().token).await? }))
     }
 
+    async fn list_people(&self, request: Request<pb::ListPeopleRequest>) -> GrpcResult<pb::ListPeopleReply> {
+        let (service, _) = self.permit(&request, Call::BarUsers)?;
+        Ok(Response::new(service.people(request.into_inner().name).await?))
+    }
+
     async fn list_barred(&self, request: Request<pb::ListBarredRequest>) -> GrpcResult<pb::ListBarredReply> {
         let (service, _) = self.permit(&request, Call::BarUsers)?;
         let users = service.fresh_view().await?.barred_users().map(str::to_owned).collect();

@@ -51,14 +51,13 @@ impl Service {
         if who.uid == 0 {
             return Ok(());
         }
+        let user = self.owner(who.clone()).await?;
+        self.record_person(&user, caller.confined_to().is_none()).await?;
         if matches!(caller, Caller::DashboardLogin { .. }) {
-            super::access::refuse_if_expired(self.owner(who.clone()).await?.user).await?;
+            super::access::refuse_if_expired(user.user.clone()).await?;
         }
-        if !person::is_special(&state, &who) {
-            let name = self.owner(who.clone()).await?.user;
-            if !person::may_need_corrections(&state, &name, who.uid) {
-                return Ok(());
-            }
+        if !person::is_special(&state, &who) && !person::may_need_corrections(&state, &user.user, who.uid) {
+            return Ok(());
         }
         let corrections = blocking(move || person::look_up_corrections(&state, &who)).await?;
         for command in corrections.commands {

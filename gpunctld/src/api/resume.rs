@@ -41,7 +41,7 @@ fn find_source(state: &State, mirror: &dyn MirrorRead, uid: u32, named: JobId) -
         Some(job) => Some(job.clone()),
         None => last_recorded_job(mirror, named)?,
     };
-    let Some(job) = found.filter(|job| job.owner.uid == uid) else {
+    let Some(job) = found.filter(|job| state.owns(uid, job)) else {
         return Err(Refusal::Resume { why: format!("you have no job {named} to resume; `sacct` lists yours") }.into());
     };
     if job.is_over() {

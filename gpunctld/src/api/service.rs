@@ -118,6 +118,10 @@ impl Service {
             }
             return Ok(Outcome::Refused(Refusal::AccessDenied));
         }
+        if let Act::ChangePerson { uid, name, .. } = &act {
+            require(&self.view(), caller, Call::of_act(&act), Subject::Any)?;
+            self.record_holder(*uid, name).await?;
+        }
         let act = if names::need_lookup(&act) {
             match self.ask_users(move |users| names::resolve(act, users)).await? {
                 Ok(act) => act,

@@ -153,6 +153,11 @@ impl Service {
         let specs = std::iter::once(&submission.spec).chain(&submission.components);
         check_submission(specs, &submission.script, &submission.environment)?;
         let owner = self.run_as(caller, submission.user, submission.group).await?;
+        self.record_person(&owner, true).await?;
+        // A request can name files in the depot without having sent them.
+        if std::iter::once(&submission.spec).chain(&submission.components).any(|spec| spec.image.is_some()) {
+            self.require_holder(owner.uid).await?;
+        }
         let submitter = if caller.uid() == owner.uid { None } else { Some(caller.uid()) };
         let job = JobRequest { owner, submitter, spec: submission.spec, components: submission.components };
         Ok(ValidSubmission { job, files: JobFiles { script: submission.script, environment: submission.environment } })

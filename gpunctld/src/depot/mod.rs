@@ -18,13 +18,14 @@ use gpun_depot_server::{ClusterLink, Depot, GrantLease, settings::Settings};
 use gpun_proto::{encode, pb};
 use gpun_raft_store::{Member, Store};
 
-use crate::log::app::StateMachine;
+use crate::{api::Error, holder, log::app::StateMachine, users::UserDirectory};
 
 /// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
     store: Store<StateMachine>,
     cluster_folder: PathBuf,
     own: Member,
+    users: UserDirectory,
 }
 
 /// Creates the depot of the member `own`. `keep_free` bytes of its disk are left to the cluster's state.
@@ -35,7 +36,7 @@ pub fn create(
     settings: Settings,
     keep_free: u64,
 ) -> Arc<Depot> {
-    let link = RaftLink { store, cluster_folder: cluster.to_owned(), own };
+    let link = RaftLink { store, cluster_folder: cluster.to_owned(), own, users: UserDirectory::default() };
     Depot::new(Box::new(link), cluster, settings, keep_free)
 }
 
@@ -72,6 +73,14 @@ impl ClusterLink for RaftLink {
 
     fn has_others_rights(&self, who: &Identity) -> bool {
         crate::person::look_up_corrections(&self.state(), who).has_others_rights
+    }
+
+    fn require_holder(&self, uid: u32) -> Result<(), DepotError> {
+        let user = self.users.owner(uid, uid);
+        holder::require(&self.store.view().view, &*self.store.mirror(), &user).map_err(|error| match error {
+            Error::Invalid(why) => DepotError::Denied(why),
+            other => DepotError::Unavailable(other.to_string()),
+        })
     }
 
     fn own_number(&self) -> u64 {

@@ -21,6 +21,8 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::RequeueWith { .. }
             | Act::Suspend(_)
             | Act::Bar { .. }
+            | Act::ChangePerson { .. }
+            | Act::RevokeTokens { .. }
             // Nodes of `gpun up` are admitted again at each start.
             | Act::Admit { .. }
             | Act::Depot(_)

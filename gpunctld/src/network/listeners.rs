@@ -301,7 +301,7 @@ impl Listeners {
         }
         let counted = self.count(&destination);
         if let Some(local) = local
-            && let Err(why) = check_user_name(local, &machine.name).await
+            && let Err(why) = check_user_name(local, &machine.name, &self.store.view().view).await
         {
             let answer = match destination.protocol() {
                 UserSocket::Calls => quick::denial(&why),
@@ -458,6 +458,12 @@ impl Listeners {
 impl LeaderServices {
     /// Hands a connection to its server. Returns it in `Continue` if that has stopped, because the term has just ended.
     async fn serve(&self, connection: UserConnection) -> ControlFlow<(), UserConnection> {
+        if let Destination::Socket(UserSocket::Calls | UserSocket::Relay, caller) = &connection.destination
+            && let Err(error) = self.service.identify(caller).await
+        {
+            refuse(connection.stream, &connection.destination, &error.to_string()).await;
+            return ControlFlow::Break(());
+        }
         match &connection.destination {
             Destination::Socket(UserSocket::Relay, caller) => {
                 if let Err(error) = self.relays.serve(connection.stream, caller, connection.pass).await {
@@ -465,10 +471,6 @@ impl LeaderServices {
                 }
             }
             Destination::Socket(UserSocket::Calls, caller) => {
-                if let Err(error) = self.service.identify(caller).await {
-                    refuse(connection.stream, &connection.destination, &error.to_string()).await;
-                    return ControlFlow::Break(());
-                }
                 let Ok(permit) = self.users.reserve().await else { return ControlFlow::Continue(connection) };
                 let stream = IdentifiedStream::new(connection.stream, caller.clone());
                 permit.send(Ok(Connection::new(stream, connection.pass, PATIENCE)));
@@ -507,10 +509,12 @@ async fn pass_on(
 /// Checks that a caller's uid has the same name here as on the caller's machine. The error is the text for the caller.
 ///
 /// Rights go by uid. Where two people have the same one, the caller would otherwise act as the cluster's user.
-async fn check_user_name(local: NodeUser, machine: &str) -> Result<(), String> {
+async fn check_user_name(local: NodeUser, machine: &str, state: &gpun_core::State) -> Result<(), String> {
     let uid = local.who.uid;
     let Some(name_there) = local.name else { return Ok(()) };
-    match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
+    let found = spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten();
+    let last_known = state.present_person(uid).map(|person| person.name.clone());
+    match found.map(|name| name.or(last_known)) {
         Ok(Some(name_here)) if name_here != name_there => Err(format!(
             "user id {uid} is {name_there} on {machine} but somebody else in the cluster: use the cluster from a \
              machine where your user id is the same as in the cluster"

@@ -469,6 +469,10 @@ impl BlockingClient {
         list_barred, "Web/ListBarred", ListBarredRequest, ListBarredReply
     );
     unary!(
+        /// Returns the people of whom the cluster has something.
+        list_people, "Web/ListPeople", ListPeopleRequest, ListPeopleReply
+    );
+    unary!(
         /// Returns the key that signs tokens.
         show_token_key, "Web/ShowTokenKey", ShowTokenKeyRequest, ShowTokenKeyReply
     );

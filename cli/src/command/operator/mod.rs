@@ -1,5 +1,6 @@
 //! gpun's commands for those who run a cluster.
 
+pub(super) mod announce;
 pub(super) mod bar;
 pub mod controller;
 pub mod down;
@@ -8,6 +9,7 @@ pub(super) mod install_links;
 pub(super) mod invite;
 pub(super) mod logs;
 pub mod machines;
+pub(super) mod people;
 pub(super) mod report;
 pub(super) mod sim;
 pub mod status;

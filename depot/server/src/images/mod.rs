@@ -178,6 +178,13 @@ impl ImageStore {
         self.grants_folder(image).join(uid.to_string())
     }
 
+    pub(crate) fn withdraw_grants(&self, uid: u32) -> io::Result<()> {
+        for image in entries(&self.store.images().join("grants")) {
+            file::ignore_not_found(fs::remove_file(image.join(uid.to_string())))?;
+        }
+        Ok(())
+    }
+
     fn is_granted(&self, uid: u32, image: Digest) -> bool {
         self.grant_path(image, uid).exists()
     }

@@ -2,12 +2,12 @@
 
 use gpun_core::{
     State,
-    authz::{Call, Denial, Subject, authorize},
+    authz::{Call, Denial, Grant, Subject, authorize},
 };
 use gpun_depot::error::DepotError;
 use gpun_proto::pb::depot_ask::Ask;
 
-use super::{Session, SessionScope};
+use super::{Session, SessionScope, upload::Upload};
 
 /// Returns the row of the table that applies to a request.
 fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
@@ -18,6 +18,7 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
         Ask::HandOver(_) => Call::ManageCluster,
         Ask::Usage(users) | Ask::Free(users) if users.uid == Some(uid) => Call::UseOwnFiles,
         Ask::Usage(_) | Ask::Free(_) => Call::ChangeCluster,
+        Ask::RemovePerson(_) => Call::BarUsers,
         Ask::Pin(_) | Ask::Progress(_) => Call::PinImage,
         Ask::Job(job) if job.attempt == 0 => Call::UseOwnFiles,
         Ask::Login(_)
@@ -67,8 +68,15 @@ impl Session<'_> {
         // Only the leader corrects the records, when the user calls it.
         let is_former_operator = || self.depot.cluster.has_others_rights(self.caller.identity());
         match authorize(&state, &self.caller, call, Subject::Any) {
-            Ok(()) if call == Call::ChangeCluster && is_former_operator() => {
+            Ok(()) if call.rights().user == Grant::Operator && is_former_operator() => {
                 Err(DepotError::Denied(Denial::NotOperator.explain(&self.caller, call)))
+            }
+            Ok(()) if matches!(call, Call::UseOwnFiles | Call::PinImage) => {
+                self.depot.cluster.require_holder(self.caller.uid())?;
+                if Upload::of_request(ask).is_none() {
+                    self.depot.remove_jobs_of_former_holders(&state, self.caller.uid())?;
+                }
+                Ok(())
             }
             Ok(()) => Ok(()),
             // This member may not have heard of a new machine yet, and a node that is denied would stop trying to send

@@ -32,9 +32,10 @@ impl JobFilter {
     ) -> Result<(Self, Vec<String>), Error> {
         let hides = request.no_hidden && request.partitions.is_empty() && !is_operator(state, caller);
         let hidden = state.partitions().filter(|partition| hides && partition.hidden);
-        let mut selection = Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users)?;
+        let mut selection =
+            Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users, state)?;
         if request.mine {
-            selection.uids.get_or_insert_default().insert(caller.uid);
+            selection.uids.get_or_insert_default().insert(caller.uid, users.name_of(caller.uid));
         }
         let unknown = std::mem::take(&mut selection.unknown_users);
         let known_nodes = request.nodes.iter().filter_map(|name| state.node_named(name)).map(|node| node.id);

@@ -140,7 +140,8 @@ impl Handler<'_> {
 
     pub(super) async fn update_job(&mut self, id: &str, body: Value) -> RestResult {
         let jobs = selector(id)?.reference();
-        let is_own = self.service.view().job(jobs.job).is_some_and(|job| job.owner.uid == self.request.caller.uid());
+        let state = self.service.view();
+        let is_own = state.job(jobs.job).is_some_and(|job| state.owns(self.request.caller.uid(), job));
         let acts = self.parse_body(move |context, warnings| update::job(&jobs, body, context, warnings)).await?;
         let answer = Answer::of(json!({"results": null}));
         let Some(refusal) = self.apply_acts(acts).await? else { return Ok(answer.into()) };

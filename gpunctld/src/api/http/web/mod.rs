@@ -7,6 +7,7 @@ mod cache;
 mod campus;
 mod changes;
 mod files;
+mod health;
 mod help;
 mod job;
 mod jobs;
@@ -16,6 +17,7 @@ mod login;
 mod machine;
 mod notebook;
 mod notebook_link;
+mod notices;
 mod report;
 mod slow_work;
 mod submit;
@@ -63,6 +65,8 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/me", get(campus::me))
         .route("/changes", get(changes::follow))
         .route("/campus", get(campus::campus))
+        .route("/notices", get(notices::show))
+        .route("/health", get(health::show))
         .route("/usage", get(last_day::usage))
         .route("/report", get(report::show))
         .route("/jobs", get(list::own_jobs).post(submit::submit))
@@ -183,6 +187,9 @@ impl FromRequestParts<Arc<HttpState>> for LoggedIn {
             return Err(Error::Unauthenticated("You are not logged in: reload, or run `gpun web`.".to_owned()));
         };
         http.service.identify(&login.caller()).await?;
+        if !http.service.authenticator().is_valid(&login) {
+            return Err(Error::Unauthenticated("Your account has changed: reload, and log in again.".to_owned()));
+        }
         Ok(Self { http: http.clone(), slot: http.admit(client, &login.caller()).await?, login })
     }
 }

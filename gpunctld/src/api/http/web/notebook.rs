@@ -152,7 +152,7 @@ fn describe(job: &Job, view: &JobView, app: NotebookApp) -> NotebookSession {
 
 /// Returns a user's notebooks that are not over, each with its app.
 fn notebooks_of(state: &State, uid: u32) -> impl Iterator<Item = (&Shared<Job>, NotebookApp)> {
-    let own = state.jobs().filter(move |job| job.owner.uid == uid && !job.is_over());
+    let own = state.jobs().filter(move |job| state.owns(uid, job) && !job.is_over());
     own.filter_map(|job| Some((job, NotebookApp::of(&job.spec)?)))
 }
 
@@ -299,7 +299,7 @@ pub async fn list(request: LoggedIn) -> JsonResult {
 pub async fn show(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let state = browser.service.fresh_view().await?;
-    let own = state.job(JobId(id)).filter(|job| job.owner.uid == browser.caller.uid());
+    let own = state.job(JobId(id)).filter(|job| state.owns(browser.caller.uid(), job));
     let Some((job, app)) = own.and_then(|job| Some((job, NotebookApp::of(&job.spec)?))) else {
         return Err(Error::NotFound(format!("You have no notebook {id}. If it has ended, it is among your jobs.")));
     };

@@ -110,7 +110,9 @@ pub async fn open(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let job = &*view.job;
     browser.require_output_of(job)?;
     let published = match NotebookApp::of(&job.spec) {
-        Some(app) if job.owner.uid == browser.caller.uid() && stage_of(job) == NotebookStage::Ready => {
+        Some(app)
+            if browser.service.view().owns(browser.caller.uid(), job) && stage_of(job) == NotebookStage::Ready =>
+        {
             browser.start_and_publish(job, app).await?
         }
         _ => Some(browser.link_to_published(job).await?),

@@ -38,7 +38,8 @@ impl RecordFilter {
         state: &State,
         reply: &mut pb::ListRecordsReply,
     ) -> Result<Self, Error> {
-        let mut selection = Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users)?;
+        let mut selection =
+            Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users, state)?;
         reply.unknown_users = std::mem::take(&mut selection.unknown_users);
         let mut gids = BTreeSet::new();
         for name in &request.groups {
@@ -82,7 +83,7 @@ impl RecordFilter {
                 }
             }
         } else if let Some(uids) = &self.selection.uids {
-            for uid in uids {
+            for uid in uids.keys() {
                 period.add_keys_of_user(mirror, *uid, &mut keys)?;
             }
         } else {

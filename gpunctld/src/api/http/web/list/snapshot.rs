@@ -52,7 +52,7 @@ impl QueueSnapshot {
 
     /// Returns the entries of all of a user's jobs in the state.
     pub fn jobs_of(&self, uid: u32) -> impl Iterator<Item = &ListEntry> {
-        self.jobs.iter().filter(move |job| job.uid == uid).map(|job| &job.entry)
+        self.jobs.iter().filter(move |job| job.uid == uid && self.state.owns(uid, &job.job)).map(|job| &job.entry)
     }
 }
 

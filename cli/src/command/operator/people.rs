@@ -1,0 +1,257 @@
+//! `gpun people` lists the cluster's users, and removes or renames one (ADR 0051).
+
+use std::{
+    io::{IsTerminal, stdin},
+    thread::sleep,
+    time::Duration,
+};
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use gpun_compat::text::printable::printable;
+use gpun_depot::size;
+use gpun_proto::{
+    core::{Outcome, Refusal, accounting::Change, command::Act, people::PersonChange},
+    pb::{self, ListedPerson, depot_ask::Ask},
+};
+
+use crate::{
+    catalog::examples,
+    controller,
+    job::depot::with_depot,
+    out::{Out, complain},
+};
+
+/// Each look at the jobs that are ending is an entry in the log.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// List the cluster's users, remove or rename one, or revoke her tokens.
+///
+/// Jobs and files belong to a user id together with a name. Whoever gets a former user's id gets none of them, and
+/// cannot use images, the depot or recurring jobs until that user is removed. This command is for operators. It does
+/// not change the accounts or homes on the machines.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun people", "whose account is gone, and whose id has been given away"),
+    ("gpun people remove alice", "she has left; this also works after userdel"),
+    ("sudo gpun people rename alice alicia", "after usermod --login"),
+    ("gpun people revoke alice", "her laptop was stolen"),
+]))]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Delete a person's jobs, recurring jobs, tokens, logins, associations and files in the depot, after asking
+    Remove {
+        /// Her user name
+        name: String,
+        /// Her user id, if the name has had several
+        #[arg(long)]
+        uid: Option<u32>,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Give a renamed account the jobs and files of its former name; for root
+    Rename {
+        /// The former name
+        old: String,
+        /// The name that the account has now
+        new: String,
+    },
+    /// End all of a person's tokens and her logins to the dashboard; she can get new ones
+    Revoke {
+        /// Her user name
+        name: String,
+    },
+    /// Print the highest user id below 60000 that the cluster has seen, for scripts that create accounts
+    LastId,
+}
+
+/// Runs the command and returns its exit status.
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    match &args.verb {
+        None => print_list(&list("")?.people, out),
+        Some(Verb::Remove { name, uid, yes }) => remove(&choose(named(name)?, name, *uid)?, *yes, out)?,
+        Some(Verb::Rename { old, new }) => rename(old, new, out)?,
+        Some(Verb::Revoke { name }) => {
+            named(name)?;
+            act(&Act::RevokeTokens { name: name.clone() })?;
+            out.line(&format!("All tokens of {name} and her logins to the dashboard are revoked."));
+        }
+        // The name only keeps the controller from looking everybody up in the directory.
+        Some(Verb::LastId) => out.line(&list("root")?.last_uid.to_string()),
+    }
+    Ok(0)
+}
+
+fn list(name: &str) -> anyhow::Result<pb::ListPeopleReply> {
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    match client.list_people(&pb::ListPeopleRequest { name: name.to_owned() }) {
+        Err(error) if error.to_string().contains(&Refusal::AccessDenied.to_string()) => {
+            bail!("only operators can see and change the cluster's people")
+        }
+        reply => Ok(reply?),
+    }
+}
+
+/// Returns the people with this name, of whom there is at least one.
+fn named(name: &str) -> anyhow::Result<Vec<ListedPerson>> {
+    ensure!(name != "root", "root cannot be removed or renamed, and `gpun controller rekey` ends its tokens");
+    let mut people = list(name)?.people;
+    people.retain(|person| person.name == name);
+    ensure!(!people.is_empty(), "the cluster knows no user {name:?}: `gpun people` lists them");
+    Ok(people)
+}
+
+fn choose(mut people: Vec<ListedPerson>, name: &str, uid: Option<u32>) -> anyhow::Result<ListedPerson> {
+    let ids = people.iter().map(|person| person.uid.to_string()).collect::<Vec<_>>().join(" and ");
+    people.retain(|person| uid.is_none_or(|uid| uid == person.uid));
+    ensure!(people.len() == 1, "the name {name} has had the user id {ids}: choose with --uid");
+    Ok(people.remove(0))
+}
+
+/// Carries out an act, and returns its count.
+fn act(act: &Act) -> anyhow::Result<u32> {
+    match controller::act(&mut controller::connect()?, act)? {
+        Outcome::Refused(refusal) => bail!("{refusal}"),
+        Outcome::Done { count } => Ok(count),
+        _ => Ok(0),
+    }
+}
+
+fn print_list(people: &[ListedPerson], out: &mut Out) {
+    out.line(&format!("{:<16} {:>10} {:>6}  NOTE", "USER", "ID", "JOBS"));
+    for person in people {
+        let jobs = person.jobs + person.recurring_jobs;
+        out.line(&printable(format!("{:<16} {:>10} {jobs:>6}  {}", person.name, person.uid, note(person)).trim_end()));
+    }
+}
+
+fn note(person: &ListedPerson) -> String {
+    match &person.name_of_uid {
+        _ if person.is_leaving => "her removal is not complete".to_owned(),
+        None => "her account is gone".to_owned(),
+        Some(other) if *other != person.name => format!("{other} has her id now: remove or rename her"),
+        Some(_) if !person.is_holder => "cannot use the depot until her id's former user is removed".to_owned(),
+        Some(_) => String::new(),
+    }
+}
+
+fn rename(old: &str, new: &str, out: &mut Out) -> anyhow::Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "only root can rename a person: use sudo");
+    let uid = crate::people::uid_of(new);
+    let uid = uid.with_context(|| format!("this machine has no user {new}: rename the account first"))?;
+    let known = list(old)?.people;
+    let former = known.iter().find(|person| person.name == old && person.uid == uid);
+    ensure!(former.is_some() || known.is_empty(), "{old} never had the user id of {new}, {uid}: see `gpun people`");
+    act(&Act::ChangePerson { uid, name: old.to_owned(), change: PersonChange::RenameTo(new.to_owned()) })?;
+    // A name from before the upgrade may be only in old records, which the list does not search.
+    let Some(former) = former else {
+        out.line(&format!(
+            "`gpun people` lists no {old}. Any past jobs with that name and user id {uid} are {new}'s now."
+        ));
+        return Ok(());
+    };
+    out.line(&format!("The jobs and files of {old} are {new}'s now."));
+    if !former.accounts.is_empty() {
+        let accounts = printable(&former.accounts.join(",")).to_string();
+        out.line(&format!("Associations belong to a name: run `sacctmgr add user {new} account={accounts}`."));
+    }
+    Ok(())
+}
+
+/// Returns whether the name is another account's now, whose tokens and associations must stay.
+fn has_namesake(person: &ListedPerson) -> bool {
+    person.uid_of_name.is_some_and(|uid| uid != person.uid)
+}
+
+fn describe_removal(person: &ListedPerson, depot_bytes: u64) -> Vec<String> {
+    let ListedPerson { name, uid, .. } = person;
+    let mut lines = vec![
+        format!("Removing {name} (user id {uid}) deletes:"),
+        format!("  jobs in the queue:   {}", person.jobs),
+        format!("  recurring jobs:      {}", person.recurring_jobs),
+        format!("  files in the depot:  {}, with any results that have not come home", size(depot_bytes)),
+    ];
+    if has_namesake(person) {
+        lines.push(format!("Another account is called {name} now, and keeps that name's tokens and associations."));
+    } else {
+        let accounts = if person.accounts.is_empty() { "none".to_owned() } else { person.accounts.join(", ") };
+        lines.push(format!("  associations:        {accounts}"));
+        lines.push("  tokens and logins:   all".to_owned());
+    }
+    if let Some(other) = person.name_of_uid.as_ref().filter(|other| *other != name) {
+        lines.push(format!("If {other} is the same person, run `gpun people rename {name} {other}` instead."));
+    }
+    lines
+}
+
+fn remove(person: &ListedPerson, is_confirmed: bool, out: &mut Out) -> anyhow::Result<()> {
+    let name = &person.name;
+    ensure!(
+        person.uid != nix::unistd::geteuid().as_raw() || person.name_of_uid.as_ref() != Some(name),
+        "you cannot remove yourself: ask another operator"
+    );
+    let mut depot_bytes = 0;
+    if person.is_holder {
+        let usage: pb::DepotUsage =
+            with_depot(|depot| Ok(depot.call(Ask::Usage(pb::DepotUsers { uid: Some(person.uid) }))?))?;
+        depot_bytes = usage.users.iter().map(|user| user.bytes).sum();
+    }
+    for line in describe_removal(person, depot_bytes) {
+        out.line(&printable(&line));
+    }
+    out.flush();
+    if !is_confirmed {
+        ensure!(stdin().is_terminal(), "nothing was deleted: add --yes to remove {name}");
+        complain(&format!("Remove {name}? This cannot be undone. [y/N]"));
+        let mut answer = String::new();
+        stdin().read_line(&mut answer)?;
+        ensure!(matches!(answer.trim(), "y" | "Y" | "yes"), "nothing was deleted");
+    }
+    delete_all(person).with_context(|| format!("the removal of {name} is not complete; run the command again"))?;
+    out.line(&format!("{name} is removed. The records of her past jobs stay for accounting."));
+    if person.uid_of_name == Some(person.uid) {
+        out.line("Her account on the machines still exists, and can use the cluster until you delete it.");
+    }
+    Ok(())
+}
+
+/// Each step can be repeated, and the person is listed until the last one.
+fn delete_all(person: &ListedPerson) -> anyhow::Result<()> {
+    let ListedPerson { name, uid, .. } = person;
+    let change = |change| act(&Act::ChangePerson { uid: *uid, name: name.clone(), change });
+    if !has_namesake(person) {
+        act(&Act::RevokeTokens { name: name.clone() })?;
+    }
+    if change(PersonChange::EndJobs)? > 0 {
+        complain("Waiting for her jobs to end...");
+        while change(PersonChange::EndJobs)? > 0 {
+            sleep(POLL_INTERVAL);
+        }
+    }
+    if person.is_holder {
+        with_depot(|depot| depot.ask(Ask::RemovePerson(pb::DepotPerson { uid: *uid, name: name.clone() })))?;
+    }
+    if !has_namesake(person) && !person.accounts.is_empty() {
+        act(&Act::Account(vec![Change::RemoveUser { name: name.clone() }]))?;
+    }
+    change(PersonChange::Forget)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namesake_is_neither_guessed_nor_deprived() {
+        let both = || [7, 8].map(|uid| ListedPerson { uid, uid_of_name: Some(8), ..ListedPerson::default() }).to_vec();
+        assert!(choose(both(), "amy", None).is_err() && choose(both(), "amy", Some(9)).is_err());
+        assert_eq!([7, 8].map(|uid| has_namesake(&choose(both(), "amy", Some(uid)).unwrap())), [true, false]);
+    }
+}

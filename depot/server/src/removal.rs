@@ -1,0 +1,47 @@
+//! Deletes the files of a person who is removed from the cluster (ADR 0051).
+
+use std::fs;
+
+use gpun_core::State;
+use gpun_depot::error::DepotError;
+use gpun_host::file::ignore_not_found;
+
+use crate::{Depot, jobs::JobContext, store::entries};
+
+impl Depot {
+    pub(crate) fn remove_person(&self, uid: u32, name: &str) -> Result<(), DepotError> {
+        let state = self.cluster.state();
+        let is_leaving = state.people_of(uid).first().is_some_and(|holder| holder.is_leaving && holder.is_called(name));
+        // This member's state may lag. The copy would bring back the folder of a job that the state has.
+        if !is_leaving || state.jobs().any(|job| state.is_job_of(uid, name, job)) {
+            return Err(DepotError::Unavailable(format!("the depot has not learnt that {name:.80} is being removed")));
+        }
+        let lock = self.store.user_lock(uid);
+        let _held = lock.lock();
+        for key in self.jobs.keys_of(uid) {
+            self.jobs.with(key, |files| Ok(files.remove_all()?))?;
+        }
+        // The empty folder stays, because the copy is pruned only for users who have one.
+        let folder = self.store.user(uid);
+        for part in entries(&folder) {
+            ignore_not_found(if part.is_dir() { fs::remove_dir_all(part) } else { fs::remove_file(part) })?;
+        }
+        self.images.withdraw_grants(uid)?;
+        self.store.quota.count(uid, &folder);
+        ignore_not_found(self.store.flush_all())?;
+        tracing::info!(uid, user = name, "deleted the files of a removed person");
+        Ok(())
+    }
+
+    /// Deletes the folders of a removed person's jobs that have come back: from a copy that was not pruned yet, with a
+    /// former primary, or from a node that was still sending.
+    pub(crate) fn remove_jobs_of_former_holders(&self, state: &State, uid: u32) -> Result<(), DepotError> {
+        let Some(removed) = state.holder_removed(uid) else { return Ok(()) };
+        for key in self.jobs.keys_of(uid) {
+            if key.submitted <= removed && JobContext::new(state, key, &self.settings).job.is_none() {
+                self.jobs.with(key, |files| Ok(files.remove_all()?))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! Finds the holder of a user id: the person whose files and recurring jobs are stored under it (ADR 0051).
+
+use std::ops::Bound;
+
+use gpun_core::{
+    State,
+    history::{AttemptRecord, KEY_LEN, RecordKey},
+    job::Owner,
+    mirror::{Table, decode},
+};
+use gpun_raft_store::MirrorRead;
+
+use crate::api::Error;
+
+/// Returns the name of an id's holder. Earlier releases recorded none, so then the id's jobs say who it is: those in
+/// the queue, or else the last one in the history. If the queue has several names, `preferred` wins.
+pub fn find(
+    state: &State,
+    mirror: &dyn MirrorRead,
+    uid: u32,
+    preferred: Option<&str>,
+) -> Result<Option<String>, Error> {
+    if state.is_user_id_recorded(uid) {
+        return Ok(state.people_of(uid).first().map(|holder| holder.name.clone()));
+    }
+    let last = last_owner_in_history(mirror, uid)?;
+    let names = || state.owners_in_queue(uid).chain(&last).filter_map(Owner::name);
+    Ok(names().find(|name| Some(*name) == preferred).or_else(|| names().next()).map(str::to_owned))
+}
+
+/// Fails unless a user may use what is stored under her id. `user` is what the directory says of her now.
+pub fn require(state: &State, mirror: &dyn MirrorRead, user: &Owner) -> Result<(), Error> {
+    let uid = user.uid;
+    // While the directory does not answer, an id belongs to whoever had it last.
+    let name = user.name().or_else(|| Some(&state.present_person(uid)?.name));
+    let holder = match state.people_of(uid).first() {
+        Some(holder) if holder.is_leaving => {
+            return Err(Error::Invalid(format!(
+                "the files and recurring jobs of user id {uid} are being deleted: an operator must complete \
+                 `gpun people remove {} --uid {uid}`",
+                holder.name
+            )));
+        }
+        Some(holder) if name.is_some_and(|name| holder.is_called(name)) => None,
+        Some(holder) => Some(holder.name.clone()),
+        None if uid == 0 || name.is_none() => None,
+        None => find(state, mirror, uid, name)?.filter(|holder| Some(holder.as_str()) != name),
+    };
+    let Some(holder) = holder else { return Ok(()) };
+    let name = name.unwrap_or(&user.user);
+    // Slurm's commands would replace the text of `Error::Denied`.
+    Err(Error::Invalid(format!(
+        "user id {uid} was {holder}'s before, so {name} cannot use images, the depot or recurring jobs yet: ask an \
+         operator for `gpun people remove {holder} --uid {uid}`, or for `gpun people rename {holder} {name}` if both \
+         are one person"
+    )))
+}
+
+fn last_owner_in_history(mirror: &dyn MirrorRead, uid: u32) -> Result<Option<Owner>, Error> {
+    let first = uid.to_be_bytes();
+    let last = [&first[..], &[0xff; KEY_LEN]].concat();
+    let mut found = None;
+    mirror.scan_back(Table::RecordByUser as u8, Bound::Included(&first), Bound::Included(&last), &mut |key, _| {
+        found = key.get(first.len()..).and_then(RecordKey::from_time_key);
+        false
+    })?;
+    let Some(key) = found else { return Ok(None) };
+    let Some(bytes) = mirror.get(Table::Record as u8, &key.key())? else { return Ok(None) };
+    let record: AttemptRecord = decode(&bytes).map_err(Error::internal)?;
+    Ok(Some(Owner::clone(&record.view.job.owner)))
+}
+
+/// Returns each user id that the history has, with one seek for each.
+pub fn ids_in_history(mirror: &dyn MirrorRead) -> Result<Vec<u32>, Error> {
+    let mut uids = Vec::new();
+    let mut next = Some(0_u32);
+    while let Some(from) = next.take() {
+        mirror.scan(
+            Table::RecordByUser as u8,
+            Bound::Included(&from.to_be_bytes()),
+            Bound::Unbounded,
+            &mut |key, _| {
+                if let Some(uid) = key.first_chunk().copied().map(u32::from_be_bytes) {
+                    uids.push(uid);
+                    next = uid.checked_add(1);
+                }
+                false
+            },
+        )?;
+    }
+    Ok(uids)
+}
