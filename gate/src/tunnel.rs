@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use gpun_proto::step::NO_SUCH_JOB;
 use gpun_ssh::flow::{self, FlowControl};
+use nix::unistd::User;
 use parking_lot::Mutex;
 use russh::ChannelId;
 use russh::client::{self, Handle, Session};
@@ -35,7 +36,7 @@ pub enum TunnelError {
 }
 
 /// The tunnel of each user and job. The inner lock is held while a tunnel is being opened, so that requests share it.
-type TunnelSlots = HashMap<(u32, u32), Arc<tokio::sync::Mutex<Weak<Tunnel>>>>;
+type TunnelSlots = HashMap<(u32, Option<String>, u32), Arc<tokio::sync::Mutex<Weak<Tunnel>>>>;
 
 /// The tunnels to all jobs. Each lives only as long as its streams hold it.
 pub struct Tunnels {
@@ -106,13 +107,18 @@ impl Tunnels {
 
     /// Returns the open tunnel to the endpoint's job, or opens one.
     async fn tunnel_to(&self, endpoint: &Endpoint) -> Result<Arc<Tunnel>, TunnelError> {
+        // Whoever gets a former user's id must not use a tunnel that was opened with that user's rights.
+        let uid = endpoint.uid;
+        let lookup = tokio::task::spawn_blocking(move || User::from_uid(uid.into()));
+        let user = lookup.await.map_err(|_| TunnelError::Unreachable)?;
+        let name = user.ok().flatten().map(|user| user.name);
         let slot = {
             let mut slots = self.slots.lock();
             // Forget the slots that no request is using and whose tunnel has closed.
             slots.retain(|_, slot| {
                 Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.strong_count() > 0)
             });
-            slots.entry((endpoint.uid, endpoint.job)).or_default().clone()
+            slots.entry((uid, name, endpoint.job)).or_default().clone()
         };
         let mut slot = slot.lock().await;
         if let Some(tunnel) = slot.upgrade().filter(|tunnel| !tunnel.ssh.is_closed()) {

@@ -90,3 +90,54 @@ pub fn ids_in_history(mirror: &dyn MirrorRead) -> Result<Vec<u32>, Error> {
     }
     Ok(uids)
 }
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::{
+        Command, JobId,
+        command::{Act, Identity},
+        people::PersonChange::{EndJobs, Forget, Identify, RenameTo},
+    };
+    use gpun_raft_store::MemMirror;
+
+    use super::*;
+    use crate::{
+        api::read::records::last_recorded_job,
+        leader::retention::tests::{apply, setup_commands, submit_and_cancel},
+    };
+
+    const UID: u32 = 100;
+
+    #[test]
+    fn what_an_earlier_release_has_stored_stays_with_its_owner() {
+        let user = |name: &str| Owner { uid: UID, user: name.to_owned(), ..Owner::default() };
+        let mut state = State::default();
+        let mut mirror = MemMirror::new();
+        apply(&mut state, &mut mirror, 1, setup_commands(None));
+        for (number, name) in [(1, "100"), (2, "olga")] {
+            let [Command::Submit(mut submit), cancel] = submit_and_cancel(number) else { panic!() };
+            submit.owner = user(name);
+            apply(&mut state, &mut mirror, 2, vec![Command::Submit(submit), cancel, Command::Tick]);
+        }
+        assert_eq!(ids_in_history(&mirror).unwrap(), [UID]);
+        assert_eq!(["olga", "newt"].map(|name| require(&state, &mirror, &user(name)).is_ok()), [true, false]);
+
+        // A change, and then a caller's name, whether both jobs are hers, and whether she may use the depot.
+        let rows = [
+            ("olga", Identify, "olga", true, true),
+            ("olga", Identify, "100", true, true),
+            ("helga", Identify, "helga", false, false),
+            ("olga", RenameTo("helga".to_owned()), "helga", true, true),
+            ("newt", Identify, "100", false, false),
+            ("helga", EndJobs, "newt", false, false),
+            ("helga", Forget, "newt", false, true),
+        ];
+        for (name, change, caller, owns, is_holder) in rows {
+            let act = Act::ChangePerson { uid: UID, name: name.to_owned(), change };
+            apply(&mut state, &mut mirror, 3, vec![Command::Act { who: Identity::ROOT, act: act.clone() }]);
+            let jobs = [1, 2].map(|id| last_recorded_job(&mirror, JobId(id)).unwrap().unwrap());
+            assert_eq!(jobs.map(|job| state.owns(UID, &job)), [owns; 2], "{act:?}");
+            assert_eq!(require(&state, &mirror, &user(caller)).is_ok(), is_holder, "{act:?}");
+        }
+    }
+}

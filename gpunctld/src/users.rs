@@ -57,6 +57,13 @@ impl UserDirectory {
         owner
     }
 
+    /// Drops a user from the cache, whose account may just have been created.
+    pub fn forget(&self, uid: u32) {
+        if let Ok(mut cache) = self.cache.lock() {
+            cache.retain(|_, cached| cached.owner.uid != uid);
+        }
+    }
+
     pub fn name_of(&self, uid: u32) -> Option<String> {
         User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name)
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gpun_core::State;
+use gpun_core::{Digest, State, job::Job};
 use gpun_depot::error::DepotError;
 use gpun_host::file::ignore_not_found;
 
@@ -31,6 +31,15 @@ impl Depot {
         ignore_not_found(self.store.flush_all())?;
         tracing::info!(uid, user = name, "deleted the files of a removed person");
         Ok(())
+    }
+
+    /// Returns a data folder or an image file that a job names and its user has not sent, if her id had another holder.
+    /// A node's cache is kept by user id, and would give it to the job without asking the depot.
+    pub(crate) fn list_of_former_holder(&self, state: &State, job: &Job) -> Option<Digest> {
+        state.holder_removed(job.owner.uid)?;
+        let image = job.spec.image.iter().filter(|image| image.is_sent).map(|image| image.digest);
+        let mut lists = job.spec.data_folders().iter().map(|folder| folder.list).chain(image);
+        lists.find(|list| !self.store.has_or_recalls(&self.store.file(job.owner.uid, *list)))
     }
 
     /// Deletes the folders of a removed person's jobs that have come back: from a copy that was not pruned yet, with a

@@ -9,6 +9,7 @@ use gpun_core::{
     command::{Act, JobChange, JobRef},
     job::SignalScope,
     machine::Role,
+    people::PersonChange,
     step::StepSpec,
 };
 use gpun_proto::{
@@ -124,6 +125,10 @@ impl Client<'_> {
 
     fn try_acts_on_cluster(&mut self) {
         self.try_act(Call::ChangeCluster, None, &Act::DeletePartition { name: "none".to_owned() });
+        self.try_act(Call::BarUsers, None, &Act::RevokeTokens { name: String::new() });
+        for (call, change) in [(Call::BarUsers, PersonChange::EndJobs), (Call::ActAsAnother, PersonChange::Identify)] {
+            self.try_act(call, None, &Act::ChangePerson { uid: 0, name: "root".to_owned(), change });
+        }
         self.try_act(Call::ChangeAccounts, None, &Act::Account(Vec::new()));
         self.try_act(
             Call::ManageCluster,

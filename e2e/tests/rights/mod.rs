@@ -48,9 +48,10 @@ fn table_allows(caller: &Caller, call: Call, job: Option<&Job>) -> bool {
     };
     let is_root = caller.uid == 0;
     let is_operator = is_root || caller.uid == OPERATOR;
-    let is_own = job.is_some_and(|job| job.uid == caller.uid);
+    let is_own = !caller.has_reused_id && job.is_some_and(|job| job.uid == caller.uid);
     let is_on_lab = job.is_some_and(|job| job.node == scene::LAB);
     match grant {
+        _ if caller.has_reused_id && matches!(call, Call::UseOwnFiles | Call::PinImage) => false,
         Grant::No => false,
         Grant::Yes | Grant::OwnLab => true,
         Grant::Root | Grant::MachineRoot => is_root,
@@ -71,18 +72,9 @@ fn every_call_by_every_kind_of_caller_follows_the_table() {
     let scene = Scene::up();
     let mut findings = Findings::default();
     for caller in scene.callers() {
-        match caller.kind {
-            CallerKind::User | CallerKind::LoginNode | CallerKind::LentMachine => {
-                grpc::try_all(&scene, &caller, &mut findings);
-                sockets::try_depot(&scene, &caller, &mut findings);
-                sockets::try_relay(&scene, &caller, &mut findings);
-                http::try_rest(&scene, &caller, &mut findings);
-            }
-            CallerKind::SealedJob(_) => grpc::try_all(&scene, &caller, &mut findings),
-            CallerKind::Token => http::try_rest(&scene, &caller, &mut findings),
-            CallerKind::Login | CallerKind::LentLogin => http::try_dashboard(&scene, &caller, &mut findings),
-        }
+        try_all(&scene, &caller, &mut findings);
     }
+    try_with_a_reused_id(&scene, &mut findings);
     assert_safe!(findings.mismatches.is_empty(), "{}", findings.mismatches.join("\n"));
     assert_eq!(findings.tried, Call::ALL.iter().map(|call| format!("{call:?}")).collect());
 
@@ -90,6 +82,33 @@ fn every_call_by_every_kind_of_caller_follows_the_table() {
     commands_on_a_lent_machine_work_or_say_why_not(&scene);
     a_lent_machine_cannot_choose_where_output_goes(&scene);
     logins_end_with_a_logout_and_with_their_machine(&scene);
+}
+
+fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+    match caller.kind {
+        CallerKind::User | CallerKind::LoginNode | CallerKind::LentMachine => {
+            grpc::try_all(scene, caller, findings);
+            sockets::try_depot(scene, caller, findings);
+            sockets::try_relay(scene, caller, findings);
+            http::try_rest(scene, caller, findings);
+        }
+        CallerKind::SealedJob(_) => grpc::try_all(scene, caller, findings),
+        CallerKind::Token => http::try_rest(scene, caller, findings),
+        CallerKind::Login | CallerKind::LentLogin => http::try_dashboard(scene, caller, findings),
+    }
+}
+
+/// Makes all calls as a newcomer who has Alice's id. Afterwards the id is hers again, and so is all that she had.
+fn try_with_a_reused_id(scene: &Scene, findings: &mut Findings) {
+    let alices_login = http::Login::new(scene, scene.home(), ALICE);
+    scene.give_alices_id_to("newcomer");
+    assert_safe_eq!(alices_login.status("GET jobs"), 401);
+    for caller in scene.callers() {
+        if caller.uid == ALICE && !matches!(caller.kind, CallerKind::SealedJob(_)) {
+            try_all(scene, &Caller { has_reused_id: true, ..caller }, findings);
+        }
+    }
+    scene.give_alices_id_to("rights-user");
 }
 
 /// Checks that a sealed job cannot read a file outside its workspace by starting a step in another job.

@@ -41,6 +41,8 @@ pub enum CallerKind {
 pub struct Caller {
     pub kind: CallerKind,
     pub uid: u32,
+    /// The id was another person's when the scene's jobs were submitted.
+    pub has_reused_id: bool,
 }
 
 /// A job that runs throughout the test.
@@ -124,13 +126,23 @@ impl Scene {
             CallerKind::LentLogin,
         ] {
             for uid in [ALICE, OPERATOR, 0] {
-                callers.push(Caller { kind, uid });
+                callers.push(Caller { kind, uid, has_reused_id: false });
             }
         }
         for job in self.jobs.iter().filter(|job| job.is_sealed) {
-            callers.push(Caller { kind: CallerKind::SealedJob(job.id), uid: job.uid });
+            callers.push(Caller { kind: CallerKind::SealedJob(job.id), uid: job.uid, has_reused_id: false });
         }
         callers
+    }
+
+    /// Gives Alice's id this name, and waits until the controller has taken her for that person.
+    pub fn give_alices_id_to(&self, name: &str) {
+        let home = self.home();
+        home.sh(User::Root, &format!("sed -i 's/^[^:]*:x:{ALICE}:/{name}:x:{ALICE}:/' /etc/passwd"));
+        // No token is made for a name that is only in the controller's cache.
+        home.wait("the name is known", || {
+            (home.run(User::Guest(ALICE), "scontrol", &["token"]).code == 0).then_some(())
+        });
     }
 
     /// Returns the machine from which a caller makes its calls.

@@ -44,7 +44,8 @@ fn first_answer<M: Message + Default>(mut stream: UnixStream) -> M {
     }
 }
 
-/// Sends requests to the depot as one caller. A request counts as denied only if its refusal names the table's row.
+/// Sends requests to the depot as one caller. A request counts as denied only if its refusal names the table's row,
+/// or the removal of the id's former user.
 pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let rows = [
         (Call::ReachDepot, Ask::Terms(pb::DepotNothing {})),
@@ -56,6 +57,7 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         (Call::MoveJobFiles, Ask::Job(pb::DepotJob { job_id: 9999, attempt: 1 })),
         (Call::MoveJobFiles, Ask::SpareRoom(0)),
         (Call::UseOwnFiles, Ask::CopyState(pb::DepotNothing {})),
+        (Call::BarUsers, Ask::RemovePerson(pb::DepotPerson { uid: 9999, name: "none".to_owned() })),
         (Call::ManageCluster, Ask::HandOver(9999)),
         (Call::ChangeCluster, Ask::Usage(pb::DepotUsers { uid: None })),
         (Call::ChangeCluster, Ask::Free(pb::DepotUsers { uid: Some(9999) })),
@@ -63,7 +65,8 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     for (call, ask) in rows {
         let request = format!("depot {ask:?}");
         let answer: pb::DepotAnswer = first_answer(send(scene, caller, DEPOT_SOCKET, &pb::DepotAsk { ask: Some(ask) }));
-        findings.record(caller, &request, call, None, !answer.refusal.contains(call.description()));
+        let is_denied = [call.description(), "gpun people remove"].iter().any(|text| answer.refusal.contains(text));
+        findings.record(caller, &request, call, None, !is_denied);
     }
 }
 

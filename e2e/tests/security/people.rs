@@ -4,6 +4,7 @@ use gpun_e2e::{
     Account, Cluster, User, assert_safe, assert_safe_eq,
     dashboard::{Client, ORIGIN, REST_TOML},
     http::request,
+    small_image,
 };
 
 fn start_cluster(toml: &str) -> Cluster {
@@ -83,6 +84,57 @@ fn a_former_users_job_closes_no_node_to_a_newcomer_with_her_id() {
         cluster.wait("newt is known", || Some(submit()).filter(|job| cluster.field(*job, "%u").unwrap() == "newt"));
     account.sh(&format!("scontrol release {job}"));
     assert_eq!(cluster.wait_over(job), "COMPLETED");
+}
+
+#[test]
+fn data_follows_a_renamed_person_and_is_deleted_with_her() {
+    let cluster = start_cluster("[cluster]\ndef_mem_per_cpu = 200\n");
+    let root = |line: &str| cluster.sh(User::Root, line);
+    let user = Account::new(&cluster, "olga", 61001);
+    small_image(&cluster);
+    let sealed = "mkdir -p p; cd p; sbatch --parsable --workspace=sync --container-image=../../e.tar --wrap";
+    assert_eq!(user.sh(&format!("{sealed} 'echo secret; sleep 1000'")), "1\n");
+    user.sh("echo '0 0 29 2 * echo secret' | scrontab -; sbatch -H --wrap 'echo secret'");
+    cluster.wait("the job runs", || user.run("cat p/*.out").out.contains("secret").then_some(()));
+    let token = user.sh("gpun token");
+    let browser = Client::log_in(&user.sh("gpun web"));
+    root("gpun people revoke olga");
+    assert_safe!(!is_token_accepted(&token) && browser.get("me").status == 401);
+    assert!(is_token_accepted(&user.sh("gpun token")));
+
+    let sees = || {
+        let lines = [
+            "sacct --batch-script -j 3 | grep secret",
+            "scrontab -l | grep secret",
+            "sacct -nX | grep .",
+            "squeue -h --me | grep .",
+            "gpun workspace usage | grep '^1 '",
+        ];
+        lines.map(|line| user.run(line).code == 0)
+    };
+    let rename_account = |old: &str, new: &str| {
+        root(&format!("sed -i s/^{old}:/{new}:/ /etc/passwd"));
+        for line in ["scrontab -l", "gpun workspace list"] {
+            let advice = format!("gpun people rename {old} {new}");
+            cluster.wait(line, || user.run(line).err.contains(&advice).then_some(()));
+        }
+        assert_safe_eq!(sees(), [false; 5]);
+    };
+    rename_account("olga", "helga");
+    root("gpun people rename olga helga; sacctmgr -i add account lab; sacctmgr -i add user helga account=lab");
+    assert_eq!(sees(), [true; 5]);
+
+    rename_account("helga", "newt");
+    assert_safe!(user.run("gpun people remove helga --yes").err.contains("only operators"));
+    let asked = root("! gpun people remove helga 2>&1 </dev/null");
+    assert!(asked.contains("queue:   2\n") && asked.contains("nothing was deleted"), "{asked}");
+    assert_eq!(cluster.state(1), "RUNNING");
+    root("gpun people remove helga --yes");
+    assert_safe_eq!(sees(), [false; 5]);
+    assert_eq!(root("squeue -h -t all; sacctmgr -n show user helga; gpun people ids helga"), "");
+    assert_safe_eq!(root(&format!("find {}/depot/users/61001 -type f", cluster.dir().display())), "");
+    assert_eq!(root("sacct -anXP -j 1 -o user"), "helga\n");
+    assert_eq!(cluster.wait_over(user.sh(&format!("{sealed} true")).trim().parse().unwrap()), "COMPLETED");
 }
 
 #[test]

@@ -407,6 +407,7 @@ impl<'a> Authenticator<'a> {
     pub async fn log_in_person(self, person: &str) -> Result<Credentials, Error> {
         let campus = self.campus().ok_or_else(|| Error::internal("a campus login without a table [login]"))?;
         let user = campus.account_of(person, &self.0.about.cluster_dir).await?;
+        self.0.users.forget(user.uid);
         let caller = Caller::DashboardLogin { user: user.clone(), lent_machine: None };
         self.0.identify(&caller).await?;
         super::guard::require(&self.0.view(), &caller, Call::UseDashboard, Subject::Any)?;
@@ -441,6 +442,23 @@ impl<'a> Authenticator<'a> {
             return None;
         }
         Some(login)
+    }
+
+    /// Compares a valid login with the directory of users, before a request is served.
+    pub async fn identify(self, login: &Login) -> Result<(), Error> {
+        // The account may have been created on the machine of an earlier leader.
+        if let Some(person) = &login.person
+            && let Some(campus) = self.campus()
+            && self.0.owner(login.identity()).await?.name().is_none()
+        {
+            campus.account_of(person, &self.0.about.cluster_dir).await?;
+            self.0.users.forget(login.uid);
+        }
+        self.0.identify(&login.caller()).await?;
+        if !self.is_valid(login) {
+            return Err(Error::Unauthenticated("Your account has changed: reload, and log in again.".to_owned()));
+        }
+        Ok(())
     }
 
     /// Returns whether a login is still valid. It ends when it expires, at a logout or a bar, and when its lent machine leaves.

@@ -14,9 +14,6 @@ use gpun_raft_store::MirrorRead;
 use super::{Error, blocking, service::Service};
 use crate::{holder, users::UserDirectory};
 
-/// `useradd` gives people ids below this one.
-const USERADD_UID_END: u32 = 60_000;
-
 impl Service {
     /// Has the state know who has a user id now. This fails only if she would otherwise be taken for somebody else.
     ///
@@ -118,8 +115,7 @@ fn list(
         people.extend(uid.filter(|uid| !is_alias(uid)).map(|uid| (wanted.to_owned(), uid)));
     }
 
-    let last_uid = uids.range(..USERADD_UID_END).next_back().copied().unwrap_or(0);
-    let mut reply = pb::ListPeopleReply { people: Vec::new(), last_uid };
+    let mut reply = pb::ListPeopleReply { people: Vec::new(), used_uids: uids.into_iter().collect() };
     for (name, uid) in people.into_iter().filter(|(_, uid)| *uid != 0) {
         let name_of_uid = users.name_of(uid);
         let holder = holder::find(state, mirror, uid, name_of_uid.as_deref())?.or_else(|| name_of_uid.clone());

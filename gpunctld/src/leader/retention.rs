@@ -210,7 +210,7 @@ pub(crate) mod tests {
         (state, mirror)
     }
 
-    fn apply(state: &mut State, mirror: &mut MemMirror, stamp: u64, commands: Vec<Command>) {
+    pub fn apply(state: &mut State, mirror: &mut MemMirror, stamp: u64, commands: Vec<Command>) {
         let mut sink = Sink(MirrorBatch::new());
         let outcomes = state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(stamp), commands }, &mut sink);
         assert!(!outcomes.iter().any(|one| matches!(one, gpun_core::Outcome::Refused(_))), "{outcomes:?}");

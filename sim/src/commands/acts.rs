@@ -64,17 +64,18 @@ impl Draw<'_> {
             1 Bar => Act::Bar { name: self.one_of(["amy", "bob"]).to_owned(), uid: self.maybe(60, || self.uid()) },
             1 Announce => Act::Announce(self.one_of(["", "Maintenance on Friday", "two\nlines"]).to_owned()),
             1 RevokeTokens => Act::RevokeTokens { name: self.user() },
-            4 ChangePerson => {
-                let change = match self.below(6) {
-                    0 => PersonChange::RenameTo(self.user()),
-                    1 => PersonChange::EndJobs,
-                    2 => PersonChange::Forget,
-                    _ => PersonChange::Identify,
-                };
-                Act::ChangePerson { uid: self.uid(), name: self.user(), change }
-            },
+            4 ChangePerson => Act::ChangePerson { uid: self.uid(), name: self.user(), change: self.person_change() },
             4 LiftBar => Act::LiftBar { name: self.name(["amy", "bob"]) },
         })
+    }
+
+    fn person_change(&self) -> PersonChange {
+        match self.below(6) {
+            0 => PersonChange::RenameTo(self.user()),
+            1 => PersonChange::EndJobs,
+            2 => PersonChange::Forget,
+            _ => PersonChange::Identify,
+        }
     }
 
     fn job_ref(&self, is_wanted: fn(&Job) -> bool) -> JobRef {

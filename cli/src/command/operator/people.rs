@@ -67,8 +67,11 @@ enum Verb {
         /// Her user name
         name: String,
     },
-    /// Print the highest user id below 60000 that the cluster has seen, for scripts that create accounts
-    LastId,
+    /// Print each user id that the cluster has ever seen, for scripts that create accounts
+    Ids {
+        /// Print only the id of this person, unless she was removed
+        name: Option<String>,
+    },
 }
 
 /// Runs the command and returns its exit status.
@@ -83,7 +86,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             out.line(&format!("All tokens of {name} and her logins to the dashboard are revoked."));
         }
         // The name only keeps the controller from looking everybody up in the directory.
-        Some(Verb::LastId) => out.line(&list("root")?.last_uid.to_string()),
+        Some(Verb::Ids { name: None }) => print_ids(list("root")?.used_uids, out),
+        Some(Verb::Ids { name: Some(name) }) => print_ids(list(name)?.people.iter().map(|person| person.uid), out),
     }
     Ok(0)
 }
@@ -128,6 +132,12 @@ fn print_list(people: &[ListedPerson], out: &mut Out) {
     for person in people {
         let jobs = person.jobs + person.recurring_jobs;
         out.line(&printable(format!("{:<16} {:>10} {jobs:>6}  {}", person.name, person.uid, note(person)).trim_end()));
+    }
+}
+
+fn print_ids(uids: impl IntoIterator<Item = u32>, out: &mut Out) {
+    for uid in uids {
+        out.line(&uid.to_string());
     }
 }
 

@@ -245,6 +245,9 @@ impl Session<'_> {
     ) -> Result<T, DepotError> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
+        if let Some(list) = self.depot.list_of_former_holder(&state, &job) {
+            return Err(self.explain_missing(list));
+        }
         let copied_ms = self.copy_time_of_array(&job)?;
         self.depot.jobs.hand_over_training(&state, &self.depot.settings, &job)?;
         let promises_snapshot = version == ClientVersion::Current;

@@ -186,10 +186,7 @@ impl FromRequestParts<Arc<HttpState>> for LoggedIn {
         let Some(login) = login::of_request(http, client, &head.headers) else {
             return Err(Error::Unauthenticated("You are not logged in: reload, or run `gpun web`.".to_owned()));
         };
-        http.service.identify(&login.caller()).await?;
-        if !http.service.authenticator().is_valid(&login) {
-            return Err(Error::Unauthenticated("Your account has changed: reload, and log in again.".to_owned()));
-        }
+        http.service.authenticator().identify(&login).await?;
         Ok(Self { http: http.clone(), slot: http.admit(client, &login.caller()).await?, login })
     }
 }

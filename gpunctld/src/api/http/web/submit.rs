@@ -22,8 +22,8 @@ const REMEMBERED_MAX: usize = 8;
 /// How long a submission is remembered, in seconds.
 const REMEMBERED_S: u64 = 86_400;
 
-/// Each uid's recent submissions, newest first.
-static SUBMISSIONS: Mutex<BTreeMap<u32, Vec<Submission>>> = Mutex::new(BTreeMap::new());
+/// The recent submissions of each user id and name, newest first.
+static SUBMISSIONS: Mutex<BTreeMap<(u32, String), Vec<Submission>>> = Mutex::new(BTreeMap::new());
 
 /// A sealed job of the form. `GET submissions` lists the caller's of the last day, newest first.
 #[derive(Clone, Default, Serialize)]
@@ -105,16 +105,16 @@ pub(super) fn projects_folder(owner: &Owner) -> String {
 
 /// Starts the submission of a sealed job, and returns its number.
 fn begin_sealed(browser: &Browser, owner: &Owner, folder: String, script: Vec<u8>) -> Result<u32, Error> {
-    let uid = owner.uid;
+    let user = (owner.uid, owner.user.clone());
     // The number is random, so that a page does not take another controller's submission for its own.
     let number = rand::random();
     let submission = Submission { number, folder: folder.clone(), since: clock_now().as_s(), ..Submission::default() };
-    remember(SUBMISSIONS.lock().entry(uid).or_default(), submission)?;
+    remember(SUBMISSIONS.lock().entry(user.clone()).or_default(), submission)?;
     // A user without a shell has no other way to make a folder. Elsewhere, a missing one is more likely a mistake.
     let creates_folder = Path::new(&folder).parent() == Some(Path::new(&projects_folder(owner)));
     let job = pb::SealedSubmission { folder, creates_folder, script, ..Default::default() };
     let runner = browser.service.user_runner(owner);
-    tokio::spawn(async move { record_outcome(uid, number, runner.submit(job).await) });
+    tokio::spawn(async move { record_outcome(&user, number, runner.submit(job).await) });
     Ok(number)
 }
 
@@ -132,9 +132,9 @@ fn remember(own: &mut Vec<Submission>, new: Submission) -> Result<(), Error> {
     Ok(())
 }
 
-fn record_outcome(uid: u32, number: u32, outcome: Result<(JobId, Vec<String>), Error>) {
+fn record_outcome(user: &(u32, String), number: u32, outcome: Result<(JobId, Vec<String>), Error>) {
     let mut all = SUBMISSIONS.lock();
-    let Some(own) = all.get_mut(&uid) else { return };
+    let Some(own) = all.get_mut(user) else { return };
     let Some(submission) = own.iter_mut().find(|submission| submission.number == number) else { return };
     match outcome {
         Ok((job, warnings)) => {
@@ -147,7 +147,8 @@ fn record_outcome(uid: u32, number: u32, outcome: Result<(JobId, Vec<String>), E
 
 pub async fn list(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::Submit)?;
-    let mut own = SUBMISSIONS.lock().get(&browser.caller.uid()).cloned().unwrap_or_default();
+    let owner = browser.service.owner(browser.caller.identity().clone()).await?;
+    let mut own = SUBMISSIONS.lock().get(&(owner.uid, owner.user)).cloned().unwrap_or_default();
     own.retain(|submission| submission.since + REMEMBERED_S > clock_now().as_s());
     Ok(Json::of(&own))
 }
