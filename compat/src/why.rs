@@ -21,7 +21,7 @@ use gpun_core::{
     shortage::{DISK_PAUSE_S, Stall},
     view::{Cause, WhyView},
 };
-use jiff::tz::TimeZone;
+use jiff::{Timestamp, tz::TimeZone};
 
 use crate::{
     names::reason,
@@ -43,6 +43,27 @@ const SIGNAL_NOT_STARTED: u8 = 53;
 /// Formats a moment as Slurm's commands do by default.
 fn clock(at: TimeMs, zone: &TimeZone) -> String {
     moment::show(i64::try_from(at.as_s()).unwrap_or(i64::MAX), 0, zone, &moment::Style::Standard)
+}
+
+/// Formats a moment for the text of a [`Cause::Limit`]. The controller does not know the reader's time zone, so this is
+/// in UTC, and [`sentence`] converts it.
+pub fn moment_in_cause(at: TimeMs) -> String {
+    format!("{}Z", clock(at, &TimeZone::UTC))
+}
+
+fn with_local_moments(text: &str, zone: &TimeZone) -> String {
+    let mut out = String::new();
+    for piece in text.split_inclusive(' ') {
+        let word = piece.trim_end_matches([' ', ',', ';']);
+        match word.parse::<Timestamp>() {
+            Ok(at) if word.ends_with('Z') => {
+                out.push_str(&moment::show(at.as_second(), 0, zone, &moment::Style::Standard));
+                out.push_str(&piece[word.len()..]);
+            }
+            _ => out.push_str(piece),
+        }
+    }
+    out
 }
 
 /// Returns a length of time in the largest unit in which it is at least 2, such as `21 min`.
@@ -373,7 +394,7 @@ pub fn sentence(cause: &Cause, zone: &TimeZone) -> String {
         }
         Cause::Behind { job } => format!("Job {job} goes first."),
         Cause::Short { what, nodes, of, names } => shortage_sentence(what, *nodes, *of, names),
-        Cause::Limit { what } => format!("{}.", capitalize(what.trim_end_matches('.'))),
+        Cause::Limit { what } => format!("{}.", capitalize(&with_local_moments(what.trim_end_matches('.'), zone))),
         Cause::Held { by_operator: true } => {
             "It is held by an operator, and only an operator can release it.".to_owned()
         }
@@ -405,6 +426,10 @@ fn shortage_sentence(what: &str, affected: u32, considered: u32, names: &str) ->
         "drained" => format!("{subject} {are} drained."),
         "down" => format!("{subject} {are} down."),
         "excluded" => format!("{subject} {are} excluded by the job itself."),
+        "time that is not reserved" => format!("{subject} {are} reserved during its time limit."),
+        "a place in its reservation" => format!("{subject} {are} outside its reservation."),
+        "a successful restore of its checkpoint" => format!("It avoids {nodes}, where its restore has failed."),
+        "a finished reboot" => format!("{subject} {are} rebooting."),
         "features" => {
             let lack = if is_singular { "lacks" } else { "lack" };
             format!("{subject} {lack} the features that it asks for.")

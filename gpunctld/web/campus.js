@@ -6,6 +6,7 @@ import { get } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, number, time } from "./format.js";
 import { jobList } from "./jobs.js";
+import { reservationList } from "./notices.js";
 import { button, card, note, prose, terms } from "./parts.js";
 import { lastDayCard } from "./usage.js";
 
@@ -120,6 +121,7 @@ export function campusPage(me) {
     content: [
       h("div", { class: "actions" }, toQueue),
       counts,
+      reservationList,
       card("Nodes", detailsSwitch, nodes),
       lastDay.element,
       card("Queue", queue.element),

@@ -6,9 +6,9 @@ import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";
 import { filesCard } from "./files.js";
 import { count, NONE, time } from "./format.js";
-import { notebookLink } from "./notebook.js";
 import { gpuCard } from "./gpus.js";
 import { stateBadge, waits } from "./jobs.js";
+import { notebookLink } from "./notebook.js";
 import { outputView } from "./output.js";
 import { button, card, confirmation, failure, field, form, note, outcome, prose, terms } from "./parts.js";
 import { reasonText } from "./reasons.js";
@@ -59,7 +59,11 @@ function scriptCard(id) {
       /** @type {JobScript} */
       const { text, is_cut } = await get(`jobs/${id}/script`);
       const script = h("pre", { class: "script", tabindex: 0, role: "region", "aria-label": "Script" }, text);
-      fill(content, script, is_cut && note(...prose(`\`scontrol write batch_script ${id}\` gives the rest.`)));
+      fill(
+        content,
+        script,
+        is_cut && note(...prose(`This is only the beginning; \`scontrol write batch_script ${id}\` gives the rest.`)),
+      );
       isLoaded = true;
     } catch (error) {
       fill(content, failure(error));

@@ -42,6 +42,9 @@ export function loginPage(title, error) {
     );
   const how = h("p", {}, "Run ", code("gpun web"), " on a machine of the cluster, and open the link that it prints.");
   const back = isLoggedIn() && linkLine("/", "Continue with your present login");
-  const byLink = card(person ? "As an operator or owner" : "To log in", how, note("Each link works once."), back);
-  return { title, content: [error ? failure(error) : null, campus, byLink] };
+  const steps = [how, note("Each link works once.")];
+  const byLink = person
+    ? h("details", {}, h("summary", {}, "As an operator or owner"), ...steps)
+    : card("To log in", ...steps);
+  return { title, content: [error ? failure(error) : null, campus, byLink, back] };
 }

@@ -6,12 +6,15 @@ import { events, follow, get, isLoggedIn, outage, pollInterval, sleep, Unreachab
 import { campusPage } from "./campus.js";
 import { fill, h } from "./dom.js";
 import { time } from "./format.js";
+import { healthPage } from "./health.js";
 import { jobPage } from "./job.js";
 import { jobsPage } from "./jobs.js";
 import { enter, exit, loginPage } from "./login.js";
 import { machinePage } from "./machine.js";
 import { notebookPage, notebooksPage } from "./notebook.js";
+import { clearNotices, followNotices } from "./notices.js";
 import { button, code, failure, note, outcome } from "./parts.js";
+import { reader } from "./shell.js";
 import { submitPage } from "./submit.js";
 import { usagePage } from "./usage.js";
 
@@ -35,6 +38,8 @@ function leave() {
 /** @param {Me | null} user */
 function setUser(user) {
   me = user;
+  reader.hasShell = me?.has_shell ?? true;
+  clearNotices();
   listen();
   fill(nav);
   account.replaceChildren();
@@ -47,7 +52,9 @@ function setUser(user) {
 function listen() {
   stream.abort();
   stream = new AbortController();
-  if (me && !document.hidden) follow(stream.signal);
+  if (!me || document.hidden) return;
+  follow(stream.signal);
+  followNotices(stream.signal);
 }
 
 /** @param {Page} page */
@@ -93,6 +100,9 @@ async function show({ title, content, refresh, poll }) {
 /** @param {string} title @param {unknown} [error] */
 const showLogin = (title, error) => show(loginPage(title, error));
 
+/** @param {Me} me */
+const mayOwnMachine = (me) => me.has_shell || me.machines.length > 0;
+
 /** @param {Me} me @param {string} path @returns {Page} */
 function route(me, path) {
   const job = path.match(/^jobs\/(\d+)$/);
@@ -104,7 +114,8 @@ function route(me, path) {
   const notebook = path.match(/^notebooks\/(\d+)$/);
   if (notebook && me.user !== null) return notebookPage(notebook[1]);
   if (path === "notebooks" && me.user !== null) return notebooksPage();
-  if (path === "machine") return machinePage(me);
+  if (path === "machine" && mayOwnMachine(me)) return machinePage(me);
+  if (path === "health" && me.is_operator) return healthPage();
   if (path.split("?")[0] === "jobs" && me.user !== null) return jobsPage(me);
   if (path === "submit" && me.user !== null) return submitPage(me);
   if (path.split("?")[0] === "usage" && me.user !== null) return usagePage(me);
@@ -150,7 +161,8 @@ async function navigate() {
     me.user !== null && me.has_presets && tab("notebooks", "Notebooks"),
     me.user !== null && tab("jobs", "My jobs"),
     me.user !== null && tab("usage", "Usage"),
-    tab("machine", "My machine"),
+    mayOwnMachine(me) && tab("machine", "My machine"),
+    me.is_operator && tab("health", "Health"),
   );
   show(route(me, path));
 }
@@ -159,9 +171,10 @@ function showOutage() {
   const state = outage();
   if (!state) return fill(banner);
   const age = state.lastAnswer === null ? "" : ` The data shown is from ${time(state.lastAnswer)}.`;
-  const text = ` Jobs keep running.${age} This page reconnects by itself. To take a machine back, run `;
+  const text = ` Jobs keep running.${age} This page reconnects by itself.`;
+  const drain = [" To take a machine back, run ", code("gpun drain --now"), " on it: that works without a controller."];
   const title = h("strong", {}, "No controller answers.");
-  fill(banner, h("p", {}, title, text, code("gpun drain --now"), " on it: that works without a controller."));
+  fill(banner, h("p", {}, title, text, ...(me && mayOwnMachine(me) ? drain : [])));
 }
 
 events.addEventListener("reach", showOutage);

@@ -3,6 +3,7 @@
 /** @import { Child } from "./dom.js" */
 import { fill, h } from "./dom.js";
 import { withLocalTimes } from "./format.js";
+import { forReader } from "./shell.js";
 
 /**
  * @typedef {object} Page
@@ -26,7 +27,7 @@ export const code = (text) => h("code", {}, text);
 const withCode = (text) => text.split(/`([^`\n]+)`/).map((part, index) => (index % 2 === 1 ? code(part) : part));
 
 /** Fits sentences that were written for a terminal, with their times in UTC, to a page. @param {string} text */
-export const prose = (text) => withCode(withLocalTimes(text));
+export const prose = (text) => withCode(withLocalTimes(forReader(text)));
 
 /** @param {string} text @param {string} tone a class of style.css */
 export const badge = (text, tone) => h("span", { class: `badge ${tone}` }, text);
@@ -106,7 +107,8 @@ export function confirmation(question, consequence, [no, yes], proceed) {
 
 /** @param {unknown} error */
 export function failure(error) {
-  return h("p", { class: "error" }, ...withCode(error instanceof Error ? error.message : String(error)));
+  const message = error instanceof Error ? error.message : String(error);
+  return h("p", { class: "error" }, ...withCode(forReader(message) || `Tell the cluster's operators: ${message}`));
 }
 
 /** A place for the results of actions, and `action`, which makes a handler that shows its result or error there. */

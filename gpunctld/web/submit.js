@@ -165,7 +165,11 @@ export function submitPage(me) {
   );
   const preview = h("pre", {}, script());
   fields.oninput = () => fill(preview, script());
-  const result = card("Script", note("To submit it from a shell, save it and give it to sbatch."), preview);
+  const result = card(
+    "Script",
+    me.has_shell && note("To submit it from a shell, save it and give it to sbatch."),
+    preview,
+  );
   const columns = h("div", { class: "columns" }, card("What to run", fields), result);
   return { title: "New job", content: [columns, recent], refresh: update, poll: update };
 }

@@ -31,7 +31,7 @@ pub enum Shortage {
     /// The node is out of contact, or was set down.
     Down,
     Drained,
-    /// The job excludes the node, a reservation closes it, or the job's restore has failed there.
+    /// The job's own request excludes the node.
     Excluded,
     /// The job's uid belongs to another person on the node.
     OtherUser,
@@ -39,7 +39,7 @@ pub enum Shortage {
     Terms,
     /// The node runs only sealed jobs, and this job needs its user's home.
     Apart,
-    /// The node cannot seal the job, or cannot run its image.
+    /// The node cannot seal jobs.
     Ground,
     /// The node lacks this feature.
     Feature(String),
@@ -81,6 +81,19 @@ pub enum Shortage {
     SharedWithOtherUsers,
     /// The node has none of these GPUs, which the job's saved training needs.
     UnsupportedGpus(SupportedGpus),
+    /// This reservation is the first to have the node before the job would reach its time limit.
+    Reserved(String),
+    /// The node is not part of the reservation that the job names.
+    OutsideReservation,
+    /// The node is free, but the job's restore has failed there.
+    FailedRestore,
+    Rebooting,
+    /// The node cannot fetch the job's image from the depot.
+    NoDepot,
+    /// The job's image is not built for the node's processor.
+    Architecture,
+    /// The node's disk is smaller than the job's image, workspace and data, which take this many GiB.
+    Disk(u64),
 }
 
 /// Everything that a job waits for.
@@ -193,9 +206,12 @@ impl Why {
         let mut nodes_by_shortage: BTreeMap<Shortage, Vec<NodeId>> = BTreeMap::new();
         for &slot in slots {
             let node = table.node(slot).id;
-            let shortage = match first_shortage(table, shape, slot) {
+            let shortage = match first_shortage(table, job, shape, slot) {
                 Some(shortage) => shortage,
                 None if held.contains(&node) => Shortage::Kept,
+                None if job.moved.as_ref().is_some_and(|moved| moved.failed_on.contains(&node)) => {
+                    Shortage::FailedRestore
+                }
                 None => {
                     fitting.push(slot);
                     continue;
@@ -250,11 +266,18 @@ fn nodes_held_for_others(plan: &Plan, job: &Job) -> BTreeSet<NodeId> {
     nodes
 }
 
-fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Option<Shortage> {
+fn first_shortage(table: &NodeTable<'_>, job: &Job, shape: &JobShape<'_>, slot: u32) -> Option<Shortage> {
     let node = table.node(slot);
     // A lasting shortage comes first, because waiting for the node to be in service or idle would not help.
     if let Some(shortage) = lasting_shortage(node, shape, slot) {
         return Some(shortage);
+    }
+    // The job's own request and the owner's terms are ruled out by now, which leaves the reservations.
+    if shape.excluded.binary_search(&slot).is_ok() {
+        return Some(reservation_shortage(table, job, shape, node));
+    }
+    if node.is_rebooting() {
+        return Some(Shortage::Rebooting);
     }
     if !table.is_usable(slot) {
         return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
@@ -272,6 +295,16 @@ fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Opt
     if fits { None } else { Some(Shortage::PartitionCpus) }
 }
 
+fn reservation_shortage(table: &NodeTable<'_>, job: &Job, shape: &JobShape<'_>, node: &Node) -> Shortage {
+    let own = job.spec.reservation.as_ref().and_then(|name| table.state.reservation(name));
+    let is_outside = shape.request.within.is_some() && own.is_some_and(|own| !own.nodes.contains(&node.name));
+    let closed = table.state.closed_to(job, table.now).filter(|other| other.nodes.contains(&node.name));
+    match closed.min_by_key(|other| other.start) {
+        Some(first) if !is_outside => Shortage::Reserved(first.name.clone()),
+        _ => Shortage::OutsideReservation,
+    }
+}
+
 /// Returns the first shortage that would remain if the node were in service and idle.
 fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shortage> {
     let request = &shape.request;
@@ -284,8 +317,8 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         let sets: Vec<String> = sets.iter().map(|set| set.join("&")).collect();
         return Some(Shortage::Feature(sets.join("|")));
     }
-    let is_barred = shape.barred.contains(&slot);
-    if (shape.excluded.binary_search(&slot).is_ok() && !is_barred) || request.failed_on.contains(&node.id) {
+    let is_chosen = request.choice.is_empty() || request.choice.contains(&node.name);
+    if !is_chosen || request.exclude.contains(&node.name) {
         return Some(Shortage::Excluded);
     }
     if request.other_user.contains(&node.id) {
@@ -340,7 +373,7 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         return Some(Shortage::Apart);
     }
     // An owner's terms are the cause only on a node that could otherwise run the job.
-    if is_barred {
+    if shape.barred.contains(&slot) {
         return Some(Shortage::Terms);
     }
     None
@@ -356,8 +389,14 @@ fn ground_shortage(ground: MachineRequirements<'_>, node: &Inventory) -> Shortag
         Shortage::DataCap
     } else if without_project.admits(node) {
         Shortage::Projects
-    } else {
+    } else if !node.seals && ground.is_sealed {
         Shortage::Ground
+    } else if (MachineRequirements { disk_gib: 0, ..without_project }).admits(node) {
+        Shortage::Disk(ground.disk_gib)
+    } else if node.has_depot {
+        Shortage::Architecture
+    } else {
+        Shortage::NoDepot
     }
 }
 

@@ -3,13 +3,14 @@
 use crate::build::*;
 use gpun_core::{
     Command, Digest, JobId, MemoryMib,
-    command::{EndKind, JobEvent, JobReport},
+    command::{Act, EndKind, JobEvent, JobReport},
     cuda::CudaVersion,
     depot::PinnedImage,
     gpu::Gpu,
     job::Reason,
     node::Inventory,
     prefetch::ATTEMPT_AHEAD,
+    reservation::Reservation,
     spec::JobSpec,
 };
 use gpun_sched::Shortage;
@@ -186,4 +187,54 @@ fn no_job_waits_for_a_fetch_that_is_not_worth_it_or_does_not_end() {
     assert!(next_starts(&mut cluster).is_empty());
     cluster.advance(3600);
     assert_eq!(next_starts(&mut cluster), ["1=n1:1"]);
+}
+
+#[test]
+fn a_reservation_is_named_only_for_nodes_that_could_run_the_job() {
+    let nodes = vec![("n1", cpu_node(2)), ("n2", cpu_node(2)), ("n3", cpu_node(1)), ("n4", cpu_node(2))];
+    let mut cluster = Cluster::with_nodes(nodes);
+    for (name, start_s, nodes) in [("all", 300, &["n1", "n2", "n3", "n4"][..]), ("first", 0, &["n4"])] {
+        cluster.act(Act::CreateReservation(Box::new(Reservation {
+            name: name.into(),
+            start: START.plus_s(start_s),
+            end: START.plus_s(start_s + 200),
+            nodes: strings(nodes),
+            users: strings(&["u"]),
+            uids: vec![5],
+            ..Reservation::default()
+        })));
+    }
+    let job = cluster.submit(JobSpec { exclude: strings(&["n1"]), mincpus: Some(2), ..task_job(1, 600) });
+    let [all, first] = ["all", "first"].map(|name| Shortage::Reserved(name.into()));
+    assert_eq!(shortages(&cluster, job), [Shortage::Excluded, Shortage::TooSmall, all, first]);
+
+    let inside = JobSpec { reservation: Some("first".into()), ..task_job(2, 60) };
+    cluster.submit_as(5, inside.clone());
+    let waiting = cluster.submit_as(5, inside);
+    cluster.run_plan();
+    assert_eq!(shortages(&cluster, waiting), [Shortage::OutsideReservation, Shortage::Cpus]);
+}
+
+#[test]
+fn a_free_node_on_which_the_restore_failed_is_named() {
+    let mut cluster = Cluster::uniform(2, cpu_node(1));
+    let [job, _] = [(); 2].map(|()| cluster.submit(task_job(1, 600)));
+    cluster.run_plan();
+    cluster.launch(job);
+    cluster.end_with_checkpoint(job, &[]);
+    assert_eq!(next_starts(&mut cluster), ["1=n1:1"]);
+    cluster.end_as(job, EndKind::RestoreFailed, None);
+    assert!(next_starts(&mut cluster).is_empty());
+    assert_eq!(shortages(&cluster, job), [Shortage::Cpus, Shortage::FailedRestore]);
+}
+
+#[test]
+fn an_image_needs_the_depot_and_its_architecture() {
+    let node = |has_depot, arch: &str| Inventory { has_depot, arch: arch.into(), ..cpu_node(1) };
+    let nodes = vec![("n1", node(true, "x86_64")), ("n2", node(false, "x86_64")), ("n3", node(true, "aarch64"))];
+    let mut cluster = Cluster::with_nodes(nodes);
+    let mut spec = in_image(task_job(1, 600), 1, "");
+    spec.image.as_mut().unwrap().architectures = strings(&["x86_64"]);
+    let job = cluster.submit(spec);
+    assert_eq!(shortages(&cluster, job), [Shortage::NoDepot, Shortage::Architecture]);
 }

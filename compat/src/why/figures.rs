@@ -11,7 +11,7 @@ use gpun_core::{
     need::{MemoryNeed, NodeRequirements},
     node::Node,
     partition::Partition,
-    view::{Cause, JobView, WhyView},
+    view::{Cause, JobView, NodeView, WhyView},
 };
 
 use crate::text::{hostlist, time};
@@ -55,6 +55,13 @@ fn size_cause(answer: &WhyView) -> Option<(usize, &str)> {
 /// Returns whether [`add_sizes`] has something to explain.
 pub fn lacks_sizes(answer: &WhyView) -> bool {
     size_cause(answer).is_some()
+}
+
+/// Calls [`add_sizes`] with those of the nodes that are in the job's partitions.
+pub fn add_sizes_in_partitions(answer: &mut WhyView, views: &[NodeView]) {
+    let own = views.iter().filter(|view| view.partitions.iter().any(|name| answer.job.partitions.contains(name)));
+    let nodes: Vec<&Node> = own.map(|view| &view.node).collect();
+    add_sizes(answer, &nodes);
 }
 
 /// Adds a cause for each resource of which nodes have too little. `nodes` are those of the job's partitions.

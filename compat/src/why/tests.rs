@@ -107,6 +107,14 @@ fn each_cause_is_a_sentence() {
 }
 
 #[test]
+fn a_moment_in_a_cause_is_shown_in_the_readers_zone() {
+    let at = moment_in_cause(TimeMs(3_600_000));
+    let cause = Cause::Limit { what: format!("from {at}; to {at}") };
+    let shown = sentence(&cause, &TimeZone::fixed(jiff::tz::offset(2)));
+    assert_eq!(shown, "From 1970-01-01T03:00:00; to 1970-01-01T03:00:00.");
+}
+
+#[test]
 fn a_job_that_goes_first_has_a_higher_priority_or_was_submitted_earlier() {
     let rows = [
         (33, 2429, "\n  Job 33 has a higher priority and goes first."),

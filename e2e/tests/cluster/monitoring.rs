@@ -66,6 +66,28 @@ fn its_figures_are_read_by_people_and_programs() {
 }
 
 #[test]
+fn each_metric_of_the_example_alerts_is_served() {
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let copy = tempfile::tempdir().unwrap();
+    let toml = format!(
+        "[controller]\nmetrics_address = \"127.0.0.1:{port}\"\n[depot]\ncopy = \"{}\"\n",
+        copy.path().display()
+    );
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], &toml);
+    let metrics = cluster.wait("the depot's files are counted", || {
+        Some(http_get(port, "/metrics")).filter(|text| text.contains("\ngpunion_depot_bytes "))
+    });
+    let words = include_str!("../../../packaging/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
+    for name in words.filter(|word| word.starts_with("gpunion_") || word.starts_with("slurm_")) {
+        assert!(metrics.contains(&format!("# TYPE {name} ")), "{name} is missing:\n{metrics}");
+    }
+    assert_has_lines(
+        &metrics,
+        &["gpunion_controller_up{controller=\"1\"} 1", "gpunion_node_out_of_service{node=\"n1\"} 0"],
+    );
+}
+
+#[test]
 fn what_dies_is_started_again() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], "");
     let mut command = cluster.command(User::Root, "gpun");

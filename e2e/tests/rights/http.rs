@@ -142,6 +142,8 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let mut probes = vec![
         Probe::new("GET me", Call::UseDashboard),
         Probe::new("GET campus", Call::UseDashboard),
+        Probe::new("GET notices", Call::UseDashboard),
+        Probe::new("GET health", Call::ShowHealth),
         Probe::new("GET usage", Call::UseDashboard),
         Probe::new("GET jobs", Call::ShowRecords),
         Probe::new("POST jobs", Call::Submit).with_body(json!({"script": "", "directory": ""})),

@@ -48,6 +48,10 @@ pub async fn reserve_controller_number(store: &Store<StateMachine>, proposer: &P
     }
 }
 
+pub(super) fn is_reachable(store: &Store<StateMachine>, id: u64) -> bool {
+    store.last_answer(id).is_some_and(|answer| answer.age < SILENCE_MAX)
+}
+
 fn too_many_controllers() -> Error {
     Error::Invalid(format!("there are already {CONTROLLERS_MAX} controllers, which is the limit"))
 }
@@ -130,7 +134,7 @@ impl Service {
     }
 
     fn is_reachable(&self, id: u64) -> bool {
-        self.store.last_answer(id).is_some_and(|answer| answer.age < SILENCE_MAX)
+        is_reachable(&self.store, id)
     }
 
     /// Reserves a number for a new controller. See [`reserve_controller_number`].

@@ -97,6 +97,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         return Ok(0);
     }
 
+    if let Some(text) = cluster.announcement() {
+        out.line(&format!("From the operators: {}\n", printable(text)));
+    }
     out.text(&format_overview(&cluster, &nodes, now_ms));
     // A leader of an earlier version does not know this request.
     let problems = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().problems;
@@ -258,6 +261,7 @@ fn status_json(cluster: &ClusterView, nodes: &[NodeView], counts: &JobCounts, no
         "cluster": cluster.settings.cluster_name,
         "version": cluster.version,
         "host": cluster.host,
+        "announcement": cluster.announcement(),
         "started_ms": cluster.started.0,
         "now_ms": now_ms,
         "jobs": { "running": counts.running, "pending": counts.pending, "held": counts.held },

@@ -118,13 +118,7 @@ fn add_node_sizes(client: &mut BlockingClient, answers: &mut [WhyView]) {
     }
     let Ok((views, _)) = controller::list_nodes(client, Vec::new()) else { return };
     for answer in answers {
-        let mut nodes = Vec::new();
-        for view in &views {
-            if view.partitions.iter().any(|name| answer.job.partitions.contains(name)) {
-                nodes.push(&view.node);
-            }
-        }
-        figures::add_sizes(answer, &nodes);
+        figures::add_sizes_in_partitions(answer, &views);
     }
 }
 

@@ -1,47 +1,37 @@
-//! Writes the metrics of the depot: its traffic, its disk and its copy.
+//! Writes the metrics of the depot: its traffic, its size, its disk and its copy.
 
-use std::{
-    io::{self, Read, Write},
-    os::unix::net::UnixStream,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
-use gpun_depot::client::read_frame;
 use gpun_depot_server::traffic::{WITH_NODES, WITH_USERS};
-use gpun_proto::{
-    pb::{DepotAnswer, DepotAsk, DepotCopyState, DepotNothing, depot_ask::Ask},
-    step::{frame, with_short_path},
+use gpun_proto::pb::{DepotCopyState, DepotUsage, DepotUsers, depot_ask::Ask};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
 };
-use prost::Message;
-use tokio::task::spawn_blocking;
 
 use super::page::MetricsPage;
+use crate::api::health::{ask_depot, copy_age_s};
 
-/// How long the depot may take to answer. The other metrics must not fail because its controller is down.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// The pause between two counts of the depot's files is this many times as long as a count takes.
+const COUNT_PAUSE_FACTOR: u32 = 200;
+const COUNT_PAUSE_MIN: Duration = Duration::from_secs(10);
+const COUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
+const COUNT_WAIT: Duration = Duration::from_secs(120);
 
-/// Asks the depot as a client does, because another controller may keep it. Returns `None` if it does not answer.
-pub(super) async fn ask_primary(socket: PathBuf) -> Option<DepotCopyState> {
-    let answered = spawn_blocking(move || ask(&socket)).await.unwrap_or_else(|error| Err(error.into()));
-    answered.inspect_err(|error| tracing::debug!(%error, "cannot ask the depot for its metrics")).ok()
-}
-
-fn ask(socket: &Path) -> io::Result<DepotCopyState> {
-    let mut stream = with_short_path(socket, UnixStream::connect)?;
-    stream.set_read_timeout(Some(ANSWER_WAIT))?;
-    stream.write_all(&frame(&DepotAsk { ask: Some(Ask::CopyState(DepotNothing {})) }))?;
-    let answer: DepotAnswer = read_frame(&mut stream)?;
-    if !answer.refusal.is_empty() {
-        return Err(io::Error::other(answer.refusal));
+/// Keeps `bytes` current. The depot visits all its files for that, which a scrape must neither cause nor wait for.
+pub(super) async fn count_files(socket: PathBuf, bytes: watch::Sender<Option<u64>>) {
+    loop {
+        let started = Instant::now();
+        let usage = ask_depot::<DepotUsage>(socket.clone(), Ask::Usage(DepotUsers::default()), COUNT_WAIT).await;
+        bytes.send_replace(
+            usage.map(|usage| usage.image_bytes + usage.users.iter().map(|user| user.bytes).sum::<u64>()),
+        );
+        sleep((started.elapsed() * COUNT_PAUSE_FACTOR).clamp(COUNT_PAUSE_MIN, COUNT_PAUSE_MAX)).await;
     }
-    let mut body = Vec::new();
-    stream.take(answer.size).read_to_end(&mut body)?;
-    Ok(DepotCopyState::decode(&*body)?)
 }
 
 /// The traffic is that of this controller's depot, so it does not grow while another controller keeps the depot.
-pub(super) fn write_depot(page: &mut MetricsPage, primary: Option<&DepotCopyState>) {
+pub(super) fn write_depot(page: &mut MetricsPage, primary: Option<&DepotCopyState>, bytes: Option<u64>) {
     for (peers, traffic) in [("nodes", &WITH_NODES), ("users", &WITH_USERS)] {
         let help = format!("Bytes that the depot has sent to {peers}, while the leader keeps it");
         page.counter(&format!("gpunion_depot_to_{peers}_bytes_total"), &help, traffic.sent_bytes());
@@ -50,6 +40,9 @@ pub(super) fn write_depot(page: &mut MetricsPage, primary: Option<&DepotCopyStat
     }
     page.gauge("gpunion_depot_up", "1 if the depot answers", u8::from(primary.is_some()));
     let Some(primary) = primary else { return };
+    if let Some(bytes) = bytes {
+        page.gauge("gpunion_depot_bytes", "Size of the images and of the users' files, at the last count", bytes);
+    }
     if let Some(disk) = primary.disk {
         page.gauge("gpunion_depot_disk_bytes", "Size of the depot's disk", disk.size);
         page.gauge("gpunion_depot_disk_room_bytes", "Bytes that fit before caches give way", disk.room);
@@ -59,10 +52,7 @@ pub(super) fn write_depot(page: &mut MetricsPage, primary: Option<&DepotCopyStat
         return;
     }
     page.gauge("gpunion_depot_copy_failing", "1 if the copy cannot be updated", u8::from(!primary.problem.is_empty()));
-    let age_s = match primary.complete_ms {
-        Some(complete_ms) => (primary.now_ms.saturating_sub(complete_ms) / 1000).to_string(),
-        None => "+Inf".to_owned(),
-    };
+    let age_s = copy_age_s(primary).map_or_else(|| "+Inf".to_owned(), |age_s| age_s.to_string());
     page.gauge("gpunion_depot_copy_age_seconds", "Time since the copy last had all of the depot", age_s);
 }
 
@@ -81,7 +71,7 @@ mod tests {
                 ..DepotCopyState::default()
             };
             let mut page = MetricsPage::default();
-            write_depot(&mut page, Some(&primary));
+            write_depot(&mut page, Some(&primary), None);
             let text = page.into_text();
             assert!(text.contains("\ngpunion_depot_copy_failing 1\n"), "{text}");
             assert!(text.ends_with(&format!("\ngpunion_depot_copy_age_seconds {age}\n")), "{text}");

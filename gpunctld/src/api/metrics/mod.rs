@@ -17,15 +17,17 @@ use gpun_core::{
 };
 use gpun_host::log::Discard as _;
 use gpun_proto::pb::DepotCopyState;
-use gpun_raft_store::{Status, Store};
+use gpun_raft_store::Store;
 use hyper::{Request, Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
-    sync::Semaphore,
+    sync::{Semaphore, watch},
+    task::JoinSet,
     time::{sleep, timeout},
 };
 
 use self::page::MetricsPage;
+use super::{health, members::is_reachable};
 use crate::{leader::volatile::VolatileState, log::app::StateMachine};
 
 /// Most connections that are served at the same time.
@@ -44,6 +46,10 @@ pub async fn serve(
 ) {
     let listener = crate::network::http::listen(address, "metrics").await;
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let (counted, depot_bytes) = watch::channel(None);
+    // The count ends when this set is dropped.
+    let mut tasks = JoinSet::new();
+    tasks.spawn(depot::count_files(depot_socket.clone(), counted));
     loop {
         let Ok(permit) = connections.clone().acquire_owned().await else { return };
         let Ok((stream, _)) = listener.accept().await else {
@@ -53,6 +59,7 @@ pub async fn serve(
         let store = store.clone();
         let volatile = volatile.clone();
         let depot_socket = depot_socket.clone();
+        let depot_bytes = *depot_bytes.borrow();
         let answer = service_fn(move |request: Request<_>| {
             let store = store.clone();
             let volatile = volatile.clone();
@@ -60,8 +67,8 @@ pub async fn serve(
             let path = request.uri().path().to_owned();
             async move {
                 let shows_depot = matches!(path.as_str(), "/metrics" | "/metrics/depot");
-                let depot = if shows_depot { depot::ask_primary(depot_socket).await } else { None };
-                Ok::<_, Infallible>(answer(&path, &store, &volatile, depot.as_ref()))
+                let depot = if shows_depot { health::depot_state(depot_socket).await } else { None };
+                Ok::<_, Infallible>(answer(&path, &store, &volatile, depot.as_ref(), depot_bytes))
             }
         });
         tokio::spawn(async move {
@@ -79,9 +86,10 @@ fn answer(
     store: &Store<StateMachine>,
     volatile: &VolatileState,
     depot: Option<&DepotCopyState>,
+    depot_bytes: Option<u64>,
 ) -> Response<String> {
     let view = store.view();
-    let text = render_page(path, &view.view, volatile, &store.status(), depot);
+    let text = render_page(path, &view.view, volatile, store, depot, depot_bytes);
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = Response::new(text.unwrap_or_else(|| "Not found. The metrics are at /metrics.\n".to_owned()));
     *response.status_mut() = status;
@@ -94,8 +102,9 @@ fn render_page(
     path: &str,
     state: &State,
     volatile: &VolatileState,
-    status: &Status,
+    store: &Store<StateMachine>,
     depot: Option<&DepotCopyState>,
+    depot_bytes: Option<u64>,
 ) -> Option<String> {
     let mut page = MetricsPage::default();
     let stats = &volatile.stats.view(state);
@@ -107,8 +116,8 @@ fn render_page(
             gpus::write_gpus(&mut page, state, volatile);
             write_partitions(&mut page, state);
             write_scheduler(&mut page, stats);
-            write_controllers(&mut page, status);
-            depot::write_depot(&mut page, depot);
+            write_controllers(&mut page, store);
+            depot::write_depot(&mut page, depot, depot_bytes);
         }
         "/metrics/jobs" => write_jobs(&mut page, state),
         "/metrics/nodes" => write_nodes(&mut page, state),
@@ -116,8 +125,8 @@ fn render_page(
         "/metrics/partitions" => write_partitions(&mut page, state),
         "/metrics/scheduler" => write_scheduler(&mut page, stats),
         "/metrics/jobs-users-accts" => write_users(&mut page, state),
-        "/metrics/controllers" => write_controllers(&mut page, status),
-        "/metrics/depot" => depot::write_depot(&mut page, depot),
+        "/metrics/controllers" => write_controllers(&mut page, store),
+        "/metrics/depot" => depot::write_depot(&mut page, depot, depot_bytes),
         _ => return None,
     }
     Some(page.into_text())
@@ -234,7 +243,7 @@ const NODE_COUNTS: [(&str, &str, fn(&Node) -> bool); 7] = [
 /// A metric of a node: its name, its help text and its value.
 type NodeMetric = (&'static str, &'static str, fn(&Node) -> u64);
 
-const NODE_METRICS: [NodeMetric; 7] = [
+const NODE_METRICS: [NodeMetric; 8] = [
     ("slurm_node_cpus", "CPUs of the node", |node| node.inventory.cpus.into()),
     ("slurm_node_cpus_alloc", "CPUs allocated to jobs", cpus_taken),
     ("slurm_node_cpus_idle", "Idle CPUs", cpus_idle),
@@ -242,6 +251,9 @@ const NODE_METRICS: [NodeMetric; 7] = [
     ("slurm_node_memory_alloc_bytes", "Memory allocated to jobs", |node| node.taken.memory.0 << 20),
     ("gpunion_node_gpus", "GPUs of the node", gpu_count),
     ("gpunion_node_gpus_alloc", "GPUs allocated to jobs", gpus_taken),
+    ("gpunion_node_out_of_service", "1 if the node is down or drained, other than by its owner", |node| {
+        health::is_out_of_service(node).into()
+    }),
 ];
 
 /// These metrics are summed over the nodes of each partition.
@@ -375,18 +387,23 @@ fn write_scheduler(page: &mut MetricsPage, stats: &StatsView) {
     page.counter("slurm_sdiag_jobs_failed", "Jobs that failed", stats.jobs.failed);
 }
 
-fn write_controllers(page: &mut MetricsPage, status: &Status) {
+fn write_controllers(page: &mut MetricsPage, store: &Store<StateMachine>) {
+    let status = store.status();
     let newest = status.last_log_index.unwrap_or(0);
     page.gauge("gpunion_controllers", "Controllers of the cluster", status.members.len());
     page.gauge("gpunion_controller_leader", "Number of the leading controller", status.node_id);
     page.counter("gpunion_controller_term", "Leader elections", status.role.term);
     page.counter("gpunion_controller_log_index", "Entries of the log", newest);
     let mut lags = Vec::new();
+    let mut healthy = Vec::new();
     for controller in &status.members {
         let id = controller.member.node_id;
         let index = if id == status.node_id { status.applied_index } else { controller.matched_index };
-        lags.push((vec![("controller", id.to_string())], newest.saturating_sub(index.unwrap_or(0))));
+        let labels = vec![("controller", id.to_string())];
+        healthy.push((labels.clone(), u8::from(is_reachable(store, id) && store.impairment_of(id).is_none())));
+        lags.push((labels, newest.saturating_sub(index.unwrap_or(0))));
     }
+    page.gauges_with_labels("gpunion_controller_up", "1 if a controller answers and could lead", healthy);
     page.gauges_with_labels("gpunion_controller_lag", "Entries that a controller has not received yet", lags);
     page.gauge(
         "gpunion_controller_disk_full",

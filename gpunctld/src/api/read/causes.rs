@@ -20,10 +20,11 @@ use gpun_core::{
 };
 use gpun_sched::{Shortage, Verdict, Why};
 
+use super::closed_nodes;
 use crate::log::propose::clock_now;
 
 /// Most conditions, jobs or GPUs that are named in one explanation.
-const NAMED_MAX: usize = 5;
+pub(super) const NAMED_MAX: usize = 5;
 
 /// Returns all causes for a job, the most important first. `why` is the scheduler's account of a waiting job.
 pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
@@ -45,7 +46,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
         if let Some(cause) = departed_nodes(state, job.id, &job.spec.node_list) {
             causes.insert(0, cause);
         } else if causes.is_empty() {
-            let what = "its partition's nodes do not fit its request; change it with `scontrol update`, or cancel it";
+            let what = "its partition's nodes do not fit its request; cancel it, or change it with `scontrol update`";
             causes.push(text_cause(what.to_owned()));
         }
     }
@@ -129,6 +130,7 @@ fn shortages(state: &State, why: &Why) -> Vec<Cause> {
             of: why.nodes_total,
             names: if why.is_of_named { hostlist::compress(known) } else { String::new() },
         });
+        causes.extend(closed_nodes::details(state, shortage, nodes, clock_now()).into_iter().map(text_cause));
     }
     causes
 }
@@ -405,7 +407,7 @@ fn overriding_cause(state: &State, job: &Job, why: &Why) -> Option<Cause> {
             None => "the array has reached its limit of running tasks".to_owned(),
         },
         Reason::Licenses => describe_licenses(state, job),
-        Reason::Reservation => "its reservation has not begun, or ends before the job would".to_owned(),
+        Reason::Reservation => closed_nodes::own_reservation(state, job, clock_now())?,
         Reason::ReservationDeleted => "its reservation was deleted; set another with `scontrol update`".to_owned(),
         Reason::DeadLine => "it can no longer finish by its deadline".to_owned(),
         Reason::Cleaning => "its last run is still being cleaned up".to_owned(),
@@ -499,7 +501,14 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::OtherUser => "user".to_owned(),
         Shortage::Terms => "its owner's consent".to_owned(),
         Shortage::Apart => "your home".to_owned(),
-        Shortage::Ground => "what its image or workspace needs".to_owned(),
+        Shortage::Reserved(_) => "time that is not reserved".to_owned(),
+        Shortage::OutsideReservation => "a place in its reservation".to_owned(),
+        Shortage::FailedRestore => "a successful restore of its checkpoint".to_owned(),
+        Shortage::Rebooting => "a finished reboot".to_owned(),
+        Shortage::Ground => "the means to run sealed jobs".to_owned(),
+        Shortage::NoDepot => "access to the depot, which has its image".to_owned(),
+        Shortage::Architecture => "a processor for which its image is built".to_owned(),
+        Shortage::Disk(gib) => format!("a disk for the {gib} GiB of its image, folder and data"),
         Shortage::Projects => "a version of gpunion with --data, --env and --workspace-every".to_owned(),
         Shortage::DataCap => "a cache that is large enough for its data".to_owned(),
         Shortage::Training => "a version of gpunion with its --checkpoint or --resume".to_owned(),

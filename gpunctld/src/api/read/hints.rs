@@ -139,7 +139,7 @@ fn reference_to_record(job: &Job) -> JobRef {
 }
 
 /// Rounds a time limit down to whole minutes, or to five above twenty, and leaves the user a moment to type it.
-fn round_down(seconds: u64) -> u64 {
+pub(super) fn round_down(seconds: u64) -> u64 {
     if seconds > 1200 { (seconds - 60) / 300 * 300 } else { seconds.saturating_sub(30) / 60 * 60 }
 }
 

@@ -1,6 +1,7 @@
 //! Builds the answers to queries. Nothing here changes the state.
 
 pub mod causes;
+mod closed_nodes;
 pub mod cluster;
 pub mod estimate;
 pub mod filter;

@@ -169,6 +169,8 @@ fn reservation_view(state: &State, reservation: &Reservation) -> ReservationView
 
 /// Returns the cluster's view, without the size of the history.
 pub fn cluster_view(state: &State, about: &ControllerInfo, now: TimeMs) -> ClusterView {
+    let mut more = about.more.to_vec();
+    more.extend(state.machines().announcement().map(|text| (ClusterView::ANNOUNCEMENT.to_owned(), text.to_owned())));
     ClusterView {
         settings: state.settings().clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -176,7 +178,7 @@ pub fn cluster_view(state: &State, about: &ControllerInfo, now: TimeMs) -> Clust
         started: about.started,
         next_job: state.next_job().0.max(state.settings().first_job_id),
         now,
-        more: about.more.to_vec(),
+        more,
         licenses: state.settings().licenses.iter().map(|license| license_view(state, license)).collect(),
         history: HistoryView::default(),
         entry_version: ENTRY_VERSION,

@@ -10,12 +10,13 @@ use bytes::Bytes;
 use gpun_compat::{names::node_state, why::FAR_S};
 use gpun_core::{
     State, TimeMs,
-    authz::{Call, Caller, Viewer},
+    authz::{Call, Caller, Subject, Viewer, authorize},
     job::{Job, NodeAlloc},
     node::{Liveness, Node},
     settings::PrivateData,
     view::NodeView,
 };
+use nix::unistd::{Uid, User};
 
 use super::{
     Browser, Json, JsonResult, LoggedIn,
@@ -40,6 +41,8 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         Some(_) => None,
         None => Some(service.owner(caller.identity().clone()).await?),
     };
+    let uid = caller.uid();
+    let has_shell = owner.is_none() || blocking(move || has_shell(uid)).await?;
     let mut partitions: Vec<_> = state.partitions().filter(|partition| !partition.hidden).collect();
     if Viewer::new(&state, &caller).is_barred_from(PrivateData::Partitions) {
         partitions.clear();
@@ -55,7 +58,14 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         gpu_kinds: gres.filter_map(|gres| gres.kind.as_ref()).collect(),
         are_all_gpus_apart: are_all_gpus_apart(&state),
         has_presets: !Preset::all(state.settings()).is_empty(),
+        has_shell,
+        is_operator: authorize(&state, &caller, Call::ShowHealth, Subject::Any).is_ok(),
     }))
+}
+
+fn has_shell(uid: u32) -> bool {
+    let account = User::from_uid(Uid::from_raw(uid));
+    !matches!(account, Ok(Some(user)) if user.shell.ends_with("nologin") || user.shell.ends_with("false"))
 }
 
 /// Returns whether there are GPUs, and only sealed jobs can get them.
@@ -116,7 +126,7 @@ fn describe_node<'a>(state: &'a State, caller: &Caller, view: &'a NodeView) -> t
     let mut gpus = Vec::new();
     for (index, kind) in (0..GPUS_SHOWN_MAX).zip(kinds) {
         let holders = holders_by_gpu.remove(&index).unwrap_or_default();
-        let (state, gpu_note) = gpu_state(node, index, &holders.users, &note);
+        let (state, gpu_note) = gpu_state(view, index, &holders.users, &note);
         let until = match state {
             GpuState::Lent => holders.free_by(),
             GpuState::TakenBack => node.inventory.taken_back.as_ref().and_then(|notice| notice.until),
@@ -149,7 +159,7 @@ fn describe_node<'a>(state: &'a State, caller: &Caller, view: &'a NodeView) -> t
 }
 
 /// Returns a time in seconds if it is in the foreseeable future. A lent machine may report any time.
-fn foreseeable_s(time: TimeMs, now: TimeMs) -> Option<u64> {
+pub fn foreseeable_s(time: TimeMs, now: TimeMs) -> Option<u64> {
     if time > now && time.since_s(now) < FAR_S { Some(time.as_s()) } else { None }
 }
 
@@ -193,7 +203,8 @@ fn holders_by_gpu<'a>(state: &'a State, caller: &Caller, node: &Node) -> BTreeMa
 }
 
 /// Returns a GPU's state and the note that explains it. `node_note` says why the node is down or drained.
-fn gpu_state<'a>(node: &'a Node, index: u32, users: &BTreeSet<&str>, node_note: &'a str) -> (GpuState, &'a str) {
+fn gpu_state<'a>(view: &'a NodeView, index: u32, users: &BTreeSet<&str>, node_note: &'a str) -> (GpuState, &'a str) {
+    let node = &view.node;
     if let Some(fault) = node.inventory.gpus.get(index as usize).and_then(|gpu| gpu.fault.as_ref()) {
         return (GpuState::Faulty, fault);
     }
@@ -204,7 +215,7 @@ fn gpu_state<'a>(node: &'a Node, index: u32, users: &BTreeSet<&str>, node_note: 
     }
     if node.liveness == Liveness::Up && !users.is_empty() {
         (GpuState::Lent, "")
-    } else if node.takes_jobs() {
+    } else if node.takes_jobs() && !view.maint {
         (GpuState::Free, "")
     } else {
         (GpuState::Away, node_note)

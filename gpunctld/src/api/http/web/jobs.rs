@@ -101,7 +101,13 @@ impl Browser {
     async fn explain(&self, view: &JobView) -> Result<String, Error> {
         let answers = self.service.why(&self.caller, scancel::meant(&view.job, &[])).await?;
         let answer = answers.into_iter().find(|answer| answer.job.job.id == view.job.id);
-        let answer = answer.unwrap_or_else(|| WhyView::of_history(view.clone()));
+        let mut answer = answer.unwrap_or_else(|| WhyView::of_history(view.clone()));
+        // As in `gpun why`, the sizes are left out if nodes are private.
+        if why::figures::lacks_sizes(&answer)
+            && let Ok(nodes) = self.service.nodes(&self.caller, &[]).await
+        {
+            why::figures::add_sizes_in_partitions(&mut answer, &nodes);
+        }
         Ok(why::sentences(&answer, &TimeZone::UTC))
     }
 

@@ -32,6 +32,9 @@ pub struct Me<'a> {
     pub gpu_kinds: BTreeSet<&'a String>,
     pub are_all_gpus_apart: bool,
     pub has_presets: bool,
+    /// Whether the caller's account lets her type commands.
+    pub has_shell: bool,
+    pub is_operator: bool,
 }
 
 /// A job, as one row of a table shows it.
@@ -91,7 +94,7 @@ pub enum GpuState {
     TakenBack,
     #[serde(rename = "ill")]
     Faulty,
-    /// The GPU's node is down or drained.
+    /// The GPU's node is down, drained or in maintenance.
     Away,
 }
 
@@ -344,6 +347,13 @@ mod tests {
             declaration::<Gpu>(),
             declaration::<Node>(),
             declaration::<Campus>(),
+            declaration::<super::super::notices::Notices>(),
+            declaration::<super::super::notices::Reservation>(),
+            declaration::<super::super::health::Health>(),
+            declaration::<super::super::health::ControllerHealth>(),
+            declaration::<super::super::health::DepotHealth>(),
+            declaration::<super::super::health::Disk>(),
+            declaration::<super::super::health::Fault>(),
             declaration::<Usage>(),
             declaration::<Stay>(),
             declaration::<JobGpu>(),

@@ -1,0 +1,133 @@
+//! The operators' page: the controllers, the depot, the nodes' disks, and what is out of service.
+
+use std::path::Path;
+
+use gpun_compat::names::node_state;
+use gpun_core::{
+    authz::{Call, Caller},
+    view::NodeView,
+};
+use gpun_proto::{DEPOT_SOCKET, pb::DepotCopyState};
+use serde::Serialize;
+
+use super::{Json, JsonResult, LoggedIn};
+use crate::api::{health, read::cluster, service::Service};
+
+/// The answer to `GET health`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Health<'a> {
+    pub controllers: Vec<ControllerHealth>,
+    /// This is null if the depot does not answer.
+    pub depot: Option<DepotHealth<'a>>,
+    pub faults: Vec<Fault>,
+    /// The nodes' names with their disks. The one with the least room is first.
+    pub disks: Vec<(&'a str, Disk)>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct ControllerHealth {
+    pub id: u64,
+    pub address: String,
+    pub is_leader: bool,
+    /// The entries of the log that it has not received yet.
+    pub lag: u64,
+    pub problem: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct DepotHealth<'a> {
+    pub controller: u64,
+    pub disk: Option<Disk>,
+    pub is_full: bool,
+    /// The location is empty if there is no copy.
+    pub copy: &'a str,
+    /// This is null until the copy is complete.
+    pub copy_age_s: Option<u64>,
+    pub copy_problem: &'a str,
+    pub is_recalling: bool,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Disk {
+    pub bytes: u64,
+    /// The bytes that fit before caches give way.
+    pub room: u64,
+}
+
+/// A node or a GPU that is out of service.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Fault {
+    pub name: String,
+    pub state: String,
+    pub reason: String,
+}
+
+pub async fn show(request: LoggedIn) -> JsonResult {
+    let browser = request.permit(Call::ShowHealth)?;
+    let service = &browser.service;
+    let depot = health::depot_state(Path::new(&service.about.cluster_dir).join(DEPOT_SOCKET)).await;
+    let mut nodes = cluster::nodes(&service.view(), &service.volatile, &browser.caller, &[])?;
+    nodes.retain(|view| !view.node.is_gone());
+    let mut disks = Vec::new();
+    for NodeView { node, .. } in &nodes {
+        if let Some(disk) = service.volatile.health_of(node.id).disk {
+            disks.push((node.name.as_str(), Disk { bytes: disk.size, room: disk.room }));
+        }
+    }
+    disks.sort_by_key(|(_, disk)| disk.room);
+    Ok(Json::of(&Health {
+        controllers: controllers(service, &browser.caller),
+        depot: depot.as_ref().map(|depot| describe_depot(depot, &browser.caller)),
+        faults: nodes.iter().flat_map(faults_of).collect(),
+        disks,
+    }))
+}
+
+fn controllers(service: &Service, caller: &Caller) -> Vec<ControllerHealth> {
+    let mut problems = service.contact(caller).problems;
+    let mut controllers = Vec::new();
+    for member in service.members() {
+        controllers.push(ControllerHealth {
+            id: member.id,
+            is_leader: member.leader,
+            lag: member.last_log_index.saturating_sub(member.applied_index),
+            problem: problems.remove(&member.id),
+            address: member.address,
+        });
+    }
+    controllers
+}
+
+fn describe_depot<'a>(depot: &'a DepotCopyState, caller: &Caller) -> DepotHealth<'a> {
+    // The depot has answered as it does to root, and an S3 service's error may name the site's key.
+    let hides_problem = caller.uid() != 0 && !depot.problem.is_empty();
+    DepotHealth {
+        controller: depot.keeper,
+        disk: depot.disk.map(|disk| Disk { bytes: disk.size, room: disk.room }),
+        is_full: depot.disk.is_some_and(|disk| disk.is_full),
+        copy: &depot.location,
+        copy_age_s: health::copy_age_s(depot),
+        copy_problem: if hides_problem { "root sees the reason" } else { &depot.problem },
+        is_recalling: depot.is_recalling,
+    }
+}
+
+fn faults_of(view: &NodeView) -> Vec<Fault> {
+    let node = &view.node;
+    let mut faults = Vec::new();
+    if health::is_out_of_service(node) {
+        let reason = node_state::mark(view).map(|mark| mark.reason).unwrap_or_default();
+        faults.push(Fault { name: node.name.clone(), state: node_state::of(view, false).long(), reason });
+    }
+    for (position, gpu) in node.inventory.gpus.iter().enumerate() {
+        if let Some(reason) = gpu.fault.clone() {
+            faults.push(Fault { name: format!("{}, GPU {position}", node.name), state: "faulty".to_owned(), reason });
+        }
+    }
+    faults
+}

@@ -1,0 +1,81 @@
+// The operators' page: controllers, depot, what is out of service, and disks.
+
+/** @import { ControllerHealth, DepotHealth, Disk, Health } from "./types.d.ts" */
+/** @import { Page } from "./parts.js" */
+import { get } from "./api.js";
+import { fill, h } from "./dom.js";
+import { duration, NONE, number, size } from "./format.js";
+import { badge, card, failure, note, table, terms } from "./parts.js";
+
+/** @param {Disk} disk */
+const room = (disk) => `${size(disk.room)} of ${size(disk.bytes)}`;
+
+/** @param {ControllerHealth[]} controllers */
+function controllersCard(controllers) {
+  const rows = table(
+    controllers,
+    (row) => row.id,
+    {
+      Controller: (row) => row.id,
+      Role: (row) => (row.is_leader ? "leader" : "follower"),
+      State: (row) => (row.problem ? badge("Needs attention", "ill") : badge("In service", "free")),
+      Address: (row) => row.address || NONE,
+      "Entries behind": (row) => number(row.lag),
+    },
+    "",
+  );
+  const problems = controllers.map(({ id, problem }) => problem && failure(`Controller ${id}: ${problem}.`));
+  return card("Controllers", ...problems, rows);
+}
+
+/** @param {DepotHealth} depot */
+function copyState({ copy, copy_age_s, is_recalling }) {
+  if (!copy) return "none";
+  if (is_recalling) return `${copy}, being read back into the depot`;
+  return `${copy}, ${copy_age_s === null ? "not complete yet" : `complete ${duration(copy_age_s)} ago`}`;
+}
+
+/** @param {Health} health */
+function depotCard({ depot }) {
+  return card(
+    "Depot",
+    !depot && failure("The depot does not answer. Sealed jobs and their results wait for it."),
+    depot?.is_full && failure("Its disk is full: `gpun workspace usage --all` shows who holds the room."),
+    depot?.copy_problem && failure(`Its copy cannot be updated: ${depot.copy_problem}`),
+    depot &&
+      terms("facts", [
+        ["On controller", depot.controller],
+        ["Room on its disk", depot.disk ? room(depot.disk) : NONE],
+        ["Copy", copyState(depot)],
+      ]),
+  );
+}
+
+/** @param {Health} health */
+function nodeCards({ faults, disks }) {
+  const faultRows = table(
+    faults,
+    (row) => row.name,
+    { Node: (row) => row.name, State: (row) => badge(row.state, "ill"), Reason: (row) => row.reason || NONE },
+    "All nodes and GPUs are in service, or with their owners.",
+  );
+  const diskRows = table(
+    disks,
+    ([node]) => node,
+    { Node: ([node]) => node, Room: ([, disk]) => room(disk) },
+    "No node has reported its disk.",
+  );
+  const caches = note("Little room can be normal: a node removes its caches when a job needs more.");
+  return [card("Out of service", faultRows), card("Disks of the nodes", diskRows, caches)];
+}
+
+/** @returns {Page} */
+export function healthPage() {
+  const cards = h("div", { class: "page" });
+  async function refresh() {
+    /** @type {Health} */
+    const health = await get("health");
+    fill(cards, controllersCard(health.controllers), depotCard(health), ...nodeCards(health));
+  }
+  return { title: "Health", content: [cards], refresh };
+}
