@@ -58,7 +58,7 @@ use crate::{
         read::listing::Listings, service::Service,
     },
     config::{
-        Config,
+        live::LiveConfig,
         offer::{self, FileStatus},
     },
     filter::pool::FilterPool,
@@ -95,7 +95,7 @@ const HEADERS_MAX_BYTES: u32 = 16 << 10;
 /// The parts of a controller that outlast its terms as leader, and from which each term is started.
 pub struct Leadership {
     pub store: Store<StateMachine>,
-    pub config: Config,
+    pub config: Arc<LiveConfig>,
     pub keys: Arc<Keys>,
     /// This controller's number and address in the Raft group.
     pub member: Member,
@@ -161,7 +161,7 @@ impl Leadership {
     /// Starts all of the leader's work. Returns `None` if the lead is lost before the configuration is recorded.
     #[tracing::instrument(name = "leader", skip_all, fields(term = role.borrow().term))]
     async fn start_term(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<Term>> {
-        let proposer = Proposer::start(self.store.clone(), self.config.log_batch_max);
+        let proposer = Proposer::start(self.store.clone(), self.config.started.log_batch_max);
         tokio::select! {
             recorded = self.record_configuration(&proposer) => recorded?,
             _ = role.wait_for(|role| !role.is_leader) => return Ok(None),
@@ -170,13 +170,14 @@ impl Leadership {
 
         let volatile = Arc::new(VolatileState::default());
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        let config = self.config.clone();
         let shell = Shell::new(
             self.store.clone(),
             proposer.clone(),
             volatile.clone(),
             events.clone(),
             self.about.cluster_dir.clone(),
-            self.config.mailer.clone().map(Mailer::start),
+            Some(Mailer::start(move || config.current().mailer.clone())),
         );
         let (stop, _) = watch::channel(false);
         let mut term = Term {
@@ -187,7 +188,7 @@ impl Leadership {
         };
         term.tasks.spawn(send_ticks(self.store.clone(), events.clone()).in_current_span());
         volatile.stats.reset(&self.store.view().view);
-        if let Some(address) = self.config.metrics_address {
+        if let Some(address) = self.config.started.metrics_address {
             let depot_socket = Path::new(&self.about.cluster_dir).join(DEPOT_SOCKET);
             term.tasks
                 .spawn(metrics::serve(address, self.store.clone(), volatile.clone(), depot_socket).in_current_span());
@@ -216,8 +217,8 @@ impl Leadership {
             store: store.clone(),
             proposer: proposer.clone(),
             keys: keys.clone(),
-            cluster_name: config.settings.cluster_name.clone(),
-            shared_config: config.shared.clone(),
+            cluster_name: config.started.settings.cluster_name.clone(),
+            config: config.clone(),
         });
         let service = Service {
             store: store.clone(),
@@ -228,7 +229,7 @@ impl Leadership {
             listings: Listings::default(),
             about: about.clone(),
             filter: FilterPool::new(about.cluster_dir.clone()),
-            access: HttpAuth::new(config.rest.clone()),
+            access: HttpAuth::new(config.clone()),
             keep_alive: KeepAliveCalls::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),
         };
@@ -255,8 +256,8 @@ impl Leadership {
             events,
             store: self.store.clone(),
             proposer,
-            cluster_name: self.config.settings.cluster_name.clone(),
-            heartbeat_interval: self.config.heartbeat_interval,
+            cluster_name: self.config.started.settings.cluster_name.clone(),
+            heartbeat_interval: self.config.started.heartbeat_interval,
             keys: self.keys.clone(),
             last_stream_id: AtomicU64::new(0),
         }
@@ -310,7 +311,7 @@ impl Leadership {
 
     /// Returns the change that this leader should make to the cluster's settings, if any.
     fn configuration_change(&self, cluster_dir: &Path) -> Option<ConfigurationChange> {
-        let config = &self.config;
+        let config = self.config.file();
         let current = self.store.view().view.settings().clone();
         if matches!(config.status(cluster_dir, &current), FileStatus::Changed | FileStatus::Touched) {
             let source = config.source_after(&current);
@@ -318,11 +319,11 @@ impl Leadership {
             let command = Command::Configure { settings, partitions: config.partitions.clone() };
             return Some(ConfigurationChange { command, new_base: Some(source) });
         }
-        // The cluster keeps its settings, except for whether mail can be sent, which depends on the leader's machine.
-        if current.mail == config.settings.mail {
+        // A leader of an earlier version turned mail off if its own machine could send none.
+        if current.mail {
             return None;
         }
-        let command = offer::amendment(Settings { mail: config.settings.mail, ..current });
+        let command = offer::amendment(Settings { mail: true, ..current });
         Some(ConfigurationChange { command, new_base: None })
     }
 }

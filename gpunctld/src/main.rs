@@ -24,11 +24,7 @@ mod serve;
 mod simulation;
 mod users;
 
-use std::{
-    io::Write,
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::{io::Write, path::PathBuf, process::ExitCode};
 
 use anyhow::Context;
 use clap::Parser;
@@ -59,6 +55,9 @@ struct Args {
     /// Check DIR/gpunion.toml and exit. If it is invalid, print the error and exit with 1.
     #[arg(long)]
     check_config: bool,
+    /// Like --check-config, and also check the cluster's name, the address, the certificate and the keys.
+    #[arg(long)]
+    check_restart: bool,
     /// Write the log as JSON lines.
     #[arg(long)]
     log_json: bool,
@@ -76,8 +75,8 @@ fn main() -> ExitCode {
         return filter::child::main();
     }
     let args = Args::parse();
-    if args.check_config {
-        return check_config(&args.dir);
+    if args.check_config || args.check_restart {
+        return check_config(&args);
     }
     gpun_host::log::start(args.log_json);
     // On a machine that also runs jobs, the controller must not wait behind them. Mail programs inherit the priority.
@@ -94,8 +93,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn check_config(dir: &Path) -> ExitCode {
-    let Err(error) = config::Config::read(dir) else { return ExitCode::SUCCESS };
+fn check_config(args: &Args) -> ExitCode {
+    let read = if args.check_restart { config::Config::read_for_restart } else { config::Config::read };
+    let Err(error) = read(&args.dir) else { return ExitCode::SUCCESS };
     #[expect(clippy::let_underscore_must_use, reason = "the exit status reports the failure even if stderr is closed")]
     let _ = writeln!(std::io::stderr(), "{error:#}");
     ExitCode::FAILURE

@@ -57,6 +57,10 @@ fn members(store: &Store<StateMachine>) -> Vec<Member> {
     store.status().members.into_iter().map(|status| status.member).collect()
 }
 
+pub fn addresses(store: &Store<StateMachine>) -> Vec<String> {
+    members(store).into_iter().map(|member| member.addr).collect()
+}
+
 /// Writes the addresses of those members that are on other machines.
 fn write_peers(cluster: &Path, members: &[Member]) {
     let local_numbers = folders::controllers(cluster);
@@ -95,8 +99,7 @@ pub async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> Infa
 async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<()> {
     let store = &leadership.store;
     let Some((request, source)) = settings_offer(leadership, cluster, version_to_write(store))? else { return Ok(()) };
-    let addresses = members(store).into_iter().map(|member| member.addr).collect();
-    ask_leader(cluster, addresses, move |client| client.configure(&request)).await?;
+    ask_leader(cluster, addresses(store), move |client| client.configure(&request)).await?;
     offer::set_base(cluster, &source);
     Ok(())
 }
@@ -108,8 +111,8 @@ pub fn settings_offer(
     cluster: &Path,
     version: u16,
 ) -> anyhow::Result<Option<(pb::ConfigureRequest, SettingsSource)>> {
-    let Leadership { store, config, .. } = leadership;
-    let current = store.view().view.settings().clone();
+    let config = leadership.config.file();
+    let current = leadership.store.view().view.settings().clone();
     if current.config_digest.is_none() {
         // This member has not applied the first settings yet.
         return Ok(None);
@@ -124,23 +127,30 @@ pub fn settings_offer(
         FileStatus::Outdated(undone) => {
             let undone: Vec<String> = undone.iter().map(ToString::to_string).collect();
             anyhow::bail!(
-                "it would undo changes that were made on another machine ({}). Put the cluster's values into it and \
-                 restart, or run `gpun controller settings --force`",
+                "it lacks changes that were made on another machine ({}). Before you edit it, run `gpun reload --pull`",
                 undone.join("; ")
             );
         }
         _ if lacks_source => (&current, &[]),
         FileStatus::NothingNew | FileStatus::Touched => return Ok(None),
     };
-    // An older leader would skip the fields that it does not know, and record the file as if it were in effect.
-    let mut command = Command::Configure { settings: Box::new(settings.clone()), partitions: partitions.to_vec() };
-    command.lower_to(version)?;
     let source = config.source_after(&current);
-    let request = pb::ConfigureRequest {
+    Ok(Some((configure_request(settings, partitions, &source, version)?, source)))
+}
+
+/// Returns the request that records these settings. Fails if members that read only `version` would not know them.
+pub fn configure_request(
+    settings: &Settings,
+    partitions: &[Partition],
+    source: &SettingsSource,
+    version: u16,
+) -> anyhow::Result<pb::ConfigureRequest> {
+    // An older leader would skip the fields that it does not know, and record the file as if it were in effect.
+    Command::Configure { settings: Box::new(settings.clone()), partitions: partitions.to_vec() }.lower_to(version)?;
+    Ok(pb::ConfigureRequest {
         settings: encode(&Settings { source: Some(source.clone()), ..settings.clone() }),
         partitions: partitions.iter().map(encode).collect(),
-    };
-    Ok(Some((request, source)))
+    })
 }
 
 /// Returns once the leader says that this controller is not a member.
@@ -173,7 +183,7 @@ pub async fn wait_for_removal(store: &Store<StateMachine>, cluster: &Path, numbe
 }
 
 /// Runs [`peers::ask`] on a thread of its own, which unlike the runtime's threads does not delay the process's exit.
-async fn ask_leader<T: Send + 'static>(
+pub async fn ask_leader<T: Send + 'static>(
     cluster: &Path,
     addresses: Vec<String>,
     call: impl FnMut(&mut BlockingClient) -> Result<T, CallError> + Send + 'static,

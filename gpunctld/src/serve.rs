@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    config::Config,
+    config::{Config, live::LiveConfig},
     depot,
     keys::Keys,
     leader::volatile::ControllerInfo,
@@ -105,7 +105,8 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     let link_address = link_listener.local_addr()?.to_string();
     let store = open_store(options, app, dir, &config, &keys.tls, &link_address).await?;
     prepare_membership(options, &store, dir, &config, &link_address).await?;
-    if config.mailer.is_none() {
+    let config = LiveConfig::new(config, cluster, store.clone());
+    if config.current().mailer.is_none() {
         tracing::warn!("cannot send jobs' mail: sendmail is not installed; configure [mail] in gpunion.toml");
     }
 
@@ -114,10 +115,17 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     let (services, watch_services) = watch::channel(None);
     let member = Member { node_id: number, addr: link_address.clone() };
     // The depot stops at twice the log's minimum of free space, so that it cannot block the log.
-    let keep_free_bytes = config.min_free_disk_mib.saturating_mul(2 << 20);
-    let depot = depot::create(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free_bytes);
-    let listeners =
-        Listeners::new(number, keys.clone(), store.clone(), watch_services, depot.clone(), options.open_files_max);
+    let keep_free_bytes = config.started.min_free_disk_mib.saturating_mul(2 << 20);
+    let depot = depot::create(store.clone(), cluster, member.clone(), config.current().depot.clone(), keep_free_bytes);
+    let listeners = Listeners::new(
+        number,
+        keys.clone(),
+        store.clone(),
+        config.clone(),
+        watch_services,
+        depot.clone(),
+        options.open_files_max,
+    );
     let leadership = Leadership { store, config, keys, member, about, limits: listeners.limits, services };
 
     // These files come before the sockets, so that a command which finds a socket answering finds them too.
@@ -126,13 +134,12 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     let mut tasks = JoinSet::new();
     tasks.spawn(listeners.clone().accept_machines(link_listener));
     depot.start_copying().context("cannot start the threads for the depot's copy")?;
+    tasks.spawn(update_depot(depot.clone(), leadership.config.clone()));
     tasks.spawn(depot.run());
-    if let Some(address) = leadership.config.rest.address {
+    if let Some(address) = leadership.config.started.rest.address {
         tasks.spawn(http::serve(listeners.clone(), address, rest_tls));
     }
-    if let Some(login) = &leadership.config.rest.login {
-        tasks.spawn(login_socket::serve(listeners.clone(), login.clone()));
-    }
+    tasks.spawn(login_socket::serve(listeners.clone(), leadership.config.clone()));
     tasks.spawn(show_liveness(dir).with_context(|| format!("cannot listen in {}", dir.display()))?);
     for (socket, name) in USER_SOCKETS {
         tasks.spawn(listeners.clone().accept_users(listen_local(dir, name)?, socket));
@@ -140,6 +147,15 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     tracing::info!(dir = %dir.display(), nodes = link_address, "the controller is ready");
 
     serve_until_stopped(options, &leadership, tasks, dir).await
+}
+
+/// Passes each change of the settings to the depot.
+async fn update_depot(depot: Arc<gpun_depot_server::Depot>, config: Arc<LiveConfig>) {
+    loop {
+        let current = config.current();
+        depot.set_settings(current.depot.clone());
+        config.wait_for(|next| !Arc::ptr_eq(next, &current)).await;
+    }
 }
 
 /// Takes part in the cluster until there is a reason to stop, and then shuts down. `tasks` are the listeners.
@@ -187,7 +203,7 @@ async fn serve_until_stopped(
 
 /// Returns the TLS acceptor for `rest_address`, if one is configured. Also reads the key that signs tokens, so that a
 /// bad file is reported at the start.
-fn load_rest_keys(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
+pub fn load_rest_keys(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
     let acceptor = match &config.rest.tls {
         Some((certificate, key)) => Some(gpun_proto::http::acceptor(certificate, key)?),
         None => None,

@@ -62,6 +62,11 @@ enum Subtask {
         #[arg(long)]
         trial: bool,
     },
+    /// For `gpun reload` and `gpun down`: fail if gpund.toml is invalid
+    CheckConfig {
+        /// The cluster's folder
+        dir: PathBuf,
+    },
     /// For `gpun doctor --gpu`: test the GPUs, and print the results as JSON
     TryGpus {
         /// The cluster's folder
@@ -120,6 +125,7 @@ impl Subtask {
                 };
                 Ok(serde_json::to_writer(std::io::stdout(), &results)?)
             }
+            Self::CheckConfig { dir } => read_machine(&dir).map(drop),
             Self::CallDriver { task } => task.run(),
             Self::TrySealing { dir } => doctor::sealing::prove(&read_machine(&dir)?, &dir, &shim()?),
             Self::Clean { dir, node } => {

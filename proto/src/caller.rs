@@ -24,6 +24,19 @@ const PASSED_ON: u8 = 32;
 const LOGIN_SOCKET: u8 = 33;
 /// The first byte of [`Opening::JobLog`].
 const JOB_LOG: u8 = 34;
+/// The only byte of [`Opening::MachineSettings`].
+const MACHINE_SETTINGS: u8 = 40;
+/// The first byte of [`Opening::Reload`].
+const RELOAD: u8 = 41;
+
+/// The options of `gpun reload`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReloadOptions {
+    /// Applies the file even if it undoes changes from other machines.
+    pub force: bool,
+    /// Only reports what would change.
+    pub dry_run: bool,
+}
 /// The only byte of [`Opening::CampusCheck`].
 const CAMPUS_CHECK: u8 = 40;
 
@@ -98,6 +111,10 @@ pub enum Opening {
     LoginSocket,
     /// The leader asks another controller for its lines about a job, which come as one frame.
     JobLog(JobId),
+    /// A controller asks another for one frame with [`crate::pb::MachineSettings`].
+    MachineSettings,
+    /// A command that has the cluster's key makes a controller read its file. It gets [`crate::pb::Reloaded`].
+    Reload(ReloadOptions),
     /// The leader sends a `CheckControllerRequest` in one frame, and gets `CampusFindings` in another.
     CampusCheck,
 }
@@ -107,6 +124,8 @@ impl Opening {
         match self {
             Self::Errand(preamble) => preamble.to_bytes(),
             Self::LoginSocket => vec![LOGIN_SOCKET],
+            Self::MachineSettings => vec![MACHINE_SETTINGS],
+            Self::Reload(options) => vec![RELOAD, options.force.into(), options.dry_run.into()],
             Self::CampusCheck => vec![CAMPUS_CHECK],
             Self::JobLog(job) => [&[JOB_LOG], &job.0.to_be_bytes()[..]].concat(),
             Self::PassedOn(socket, caller) => {
@@ -124,6 +143,15 @@ impl Opening {
         }
         if kind == CAMPUS_CHECK {
             return Ok(Self::CampusCheck);
+        }
+        if kind == MACHINE_SETTINGS {
+            return Ok(Self::MachineSettings);
+        }
+        if kind == RELOAD {
+            return Ok(Self::Reload(ReloadOptions {
+                force: from.read_u8().await? != 0,
+                dry_run: from.read_u8().await? != 0,
+            }));
         }
         if kind == JOB_LOG {
             return Ok(Self::JobLog(JobId(from.read_u32().await?)));

@@ -13,9 +13,13 @@ use gpun_core::command::Identity;
 use gpun_host::folders::CLUSTER_KEY_FILE;
 
 use crate::{
+    MESSAGE_MAX_BYTES,
+    caller::{Opening, ReloadOptions},
     known::User,
+    pb,
     preamble::{Preamble, dial},
     quick::{BlockingClient, CallError},
+    step::first_frame,
     trust::{Authority, dial_blocking},
 };
 
@@ -68,4 +72,12 @@ pub fn ask<T>(
         }
         thread::sleep(RETRY_INTERVAL);
     }
+}
+
+/// Makes the controller at `address` read its `gpunion.toml` again, and returns its answer.
+pub fn reload(cluster: &Path, address: &str, options: ReloadOptions) -> io::Result<pb::Reloaded> {
+    let tls = Authority::read(&cluster.join(CLUSTER_KEY_FILE))?.controller(NAME)?;
+    let ask = async { first_frame(&mut Opening::Reload(options).dial(address, &tls).await?, MESSAGE_MAX_BYTES).await };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async { tokio::time::timeout(LEADER_TIMEOUT + ANSWER_TIMEOUT, ask).await? })
 }

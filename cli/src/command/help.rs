@@ -68,6 +68,7 @@ const AUDIENCES: [Audience; 3] = [
         commands: &[
             "up",
             "down",
+            "reload",
             "import",
             "invite",
             "machines",

@@ -14,7 +14,7 @@ use std::{ffi::OsString, path::Path};
 use clap::{Arg, ArgAction, FromArgMatches, Subcommand, builder::Styles};
 use gpun_compat as compat;
 
-use self::operator::{announce, bar, install_links, invite, logs, people, report, sim};
+use self::operator::{announce, bar, install_links, invite, logs, people, reload, report, sim};
 pub use self::operator::{controller, down, import, machines, status, up};
 pub use self::owner::{doctor, drain, join};
 use self::owner::{leave, policy, resume, take};
@@ -73,6 +73,7 @@ pub const SLURM_NAMES: [&str; SLURM.len()] = {
 enum OwnCommand {
     Up(up::Options),
     Down(down::Options),
+    Reload(reload::Options),
     Status(status::Options),
     Devices(devices::Options),
     Top(top::Options),
@@ -117,6 +118,7 @@ impl OwnCommand {
     fn run(&self, out: &mut Out) -> anyhow::Result<u8> {
         match self {
             Self::Up(options) => up::run(options, out),
+            Self::Reload(options) => reload::run(options, out),
             Self::Down(options) => down::run(options, out),
             Self::Status(options) => status::run(options, out),
             Self::Devices(options) => devices::run(options, out),

@@ -46,7 +46,7 @@ impl NodeTemplate {
     /// Returns the whole configuration of a new cluster.
     pub fn to_toml(&self, host: &str) -> String {
         let mut text =
-            "# The cluster's configuration, written by `gpun up`. gpunctld reads it when it starts; `gpun up` starts \
+            "# The cluster's configuration, written by `gpun up`. `gpun reload` applies a change; `gpun up` starts \
              the nodes\n# that it names on this machine.\n\n[cluster]\nname = \"gpunion\"\n"
                 .to_owned();
         if let Some(mib) = self.memory_per_cpu_mib() {

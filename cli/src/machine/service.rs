@@ -74,6 +74,12 @@ pub fn is_being_stopped() -> bool {
     std::env::var_os("MAINPID").is_some()
 }
 
+/// Returns, in `ExecStop`, whether systemd is going to start the service again.
+pub(crate) fn is_being_restarted() -> bool {
+    systemctl(&["list-jobs", "--no-legend", UNIT])
+        .is_ok_and(|jobs| String::from_utf8_lossy(&jobs.stdout).contains("restart"))
+}
+
 /// Returns whether the machine is shutting down or rebooting.
 pub fn machine_shuts_down() -> bool {
     systemctl(&["is-system-running"]).is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")

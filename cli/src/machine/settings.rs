@@ -1,123 +1,185 @@
-//! Compares this machine's `gpunion.toml` with the cluster's settings, and can make the file replace them.
-//!
-//! The *base* is the version of the cluster's settings on which the file was built. The controller refuses a file that
-//! would undo changes made since its base.
+//! Checks this machine's files of settings, compares `gpunion.toml` with the cluster's settings, and brings it up to date.
 
-use std::{
-    fs,
-    path::Path,
-    process::Command,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use gpun_compat::cluster_keys::{ClusterKeys, Difference};
-use gpun_host::folders;
-use gpun_proto::{core::settings::SettingsSource, quick::BlockingClient};
+use gpun_host::{file, folders};
+use gpun_proto::{caller::ReloadOptions, core::settings::SettingsSource, pb, peers, quick::BlockingClient};
 
-use super::daemon::{self, POLL_INTERVAL};
+use super::{
+    daemon::{self, Daemon},
+    nodefile,
+};
 use crate::{
     cluster, controller,
     out::{Out, complain},
 };
 
-/// How long this machine's controller may take to record the file as the cluster's settings.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) const NO_CONTROLLER: &str =
+    "this machine has no controller, so its file holds no cluster settings: run this on a controller's machine";
+
+pub(crate) fn has_controller(dir: &Path) -> bool {
+    !dir.join(folders::JOINED_FILE).exists()
+}
+
+/// Fails with a daemon's own message if it would not start again with this machine's files.
+pub(crate) fn check_files(dir: &Path) -> anyhow::Result<()> {
+    if has_controller(dir) {
+        run_check("--check-restart", dir)?;
+    }
+    if !nodefile::read(dir, &gpun_proto::host_name())?.is_empty() {
+        daemon::chore("check-config", dir, None)?;
+    }
+    Ok(())
+}
+
+/// Fails if a controller on this machine would refuse a file with this text.
+pub(crate) fn check_text(text: &str) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    file::replace_unsynced(&dir.path().join(cluster::CONFIG_FILE), text.as_bytes(), 0o600)?;
+    run_check("--check-config", dir.path())
+}
+
+fn run_check(option: &str, dir: &Path) -> anyhow::Result<()> {
+    let mut check = Command::new(daemon::program("gpunctld")?);
+    let output = check.args([option, "--dir"]).arg(dir).output().context("cannot start gpunctld")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Makes each running controller of this machine read the file, and returns the answer of the first.
+pub(crate) fn reload(dir: &Path, options: ReloadOptions) -> anyhow::Result<pb::Reloaded> {
+    let key = dir.join(folders::CLUSTER_KEY_FILE);
+    fs::File::open(&key).with_context(|| format!("cannot read {}: run this as root", key.display()))?;
+    // A controller would take a missing or empty file for the defaults.
+    ensure!(
+        options.force || !read_file(dir)?.is_empty(),
+        "{} is empty: use --force to apply the defaults",
+        cluster::CONFIG_FILE
+    );
+    let mut first = None;
+    for number in folders::controllers(dir) {
+        if Daemon::controller_of(dir, number).pid().is_none() {
+            continue;
+        }
+        let address = folders::link_address(dir, number).unwrap_or_default();
+        let reply = peers::reload(dir, &address, options).with_context(|| {
+            format!("controller {number} does not answer; after an upgrade, run `gpun down --keep-jobs && gpun up`")
+        })?;
+        ensure!(reply.error.is_empty(), "{}", reply.error);
+        if options.dry_run {
+            return Ok(reply);
+        }
+        first.get_or_insert(reply);
+    }
+    first.context("no controller is running on this machine: `gpun up` starts it with the file")
+}
+
+pub(crate) fn describe_refusal(dir: &Path, reply: &pb::Reloaded) -> String {
+    format!(
+        "{} is not in effect, because it would undo changes that were made on another machine:\n{}\
+         To put them into the file beside your own, run `gpun reload --pull`, and then `gpun reload`.\n\
+         To undo them instead, run `gpun reload --force` or `gpun controller settings --force`.",
+        dir.join(cluster::CONFIG_FILE).display(),
+        indented(&reply.lacking)
+    )
+}
 
 /// Warns if the controller refuses the file because it is outdated.
-pub(crate) fn warn_if_outdated(dir: &Path, client: &mut BlockingClient) {
-    // The base must be read before the cluster's settings, because the controller updates it once it has recorded
-    // the file.
-    let base = folders::settings_base(dir);
-    let Ok(file) = file_keys(dir) else { return };
-    let Ok(source) = cluster_source(client) else { return };
-    let Ok(cluster_keys) = source.text.parse() else { return };
-    let base_keys = base.and_then(|base| base.text.parse().ok());
-    let undone = file.undone(&cluster_keys, base_keys.as_ref());
-    if undone.is_empty() {
-        return;
+pub(crate) fn warn_if_outdated(dir: &Path) {
+    if let Ok(reply) = reload(dir, ReloadOptions { dry_run: true, force: false })
+        && reply.is_refused
+    {
+        complain(&format!("gpun up: {}", describe_refusal(dir, &reply)));
     }
-    complain(&format!(
-        "gpun up: {} is not in effect, because it would undo changes that were made on another machine:\n{}\
-         Put the cluster's values into the file, then run `gpun down --keep-jobs && gpun up`.\n\
-         To replace them with the file's instead, run `gpun controller settings --force`.",
-        dir.join(cluster::CONFIG_FILE).display(),
-        format_differences(&undone)
-    ));
+}
+
+/// Returns what should be corrected in the controllers' files. Only operators learn that, and not from a leader of an
+/// earlier version.
+pub(crate) fn problems(client: &mut BlockingClient) -> Vec<String> {
+    client.compare_settings(&pb::CompareSettingsRequest {}).unwrap_or_default().problems
 }
 
 /// Runs `gpun controller settings`. The exit status is 1 if the file differs.
 pub(crate) fn compare(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let file = valid_file_keys(&dir)?;
-    let source = cluster_source(&mut controller::connect()?)?;
-    let differences = file.differences(&source.text.parse()?);
+    let differences = differences(&dir)?;
     let path = dir.join(cluster::CONFIG_FILE);
     if differences.is_empty() {
         out.line(&format!("{} matches the cluster's settings", path.display()));
         return Ok(0);
     }
-    out.text(&format!("{} differs from the cluster's settings:\n{}", path.display(), format_differences(&differences)));
+    out.text(&format!("{} differs from the cluster's settings:\n{differences}", path.display()));
     Ok(1)
 }
 
-/// Runs `gpun controller settings --force`. It makes the cluster's current settings the file's base, after which the
-/// controller records the file.
+/// Runs `gpun controller settings --force`.
 pub(crate) fn force(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let file = valid_file_keys(&dir)?;
-    let mut client = controller::connect()?;
-    let source = cluster_source(&mut client)?;
-    let differences = file.differences(&source.text.parse()?);
-    folders::set_settings_base(&dir, &source)
-        .with_context(|| format!("cannot write in {}: run this as root", dir.display()))?;
-    let started = Instant::now();
-    while !file.differences(&cluster_source(&mut client)?.text.parse()?).is_empty() {
-        ensure!(
-            started.elapsed() < RECORD_TIMEOUT,
-            "the file is not in effect yet: this machine's controller reads it when it starts, so run `gpun down \
-             --keep-jobs && gpun up`. If you already did, see the controller's log in {}",
-            dir.join("log").display()
-        );
-        thread::sleep(POLL_INTERVAL * 10);
-    }
+    let differences = differences(&dir)?;
+    reload(&dir, ReloadOptions { force: true, dry_run: false })?;
     out.line(&format!("{} is in effect", dir.join(cluster::CONFIG_FILE).display()));
     if !differences.is_empty() {
-        out.text(&format!("The differences were:\n{}", format_differences(&differences)));
+        out.text(&format!("The differences were:\n{differences}"));
     }
     Ok(0)
 }
 
-/// Works like [`file_keys`], but fails with the controller's own message if the controller would not start with the
-/// file.
-fn valid_file_keys(dir: &Path) -> anyhow::Result<ClusterKeys> {
-    let keys = file_keys(dir)?;
-    let mut check = Command::new(daemon::program("gpunctld")?);
-    let output = check.arg("--check-config").arg("--dir").arg(dir).output().context("cannot start gpunctld")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(keys)
+/// Runs `gpun reload --pull`.
+pub(crate) fn pull(dir: &Path, out: &mut Out) -> anyhow::Result<u8> {
+    let whole = read_file(dir)?;
+    let base = folders::settings_base(dir);
+    let source = cluster_source(dir)?;
+    let in_cluster: ClusterKeys = source.text.parse()?;
+    let in_file = ClusterKeys::of_file(&whole, in_cluster.has_services());
+    let base = base.and_then(|base| in_file.parse_base(&base.text));
+    let merged = in_file.merged(&in_cluster, base.as_ref().unwrap_or(&in_file));
+    let path = dir.join(cluster::CONFIG_FILE);
+    if merged == in_file {
+        out.line(&format!("{} lacks none of the cluster's changes.", path.display()));
+    } else {
+        let mut copies = (1..u32::MAX).map(|number| path.with_added_extension(format!("old{number}")));
+        let copy = copies.find(|copy| !copy.exists()).context("there are too many copies of the file")?;
+        fs::copy(&path, &copy).with_context(|| format!("cannot write in {}: run this as root", dir.display()))?;
+        let mode = fs::metadata(&path)?.permissions().mode();
+        file::replace(&fs::canonicalize(&path)?, merged.put_into(&whole).to_string().as_bytes(), mode)?;
+        let changes: Vec<String> = merged.differences(&in_file).iter().map(Difference::as_change).collect();
+        out.text(&format!("Changed in {}:\n{}", path.display(), indented(&changes)));
+        out.line(&format!("The previous file, with its comments, is {}.", copy.display()));
+    }
+    folders::set_settings_base(dir, &source).with_context(|| format!("cannot write in {}", dir.display()))?;
+    if merged != in_cluster {
+        out.line("Run `gpun reload` to apply your own changes.");
+    }
+    Ok(0)
 }
 
-/// Reads the cluster-wide settings in this machine's file.
-fn file_keys(dir: &Path) -> anyhow::Result<ClusterKeys> {
-    ensure!(
-        !dir.join(folders::JOINED_FILE).exists(),
-        "this machine has no controller, so its file holds no cluster settings: run this on a controller's machine"
-    );
+/// Returns one line for each key in which the file differs from the cluster. Fails if the file is invalid.
+fn differences(dir: &Path) -> anyhow::Result<String> {
+    let file = read_file(dir)?;
+    run_check("--check-config", dir)?;
+    let in_cluster: ClusterKeys = cluster_source(dir)?.text.parse()?;
+    Ok(indented(&ClusterKeys::of_file(&file, in_cluster.has_services()).differences(&in_cluster)))
+}
+
+fn read_file(dir: &Path) -> anyhow::Result<toml::Table> {
+    ensure!(has_controller(dir), NO_CONTROLLER);
     let path = dir.join(cluster::CONFIG_FILE);
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     text.parse().with_context(|| format!("{} is invalid", path.display()))
 }
 
 /// Returns the text from which the cluster's current settings were recorded.
-fn cluster_source(client: &mut BlockingClient) -> anyhow::Result<SettingsSource> {
-    controller::show_cluster(client)?.settings.source.context(
+fn cluster_source(dir: &Path) -> anyhow::Result<SettingsSource> {
+    controller::show_cluster(&mut controller::connect_to(dir, CONNECT_TIMEOUT)?)?.settings.source.context(
         "an earlier version recorded the cluster's settings, so they cannot be compared: upgrade all controllers. If \
          you already did, the next change to gpunion.toml is accepted without this check",
     )
 }
 
-fn format_differences(differences: &[Difference]) -> String {
-    differences.iter().map(|difference| format!("  {difference}\n")).collect()
+pub(crate) fn indented(lines: &[impl std::fmt::Display]) -> String {
+    lines.iter().map(|line| format!("  {line}\n")).collect()
 }

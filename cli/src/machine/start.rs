@@ -112,7 +112,7 @@ pub(crate) fn start_locked(
     }
     progress.done();
     if !has_joined {
-        settings::warn_if_outdated(dir, &mut client);
+        settings::warn_if_outdated(dir);
     }
     if json {
         out.line(&json!({ "dir": dir, "nodes": names_of(&nodes), "bin": dir.join("bin") }).to_string());

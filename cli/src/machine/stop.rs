@@ -31,7 +31,7 @@ fn end_daemons(daemons: &[Daemon]) -> anyhow::Result<usize> {
 }
 
 /// Returns the node daemons that have a pid file, whether or not they are running.
-fn node_daemons(dir: &Path) -> Vec<Daemon> {
+pub(crate) fn node_daemons(dir: &Path) -> Vec<Daemon> {
     let Ok(files) = fs::read_dir(dir.join("run")) else { return Vec::new() };
     let mut names = Vec::new();
     for file in files.flatten() {

@@ -722,6 +722,7 @@ const SCONTROL: &[(&str, &str, &str)] = &[
         "Reboots each node as soon as it has no job, with `reboot_program` of its gpund.toml. With `ASAP` it takes no \
          new jobs meanwhile. `cancel_reboot NODES` withdraws a reboot that has not begun.",
     ),
+    ("reconfigure", "", "Does what gpun-reload(1) does. Only for root, on a controller's machine."),
     ("release", "JOBS", "Lets held jobs start."),
     ("requeue", "JOBS", "Stops running or ended jobs and puts them back into the queue."),
     ("requeuehold", "JOBS", "Like `requeue`, and then holds the jobs."),

@@ -786,10 +786,12 @@ fn gpunion() -> Page {
     page.text(
         "A TOML file in the cluster's folder. gpunctld(8) reads it when it starts, and `gpun up` reads from it which \
          nodes to start on this machine. Every key may be left out, and so may the file, unless the text says \
-         otherwise. An unknown key is an error that names its line.\n\nEach controller's machine has its own file. \
-         Except for [controller], [[node]], [login], [mail] and [depot], a changed file replaces the settings of the \
-         whole cluster, unless it lacks a change that was made on another machine. `gpun controller settings` shows \
-         the differences.\n\nSizes are strings such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \
+         otherwise. An unknown key is an error that names its line.\n\nAfter a change, run `gpun reload`. \
+         The file on any controller's machine then sets the whole cluster, unless it lacks a change that was made on \
+         another machine.\n\nThese keys stay with their machine: rest_jwt_key, socket and create of [login], program \
+         of [mail], an smtp that holds a login, and logins of [depot]. So do these, which need a restart: [[node]]; \
+         folder, copy and copy_options_file of [depot]; and the other keys of [controller], except rest_url, \
+         rest_slurm_user and rest_token_max_s.\n\nSizes are strings such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \
          \"H:M:S\", or \"D-H:M:S\", or \"infinite\".\n\n`gpun import` creates such a file from a slurm.conf.",
     );
     page.heading("KEYS");

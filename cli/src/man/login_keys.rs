@@ -6,7 +6,7 @@ pub(super) const LOGIN: &[Key] = &[
     (
         "socket",
         "path",
-        "none; it is required",
+        "none: the proxy is on another controller's machine",
         "The Unix socket on which the proxy reaches the dashboard. Only root may be able to write to its folder.",
     ),
     (

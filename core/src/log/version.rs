@@ -200,6 +200,12 @@ pub(crate) const RESUME_CONDITIONS: u16 = SOUND_REPLICAS;
 /// A training's save can wait on its nodes' disks, and counts when it has arrived from all of them.
 pub(crate) const SPOOLS: u16 = SOUND_REPLICAS;
 
+/// Another machine can take over the delivery of a sealed job's files. See [`crate::handover`].
+pub(crate) const HANDOVERS: u16 = SOUND_REPLICAS;
+
+/// Controllers take the settings of the login, the mail and the depot from the text in the state.
+pub const SERVICE_KEYS: u16 = SOUND_REPLICAS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

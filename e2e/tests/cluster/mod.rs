@@ -16,6 +16,7 @@ mod monitoring;
 mod nodes;
 mod power;
 mod released_stores;
+mod reload;
 mod store_failure;
 mod up_down;
 mod upgrade;

@@ -49,7 +49,7 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
     (Call::MakeToken, &["Web/MakeToken", "Web/RevokeToken"]),
     (Call::BarUsers, &["Web/ListBarred", "Web/ListPeople"]),
-    (Call::ReadLogs, &["Members/ShowJobLog"]),
+    (Call::ReadLogs, &["Members/ShowJobLog", "Members/CompareSettings"]),
     (Call::MakeLoginLink, &["Web/MakeLink"]),
 ];
 

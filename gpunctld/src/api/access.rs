@@ -9,6 +9,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     io,
     path::Path,
+    sync::Arc,
 };
 
 use gpun_core::{
@@ -24,7 +25,7 @@ use serde_json::json;
 
 use super::{Error, campus_login::CampusLogin, service::Service};
 use crate::{
-    config::rest::RestSettings,
+    config::live::LiveConfig,
     log::propose::clock_now,
     users::{UserDirectory, has_expired},
 };
@@ -104,13 +105,14 @@ impl Login {
 }
 
 /// The settings of the HTTP interface, and the unused login links. A new leader starts without links.
-#[derive(Default)]
 pub struct HttpAuth {
-    settings: RestSettings,
-    /// The links of each owner, oldest first.
-    links: Mutex<BTreeMap<LoginOwner, VecDeque<UnusedLink>>>,
-    campus: Option<CampusLogin>,
+    pub config: Arc<LiveConfig>,
+    links: UnusedLinks,
 }
+
+/// The links of each owner, oldest first.
+#[derive(Default)]
+struct UnusedLinks(Mutex<BTreeMap<LoginOwner, VecDeque<UnusedLink>>>);
 
 struct UnusedLink {
     /// The digest of the link's secret.
@@ -125,22 +127,23 @@ pub struct Credentials {
 }
 
 impl HttpAuth {
-    pub fn new(settings: RestSettings) -> Self {
-        let campus = settings.login.clone().map(|login| CampusLogin::new(login, settings.slurm_user.clone()));
-        Self { settings, links: Mutex::default(), campus }
+    pub fn new(config: Arc<LiveConfig>) -> Self {
+        Self { config, links: UnusedLinks::default() }
     }
 
     fn check_lifespan(&self, lifespan_s: u64) -> Result<(), String> {
-        match self.settings.token_max_s {
+        match self.config.current().rest.token_max_s {
             Some(max_s) if lifespan_s > max_s => Err(format!(
                 "a token may last at most {max_s} seconds here, not {lifespan_s}: use `scontrol token lifespan={max_s}`"
             )),
             _ => Ok(()),
         }
     }
+}
 
+impl UnusedLinks {
     fn add_link(&self, secret: &str, login: Login, now_s: u64) {
-        let mut links = self.links.lock();
+        let mut links = self.0.lock();
         links.retain(|_, own| own.back().is_some_and(|newest| newest.login.exp > now_s));
         let own = links.entry(login.owner()).or_default();
         while own.len() >= LINKS_MAX {
@@ -151,7 +154,7 @@ impl HttpAuth {
 
     /// Removes the link with this secret, and returns its login unless the link has expired.
     fn take_link(&self, secret: &str, now_s: u64) -> Option<Login> {
-        let mut links = self.links.lock();
+        let mut links = self.0.lock();
         let digest = blake3::hash(secret.as_bytes());
         for own in links.values_mut() {
             if let Some(position) = own.iter().position(|link| link.digest == digest) {
@@ -221,7 +224,9 @@ fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
 impl Service {
     /// Returns the key that signs tokens. The file is read each time, so replacing it revokes all tokens.
     pub async fn token_key(&self) -> Result<Vec<u8>, Error> {
-        let Some(path) = self.access.settings.jwt_key.clone() else { return Ok(self.keys.authority().token_key()) };
+        let Some(path) = self.access.config.current().rest.jwt_key.clone() else {
+            return Ok(self.keys.authority().token_key());
+        };
         super::blocking(move || read_key(&path)).await?.map_err(Error::internal)
     }
 
@@ -292,7 +297,7 @@ impl Service {
 
     /// Returns whom a token with this name acts as. A site's `SlurmUser` acts as root, and need not exist here.
     async fn user_of_token(&self, name: &str) -> Result<Identity, Error> {
-        if self.access.settings.slurm_user.as_deref() == Some(name) {
+        if self.access.config.current().rest.slurm_user.as_deref() == Some(name) {
             return Ok(Identity::ROOT);
         }
         refuse_if_expired(name.to_owned()).await.map_err(|error| Error::Unauthenticated(error.to_string()))?;
@@ -302,7 +307,7 @@ impl Service {
 
     /// Returns the address that browsers open.
     fn origin(&self) -> Option<String> {
-        self.access.settings.origin(&self.about.host)
+        self.access.config.current().rest.origin(&self.about.host)
     }
 
     /// Returns when a machine joined, in milliseconds, if it belongs to the cluster.
@@ -332,7 +337,7 @@ impl Service {
             ..Login::of(&self.view(), caller.identity())
         };
         let secret = token::random_secret();
-        self.access.add_link(&secret, login, now_s);
+        self.access.links.add_link(&secret, login, now_s);
         // Browsers do not send what follows `#`, so the secret is in no URL that a proxy logs. The page posts it.
         Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_LIFETIME_S })
     }
@@ -392,15 +397,16 @@ impl<'a> Authenticator<'a> {
     /// Consumes a link and starts a login.
     pub fn log_in(self, link: &str) -> Result<Credentials, Error> {
         let now_s = clock_now().as_s();
-        let Some(login) = self.0.access.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
+        let Some(login) = self.0.access.links.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
             return Err(Error::Unauthenticated("This link no longer works.".to_owned()));
         };
         Ok(self.begin(login))
     }
 
-    /// Returns the campus login, if this controller has a table `[login]`.
-    pub fn campus(self) -> Option<&'a CampusLogin> {
-        self.0.access.campus.as_ref()
+    /// Returns the campus login, if the cluster has a table `[login]`.
+    pub fn campus(self) -> Option<CampusLogin> {
+        let config = self.0.access.config.current();
+        Some(CampusLogin::new(config.rest.login.clone()?, config.rest.slurm_user.clone()))
     }
 
     /// Starts a login for the person whom the site's proxy names.
@@ -492,7 +498,7 @@ mod tests {
 
     #[test]
     fn a_link_works_once_and_nobody_displaces_the_links_of_others() {
-        let access = HttpAuth::default();
+        let access = UnusedLinks::default();
         for secret in ["own", "late"] {
             access.add_link(secret, login(7, None), 0);
         }

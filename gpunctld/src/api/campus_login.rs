@@ -4,7 +4,7 @@
 //! an account with more rights than an ordinary user has. Operators are refused in [`super::access`], because a user
 //! can become one during a login.
 
-use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
+use std::{path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use gpun_core::command::Identity;
@@ -23,18 +23,19 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest name that `useradd` takes.
 const NAME_MAX_BYTES: usize = 32;
 
+/// Held while an account is created, so that two tabs do not create it twice.
+static CREATING: Mutex<()> = Mutex::const_new(());
+
 /// The accounts that a campus login can reach.
 pub struct CampusLogin {
     pub settings: LoginSettings,
     /// The value of `rest_slurm_user`. Tokens with this name act as root, even before it has an account.
     slurm_user: Option<String>,
-    /// Held while an account is created, so that two tabs do not create it twice.
-    creating: Arc<Mutex<()>>,
 }
 
 impl CampusLogin {
     pub fn new(settings: LoginSettings, slurm_user: Option<String>) -> Self {
-        Self { settings, slurm_user, creating: Arc::default() }
+        Self { settings, slurm_user }
     }
 
     /// Returns the account of `person`, which is the value of the proxy's header.
@@ -64,7 +65,7 @@ impl CampusLogin {
         let Some(program) = &self.settings.create else {
             return Err(Error::Denied(format!("There is no account {name} on this cluster. Ask an operator for one.")));
         };
-        let turn = self.creating.clone().lock_owned().await;
+        let turn = CREATING.lock().await;
         if let Some(account) = look_up(name).await? {
             return Ok(account);
         }

@@ -276,6 +276,15 @@ impl Members for GrpcService {
         Ok(Response::new(pb::ConfigureReply {}))
     }
 
+    async fn compare_settings(
+        &self,
+        request: Request<pb::CompareSettingsRequest>,
+    ) -> GrpcResult<pb::CompareSettingsReply> {
+        let (service, _) = self.permit(&request, Call::ReadLogs)?;
+        let problems = service.access.config.compare_controllers(&service.keys.tls).await;
+        Ok(Response::new(pb::CompareSettingsReply { problems }))
+    }
+
     async fn hand_over(&self, request: Request<pb::HandOverRequest>) -> GrpcResult<pb::HandOverReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         service.hand_over(request.get_ref().id).await?;

@@ -231,8 +231,8 @@ impl Service {
     pub async fn configure(&self, request: &pb::ConfigureRequest) -> Result<(), Error> {
         let settings: Settings = decode(&request.settings).map_err(Error::unreadable)?;
         let partitions = request.partitions.iter().map(|bytes| decode(bytes)).collect::<Result<_, _>>();
-        // The leader sends the mail, so its own mail setting is kept.
-        let settings = Box::new(Settings { mail: self.view().settings().mail, ..settings });
+        // An earlier version says here whether its own machine can send mail.
+        let settings = Box::new(Settings { mail: true, ..settings });
         let command = Command::Configure { settings, partitions: partitions.map_err(Error::unreadable)? };
         match self.proposer.propose(command).await? {
             Outcome::Refused(refusal) => Err(refusal.into()),

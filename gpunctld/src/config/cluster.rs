@@ -24,7 +24,7 @@ const NODE_DOWN_MIN_S: u64 = 10;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct ClusterTable {
-    name: Option<String>,
+    pub name: Option<String>,
     first_job_id: Option<u32>,
     max_job_count: Option<u32>,
     /// Zero means unlimited.

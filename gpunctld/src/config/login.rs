@@ -10,10 +10,13 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LoginSettings {
-    pub socket: PathBuf,
+    /// `None` means that the proxy is on another controller's machine.
+    pub socket: Option<PathBuf>,
     /// The name of the user who may open the socket.
+    #[serde(default)]
     pub proxy_user: String,
     /// The request header in which the proxy names the person.
+    #[serde(default)]
     pub header: String,
     /// `None` means that the header holds a bare user name, and not `NAME@DOMAIN`.
     pub domain: Option<String>,
@@ -32,10 +35,16 @@ fn uids_of_people() -> Vec<(u32, u32)> {
 }
 
 impl LoginSettings {
-    pub(super) fn check(&self) -> anyhow::Result<()> {
-        for path in [&self.socket].into_iter().chain(&self.create) {
+    /// Returns `None` if the table has only the keys of this machine.
+    pub(super) fn checked(self) -> anyhow::Result<Option<Self>> {
+        for path in self.socket.iter().chain(&self.create) {
             ensure!(path.is_absolute(), "{} in [login] is not an absolute path", path.display());
         }
+        let has_options = self.domain.is_some() || self.logout_url.is_some() || self.uids != uids_of_people();
+        if self.proxy_user.is_empty() && self.header.is_empty() && !has_options {
+            return Ok(None);
+        }
+        ensure!(!self.proxy_user.is_empty(), "[login] lacks proxy_user, the user that the proxy runs as");
         ensure!(
             HeaderName::from_bytes(self.header.as_bytes()).is_ok(),
             "login.header {:?} is not the name of a header, such as X-Forwarded-Email",
@@ -56,7 +65,7 @@ impl LoginSettings {
                 "login.logout_url {url:?} is neither a path such as /oauth2/sign_out nor an HTTP address"
             );
         }
-        Ok(())
+        Ok(Some(self))
     }
 }
 

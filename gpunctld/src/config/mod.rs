@@ -1,31 +1,34 @@
-//! Reads and checks `gpunion.toml`, once at the start.
+//! Reads and checks `gpunion.toml`, at the start and for `gpun reload` (ADR 0050).
 //!
-//! The file has two kinds of tables. `[controller]`, `[login]`, `[mail]` and `[depot]` concern this machine only. The
-//! others become [`Settings`] and [`Partition`]s, which take effect once the leader has written them into the log.
-//! [`offer`] decides whether they replace those that the cluster has.
+//! Most keys hold for the whole cluster, and take effect once the leader has written them into the log. [`offer`]
+//! decides whether they replace those that the cluster has. The others stay with this machine, and [`compare`] finds
+//! where the controllers differ in them. [`live`] joins both kinds.
 //!
 //! A `…Table` type mirrors one table as it is written. The manual page `gpunion.toml(5)` describes each key.
 
 mod cluster;
+mod compare;
+pub mod live;
 pub mod login;
 pub mod offer;
 mod partition;
 pub(crate) mod preset;
 mod priority;
+mod reload;
 pub mod rest;
 mod switch;
 mod value;
 
 use std::{
-    net::SocketAddr,
+    net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context, bail};
-use gpun_compat::cluster_keys::ClusterKeys;
 use gpun_core::{Digest, partition::Partition, settings::Settings};
 use gpun_depot_server::settings::Settings as DepotSettings;
+use gpun_host::folders;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -122,16 +125,52 @@ pub struct Config {
     pub mailer: Option<Mailer>,
     /// These settings matter only if this controller keeps the depot.
     pub depot: DepotSettings,
-    /// The file's text without `[controller]`, `[[node]]` and comments.
-    pub shared: String,
-    /// The file's keys that hold for the whole cluster.
-    keys: ClusterKeys,
+    /// The whole file.
+    table: toml::Table,
 }
 
 impl Config {
     /// Reads `gpunion.toml` in `dir`. A missing file means the defaults.
     pub fn read(dir: &Path) -> anyhow::Result<Self> {
         Self::parse(&read_text(dir)?).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))
+    }
+
+    /// Reads the file, and also checks what else in it would keep the controller of an existing cluster from starting.
+    pub fn read_for_restart(dir: &Path) -> anyhow::Result<Self> {
+        let config = Self::read(dir)?;
+        config.check_restart(dir).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))?;
+        Ok(config)
+    }
+
+    fn check_restart(&self, dir: &Path) -> anyhow::Result<()> {
+        crate::serve::load_rest_keys(self)?;
+        if let Some(base) = folders::settings_base(dir)
+            && let Ok(base) = toml::from_str::<ConfigFile>(&base.text)
+        {
+            self.check_name(&base.cluster.name.unwrap_or(Settings::default().cluster_name))?;
+        }
+        let address = self.link_address;
+        TcpListener::bind((address.ip(), 0))
+            .with_context(|| format!("cannot listen on controller.link_address {address}"))?;
+        if !folders::peers(dir).is_empty()
+            && let Some(known) = folders::link_address(dir, 1).and_then(|known| known.parse::<SocketAddr>().ok())
+            && (known.ip() != address.ip() || ![0, known.port()].contains(&address.port()))
+        {
+            bail!(
+                "controller.link_address is {address}, but the other controllers know this one at {known}: put that \
+                 back, or move it with `gpun controller replace`"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_name(&self, name: &str) -> anyhow::Result<()> {
+        let written = &self.settings.cluster_name;
+        anyhow::ensure!(
+            written == name,
+            "cluster.name is {written:?}, but a cluster cannot be renamed: write {name:?}"
+        );
+        Ok(())
     }
 
     /// Parses and checks the text of a configuration. This looks up users, groups and the mail program on this machine.
@@ -144,16 +183,18 @@ impl Config {
         settings.priority = file.priority.map(|priority| priority.weights(source).map(Box::new)).transpose()?;
         settings.preempt = file.preempt.map(|preempt| preempt.rules(source)).transpose()?;
         settings.switches = switch::switches(&file.switches)?;
+        if !(1..settings.max_job_id).contains(&settings.first_job_id) {
+            bail!("cluster.first_job_id is {}: use 1 to {}", settings.first_job_id, settings.max_job_id - 1);
+        }
         preset::check(&file.presets)?;
         file.depot.check().map_err(anyhow::Error::msg)?;
         let mailer = Mailer::new(&file.mail)?;
-        settings.mail = mailer.is_some();
+        settings.mail = true;
         let partitions = partition::partitions(&file.partitions, source)?;
         settings.config_digest = Some(config_digest(text, &partitions));
         Ok(Self {
             link_address: file.controller.link_address(source)?,
-            shared: shared_text(text)?,
-            keys: text.parse()?,
+            table: text.parse()?,
             settings,
             partitions,
             metrics_address: file.controller.metrics_address,
@@ -170,10 +211,15 @@ impl Config {
 /// Returns the text of the file, which is empty if the file does not exist.
 fn read_text(dir: &Path) -> anyhow::Result<String> {
     let path = dir.join(FILE_NAME);
-    match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
-        result => result.with_context(|| format!("cannot read {}", path.display())),
-    }
+    let bytes = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        result => result.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    String::from_utf8(bytes).map_err(|error| {
+        let lines = error.as_bytes().split(|byte| *byte == b'\n');
+        let line = lines.take_while(|line| str::from_utf8(line).is_ok()).count() + 1;
+        anyhow::anyhow!("line {line} of {} is not UTF-8: save the file in that encoding", path.display())
+    })
 }
 
 /// Hashes the text and the ids of the groups that it names. A group that has been created since counts as a change.
@@ -184,13 +230,6 @@ fn config_digest(text: &str, partitions: &[Partition]) -> Digest {
         hasher.update(&gid.to_be_bytes());
     }
     Digest(*hasher.finalize().as_bytes())
-}
-
-/// Returns the value of [`Config::shared`].
-fn shared_text(text: &str) -> anyhow::Result<String> {
-    let mut tables: toml::Table = text.parse()?;
-    tables.retain(|name, _| name != "controller" && name != "node");
-    Ok(tables.to_string())
 }
 
 #[cfg(test)]
@@ -274,6 +313,33 @@ mod tests {
         for (text, needle) in rows {
             let error = format!("{:#}", Config::parse(text).expect_err(text));
             assert!(error.contains(needle), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_file_as_people_save_it_has_the_same_effect_or_is_refused_by_its_line() {
+        let clean = "[cluster]\nkill_wait_s = 7\n[depot]\nuser_gib = 5\n[[partition]]\nname = \"a\"\n";
+        let rows = [
+            (clean.replace('\n', "\r\n"), None),
+            (format!("\u{feff}{clean}"), None),
+            (clean.replace(" = ", "\t=").replace('\n', " \n\n  "), None),
+            (clean.trim_end().to_owned(), None),
+            (clean.replace("[depot]", "[Depot]"), Some("line 3")),
+            (clean.replace("user_gib", "USER_GIB"), Some("line 4")),
+            (clean.replace('5', "5,5"), Some("line 4")),
+            (clean.replace('"', "\u{201d}"), Some("line 6")),
+            (clean.replace(" 7", "\u{a0}7"), Some("line 2")),
+        ];
+        let latin1 = ([clean.as_bytes(), b"# f\xfcr alle"].concat(), Some("line 7"));
+        let utf16 = (format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect(), Some("line 1"));
+        let dir = tempfile::tempdir().unwrap();
+        for (bytes, line) in rows.map(|(text, line)| (text.into_bytes(), line)).into_iter().chain([latin1, utf16]) {
+            std::fs::write(dir.path().join(FILE_NAME), bytes).unwrap();
+            match (Config::read_for_restart(dir.path()), line) {
+                (Ok(config), None) => assert_eq!(config.table, clean.parse().unwrap()),
+                (Err(error), Some(line)) => assert!(format!("{error:#}").contains(line), "{error:#}"),
+                unexpected => panic!("{unexpected:?}"),
+            }
         }
     }
 

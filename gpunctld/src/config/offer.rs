@@ -7,16 +7,17 @@
 
 use std::{fs, path::Path};
 
-use gpun_compat::cluster_keys::{ClusterKeys, Difference};
+use gpun_compat::cluster_keys::{ClusterKeys, Difference, is_machine_key};
 use gpun_core::{
-    Command,
+    Command, State,
     settings::{Settings, SettingsSource},
+    version,
 };
 use gpun_host::folders;
 
 use super::{Config, read_text};
 
-/// Earlier versions kept the digest of [`Config::shared`] in this file, instead of a base.
+/// Earlier versions kept [`Config::former_digest`] in this file, instead of a base.
 const FORMER_DIGEST_FILE: &str = "gpunion.toml.recorded";
 
 /// The result of comparing the file with the cluster's settings.
@@ -41,14 +42,23 @@ impl Config {
             return FileStatus::Changed;
         }
         // A file that has changed since this controller read it may have been recorded by another controller.
-        if cluster.config_digest == self.settings.config_digest || keys_on_disk(dir).as_ref() != Some(&self.keys) {
+        if cluster.config_digest == self.settings.config_digest || table_on_disk(dir).as_ref() != Some(&self.table) {
             return FileStatus::NothingNew;
         }
-        let base = folders::settings_base(dir);
-        let base_keys = base.as_ref().and_then(keys_of);
+        self.compare(dir, folders::settings_base(dir).as_ref(), cluster)
+    }
+
+    /// Returns the keys of this file that the cluster's settings cover.
+    pub(super) fn keys(&self, cluster: &Settings) -> ClusterKeys {
+        ClusterKeys::of_file(&self.table, cluster.config_digest.is_none() || cluster_keys(cluster).has_services())
+    }
+
+    pub(super) fn compare(&self, dir: &Path, base: Option<&SettingsSource>, cluster: &Settings) -> FileStatus {
+        let keys = self.keys(cluster);
+        let base_keys = base.and_then(|base| keys.parse_base(&base.text));
         let is_alone = folders::peers(dir).is_empty();
         // This is the result unless the file would undo a change from another machine.
-        let own_change = if base_keys.as_ref() != Some(&self.keys) {
+        let own_change = if base_keys.as_ref() != Some(&keys) {
             FileStatus::Changed
         } else if is_alone {
             FileStatus::Touched
@@ -61,29 +71,54 @@ impl Config {
         if is_alone && base.is_some_and(|base| base.revision >= source.revision) {
             return own_change;
         }
-        let cluster_keys = keys_of(source).unwrap_or_default();
-        if cluster_keys == self.keys {
+        let cluster_keys = cluster_keys(cluster);
+        if cluster_keys == keys {
             return FileStatus::NothingNew;
         }
-        let undone = self.keys.undone(&cluster_keys, base_keys.as_ref());
+        let undone = keys.undone(&cluster_keys, base_keys.as_ref());
         if undone.is_empty() { own_change } else { FileStatus::Outdated(undone) }
     }
 
     /// Returns this file as the revision that follows the cluster's.
     pub fn source_after(&self, cluster: &Settings) -> SettingsSource {
         let revision = cluster.source.as_ref().map_or(0, |source| source.revision);
-        SettingsSource { revision: revision.saturating_add(1), text: self.keys.to_string() }
+        SettingsSource { revision: revision.saturating_add(1), text: self.keys(cluster).to_string() }
     }
 
     /// Makes the file as it is the base, with revision 0, so that any revision of the cluster is later.
     pub fn take_as_base(&self, dir: &Path) {
-        set_base(dir, &SettingsSource { revision: 0, text: self.keys.to_string() });
+        set_base(dir, &SettingsSource { revision: 0, text: ClusterKeys::of_file(&self.table, true).to_string() });
+    }
+
+    /// Returns the file for a new controller's machine: the cluster's keys, and those of this machine that fit there.
+    pub fn for_new_controller(&self, state: &State) -> String {
+        let cluster = state.settings();
+        let keys = if cluster.source.is_some() { cluster_keys(cluster) } else { self.keys(cluster) };
+        let mut file = keys.put_into(&self.table);
+        file.remove("node");
+        if let Some(toml::Value::Table(login)) = file.get_mut("login") {
+            login.remove("socket");
+        }
+        if let Some(toml::Value::Table(controller)) = file.get_mut("controller") {
+            controller.retain(|key, value| !is_machine_key("controller", key, value));
+        }
+        // The machine may run an earlier version, which writes `[controller]` itself and needs a socket in `[login]`.
+        if state.entry_version() < version::SERVICE_KEYS {
+            file.retain(|name, _| name != "controller" && name != "login");
+        }
+        file.to_string()
+    }
+
+    fn former_digest(&self) -> String {
+        let mut tables = self.table.clone();
+        tables.retain(|name, _| name != "controller" && name != "node");
+        blake3::hash(tables.to_string().as_bytes()).to_string()
     }
 
     /// Sets the base of a file that an earlier version has recorded.
     pub fn adopt_former_digest(&self, dir: &Path) {
         let recorded = fs::read_to_string(dir.join(FORMER_DIGEST_FILE)).unwrap_or_default();
-        if folders::settings_base(dir).is_none() && recorded == blake3::hash(self.shared.as_bytes()).to_string() {
+        if folders::settings_base(dir).is_none() && recorded == self.former_digest() {
             self.take_as_base(dir);
         }
     }
@@ -104,7 +139,8 @@ pub fn amendment(mut settings: Settings) -> Command {
 pub fn follow_cluster(dir: &Path, cluster: &Settings) {
     let Some(source) = &cluster.source else { return };
     let is_behind = folders::settings_base(dir).is_none_or(|base| base.revision < source.revision);
-    if is_behind && keys_on_disk(dir) == keys_of(source) {
+    let keys = cluster_keys(cluster);
+    if is_behind && table_on_disk(dir).is_some_and(|file| ClusterKeys::of_file(&file, keys.has_services()) == keys) {
         set_base(dir, source);
     }
 }
@@ -116,20 +152,12 @@ pub fn set_base(dir: &Path, base: &SettingsSource) {
     }
 }
 
-/// Returns the settings for a new controller's machine: the cluster's, with `[mail]` and `[depot]` of this one's
-/// `shared`.
-pub fn for_new_controller(shared: &str, cluster: &Settings) -> String {
-    let Some(source) = &cluster.source else { return shared.to_owned() };
-    let mut own: toml::Table = shared.parse().unwrap_or_default();
-    own.retain(|name, _| name == "mail" || name == "depot");
-    format!("{}\n{own}", source.text)
+/// Returns no keys if an earlier version has recorded the settings without their text.
+pub(super) fn cluster_keys(cluster: &Settings) -> ClusterKeys {
+    cluster.source.as_ref().and_then(|source| source.text.parse().ok()).unwrap_or_default()
 }
 
-fn keys_of(source: &SettingsSource) -> Option<ClusterKeys> {
-    source.text.parse().ok()
-}
-
-fn keys_on_disk(dir: &Path) -> Option<ClusterKeys> {
+fn table_on_disk(dir: &Path) -> Option<toml::Table> {
     read_text(dir).ok()?.parse().ok()
 }
 
@@ -185,6 +213,15 @@ mod tests {
     }
 
     #[test]
+    fn service_keys_from_before_they_were_shared_are_not_an_edit() {
+        let dir = machine(&format!("{NEW}[depot]\nuser_gib = 1\n"), Some((1, NEW)), 2);
+        assert_eq!(status(dir.path(), &cluster()), FileStatus::NothingNew);
+        let text = ClusterKeys::of_file(&NEW.parse().unwrap(), true).to_string();
+        let shared = Settings { source: Some(SettingsSource { revision: 2, text }), ..cluster() };
+        assert!(matches!(status(dir.path(), &shared), FileStatus::Outdated(_)));
+    }
+
+    #[test]
     fn a_copied_file_becomes_the_base_and_the_file_read_before_is_not_offered() {
         let dir = machine(OLD, Some((1, OLD)), 0);
         let running = Config::read(dir.path()).unwrap();
@@ -202,7 +239,7 @@ mod tests {
         let config = Config::read(dir.path()).unwrap();
         let cluster = Settings { source: None, ..cluster() };
         assert_eq!(status(dir.path(), &cluster), FileStatus::Changed);
-        fs::write(dir.path().join(FORMER_DIGEST_FILE), blake3::hash(config.shared.as_bytes()).to_string()).unwrap();
+        fs::write(dir.path().join(FORMER_DIGEST_FILE), config.former_digest()).unwrap();
         config.adopt_former_digest(dir.path());
         assert_eq!(status(dir.path(), &cluster), FileStatus::NothingNew);
     }

@@ -27,9 +27,7 @@ pub struct RestSettings {
 
 impl RestSettings {
     pub(super) fn from_table(table: &ControllerTable, login: Option<LoginSettings>) -> anyhow::Result<Self> {
-        if let Some(login) = &login {
-            login.check()?;
-        }
+        let login = login.map(LoginSettings::checked).transpose()?.flatten();
         let tls = match (&table.rest_certificate, &table.rest_certificate_key) {
             (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
             (None, None) => None,

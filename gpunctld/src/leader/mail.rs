@@ -37,7 +37,8 @@ const RETRY_DELAYS_S: [u64; 4] = [5, 360, 900, 3600];
 /// Most messages that one user's jobs may send in an hour.
 const HOURLY_MAX: u32 = 500;
 
-const SENDMAIL_PATHS: [&str; 2] = ["/usr/sbin/sendmail", "/usr/lib/sendmail"];
+/// Simulated controllers must not send real mail.
+const SENDMAIL_PATHS: &[&str] = if cfg!(test) { &[] } else { &["/usr/sbin/sendmail", "/usr/lib/sendmail"] };
 
 /// The `[mail]` table of `gpunion.toml`, as written.
 #[derive(Debug, Default, Deserialize)]
@@ -107,23 +108,36 @@ impl Mailer {
     }
 
     /// Starts the task that sends mail, and returns its queue. The task exits when all senders are dropped.
-    pub fn start(self) -> mpsc::Sender<Mail> {
+    ///
+    /// `current` is asked for each message, and returns `None` while this machine cannot send mail.
+    pub fn start(current: impl Fn() -> Option<Self> + Send + 'static) -> mpsc::Sender<Mail> {
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
         // Retries use the same queue. The task holds only a weak sender, or it would keep itself alive.
-        tokio::spawn(self.send_queued(queue, sender.downgrade()));
+        tokio::spawn(Self::send_queued(current, queue, sender.downgrade()));
         sender
     }
 
-    async fn send_queued(self, mut queue: mpsc::Receiver<Mail>, retries: mpsc::WeakSender<Mail>) {
+    async fn send_queued(
+        current: impl Fn() -> Option<Self>,
+        mut queue: mpsc::Receiver<Mail>,
+        retries: mpsc::WeakSender<Mail>,
+    ) {
         let mut limit = HourlyLimit::default();
         while let Some(mail) = queue.recv().await {
             if mail.tries == 0 && !limit.admit(mail.uid, Instant::now()) {
                 continue;
             }
-            match timeout(SEND_TIMEOUT, self.send(&mail)).await {
+            let Some(mailer) = current() else {
+                tracing::warn!(
+                    to = mail.to,
+                    "mail dropped: sendmail is not installed; configure [mail] in gpunion.toml"
+                );
+                continue;
+            };
+            match timeout(SEND_TIMEOUT, mailer.send(&mail)).await {
                 Ok(Ok(())) => tracing::debug!(to = mail.to, subject = mail.subject, "mail sent"),
                 Ok(Err(error)) => retry_or_drop(mail, &error, &retries),
-                Err(_) if matches!(self.transport, MailTransport::Smtp(..)) => {
+                Err(_) if matches!(mailer.transport, MailTransport::Smtp(..)) => {
                     retry_or_drop(mail, &SmtpTimeout.into(), &retries);
                 }
                 Err(elapsed) => retry_or_drop(mail, &elapsed.into(), &retries),
@@ -316,7 +330,8 @@ mod tests {
         use tokio::io::{AsyncBufReadExt, BufReader};
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let text = format!("smtp = 'smtp://{}'\nfrom = 'jobs@example.edu'", server.local_addr().unwrap());
-        let mailer = Mailer::new(&toml::from_str(&text).unwrap()).unwrap().unwrap().start();
+        let mailer = Mailer::new(&toml::from_str(&text).unwrap()).unwrap();
+        let mailer = Mailer::start(move || mailer.clone());
         let mail =
             Mail { uid: 1, to: "bob".into(), subject: "s".into(), body: "ü".into(), variables: vec![], tries: 0 };
         mailer.send(mail).await.unwrap();

@@ -51,7 +51,12 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
     }
     let name = machine.name.clone();
     match opening {
-        Opening::PassedOn(..) | Opening::LoginSocket | Opening::JobLog(_) | Opening::CampusCheck => None,
+        Opening::PassedOn(..)
+        | Opening::LoginSocket
+        | Opening::JobLog(_)
+        | Opening::MachineSettings
+        | Opening::Reload(_)
+        | Opening::CampusCheck => None,
         Opening::Errand(Preamble::SealedCalls(user)) => {
             let caller = sealed_job_from_node(user, name);
             Some(Forwarded { destination: Destination::Socket(UserSocket::Calls, caller), local: None })
@@ -73,7 +78,7 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
 fn from_controller(opening: Opening) -> Option<Destination> {
     match opening {
         Opening::PassedOn(socket, caller) => Some(Destination::Socket(socket, caller)),
-        Opening::JobLog(_) | Opening::CampusCheck => None,
+        Opening::JobLog(_) | Opening::MachineSettings | Opening::Reload(_) | Opening::CampusCheck => None,
         Opening::LoginSocket => Some(Destination::LoginSocket),
         Opening::Errand(Preamble::Http(None)) => Some(Destination::RestAddress),
         Opening::Errand(preamble) => {

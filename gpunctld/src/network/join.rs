@@ -16,7 +16,7 @@ use tokio::{io::AsyncWriteExt, time::timeout};
 
 use crate::{
     api::members::reserve_controller_number,
-    config::offer,
+    config::live::LiveConfig,
     keys::Keys,
     log::{app::StateMachine, propose::Proposer},
 };
@@ -31,8 +31,7 @@ pub struct Admission {
     pub proposer: Proposer,
     pub keys: Arc<Keys>,
     pub cluster_name: String,
-    /// A copy of [`crate::config::Config::shared`].
-    pub shared_config: String,
+    pub config: Arc<LiveConfig>,
 }
 
 /// Answers one request to join. `admission` is `None` if this member does not lead: the machine must ask another.
@@ -83,7 +82,7 @@ impl Admission {
             return Err(gpun_core::Refusal::Invitation.to_string());
         }
         let number = reserve_controller_number(&self.store, &self.proposer).await.map_err(|error| error.to_string())?;
-        let settings = offer::for_new_controller(&self.shared_config, self.store.view().view.settings());
+        let settings = self.config.file().for_new_controller(&self.store.view().view);
         Ok(pb::Joined { number, keys: authority.to_text(), settings, ..joined })
     }
 }

@@ -56,6 +56,7 @@ use crate::{
         guard::GuardedService,
         http::{self, HttpConnection},
     },
+    config::live::LiveConfig,
     keys::Keys,
     log::app::StateMachine,
 };
@@ -89,6 +90,7 @@ pub struct Listeners {
     own_number: u64,
     keys: Arc<Keys>,
     store: Store<StateMachine>,
+    config: Arc<LiveConfig>,
     /// Holds `None` while this member does not lead.
     services: watch::Receiver<Option<LeaderServices>>,
     depot: Arc<Depot>,
@@ -121,6 +123,7 @@ impl Listeners {
         own_number: u64,
         keys: Arc<Keys>,
         store: Store<StateMachine>,
+        config: Arc<LiveConfig>,
         services: watch::Receiver<Option<LeaderServices>>,
         depot: Arc<Depot>,
         open_files_max: u64,
@@ -132,6 +135,7 @@ impl Listeners {
             own_number,
             keys,
             store,
+            config,
             services,
             depot,
             calls_gate: ConnectionLimiter::new(limits),
@@ -269,6 +273,14 @@ impl Listeners {
                     served = self.serve_controller(preamble, stream) => served,
                     () = key_outdated => Ok(()),
                 }
+            }
+            Opening::MachineSettings if is_controller => {
+                stream.write_all(&gpun_proto::step::frame(&self.config.machine_settings().await?)).await?;
+                stream.shutdown().await
+            }
+            Opening::Reload(options) if is_controller => {
+                stream.write_all(&gpun_proto::step::frame(&self.config.reload(options, &self.keys.tls).await)).await?;
+                stream.shutdown().await
             }
             Opening::JobLog(job) if is_controller => {
                 stream.write_all(&gpun_proto::step::frame(&job_log(job.0, None).await?)).await?;

@@ -1,4 +1,4 @@
-//! Accepts the site's login proxy at `[login] socket`, on every member (ADR 0040).
+//! Accepts the site's login proxy at `[login] socket`, on each member that names one (ADR 0040).
 //!
 //! Whoever speaks on this socket can name any person, so it is closed twice: by the file's mode, and by a check of each
 //! peer's uid.
@@ -6,6 +6,7 @@
 use std::{
     fs::{self, Permissions},
     os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -16,7 +17,10 @@ use nix::unistd::geteuid;
 use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 
 use super::{callers::Destination, listeners::Listeners};
-use crate::{config::login::LoginSettings, users::UserDirectory};
+use crate::{
+    config::{Config, live::LiveConfig},
+    users::UserDirectory,
+};
 
 /// The pause after an error of `bind` or `accept`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,9 +30,31 @@ struct LoginSocket {
     proxy_uid: u32,
 }
 
-/// Accepts the proxy's connections, for ever.
-pub async fn serve(listeners: Arc<Listeners>, settings: LoginSettings) {
-    let socket = listen(&settings).await;
+#[derive(Clone, PartialEq)]
+struct SocketSettings {
+    socket: PathBuf,
+    proxy_user: String,
+}
+
+fn socket_settings(config: &Config) -> Option<SocketSettings> {
+    let login = config.rest.login.as_ref()?;
+    Some(SocketSettings { socket: login.socket.clone()?, proxy_user: login.proxy_user.clone() })
+}
+
+/// Accepts the proxy's connections whenever the settings name a socket on this machine.
+pub async fn serve(listeners: Arc<Listeners>, config: Arc<LiveConfig>) {
+    loop {
+        let settings = socket_settings(&config.current());
+        tokio::select! {
+            () = accept(&listeners, settings.as_ref()) => {}
+            () = config.wait_for(|config| socket_settings(config) != settings) => {}
+        }
+    }
+}
+
+async fn accept(listeners: &Arc<Listeners>, settings: Option<&SocketSettings>) {
+    let Some(settings) = settings else { return std::future::pending().await };
+    let socket = listen(settings).await;
     loop {
         let Ok((stream, _)) = socket.listener.accept().await else {
             sleep(RETRY_INTERVAL).await;
@@ -41,7 +67,7 @@ pub async fn serve(listeners: Arc<Listeners>, settings: LoginSettings) {
 }
 
 /// Listens as soon as that is possible. If several controllers share a machine, one has the socket at a time.
-async fn listen(settings: &LoginSettings) -> LoginSocket {
+async fn listen(settings: &SocketSettings) -> LoginSocket {
     let mut last_error = String::new();
     loop {
         let owned = settings.clone();
@@ -58,7 +84,7 @@ async fn listen(settings: &LoginSettings) -> LoginSocket {
     }
 }
 
-fn try_listen(settings: &LoginSettings) -> anyhow::Result<LoginSocket> {
+fn try_listen(settings: &SocketSettings) -> anyhow::Result<LoginSocket> {
     let path = &settings.socket;
     let proxy_uid = UserDirectory::default().uid_of_user(&settings.proxy_user);
     let proxy_uid = proxy_uid
@@ -91,8 +117,8 @@ mod tests {
     use super::*;
 
     fn try_at(socket: &Path) -> Result<LoginSocket, String> {
-        let text = format!("socket = '{}'\nproxy_user = '{}'\nheader = 'H'", socket.display(), geteuid());
-        try_listen(&toml::from_str(&text).unwrap()).map_err(|error| error.to_string())
+        try_listen(&SocketSettings { socket: socket.to_owned(), proxy_user: geteuid().to_string() })
+            .map_err(|error| error.to_string())
     }
 
     #[tokio::test]

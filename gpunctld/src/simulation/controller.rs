@@ -21,7 +21,7 @@ use super::{
     world::{CONTROLLERS, Disk, has_bug, machine, now, pause, world},
 };
 use crate::{
-    config::{Config, offer},
+    config::{Config, live::LiveConfig, offer},
     depot::lease::{LeaseStep, LeaseWatch, confirmed_index},
     keys::Keys,
     leader::volatile::ControllerInfo,
@@ -88,8 +88,7 @@ async fn open(number: u64) -> anyhow::Result<Leadership> {
     let app = StateMachine::simulated(Replica { number, version });
     let store =
         Store::open_simulated(store_config, app, Arc::new(RaftTransport(number)), Arc::new(Disk(number))).await?;
-    let mut config = Config::read(&folder)?;
-    (config.mailer, config.settings.mail) = (None, false);
+    let config = LiveConfig::new(Config::read(&folder)?, &folder, store.clone());
     let cluster_dir = folder.display().to_string();
     Ok(Leadership {
         store,

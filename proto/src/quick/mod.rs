@@ -404,6 +404,10 @@ impl BlockingClient {
         take_number, "Members/TakeNumber", TakeNumberRequest, TakeNumberReply
     );
     unary!(
+        /// Compares the controllers' own settings.
+        compare_settings, "Members/CompareSettings", CompareSettingsRequest, CompareSettingsReply
+    );
+    unary!(
         /// Records settings.
         configure, "Members/Configure", ConfigureRequest, ConfigureReply
     );

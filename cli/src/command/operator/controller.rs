@@ -40,7 +40,7 @@ const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(12);
 /// cluster's key, so that the key in earlier backups no longer grants access. All controllers must be running for it.
 ///
 /// `settings` shows where this machine's gpunion.toml differs from the cluster's settings, and exits with 1 if it does.
-/// A file that would undo a change made on another machine is refused; `settings --force` applies it anyway.
+/// `gpun reload` applies the file, and `settings --force` does so even if that undoes another machine's change.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun controller list --json", "for scripts"),

@@ -28,7 +28,7 @@ use crate::{
         daemon::{self, Daemon},
         eviction,
         folder::Folder,
-        nodefile, outbox, service, stop,
+        nodefile, outbox, service, settings, stop,
     },
     out::{Out, complain},
 };
@@ -41,6 +41,9 @@ pub use crate::former::command::down::*;
 /// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled.
 /// With --keep-jobs they keep running without their daemons, and `gpun up` finds them again. If other machines have
 /// controllers too, the cluster keeps working, and only this machine's jobs are requeued.
+///
+/// With --keep-jobs, nothing is stopped if gpunion.toml or gpund.toml has an error. Most changes of the settings need
+/// only `gpun reload`.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun down", "stop the cluster"),
@@ -52,6 +55,9 @@ pub struct Options {
     /// Leave running jobs running
     #[arg(long)]
     keep_jobs: bool,
+    /// Stop even if the daemons could not start again with their files
+    #[arg(long)]
+    force: bool,
     /// For systemd: like --keep-jobs, but at a shutdown the jobs are saved and moved first
     #[arg(long)]
     service: bool,
@@ -83,6 +89,18 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 
     let _lock = daemon::wait_for_lock(&dir)?;
     let has_running_controller = Daemon::controllers(&dir).iter().any(|daemon| daemon.pid().is_some());
+    let has_running_daemon = has_running_controller || stop::node_daemons(&dir).iter().any(|node| node.pid().is_some());
+    if has_running_daemon
+        && !args.force
+        && let Err(error) = settings::check_files(&dir)
+    {
+        if args.keep_jobs || (args.service && service::is_being_restarted()) {
+            bail!(
+                "{error:#}\nNothing was stopped, because the daemons would not start again. Correct that, or use --force."
+            );
+        }
+        complain(&format!("gpun down: correct this before the next `gpun up`: {error:#}"));
+    }
     let mut requeued = 0;
     if has_running_controller && !args.keep_jobs && !args.service {
         requeued = match vacate_nodes(&dir) {

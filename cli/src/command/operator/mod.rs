@@ -10,6 +10,7 @@ pub(super) mod invite;
 pub(super) mod logs;
 pub mod machines;
 pub(super) mod people;
+pub(crate) mod reload;
 pub(super) mod report;
 pub(super) mod sim;
 pub mod status;

@@ -25,6 +25,7 @@ use crate::{
         depot_copy, eviction,
         lab::{LabStanding, NO_LAB},
         reach::{Reach, ReachProbe},
+        settings,
     },
     out::Out,
 };
@@ -92,6 +93,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         status["depot_disk"] = depot_disk.map_or(Value::Null, depot_copy::disk_json);
         status["node_disk"] =
             node_disk.map_or(Value::Null, |disk| json!({ "bytes": disk.size, "room_bytes": disk.room(Need::Leave) }));
+        status["settings_problems"] = settings::problems(&mut client).into();
         status["drains"] = eviction::local_nodes().iter().map(drain_json).collect();
         out.line(&status.to_string());
         return Ok(0);
@@ -105,6 +107,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let problems = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().problems;
     for (id, problem) in std::collections::BTreeMap::from_iter(problems) {
         out.line(&format!("Controller {id}: {problem}"));
+    }
+    for problem in settings::problems(&mut client) {
+        out.line(&format!("Settings: {problem}"));
     }
     for line in gpus::fault_lines(&nodes) {
         out.line(&line);

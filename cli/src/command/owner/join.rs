@@ -24,7 +24,7 @@ use gpun_proto::{
     client::own_address,
     core::{
         lending::LendingPolicy,
-        machine::{Role, is_name},
+        machine::{Role, is_name, settings},
     },
     pb,
     step::{FrameReader, frame},
@@ -42,7 +42,7 @@ use crate::{
         lab,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, NodeSize, NodeTemplate, split_files},
-        service, slurmconf, start, stop,
+        service, settings, slurmconf, start, stop,
     },
     out::{Out, complain},
     people,
@@ -384,14 +384,14 @@ fn join_as_controller(
     let joined = redeem(invitation, InvitationKind::Controller, name, MachineKey::new()?.public()?)?;
     let authority = Authority::parse(&joined.keys).context("this invitation is not for a controller")?;
 
+    let config = controller_file(&joined.settings, address, &node_tables)?;
+    if new_node.is_none() {
+        settings::check_text(&config)
+            .and_then(|()| settings::check_files(dir))
+            .context("this machine stays a node; correct this, and use a new invitation")?;
+    }
     // The node daemon holds the sockets that the controller needs. Its jobs keep running while it is stopped.
     stop::stop(dir)?;
-    let config = format!(
-        "# A controller's machine, written by `gpun join`. [controller] and [[node]] are its own; keep the rest as on the others.\n\n\
-         {}\n[controller]\nlink_address = \"{address}\"\n\n{}",
-        joined.settings,
-        node_tables.trim_start()
-    );
     // A mail server's address may hold a password.
     let mode = if joined.settings.contains("smtp") { 0o600 } else { 0o644 };
     let config_file = dir.join(cluster::CONFIG_FILE);
@@ -412,6 +412,16 @@ fn join_as_controller(
     authority.write(&dir.join(CLUSTER_KEY_FILE))?;
     folders::prepare_controller(dir, joined.number, None)?;
     Ok(joined.number)
+}
+
+/// Returns the text of a new controller's `gpunion.toml`.
+fn controller_file(settings: &str, address: SocketAddr, node_tables: &str) -> anyhow::Result<String> {
+    let mut tables: toml::Table = settings.parse()?;
+    gpun_compat::cluster_keys::set_key(&mut tables, "controller", "link_address", address.to_string().into());
+    Ok(format!(
+        "# A controller's machine, written by `gpun join`. Run `gpun reload` after a change.\n\n{tables}\n{}",
+        node_tables.trim_start()
+    ))
 }
 
 /// Returns the `[[node]]` tables of a machine that has already joined. Fails if the invitation is for another cluster.

@@ -25,11 +25,6 @@ const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
         "scontrol_power_nodes error: gpunion does not power nodes up or down",
     ),
     verb(
-        "reconfigure",
-        "slurm_reconfigure error: Invalid user id",
-        "slurm_reconfigure error: gpunion.toml is read when the controller starts: restart gpunctld; jobs keep running",
-    ),
-    verb(
         "schedloglevel",
         "slurm_set_schedlog_level error: Permission denied",
         "slurm_set_schedlog_level error: the scheduler has no log of its own; gpun why JOB \
@@ -68,9 +63,8 @@ mod tests {
 
     #[test]
     fn verbs_are_answered() {
-        let rows: [(&str, &[&str], bool, Option<&str>); 7] = [
+        let rows: [(&str, &[&str], bool, Option<&str>); 6] = [
             ("show", &[], true, None),
-            ("reconfigure", &[], false, Some("slurm_reconfigure error: Invalid user id")),
             ("power", &[], false, Some("too few arguments for keyword:power")),
             ("setdebugflags", &["+backfill"], false, Some("slurm_set_debug_flags error: Permission denied")),
             ("shutdown", &[], false, Some("slurm_shutdown error: Invalid user id")),
@@ -81,6 +75,5 @@ mod tests {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             assert_eq!(answer(keyword, &words, is_root).as_deref(), expected, "{keyword} {words:?}");
         }
-        assert!(answer("reconfigure", &[], true).is_some_and(|text| text.contains("gpunion.toml")));
     }
 }

@@ -145,6 +145,11 @@ fn run_command(options: &mut Options, words: &[String], out: &mut Out) -> u8 {
         ("token", words) => crate::command::user::token::scontrol(words, out),
         ("top", jobs) => top::run(jobs),
         ("update", changes) => debug::update(changes).unwrap_or_else(|| act::update(changes, out)),
+        ("reconfigure", _) if !is_root() => fail("slurm_reconfigure error: Invalid user id"),
+        ("reconfigure", _) => match crate::command::operator::reload::reconfigure() {
+            Ok(()) => 0,
+            Err(error) => fail(&format!("slurm_reconfigure error: {error:#}")),
+        },
         ("setdebug", words) => debug::set(words),
         ("create" | "delete", words) => {
             partition::run(keyword, words).unwrap_or_else(|| reservation::run(keyword, words, out))

@@ -114,7 +114,7 @@ fn plain_text(status: StatusCode, text: impl Into<String>) -> Response {
 /// Returns what to do instead, for the operations of Slurm that are deliberately not served.
 fn why_unsupported(method: &str, path: &[&str]) -> Option<&'static str> {
     Some(match (method, path) {
-        ("GET", ["slurm", "reconfigure"]) => "gpunion.toml is read when the controller starts: restart gpunctld",
+        ("GET", ["slurm", "reconfigure"]) => "run `gpun reload` on the machine whose gpunion.toml has changed",
         ("POST", ["slurm", "job", "allocate"]) => {
             "An allocation lasts as long as its client: use salloc, or job/submit"
         }

@@ -66,7 +66,8 @@ pub async fn status(
     headers: HeaderMap,
 ) -> Json {
     let person = named_person(&http, &client, &headers);
-    let logout_url = match (person, http.service.authenticator().campus()) {
+    let campus = http.service.authenticator().campus();
+    let logout_url = match (person, &campus) {
         (Some(_), Some(campus)) => campus.settings.logout_url.as_deref(),
         _ => None,
     };
