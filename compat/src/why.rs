@@ -5,6 +5,7 @@
 
 pub mod array;
 pub mod containers;
+pub mod delivery;
 pub mod figures;
 #[cfg(test)]
 mod tests;
@@ -93,7 +94,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         JobState::Suspended => {
             let _ = write!(out, " is suspended on {}.{}", node_list(&answer.job.nodes), cause_lines(answer, zone));
         }
-        _ => out.push_str(&describe_ended(job, zone)),
+        _ => out.push_str(&describe_ended(answer, zone)),
     }
     if let Some(moved) = &job.moved {
         out.push_str(&describe_move(job, moved));
@@ -104,7 +105,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
             let _ = write!(out, "\n  {}", printable(text));
         }
     }
-    for line in training::sentences(answer) {
+    for line in answer.delivery.iter().cloned().chain(training::sentences(answer)) {
         let _ = write!(out, "\n  {}", printable(&line));
     }
     out.push('\n');
@@ -274,7 +275,8 @@ fn outcome(job: &Job) -> String {
     }
 }
 
-fn describe_ended(job: &Job, zone: &TimeZone) -> String {
+fn describe_ended(answer: &WhyView, zone: &TimeZone) -> String {
+    let job = &answer.job.job;
     let mut out = format!(" {}", outcome(job));
     if job.state == JobState::Deadline {
         if let Some(deadline) = job.spec.deadline {
@@ -290,7 +292,9 @@ fn describe_ended(job: &Job, zone: &TimeZone) -> String {
     }
     out.push('.');
     if job.is_returning() {
-        out.push_str("\n  Its files are on their way home.");
+        if answer.delivery.is_empty() {
+            out.push_str("\n  Its files are on their way home.");
+        }
     } else if job.is_completing() {
         out.push_str("\n  Its nodes are still cleaning up.");
     } else if let Some(Undelivered::Kept(why)) = &job.undelivered {

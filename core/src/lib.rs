@@ -81,7 +81,7 @@ pub use log::{command, mirror, outcome, version};
 use placement::lots;
 pub use placement::{capacity, demand, need, node_search, preempt, prefetch, priority, queue, share, shortage, tenant};
 pub use reporting::{gpu_history, history, stats, task_usage, view};
-pub use requests::{advice, bounds, dependency, depot, footprint, layout, long_parts, project, spec};
+pub use requests::{advice, bounds, dependency, depot, footprint, handover, layout, long_parts, project, spec};
 pub use saving::{arrival, checkpoint, grace, interval, moves, quota, savable};
 use values::calendar;
 pub use values::{id, index_set, name_order, shared, unit};

@@ -45,6 +45,7 @@ pub fn job() -> Job {
         full_limit: None,
         moved: None,
         undelivered: None,
+        handover: None,
         first_name: None,
         shortage: None,
         training: None,

@@ -31,6 +31,7 @@ mod git_index;
 mod ignore_rules;
 pub mod image_file;
 pub mod list;
+pub mod location;
 pub mod merge;
 pub mod name;
 pub mod outgoing;

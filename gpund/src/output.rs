@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use gpun_core::job::Owner;
-use gpun_proto::pb::{OutputPart, ReadOutput};
+use gpun_proto::pb::{DepotLocation, OutputPart, ReadOutput};
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -24,12 +24,19 @@ const PART_MAX: u64 = 64 << 10;
 /// How long the child may take. It needs a limit because its user can stop it.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Gives the child the paths and the digest of a location that it must verify first.
+const LOCATION_VARIABLE: &str = "GPUN_LOCATION";
+
 /// Starts a child that calls [`run`], and returns its answer. Errors are worded for the user.
 pub async fn read(shim: &Path, request: &ReadOutput) -> io::Result<OutputPart> {
     let owner: Owner = gpun_proto::decode(&request.owner).map_err(io::Error::other)?;
     let mut command = Command::new(shim);
-    command.args([ShimMode::Output.word(), request.path.clone(), request.from.unwrap_or(u64::MAX).to_string()]);
+    let path = if request.location.is_some() { &request.path_at_location } else { &request.path };
+    command.args([ShimMode::Output.word(), path.clone(), request.from.unwrap_or(u64::MAX).to_string()]);
     command.args(user_arguments(&owner)).env_clear().current_dir("/").kill_on_drop(true);
+    if let Some(DepotLocation { paths, digest, .. }) = &request.location {
+        command.env(LOCATION_VARIABLE, serde_json::to_string(&(paths, digest))?);
+    }
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let mut answer = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?.take(8 + PART_MAX);
     let mut bytes = Vec::new();
@@ -46,7 +53,9 @@ pub async fn read(shim: &Path, request: &ReadOutput) -> io::Result<OutputPart> {
 /// Runs the child: becomes the user, and prints the part's offset in 8 bytes, followed by the part. If that fails, it
 /// prints the reason instead.
 pub fn run(path: &OsStr, from: u64, name: &str, ids: &[u32]) -> io::Result<()> {
-    let read = become_user(name, ids).and_then(|()| read_part(path.as_ref(), from, nix::unistd::getuid().as_raw()));
+    let read = become_user(name, ids)
+        .and_then(|()| verify_location(name))
+        .and_then(|()| read_part(path.as_ref(), from, nix::unistd::getuid().as_raw()));
     let mut out = io::stdout().lock();
     match &read {
         Ok(part) => out.write_all(&[&part.from.to_be_bytes(), &part.bytes[..]].concat())?,
@@ -55,6 +64,12 @@ pub fn run(path: &OsStr, from: u64, name: &str, ids: &[u32]) -> io::Result<()> {
     out.flush()?;
     read?;
     Ok(())
+}
+
+fn verify_location(user: &str) -> io::Result<()> {
+    let Ok(text) = std::env::var(LOCATION_VARIABLE) else { return Ok(()) };
+    let (paths, digest) = serde_json::from_str(&text)?;
+    gpun_depot::location::verify(&DepotLocation { user: user.to_owned(), paths, digest })
 }
 
 /// Reads a part that begins at offset `from`, or the last part if the file is shorter than that.

@@ -1,5 +1,4 @@
-//! Runs a *sync agent* for each user whose sealed jobs were submitted on this machine, while the controller asks for
-//! one.
+//! Runs a *sync agent* for each user whose sealed jobs this machine delivers or is asked for.
 //!
 //! A sync agent is a process of that user. It moves files between the user's folders and the depot, as
 //! [`gpun_depot::sync_agent`] describes.
@@ -11,8 +10,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use gpun_core::job::Owner;
+use gpun_depot::sync_agent::SyncAgent;
 use gpun_proto::known::local_name;
-use gpun_proto::pb::DepotDue;
 use nix::sys::{prctl, signal::Signal};
 use nix::unistd::{Gid, getppid, setgid, setgroups, setuid};
 use tokio::process::Command;
@@ -63,6 +62,9 @@ impl SyncAgents {
             command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node).args(user_arguments(&owner));
             let error = match command.env_clear().current_dir("/").stdin(Stdio::null()).output().await {
                 Ok(output) if output.status.success() => continue,
+                Ok(output) if output.stderr.is_empty() => {
+                    format!("the sync agent was ended, as when it loses the depot ({})", output.status).into_bytes()
+                }
                 Ok(output) => output.stderr,
                 Err(error) => error.to_string().into_bytes(),
             };
@@ -113,6 +115,6 @@ pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()>
     if getppid() != daemon {
         return Ok(());
     }
-    gpun_depot::sync_agent::work(socket, &DepotDue { node: node.to_owned(), pull: 0 })?;
+    SyncAgent::connect(socket, std::env::home_dir().as_deref())?.with_leases()?.serve(node)?;
     Ok(())
 }

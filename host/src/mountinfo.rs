@@ -8,12 +8,15 @@ pub const PATH: &str = "/proc/self/mountinfo";
 /// A line of the mount table.
 #[derive(Clone, Copy, Debug)]
 pub struct Mount<'a> {
+    /// The number that `mnt_id` has in /proc/PID/fdinfo.
+    pub id: &'a str,
     /// The file system's device, as `MAJOR:MINOR`.
     pub device: &'a str,
     /// The type of the file system, such as `ext4`. Empty if the line ends before it.
     pub file_system: &'a str,
     /// The options that all mounts of the file system share, separated by commas. Empty if the line ends before them.
     pub superblock_options: &'a str,
+    escaped_source: &'a str,
     escaped_root: &'a str,
     escaped_point: &'a str,
     options: &'a str,
@@ -23,6 +26,11 @@ impl Mount<'_> {
     /// Returns false if this mount is read-only, whatever its file system is.
     pub fn is_writable(&self) -> bool {
         self.options.split(',').any(|option| option == "rw")
+    }
+
+    /// Returns what is mounted, such as `/dev/sda1` or `server:/export`.
+    pub fn source(&self) -> String {
+        unescape(self.escaped_source)
     }
 
     /// Returns the mount point, with its escapes decoded.
@@ -45,15 +53,17 @@ fn parse_line(line: &str) -> Option<Mount<'_>> {
     let (mount_fields, file_system_fields) = line.split_once(" - ").unwrap_or((line, ""));
     // These fields begin with the mount's id, its parent's id, the device, the root and the mount point.
     let mut fields = mount_fields.split(' ');
-    let device = fields.nth(2)?;
+    let id = fields.next()?;
+    let device = fields.nth(1)?;
     let escaped_root = fields.next()?;
     let escaped_point = fields.next()?;
     let options = fields.next().unwrap_or_default();
     // These fields are the type, the source and the options.
     let mut fields = file_system_fields.splitn(3, ' ');
     let file_system = fields.next().unwrap_or_default();
-    let superblock_options = fields.nth(1).unwrap_or_default();
-    Some(Mount { device, file_system, superblock_options, escaped_root, escaped_point, options })
+    let escaped_source = fields.next().unwrap_or_default();
+    let superblock_options = fields.next().unwrap_or_default();
+    Some(Mount { id, escaped_source, device, file_system, superblock_options, escaped_root, escaped_point, options })
 }
 
 /// Decodes the octal escapes in a path from mountinfo, such as `\040` for a blank.

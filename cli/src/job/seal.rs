@@ -16,7 +16,7 @@ use gpun_compat::{
 use gpun_depot::{
     client::Depot,
     data::{self, DataProgress, DataStage},
-    list,
+    list, location,
     outgoing::{self, Exemption, OutgoingFiles, StayReason},
     returned, size,
 };
@@ -24,6 +24,7 @@ use gpun_proto::{
     core::{Digest, depot::Workspace, spec::JobSpec},
     pb::file_entry::Kind,
 };
+use nix::unistd::getuid;
 
 use super::{
     data::{Project, Submitter, warnings_about_ignored_folders, warnings_about_unsent_files},
@@ -34,6 +35,7 @@ use super::{
 use crate::{
     cluster,
     out::{complain, hint},
+    people::People,
 };
 
 /// The most paths that one message lists.
@@ -85,6 +87,8 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         folders: project.folders(&placeholder_lists(&project)),
         environment: project.environment()?,
         every_s: submission.project.every_s,
+        // Without it the job still runs, and `gpun why` explains the consequence if this machine is lost.
+        location: location::identify(&spec.delivery_paths(&People::default().name(getuid().as_raw()))).ok(),
     };
 
     let local_image = depot::list_local_image(spec);

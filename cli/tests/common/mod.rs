@@ -289,6 +289,7 @@ impl MockController {
             checkpoint_every_s: 0,
             training_every_s: 0,
             is_unsavable: false,
+            delivery: Vec::new(),
         }
     }
 
@@ -480,7 +481,7 @@ impl Controller for MockService {
             applied_index: 10,
             pid: 99,
         };
-        Ok(Response::new(pb::ShowMembersReply { members: vec![member], machines: Vec::new() }))
+        Ok(Response::new(pb::ShowMembersReply { members: vec![member], ..Default::default() }))
     }
 }
 

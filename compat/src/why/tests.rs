@@ -196,7 +196,7 @@ fn a_limit_is_told_with_its_value() {
 fn a_missed_deadline_is_told_apart_from_the_end() {
     let spec = Shared::new(JobSpec { deadline: Some(TimeMs(600_000)), ..JobSpec::default() });
     let job = Job { state: JobState::Deadline, ended: Some(TimeMs(60_000)), spec, ..gpun_core::testing::job() };
-    let text = describe_ended(&job, &TimeZone::UTC);
+    let text = describe_ended(&answer(job), &TimeZone::UTC);
     let (deadline, end) = (clock(TimeMs(600_000), &TimeZone::UTC), clock(TimeMs(60_000), &TimeZone::UTC));
     assert!(text.contains(&format!("its deadline of {deadline} and was ended at {end}")), "{text}");
 }

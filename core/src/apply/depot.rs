@@ -6,12 +6,16 @@ use crate::{
     advice::way_to_seal,
     checkpoint::WHY_MAX,
     depot::{DataFolder, DepotEvent, Undelivered},
+    handover::HandoverStep,
     history,
     job::{EndCause, EndOrder, Job, JobState, Reason},
     partition::Partition,
     spec::JobSpec,
     version,
 };
+
+/// A job keeps one reason for each machine that has declined.
+const DECLINE_MAX_CHARS: usize = 120;
 
 impl Applier<'_> {
     /// Applies news from the depot, and returns how many jobs changed. News that is repeated or late changes nothing.
@@ -48,7 +52,48 @@ impl Applier<'_> {
                 }
                 0
             }
+            DepotEvent::Handover(id, step) => self.advance_handover(*id, step),
             DepotEvent::Failed(id, why) => self.fail_for_depot(*id, why),
+        }
+    }
+
+    /// Applies a step unless it is outdated. Returns the number of jobs changed, 0 or 1.
+    fn advance_handover(&mut self, id: JobId, step: &HandoverStep) -> u32 {
+        let Some(job) = self.state.job(id).filter(|job| !job.is_settled()) else { return 0 };
+        let is_current = match step {
+            HandoverStep::Ask(node) => job.asked_node().is_none() && self.state.may_take_over(job, node),
+            HandoverStep::Decline(node, _) => job.asked_node() == Some(node),
+            HandoverStep::Accept(node) => job.asked_node() == Some(node) && self.state.may_take_over(job, node),
+            HandoverStep::End => self.state.delivery_absence(job).is_none() && job.handover.is_some(),
+        };
+        if !is_current {
+            return 0;
+        }
+        let now = self.now;
+        self.change_job(id, |job| match step {
+            HandoverStep::Ask(node) => job.handover.get_or_insert_default().ask(node, now),
+            HandoverStep::Decline(_, why) => {
+                job.handover.get_or_insert_default().decline(why.chars().take(DECLINE_MAX_CHARS).collect(), now)
+            }
+            HandoverStep::Accept(node) => {
+                job.handover = Some(Box::default());
+                if let Some(workspace) = &mut job.spec.make_mut().workspace {
+                    workspace.porter.clone_from(node);
+                }
+            }
+            HandoverStep::End => job.handover = Some(Box::default()),
+        });
+        1
+    }
+
+    /// Ends a removed machine's right to deliver, so that it does not pass to the next machine of that name.
+    pub(super) fn end_deliveries_of(&mut self, machine: &str) {
+        if self.version < version::HANDOVERS {
+            return;
+        }
+        let jobs = self.state.jobs().filter(|job| job.delivering_node() == Some(machine));
+        for id in jobs.map(|job| job.id).collect::<Vec<_>>() {
+            self.change_job(id, |job| job.handover.get_or_insert_default().is_removed = true);
         }
     }
 
@@ -99,10 +144,10 @@ impl Applier<'_> {
     ///
     /// That document lists the users who need a sync agent, and the job need not run on that node.
     pub(super) fn touch_sync_agent_node(&mut self, job: &Job) {
-        if let Some(workspace) = &job.spec.workspace
-            && let Some(&node) = self.state.derived.node_names.get(&workspace.porter)
-        {
-            self.touch_node(node);
+        for name in job.delivering_node().into_iter().chain(job.asked_node()) {
+            if let Some(&node) = self.state.derived.node_names.get(name) {
+                self.touch_node(node);
+            }
         }
     }
 }

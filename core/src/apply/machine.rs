@@ -59,6 +59,7 @@ impl Applier<'_> {
         if let Some(&id) = self.state.derived.node_names.get(name) {
             self.change_node(id, |node| node.dismissed = true);
         }
+        self.end_deliveries_of(name);
         Ok(())
     }
 

@@ -212,6 +212,7 @@ impl Applier<'_> {
         let uid = job.owner.uid;
         let vault_was_full = self.state.is_vault_full(uid);
         self.state.unindex_job(&job);
+        self.touch_sync_agent_node(&job);
         if job.holds_resources() {
             self.state.free_nodes(&job);
         }

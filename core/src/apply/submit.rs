@@ -157,6 +157,7 @@ impl Applier<'_> {
             gpu_wait_is_over: false,
             special_exit: false,
             undelivered: None,
+            handover: None,
             first_name: None,
             shortage: None,
             training: None,

@@ -506,6 +506,9 @@ pub struct Job {
     /// Set while files of a sealed job have yet to be delivered, from its placement on.
     #[n(53)]
     pub undelivered: Option<Undelivered>,
+    /// Set once the machine that delivers a sealed job's files has been away.
+    #[n(61)]
+    pub handover: Option<Box<crate::handover::Handover>>,
     /// The preemption that ends or suspends the run, or that ended it.
     #[n(54)]
     pub preempted: Option<Preemption>,

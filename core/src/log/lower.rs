@@ -50,6 +50,9 @@ impl Command {
         if version < version::SOUND_REPLICAS && self.needs_sound_replicas() {
             return Err(Refusal::Upgrading);
         }
+        if version < version::HANDOVERS {
+            self.lower_below_handovers()?;
+        }
         if version < version::RESUME_CONDITIONS {
             self.lower_below_resume_conditions()?;
         }
@@ -112,6 +115,20 @@ impl Command {
                 | Self::Act { act: Act::Announce(_), .. }
                 | Self::Act { act: Act::Bar { .. } | Act::LiftBar { .. } | Act::InviteMany { .. }, .. }
         )
+    }
+
+    fn lower_below_handovers(&mut self) -> Result<(), Refusal> {
+        match self {
+            Self::Act { act: Act::Depot(DepotEvent::Handover(..)), .. } => return Err(Refusal::Upgrading),
+            Self::Submit(submit) => {
+                let specs = submit.components.iter_mut().chain([&mut submit.spec]);
+                for workspace in specs.filter_map(|spec| spec.workspace.as_mut()) {
+                    workspace.location = None;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn remove_save_forecast(&mut self) {

@@ -83,6 +83,7 @@ fn kind_of(job: &Job) -> Option<JobKind> {
     if let Some(workspace) = &mut request.workspace {
         workspace.folders.clear();
         workspace.environment = None;
+        workspace.location = None;
     }
     let data = (ground.needs_projects, ground.data_bytes);
     let yielding_limit = spec.has_limit_of_partition().then_some(job.time_limit);

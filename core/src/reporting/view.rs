@@ -223,6 +223,9 @@ pub struct WhyView {
     /// Whether the job runs where its memory cannot be saved.
     #[cbor(n(8), default)]
     pub is_unsavable: bool,
+    /// Sentences on a sealed job whose delivering machine is away.
+    #[cbor(n(20), default, skip_if = "Vec::is_empty")]
+    pub delivery: Vec<String>,
 }
 
 impl WhyView {
@@ -240,6 +243,7 @@ impl WhyView {
             checkpoint_every_s: 0,
             training_every_s: 0,
             is_unsavable: false,
+            delivery: Vec::new(),
         }
     }
 }

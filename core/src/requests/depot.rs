@@ -8,6 +8,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     Digest, JobId, NodeId, State,
     cuda::CudaVersion,
+    handover::HandoverStep,
     job::{Job, JobState, Owner},
     spec::JobSpec,
 };
@@ -63,6 +64,9 @@ pub struct Workspace {
     /// [`State::workspace_interval_on`].
     #[n(5)]
     pub every_s: Option<u64>,
+    /// Identifies the storage behind [`JobSpec::delivery_paths`]. Without it, no other machine can replace `porter`.
+    #[n(6)]
+    pub location: Option<Digest>,
 }
 
 /// The state of a sealed job's files until they have all been delivered to its working folder.
@@ -112,6 +116,9 @@ pub enum DepotEvent {
     /// The user has discarded the saved training of a job that has ended.
     #[n(9)]
     TrainingDiscarded(#[n(0)] JobId),
+    /// The search for another machine to deliver a job's files has advanced.
+    #[n(10)]
+    Handover(#[n(0)] JobId, #[n(1)] HandoverStep),
 }
 
 impl JobSpec {
@@ -168,8 +175,7 @@ impl Job {
 
     /// Returns the name of the sync agent's node while the sync agent has to copy or deliver files for this job.
     pub(crate) fn sync_agent(&self) -> Option<&str> {
-        let workspace = self.spec.workspace.as_ref()?;
-        if self.undelivered.is_some() || self.awaits_copy() { Some(&workspace.porter) } else { None }
+        self.delivering_node().filter(|_| self.undelivered.is_some() || self.awaits_copy())
     }
 }
 
@@ -184,7 +190,7 @@ impl State {
         self.derived.undelivered.iter().filter_map(|id| self.job(*id)).map(|job| &**job)
     }
 
-    /// Returns a user's jobs for which the sync agent on `node` has work.
+    /// Returns a user's jobs for which the sync agent on `node` has work, or is asked for the folder.
     pub fn ported(&self, node: &str, uid: u32) -> impl Iterator<Item = &Job> {
         let keys = (node.to_owned(), uid, JobId(0))..=(node.to_owned(), uid, JobId(u32::MAX));
         self.derived.ported.range(keys).filter_map(|(.., id)| self.job(*id)).map(|job| &**job)

@@ -5,6 +5,7 @@ pub mod bounds;
 pub mod dependency;
 pub mod depot;
 pub mod footprint;
+pub mod handover;
 pub mod layout;
 pub mod long_parts;
 pub mod project;

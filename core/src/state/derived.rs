@@ -105,6 +105,7 @@ pub(crate) struct Derived {
     pub(crate) ported: OrdSet<(String, u32, JobId)>,
     /// Jobs that have ended with files in the depot.
     pub(crate) undelivered: OrdSet<JobId>,
+    pub(crate) unsettled_sealed: OrdSet<JobId>,
     /// The usage of jobs that have not ended.
     pub(crate) open: OrdMap<Payer, OpenUsage>,
     /// The number of machines of each lab.
@@ -366,7 +367,10 @@ impl Derived {
         if let Some(image) = job.awaited_image() {
             op.on_key(&mut self.awaiting_images, (image.digest, job.id));
         }
-        if let Some(node) = job.sync_agent() {
+        if job.spec.is_sealed() && !job.is_settled() {
+            op.on_key(&mut self.unsettled_sealed, job.id);
+        }
+        for node in job.sync_agent().into_iter().chain(job.asked_node()) {
             op.on_key(&mut self.ported, (node.to_owned(), job.owner.uid, job.id));
         }
         if job.state.is_final() && job.undelivered.is_some() {

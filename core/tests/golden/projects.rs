@@ -46,6 +46,7 @@ fn project(kind: EnvironmentKind) -> JobSpec {
         ],
         environment: Some(ProgramEnvironment { path: "/env".into(), kind }),
         every_s: Some(60),
+        location: None,
     };
     JobSpec {
         partitions: vec!["projects".into()],

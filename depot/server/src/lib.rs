@@ -133,6 +133,11 @@ pub trait ClusterLink: Send + Sync {
     fn idle_wait(&self) -> Duration {
         Duration::from_secs(30)
     }
+
+    /// Returns how long a sync agent may write after it has last asked the depot.
+    fn sync_lease(&self) -> Duration {
+        Duration::from_secs(15)
+    }
 }
 
 /// The depot. Every member has one, but only the primary's is used.
@@ -149,6 +154,8 @@ pub struct Depot {
     /// `None` if the depot has no copy.
     copier: Option<Copier>,
     uploads: Mutex<Vec<FolderUpload>>,
+    /// Since then, all leases of sync agents have come from this process.
+    serving_since: Mutex<Instant>,
 }
 
 /// A user's folder that is being sent. No list names its files yet, so the collector must spare those since `started`.
@@ -191,6 +198,7 @@ impl Depot {
             images,
             copier,
             uploads: Mutex::default(),
+            serving_since: Mutex::new(Instant::now()),
         })
     }
 
@@ -253,13 +261,17 @@ impl Depot {
         for check in 1.. {
             #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
             let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
+            if self.primary_elsewhere().is_some() || self.check_open().is_err() {
+                *self.serving_since.lock() = Instant::now();
+                continue;
+            }
             let state = self.cluster.state();
-            let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
+            let has_work = state.awaiting_images().next().is_some() || state.unsettled_sealed_jobs().next().is_some();
             let is_sweep_due = check % CHECKS_PER_SWEEP == 0;
             let for_images = self.images.take_lacking_room();
             let is_watch_due = for_images > 0 || check % CHECKS_PER_DISK_WATCH == 0;
             let is_idle = !(has_work || is_sweep_due || is_watch_due);
-            if is_idle || self.primary_elsewhere().is_some() || self.check_open().is_err() {
+            if is_idle {
                 continue;
             }
             let depot = self.clone();
@@ -281,10 +293,13 @@ impl Depot {
         Ok(self.images.sweep(state)?)
     }
 
-    /// Reports finished and failed images, and overdue jobs. After an error, the next check finds the same news again.
+    /// Reports on images, overdue jobs and handovers. After an error, the next check finds the same news again.
     fn tell_leader(&self, state: &State) {
         let overdue = state.undelivered().filter_map(|job| self.overdue(state, job, clock_now()));
-        for news in self.images.news(state).into_iter().chain(overdue) {
+        let steps = state
+            .unsettled_sealed_jobs()
+            .filter_map(|job| Some(DepotEvent::Handover(job.id, state.next_handover_step(job, clock_now())?)));
+        for news in self.images.news(state).into_iter().chain(overdue).chain(steps) {
             if let Err(error) = self.cluster.tell(&news) {
                 tracing::debug!(%error, "cannot send the depot's events to the leader; retrying later");
                 return;

@@ -1,6 +1,7 @@
 //! Does the work at home for a user's sealed jobs, as that user: writes their output, merges their files, and sends a
 //! workspace that the depot needs. The depot knows what is left to do, so a sync agent may be killed at any moment.
 
+mod lease;
 mod output;
 
 use std::{
@@ -14,11 +15,12 @@ use gpun_proto::pb::{
 };
 use prost::Message;
 
+use self::lease::SharedDepot;
 use crate::{
     client::{Depot, name},
     data,
     error::DepotError,
-    list,
+    list, location,
     merge::{self, Home, MergeOrder},
     outgoing, returned, send, size,
     walk::{self, ListingPurpose},
@@ -70,7 +72,8 @@ pub struct PullReport {
 /// A sync agent's connection to the depot.
 pub struct SyncAgent {
     socket: PathBuf,
-    depot: Depot,
+    depot: SharedDepot,
+    has_leases: bool,
     state_folder: Option<PathBuf>,
     report: PullReport,
 }
@@ -82,13 +85,20 @@ impl SyncAgent {
         let state_folder = home.map(|home| home.join(STATE_FOLDER));
         Ok(Self {
             socket: socket.to_owned(),
-            depot: Depot::connect(socket)?,
+            depot: SharedDepot::new(Depot::connect(socket)?),
+            has_leases: false,
             state_folder,
             report: PullReport::default(),
         })
     }
 
-    /// Works for the jobs that were submitted on that node, until there has been nothing to do for a while.
+    /// Lets this agent take over other machines' jobs. Its process is then killed if it loses the depot during a task.
+    pub fn with_leases(mut self) -> Result<Self, DepotError> {
+        self.has_leases = self.depot.begin_leases()?;
+        Ok(self)
+    }
+
+    /// Works for the jobs whose files that node delivers, until there has been nothing to do for a while.
     pub fn serve(&mut self, node: &str) -> Result<(), DepotError> {
         loop {
             let tasks = match self.depot.ask(Ask::Claim(node.to_owned())).map_err(DepotError::from) {
@@ -98,17 +108,26 @@ impl SyncAgent {
             if tasks.is_empty() {
                 return Ok(());
             }
-            for mut task in tasks {
-                let done = match self.carry_out(&mut task) {
-                    Ok(done) => done,
-                    Err(error @ DepotError::Unavailable(_)) => return Err(error),
-                    // A task that fails is reported to the depot, so that it does not hold up the user's other jobs.
-                    Err(error) => DepotDone { problem: error.to_string(), ..DepotDone::default() },
-                };
-                self.depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
+            if self.has_leases {
+                self.depot.clone().under_lease(|| self.carry_out_each(tasks))?;
+            } else {
+                self.carry_out_each(tasks)?;
             }
             self.report = PullReport::default();
         }
+    }
+
+    fn carry_out_each(&mut self, tasks: Vec<DepotTask>) -> Result<(), DepotError> {
+        for mut task in tasks {
+            let done = match self.carry_out(&mut task) {
+                Ok(done) => done,
+                Err(error @ DepotError::Unavailable(_)) => return Err(error),
+                // A task that fails is reported to the depot, so that it does not hold up the user's other jobs.
+                Err(error) => DepotDone { problem: error.to_string(), ..DepotDone::default() },
+            };
+            self.depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
+        }
+        Ok(())
     }
 
     fn due(&mut self, node: &str, pull: u32) -> io::Result<Vec<DepotTask>> {
@@ -125,7 +144,7 @@ impl SyncAgent {
         let mut request = DepotPull { job_id, all: scope == PullScope::All, refresh: true };
         let mut files_on_node = None;
         loop {
-            let state: DepotPullState = match self.depot.call(Ask::Pull(request)) {
+            let state: DepotPullState = match self.depot.with(|depot| depot.call(Ask::Pull(request))) {
                 Err(DepotError::UnknownRequest) => return self.pull_in_version_20(job_id),
                 answered => answered?,
             };
@@ -171,8 +190,9 @@ impl SyncAgent {
         };
         match &task.what {
             Some(What::Output(piece)) => {
-                output::deliver(&mut self.depot, task, piece.clone(), &bytes, self.state_folder.as_deref())
+                output::deliver(&self.depot, task, piece.clone(), &bytes, self.state_folder.as_deref())
             }
+            Some(What::Verify(expected)) => Ok(location::verify(expected).map(|()| DepotDone::default())?),
             Some(What::Delivery(delivery)) => self.deliver(task, delivery),
             Some(What::Send(copy)) if !copy.data_folder.is_empty() => self.send_data_folder(&copy.data_folder),
             Some(What::Send(copy)) => self.send_copy(task, copy),

@@ -14,8 +14,8 @@ use std::{
 use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotDone, DepotOutput, DepotTask, depot_ask::Ask, depot_task::What};
 
+use super::lease::SharedDepot;
 use crate::{
-    client::Depot,
     error::{DepotError, with_path},
     list, merge,
     walk::check_plain,
@@ -23,7 +23,7 @@ use crate::{
 
 /// Writes one piece, and returns when it is on disk. `task` must be without the bytes, because it is sent back.
 pub(super) fn deliver(
-    depot: &mut Depot,
+    depot: &SharedDepot,
     task: &DepotTask,
     mut piece: DepotOutput,
     bytes: &[u8],

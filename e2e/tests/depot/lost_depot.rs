@@ -8,7 +8,7 @@ use std::{fs, time::SystemTime};
 use gpun_e2e::{Bucket, Campus, Site, User, small_image};
 use serde_json::Value;
 
-const ALICE: User = User::Guest(61001);
+pub const ALICE: User = User::Guest(61001);
 
 /// Results above 100 KiB wait in the depot for a pull.
 const TOML: &str =
@@ -18,7 +18,7 @@ const TOML: &str =
 const REMEMBER: &str = "word=$(cat /proc/sys/kernel/random/uuid); echo $word\n\
                         until [ -e stop ]; do sleep 0.05; done; echo $word > result; echo done";
 
-fn submit(site: &Site, name: &str, options: &str, script: &str) -> u32 {
+pub fn submit(site: &Site, name: &str, options: &str, script: &str) -> u32 {
     fs::write(site.work().join("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
     let sbatch = format!("sbatch --parsable --workspace=sync --container-image=../e.tar -o out {options} ../script");
     site.sh(ALICE, &format!("mkdir {name}; cd {name}; {sbatch}")).trim().parse().unwrap()

@@ -5,6 +5,7 @@ mod data;
 mod depot_disk;
 mod depot_traffic;
 pub mod lost_depot;
+mod lost_machine;
 mod project_hints;
 mod registry;
 mod running_files;

@@ -230,7 +230,11 @@ impl Controller for GrpcService {
 
     async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<pb::ShowMembersReply> {
         let (service, caller) = self.permit(&request, Call::ShowCluster)?;
-        Ok(metered_response(pb::ShowMembersReply { members: service.members(), machines: service.machines(&caller) }))
+        Ok(metered_response(pb::ShowMembersReply {
+            members: service.members(),
+            machines: service.machines(&caller),
+            waiting_deliveries: service.waiting_deliveries(&caller),
+        }))
     }
 
     async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> GrpcResult<pb::ChangeMemberReply> {

@@ -9,6 +9,7 @@ mod backup;
 pub(crate) mod campus_check;
 mod campus_login;
 mod crontab;
+mod delivery;
 mod filtering;
 pub mod grpc;
 pub mod guard;

@@ -9,6 +9,7 @@ use gpun_core::{
     Command, NodeId, Outcome, State,
     command::{Act, JobEvent, JobReport, Placement},
     depot::DepotEvent,
+    handover::HandoverStep,
 };
 
 /// Logs the main events in the life of each job at the default level, where `gpun logs` finds them.
@@ -73,6 +74,9 @@ fn log_depot_event(event: &DepotEvent) {
     match event {
         DepotEvent::Delivered(job) => tracing::info!(%job, "its files have been delivered"),
         DepotEvent::Kept(job, why) => tracing::info!(%job, why, "its files cannot come home yet"),
+        DepotEvent::Handover(job, HandoverStep::Accept(node)) => {
+            tracing::info!(%job, node, "another machine has its folder, and offers to deliver its files")
+        }
         DepotEvent::Failed(job, why) => tracing::warn!(%job, why, "the depot has failed the job"),
         DepotEvent::Held(job, why) | DepotEvent::FolderLost(job, _, why) => {
             tracing::warn!(%job, why, "the depot cannot supply the job")

@@ -5,7 +5,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use gpun_core::{Command, Digest, Outcome, machine::Role};
+use gpun_core::{Command, Digest, Outcome, Refusal, machine::Role};
 use gpun_proto::{
     pb,
     step::{first_frame, frame},
@@ -61,6 +61,13 @@ impl Admission {
         let command = Command::Join { secret, name: request.name.clone(), key: Digest(key.0) };
         let role = match self.proposer.propose(command).await {
             Ok(Outcome::Joined { role }) => role,
+            Ok(Outcome::Refused(refusal @ Refusal::RecordExists { .. })) => {
+                return Err(format!(
+                    "{refusal}: choose another with --name, or, if this machine replaces it, have an operator run \
+                     `gpun machines remove {}` first",
+                    request.name
+                ));
+            }
             Ok(Outcome::Refused(refusal)) => return Err(refusal.to_string()),
             Ok(_) => return Err("the request to join had an unexpected outcome".to_owned()),
             Err(error) => return Err(error.to_string()),

@@ -3,6 +3,7 @@
 use gpun_core::{
     command::{Act, JobRef},
     depot::{DepotEvent, DepotPrimary},
+    handover::HandoverStep,
     job::{Hold, Job, JobState, SignalScope},
     machine::Role,
     people::PersonChange,
@@ -102,6 +103,17 @@ impl Draw<'_> {
             1 FolderLost => DepotEvent::FolderLost(job, self.data_folder(), self.text()),
             1 CheckpointOutdated => DepotEvent::CheckpointOutdated(job, self.digest()),
             1 TrainingDiscarded => DepotEvent::TrainingDiscarded(job),
+            4 Handover => DepotEvent::Handover(job, self.handover_step()),
+        })
+    }
+
+    fn handover_step(&self) -> HandoverStep {
+        let node = self.name(NODES);
+        variant!(self, HandoverStep {
+            3 Ask => HandoverStep::Ask(node),
+            1 Decline => HandoverStep::Decline(node, self.text()),
+            2 Accept => HandoverStep::Accept(node),
+            1 End => HandoverStep::End,
         })
     }
 }

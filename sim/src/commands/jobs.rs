@@ -159,6 +159,7 @@ impl Draw<'_> {
     fn workspace(&self) -> Workspace {
         Workspace {
             porter: self.name(NODES),
+            location: self.maybe(80, || self.digest()),
             list: self.maybe(80, || self.digest()),
             folders: self.list(20, || self.data_folder()),
             ..Workspace::default()

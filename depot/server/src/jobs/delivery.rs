@@ -518,6 +518,7 @@ impl JobFiles {
                 self.finish_delivery()?;
             }
             What::Delivery(_) => self.finish_delivery()?,
+            What::Verify(_) => {}
         }
         Ok(None)
     }

@@ -10,6 +10,7 @@
 //! so that the next frame is found.
 
 mod data;
+mod handover;
 mod lost;
 mod node;
 mod push;
@@ -26,7 +27,7 @@ use std::{
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
     os::unix::net::UnixStream,
     path::PathBuf,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, State, authz::Caller};
@@ -111,6 +112,7 @@ impl Reply {
 struct Session<'a> {
     depot: &'a Depot,
     caller: Caller,
+    socket: &'a UnixStream,
     reader: BufReader<&'a MeteredStream<'a>>,
     writer: BufWriter<&'a MeteredStream<'a>>,
     scope: SessionScope,
@@ -126,6 +128,11 @@ struct Session<'a> {
     folder: Option<PathBuf>,
     /// The jobs whose tasks this sync agent has.
     claimed: Vec<JobKey>,
+    /// The node for which this sync agent has last claimed.
+    agent_node: Option<String>,
+    has_leases: bool,
+    /// When the lease on `claimed` was last renewed.
+    leased: Option<Instant>,
     /// This session's entry in [`Depot::uploads`].
     upload: Option<FolderUpload>,
     /// A pull of version 20 asks the job's node only with its first request.
@@ -134,6 +141,7 @@ struct Session<'a> {
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
+        self.wait_for_end_of_lease();
         self.release_claims();
         self.set_scope(SessionScope::User);
         let mut uploads = self.depot.uploads.lock();
@@ -152,6 +160,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
     let mut session = Session {
         depot,
         caller,
+        socket: stream,
         reader: BufReader::with_capacity(BUFFER, &metered),
         writer: BufWriter::with_capacity(BUFFER, &metered),
         scope: SessionScope::User,
@@ -161,6 +170,9 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         image_blobs: HashSet::new(),
         folder: None,
         claimed: Vec::new(),
+        agent_node: None,
+        has_leases: false,
+        leased: None,
         upload: None,
         has_pulled: false,
     };
@@ -228,6 +240,7 @@ impl Session<'_> {
             Ask::Job(job) => self.open_running(job)?.into(),
             Ask::Due(due) => self.due(&due)?.into(),
             Ask::Claim(node) => self.claim(&node, ClientVersion::Current)?.into(),
+            Ask::Lease(_) => self.grant_lease()?.into(),
             Ask::Merged(merged) => self.merged(merged)?.into(),
             Ask::Done(done) => self.done(done)?.into(),
             Ask::Inherited(job_id) => Reply::with_message(&self.returned_paths(job_id)?),

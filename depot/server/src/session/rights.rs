@@ -31,6 +31,7 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
         | Ask::EnterData(_)
         | Ask::Due(_)
         | Ask::Claim(_)
+        | Ask::Lease(_)
         | Ask::Merged(_)
         | Ask::Done(_)
         | Ask::Inherited(_)

@@ -20,7 +20,7 @@ use gpun_proto::{
     encode,
     pb::{
         DepotAnswer, DepotDone, DepotEnter, DepotJobStatus, DepotJobStatuses, DepotMerged, DepotPin, DepotPull,
-        DepotPullState, DepotSize, DepotTask, DepotTerms, FileList,
+        DepotPullState, DepotSize, DepotTask, DepotTerms, FileList, depot_task::What,
     },
 };
 use prost::Message;
@@ -132,6 +132,7 @@ impl Session<'_> {
 
     /// Lets other sync agents and pulls take the tasks of the jobs that this connection has claimed.
     pub(super) fn release_claims(&mut self) {
+        self.leased = None;
         for key in std::mem::take(&mut self.claimed) {
             self.depot
                 .jobs
@@ -171,6 +172,9 @@ impl Session<'_> {
 
     /// Claims a job's tasks, or tells the leader that it has none left.
     fn take_tasks(&mut self, state: &State, key: JobKey, claimant: Claimant) -> Result<Vec<DepotTask>, DepotError> {
+        if self.may_have_unknown_lease(state, key) {
+            return Ok(Vec::new());
+        }
         match self.with_job(state, key, |files, context| files.next_work(context, claimant))? {
             Work::Tasks(tasks) => {
                 self.claimed.push(key);
@@ -185,6 +189,7 @@ impl Session<'_> {
     /// Waits for tasks for the caller's sync agent on `node`. The answer has none if none arose in time.
     pub(super) fn claim(&mut self, node: &str, version: ClientVersion) -> Result<DepotAnswer, DepotError> {
         self.release_claims();
+        self.agent_node = Some(node.to_owned());
         let claimant = Claimant { is_pull: false, version };
         let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
             let tasks = session.take_sync_agent_tasks(state, node, claimant)?;
@@ -203,7 +208,12 @@ impl Session<'_> {
         let mut tasks = Vec::new();
         let mut bytes = 0;
         for job in state.ported(node, self.caller.uid()) {
-            match self.take_tasks(state, JobKey::of(job), claimant) {
+            let taken = if job.delivering_node() == Some(node) {
+                self.take_tasks(state, JobKey::of(job), claimant)
+            } else {
+                Ok(Vec::from_iter(self.verification_task(state, job)))
+            };
+            match taken {
                 Ok(of_job) => {
                     bytes += of_job.iter().map(Message::encoded_len).sum::<usize>();
                     tasks.extend(of_job);
@@ -233,7 +243,11 @@ impl Session<'_> {
         };
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, job_id)?;
-        let Some(news) = self.with_job(&state, key, |files, context| files.done(context, what, done))? else {
+        let news = match what {
+            What::Verify(_) => self.verification_done(&state, key, done.problem),
+            _ => self.with_job(&state, key, |files, context| files.done(context, what, done))?,
+        };
+        let Some(news) = news else {
             return Ok(());
         };
         let version = self.depot.cluster.version();
@@ -292,10 +306,11 @@ impl Session<'_> {
             pulled.waits_for = format!("{node} to send the job's files");
             return Ok(pulled);
         }
+        let may_be_leased = self.may_have_unknown_lease(state, key);
         pulled.tasks = self.take_tasks(state, key, claimant)?;
         if pulled.tasks.is_empty() {
             self.with_job(state, key, |files, context| {
-                if files.is_claimed() || files.has_delivery_due()? {
+                if may_be_leased || files.is_claimed() || files.has_delivery_due()? {
                     pulled.waits_for = "another delivery of the job's files".to_owned();
                 } else {
                     pulled.status = Some(files.pull_status(context)?);

@@ -8,6 +8,7 @@ mod cases;
 mod checkpoints;
 mod copy;
 mod data;
+mod handover;
 mod kill;
 mod operations;
 mod outliving;

@@ -92,6 +92,10 @@ impl ClusterLink for World {
     fn idle_wait(&self) -> Duration {
         Duration::ZERO
     }
+
+    fn sync_lease(&self) -> Duration {
+        Duration::from_secs(2)
+    }
 }
 
 impl World {

@@ -32,7 +32,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
         return vec![text_cause(format!("its user is barred until `gpun bar --lift {}`", job.owner.user))];
     }
     let mut causes = why.map(|why| scheduler_causes(state, job, why)).unwrap_or_default();
-    causes.extend(depot_wait(job));
+    causes.extend(depot_wait(state, job));
     causes.extend(lasting_shortage(job));
     causes.extend(preemption(state, job));
     if let Some(why) = why {
@@ -205,7 +205,7 @@ fn fetch_on_nodes(job: &Job, nodes: &[&Node]) -> Cause {
 }
 
 /// Says what the job awaits from the depot: its image, or the copy of its folder.
-fn depot_wait(job: &Job) -> Option<Cause> {
+fn depot_wait(state: &State, job: &Job) -> Option<Cause> {
     if job.awaited_image().is_some() {
         return Some(text_cause(format!("its image {} is being fetched", job.spec.container_image.as_ref()?)));
     }
@@ -217,6 +217,9 @@ fn depot_wait(job: &Job) -> Option<Cause> {
     if job.is_chained_array() {
         let text = "its next task takes a copy of the folder once the previous task's files have come home";
         return Some(text_cause(text.to_owned()));
+    }
+    if state.delivery_absence(job).is_some() {
+        return Some(text_cause("it needs a copy of its folder".to_owned()));
     }
     Some(text_cause(format!("its folder is being copied on {}", workspace.porter)))
 }

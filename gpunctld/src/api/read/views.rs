@@ -236,6 +236,7 @@ fn why_job(state: &State, plan: &Plan, viewer: Viewer<'_>, job: &Shared<Job>) ->
         is_promised: job.is_ready() && plan.promises.contains_key(&job.id),
         checkpoint_every_s: script_node.map_or(0, |node| state.checkpoints_on(job, node).every_s),
         training_every_s: state.training_interval_s(job),
+        delivery: gpun_compat::why::delivery::sentences(state, job),
         is_unsavable: script_node.is_some_and(|node| state.why_unsavable(job, &node.inventory).is_some()),
         hints: Vec::new(),
         causes,

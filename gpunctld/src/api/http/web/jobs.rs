@@ -200,29 +200,32 @@ pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): Raw
     let path = row.expanded(&row.std_out());
     let from = query.and_then(|query| query.strip_prefix("from=")?.parse().ok());
 
-    let mut failure = Error::NotFound("The job has not started.".to_owned());
-    for node in nodes_with_output(&state, job, &attempts).into_iter().flatten() {
-        let ask = Ask::Output(pb::ReadOutput { owner: encode(&*job.owner), path: path.clone(), from });
-        match browser.service.ask_node(node, ask).await {
-            Ok(node_answer::Answer::Output(part)) => {
-                let whole = whole_characters(&part.bytes);
-                let next = part.from.saturating_add(whole.len() as u64);
-                let text = String::from_utf8_lossy(whole).into_owned();
-                return Ok(Json::of(&types::Output { path, from: part.from, next, text }));
+    let mut answer = None;
+    if job.spec.is_sealed() {
+        answer = Some(browser.service.read_sealed_output(&state, job, &path, from).await);
+    } else {
+        let request = pb::ReadOutput { owner: encode(&*job.owner), path: path.clone(), from, ..Default::default() };
+        for node in nodes_with_output(&state, job, &attempts).into_iter().flatten() {
+            if answer.insert(browser.service.ask_node(node, Ask::Output(request.clone())).await).is_ok() {
+                break;
             }
-            Ok(_) => {}
-            Err(error) => failure = Error::NotFound(format!("Cannot read {path}. {error}")),
         }
     }
-    Err(failure)
+    match answer {
+        Some(Ok(node_answer::Answer::Output(part))) => {
+            let whole = whole_characters(&part.bytes);
+            let next = part.from.saturating_add(whole.len() as u64);
+            let text = String::from_utf8_lossy(whole).into_owned();
+            Ok(Json::of(&types::Output { path, from: part.from, next, text }))
+        }
+        Some(Err(error)) => Err(Error::NotFound(format!("Cannot read {path}. {error}"))),
+        _ => Err(Error::NotFound("The job has not started.".to_owned())),
+    }
 }
 
-/// Returns the nodes to ask for a job's output, in order. The output of a job with a workspace is on the node that
-/// delivers its files. For another job, ask the node that last ran its script, then the one where it was submitted.
+/// Returns the nodes to ask for a plain job's output: the one that last ran its script, then the one where it was
+/// submitted.
 fn nodes_with_output<'a>(state: &'a State, job: &Job, attempts: &[AttemptRecord]) -> [Option<&'a Node>; 2] {
-    if let Some(workspace) = &job.spec.workspace {
-        return [state.node_named(&workspace.porter).map(|node| &**node), None];
-    }
     let last = attempts.iter().rev().find_map(|record| state.node(record.view.job.run.as_ref()?.script_node()?));
     [last.map(|node| &**node), submitted_on(state, job)]
 }

@@ -1,0 +1,68 @@
+//! Explains what becomes of a sealed job's files while the machine that delivers them is away.
+
+use std::collections::BTreeMap;
+
+use gpun_core::{
+    State,
+    handover::Absence,
+    job::{Job, JobState},
+};
+
+use super::NAMED_MAX;
+use crate::text::hostlist;
+
+/// Returns no sentences if that machine is present, or the job has nothing more to deliver.
+pub fn sentences(state: &State, job: &Job) -> Vec<String> {
+    let absence = state.delivery_absence(job).filter(|_| !job.is_settled());
+    let (Some(absence), Some(workspace)) = (absence, &job.spec.workspace) else { return Vec::new() };
+    let machine = &workspace.porter;
+    let mut lines = vec![match absence {
+        Absence::Silent => {
+            format!("Its files cannot come home until {machine} responds again, or another machine takes over.")
+        }
+        Absence::SetDown => format!("{machine} was set down, and brings its files home only while its daemon runs."),
+        Absence::Removed => {
+            format!("Its files cannot come home through {machine}, which was removed from the cluster.")
+        }
+    }];
+    if !state.is_stranded(job) {
+        lines.push("The other machines are being asked whether they have its folder.".to_owned());
+        return lines;
+    }
+    if workspace.location.is_some() {
+        lines.extend(declines(job));
+        lines.push(
+            "No other machine is known to have its folder. If that is on a file server, an operator can mount it on a \
+             login node, which then takes over within an hour."
+                .to_owned(),
+        );
+    } else {
+        lines.push(
+            "No other machine can take over: the job is from an earlier version, or its folder was read-only or \
+             could not be identified."
+                .to_owned(),
+        );
+    }
+    lines.push(if job.state == JobState::Pending && job.undelivered.is_none() {
+        "You can cancel it, and submit it on another machine.".to_owned()
+    } else {
+        format!(
+            "`gpun workspace pull {}` writes the files into {} on the machine where its user runs that.",
+            job.id, job.spec.work_dir
+        )
+    });
+    lines
+}
+
+/// Returns a line for each reason that machines have given.
+fn declines(job: &Job) -> Vec<String> {
+    let mut by_reason: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+    for (node, decline) in job.handover.iter().flat_map(|handover| &handover.declined) {
+        by_reason.entry(&decline.why).or_default().push(node);
+    }
+    by_reason
+        .into_iter()
+        .take(NAMED_MAX)
+        .map(|(why, nodes)| format!("Asked {}: {why}.", hostlist::compress(nodes)))
+        .collect()
+}
