@@ -85,6 +85,10 @@ impl LiveConfig {
             need_restart: config.changed_keys(&self.started, needs_restart),
             unreadable: Vec::new(),
         };
+        // A leader that has neither makes no link for `gpun web`.
+        if config.rest.origin(&answer.host).is_some() {
+            answer.own_keys.insert("[controller] rest_address or rest_url".to_owned(), String::new());
+        }
         let mut files = vec![
             (
                 "[cluster] job_submit".to_owned(),

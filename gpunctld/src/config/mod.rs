@@ -22,7 +22,7 @@ mod value;
 use std::{
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, bail};
@@ -127,12 +127,17 @@ pub struct Config {
     pub depot: DepotSettings,
     /// The whole file.
     table: toml::Table,
+    /// The time of the file's last change before it was read.
+    modified: Option<SystemTime>,
 }
 
 impl Config {
     /// Reads `gpunion.toml` in `dir`. A missing file means the defaults.
     pub fn read(dir: &Path) -> anyhow::Result<Self> {
-        Self::parse(&read_text(dir)?).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))
+        let modified = modified(dir);
+        let config =
+            Self::parse(&read_text(dir)?).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))?;
+        Ok(Self { modified, ..config })
     }
 
     /// Reads the file, and also checks what else in it would keep the controller of an existing cluster from starting.
@@ -195,6 +200,7 @@ impl Config {
         Ok(Self {
             link_address: file.controller.link_address(source)?,
             table: text.parse()?,
+            modified: None,
             settings,
             partitions,
             metrics_address: file.controller.metrics_address,
@@ -206,6 +212,10 @@ impl Config {
             depot: file.depot,
         })
     }
+}
+
+fn modified(dir: &Path) -> Option<SystemTime> {
+    std::fs::metadata(dir.join(FILE_NAME)).ok()?.modified().ok()
 }
 
 /// Returns the text of the file, which is empty if the file does not exist.

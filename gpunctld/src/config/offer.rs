@@ -41,8 +41,9 @@ impl Config {
         if cluster.config_digest.is_none() {
             return FileStatus::Changed;
         }
-        // A file that has changed since this controller read it may have been recorded by another controller.
-        if cluster.config_digest == self.settings.config_digest || table_on_disk(dir).as_ref() != Some(&self.table) {
+        // A file that was written since this controller read it waits for `gpun reload`, even if its old text is back.
+        let was_written = super::modified(dir) != self.modified || table_on_disk(dir).as_ref() != Some(&self.table);
+        if cluster.config_digest == self.settings.config_digest || was_written {
             return FileStatus::NothingNew;
         }
         self.compare(dir, folders::settings_base(dir).as_ref(), cluster)

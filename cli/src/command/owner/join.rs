@@ -24,7 +24,7 @@ use gpun_proto::{
     client::own_address,
     core::{
         lending::LendingPolicy,
-        machine::{Role, is_name, settings},
+        machine::{Role, is_name},
     },
     pb,
     step::{FrameReader, frame},
@@ -189,6 +189,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         }
     }
     out.flush();
+    if controller_number.is_some()
+        && let Ok(mut client) = crate::controller::connect_to(&dir, settings::CONNECT_TIMEOUT)
+    {
+        for problem in settings::problems(&mut client) {
+            complain(&format!("gpun join: {problem}"));
+        }
+    }
     checks::warn("gpun join", &dir, true);
     enable_service(&dir)?;
     Ok(status)
