@@ -19,6 +19,7 @@ mod controller;
 pub mod dashboard;
 mod disk;
 pub mod gpus;
+pub mod guide;
 mod history;
 pub mod http;
 mod image;

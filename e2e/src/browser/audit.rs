@@ -45,6 +45,11 @@ impl Browser {
         self.devtools("Network.setBlockedURLs", json!({"urls": ["https://*"]}));
     }
 
+    /// Accepts certificates that the test has signed itself.
+    pub fn accept_any_certificate(&self) {
+        self.devtools("Security.setIgnoreCertificateErrors", json!({"ignore": true}));
+    }
+
     /// Presses a key while another, such as Shift, is held down.
     pub fn press_with(&self, modifier: &str, key: &str) {
         let strokes = [("keyDown", modifier), ("keyDown", key), ("keyUp", key), ("keyUp", modifier)];

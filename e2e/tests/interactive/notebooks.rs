@@ -10,13 +10,14 @@ use std::{
 };
 
 use gpun_e2e::{
-    Account, Cluster, Registry, User, assert_safe_eq,
+    Account, Campus, Cluster, Registry, User, assert_safe_eq,
     browser::Browser,
     dashboard::{Client, ORIGIN, REST_TOML, login_link},
     gpus::{World, gpu},
-    program,
+    http::Answered,
+    program, wait_until,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Each preset's name and app, and the path of the server in its image.
 const PRESETS: [(&str, &str, &str); 4] = [
@@ -73,15 +74,26 @@ impl Drop for WebProxy {
     }
 }
 
+/// Repeats a request as the page does, while the `field` of its answer is null.
+fn post_until_done(client: &Client, path: &str, body: &Value, field: &str) -> Answered {
+    wait_until(path, || {
+        Some(client.post(path, body)).filter(|answer| answer.status != 200 || !answer.json[field].is_null())
+    })
+}
+
+fn open_notebook(client: &Client, id: u64) -> Answered {
+    post_until_done(client, &format!("jobs/{id}/notebook"), &json!({}), "link")
+}
+
 #[track_caller]
 fn start_notebook(client: &Client, preset: &str, project: &str) -> u64 {
-    let answer = client.post("notebooks", &json!({"preset": preset, "project": project}));
+    let answer = post_until_done(client, "notebooks", &json!({"preset": preset, "project": project}), "id");
     answer.json["id"].as_u64().expect(&answer.text)
 }
 
 #[track_caller]
 fn assert_refused(client: &Client, preset: &str, project: &str, words: &str) {
-    let answer = client.post("notebooks", &json!({"preset": preset, "project": project}));
+    let answer = post_until_done(client, "notebooks", &json!({"preset": preset, "project": project}), "id");
     assert!(answer.status >= 400 && answer.text.contains(words), "{answer:?}");
 }
 
@@ -155,7 +167,7 @@ fn either_server_of_vs_code_opens_and_only_for_its_user() {
         assert_safe_eq!(other.post(&format!("jobs/{id}/notebook"), &json!({})).status, 403);
         assert_safe_eq!(other.get(&format!("notebooks/{id}")).status, 404);
 
-        let opened = client.post(&format!("jobs/{id}/notebook"), &json!({}));
+        let opened = open_notebook(&client, id);
         let page = alice.sh(&format!("curl -sL -b jar {}", opened.json["link"].as_str().expect(&opened.text)));
         assert!(page.starts_with(server) && page.ends_with(&format!("/projects/{preset} counts 0")), "{page}");
     }
@@ -166,10 +178,10 @@ fn either_server_of_vs_code_opens_and_only_for_its_user() {
     // Another user may have a project of the same name. An image without the server is reported.
     let id = start_notebook(&other, "bare", "coder");
     wait_for_stage(&cluster, &other, id, "ready");
-    let opened = other.post(&format!("jobs/{id}/notebook"), &json!({}));
+    let opened = open_notebook(&other, id);
     assert!(opened.text.contains("no code-server or openvscode-server"), "{opened:?}");
     drop(proxy);
-    let opened = other.post(&format!("jobs/{id}/notebook"), &json!({}));
+    let opened = open_notebook(&other, id);
     assert!(opened.text.contains("no web proxy"), "{opened:?}");
 
     alice.sh("scancel --me");
@@ -206,7 +218,7 @@ fn a_notebook_has_the_gpu_of_its_preset_and_closes_at_a_logout() {
     let client = Client::log_in(&alice.sh("gpun web"));
     let id = start_notebook(&client, "lab", "thesis");
     wait_for_stage(cluster, &client, id, "ready");
-    let opened = client.post(&format!("jobs/{id}/notebook"), &json!({}));
+    let opened = open_notebook(&client, id);
     let visit = || alice.sh(&format!("curl -sL -b jar -c jar {}", opened.json["link"].as_str().expect(&opened.text)));
     for page in [visit(), visit()] {
         assert!(page.starts_with("jupyter-lab in "), "{page}");
@@ -264,4 +276,41 @@ fn the_page_of_a_notebook_shows_the_download_of_its_image() {
     browser.until(&["the image has no jupyter-lab"]);
     alice.sh("scancel --me");
     cluster.wait_clean();
+}
+
+#[test]
+fn a_login_nodes_web_proxy_serves_notebooks_and_the_doctor_names_what_is_missing() {
+    let campus = Campus::empty();
+    let [head, login, lent, _] = &campus.0;
+    let controller = format!("rest_address = '{}'\n", ORIGIN.trim_start_matches("http://"));
+    let presets = "[[preset]]\nname = 'lab'\nimage = '/var/tmp/lab.tar'\nmem = 500\n\
+                   [[preset]]\nname = 'lost'\nimage = '/var/tmp/lost.tar'\n";
+    head.begin_with(presets, &controller);
+    login.join(head, "--submit");
+    lent.join(head, "--apart");
+    build_images(head);
+    let alice = Account::new(head, "alice", 61001);
+
+    // A lent machine's proxy does not count.
+    let _lent_proxy = lent.machine.within(|| WebProxy::start(lent));
+    let report = head.try_gpun("doctor --campus alice");
+    let lines = [
+        "FAILED web proxy: none answers",
+        "FAILED login on controller 1: there is no table [login]",
+        "ok     home on controller 1",
+        "ok     preset on controller 1: \"lab\"",
+        "FAILED preset on controller 1: \"lost\"",
+    ];
+    assert!(report.code == 1 && lines.iter().all(|line| report.out.contains(line)), "{report:?}");
+    assert_eq!(alice.sh("squeue -h -t all; find ~ -name 'gpun-doctor*'"), "");
+
+    let _proxy = WebProxy::start(login);
+    let opened = head.machine.within(|| {
+        let client = Client::log_in(&alice.sh("gpun web"));
+        let id = start_notebook(&client, "lab", "thesis");
+        wait_for_stage(head, &client, id, "ready");
+        open_notebook(&client, id)
+    });
+    let page = alice.sh(&format!("curl -sL -b jar {}", opened.json["link"].as_str().expect(&opened.text)));
+    assert!(page.starts_with("jupyter-lab in "), "{page}");
 }

@@ -306,7 +306,7 @@ impl Service {
     }
 
     /// Returns the address that browsers open.
-    fn origin(&self) -> Option<String> {
+    pub(super) fn origin(&self) -> Option<String> {
         self.access.config.current().rest.origin(&self.about.host)
     }
 

@@ -39,6 +39,8 @@ const SUBMISSION_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// How long a task may take that a page needs to show itself. A page that waits longer takes the controller to be down.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(12);
 
+pub(super) const USERS_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
 const OUTPUT_MAX_BYTES: u64 = 8 << 20;
 const MESSAGES_MAX_BYTES: u64 = 16 << 10;
 
@@ -61,7 +63,7 @@ pub(crate) struct UserProcess {
 
 impl Service {
     pub(crate) fn user_runner(&self, owner: &Owner) -> UserRunner {
-        UserRunner { cluster_dir: self.about.cluster_dir.clone(), owner: owner.clone() }
+        UserRunner::new(self.about.cluster_dir.clone(), owner.clone())
     }
 
     /// Submits a sealed job as `sbatch` would for its owner, and adds the warnings to `messages`. The submission goes
@@ -80,6 +82,10 @@ impl Service {
 }
 
 impl UserRunner {
+    pub fn new(cluster_dir: String, owner: Owner) -> Self {
+        Self { cluster_dir, owner }
+    }
+
     /// Returns the job's id and the warnings of `sbatch`.
     pub async fn submit(self, job: pb::SealedSubmission) -> Result<(JobId, Vec<String>), Error> {
         let (output, warnings) = self.run(Task::Submit(job), SUBMISSION_TIMEOUT).await?;
@@ -119,7 +125,7 @@ impl UserRunner {
             .env("GPUN_DIR", &self.cluster_dir)
             .env("HOME", &self.owner.home)
             .env("USER", &self.owner.user)
-            .env("PATH", "/usr/local/bin:/usr/bin:/bin")
+            .env("PATH", USERS_PATH)
             .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -17,7 +17,7 @@ use crate::{leader::mail::Mailer, log::app::StateMachine};
 pub struct LiveConfig {
     /// The file as it was at the start, for the keys that need a restart.
     pub started: Arc<Config>,
-    pub(super) dir: PathBuf,
+    pub dir: PathBuf,
     pub(super) store: Store<StateMachine>,
     pub(super) file: watch::Sender<Arc<Config>>,
     cache: Mutex<Option<CachedConfig>>,

@@ -53,6 +53,7 @@ use super::{
 };
 use crate::{
     api::{
+        campus_check,
         guard::GuardedService,
         http::{self, HttpConnection},
     },
@@ -281,6 +282,9 @@ impl Listeners {
             Opening::Reload(options) if is_controller => {
                 stream.write_all(&gpun_proto::step::frame(&self.config.reload(options, &self.keys.tls).await)).await?;
                 stream.shutdown().await
+            }
+            Opening::CampusCheck if is_controller => {
+                campus_check::machine::serve(stream, &self.store, &self.config).await
             }
             Opening::JobLog(job) if is_controller => {
                 stream.write_all(&gpun_proto::step::frame(&job_log(job.0, None).await?)).await?;

@@ -68,8 +68,10 @@ fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {
         Task::OpenApp(request) => return notebook::open(&request, out),
         Task::ImageProgress(digest) => out.write_all(&frame(&notebook::image_progress(&digest)?))?,
         Task::ListFolders(parent) => out.write_all(&notebook::folder_names(&parent)?)?,
-        Task::CreateFolder(path) => fs::create_dir(&path).with_context(|| format!("cannot create {path}"))?,
-        Task::RemoveFolder(path) => fs::remove_dir(&path).with_context(|| format!("cannot remove {path}"))?,
+        Task::LocateFolder(path) => {
+            let location = gpun_depot::location::identify(std::slice::from_ref(&path));
+            out.write_all(&location.with_context(|| format!("cannot write to {path}"))?.0)?;
+        }
     }
     Ok(0)
 }

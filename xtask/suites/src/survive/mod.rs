@@ -187,7 +187,8 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_bench = "bench".contains(filter);
     let has_chain = chain::DESCRIPTION.contains(filter);
     let has_project = project::DESCRIPTION.contains(filter);
-    let has_notebook = notebook::DESCRIPTION.contains(filter);
+    let notebook_rows = notebook::select(filter);
+    let has_notebook = !notebook_rows.is_empty();
     let training_rows = training::select(filter);
     let has_training = !training_rows.is_empty();
     let uses_cluster = has_programs || has_training;
@@ -266,7 +267,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         if options.programs.is_none() {
             build::everything(context, &options.profile)?;
         }
-        result = result.and(notebook::run(context, &site.cluster.gpun));
+        result = result.and(notebook::run(context, &site.cluster.gpun, &notebook_rows));
     }
     result
 }

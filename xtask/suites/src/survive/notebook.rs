@@ -1,4 +1,4 @@
-//! Runs `e2e/src/bin/gpun-campus-notebook.rs`, and installs what that needs: oauth2-proxy, a mock of an OpenID provider,
+//! Runs `e2e/src/bin/gpun-campus-notebook`, and installs what that needs: oauth2-proxy, a mock of an OpenID provider,
 //! and an image with JupyterLab.
 
 use std::fs;
@@ -12,24 +12,39 @@ use xtask::context::Context;
 
 use super::{install_from_conda_forge, make_python_image};
 
-pub(super) const DESCRIPTION: &str = "a notebook in a browser, behind oauth2-proxy";
+/// The program's argument and a description.
+type Row = (&'static str, &'static str);
+
+const ROWS: [Row; 2] = [
+    ("drain", "a notebook in a browser, behind oauth2-proxy"),
+    ("failover", "notebooks on three controllers, whose leader restarts and is lost"),
+];
 
 const PROXY_PACKAGE: &str = "oauth2-proxy=7.15.1";
 /// Later versions of the provider need a newer Python than Debian 12 has, and this one fails with a later Authlib.
 const PROVIDER_PACKAGES: [&str; 2] = ["oidc-provider-mock==0.3.4", "authlib==1.6.12"];
 
+pub(super) fn select(filter: &str) -> Vec<Row> {
+    ROWS.into_iter().filter(|(_, description)| description.contains(filter)).collect()
+}
+
 /// `gpun` must be in a target folder in which the whole workspace is built.
-pub(super) fn run(context: &Context, gpun: &Path) -> Result<()> {
+pub(super) fn run(context: &Context, gpun: &Path, rows: &[Row]) -> Result<()> {
     // The sandbox hides `/var/tmp`, but never the target folder.
     let folder = gpun.with_file_name("campus-notebook");
-    println!("\n==> {DESCRIPTION}; its programs are in {}", folder.display());
+    println!("\n==> the notebooks' programs are in {}", folder.display());
     fs::create_dir_all(&folder)?;
     install_from_conda_forge(&folder.join("proxy"), &[PROXY_PACKAGE])?;
     install_provider(&folder.join("provider"))?;
     make_image(context, &folder.join("jupyterlab.tar"))?;
 
-    let mut sandbox = Command::new(context.root.join("e2e/sandbox"));
-    shell::run(sandbox.current_dir(&context.root).arg(gpun.with_file_name("gpun-campus-notebook")).arg(folder))
+    for (name, description) in rows {
+        println!("\n==> {description}");
+        let mut sandbox = Command::new(context.root.join("e2e/sandbox"));
+        sandbox.current_dir(&context.root).arg(gpun.with_file_name("gpun-campus-notebook"));
+        shell::run(sandbox.arg(&folder).arg(name))?;
+    }
+    Ok(())
 }
 
 fn install_provider(venv: &Path) -> Result<()> {

@@ -1,6 +1,7 @@
 //! `gpun doctor` checks whether this machine can run and save jobs. The checks themselves are run by `gpund`, which
 //! knows what a job needs.
 
+mod campus;
 mod cluster_move;
 mod report_file;
 
@@ -35,6 +36,7 @@ use crate::{
     ("gpun doctor --gpu", "once after gpun up or gpun join; takes a few minutes"),
     ("gpun doctor --gpu --report gpus.json", "write a file for gpunion's developers, also if checks fail"),
     ("gpun doctor --gpu --from lab1 --to lab2", "prove that a program moves between two machines"),
+    ("gpun doctor --campus carol", "test what this student's notebooks need, on every controller"),
 ]))]
 pub struct Options {
     #[command(flatten)]
@@ -60,6 +62,10 @@ pub struct Options {
     /// With --to: the node on which the job starts (default: a node of this machine)
     #[arg(long, value_name = "NODE", requires = "to")]
     from: Option<String>,
+    /// Instead, test the campus login and the web proxies of a running cluster, and this student's account, home and
+    /// presets on every controller. No job is started
+    #[arg(long, value_name = "STUDENT", num_args = 0..=1, default_missing_value = "", conflicts_with = "gpu")]
+    campus: Option<String>,
     /// Print JSON; fields are added, never changed
     #[arg(long)]
     json: bool,
@@ -82,8 +88,11 @@ const GPU_TRIAL_RISK: &str = "This saves, restores and kills a CUDA program. One
 /// Runs the checks. The exit status is 1 if any of them fails.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = args.dir.path()?;
-    let mut report =
-        if args.gpu { check_gpus(&dir, args)? } else { json!({ "checks": checks::run_checks(&dir, true)? }) };
+    let mut report = match &args.campus {
+        Some(student) => campus::check(&dir, student)?,
+        None if args.gpu => check_gpus(&dir, args)?,
+        None => json!({ "checks": checks::run_checks(&dir, true)? }),
+    };
     let findings = report["checks"].as_array().cloned().unwrap_or_default();
     let failures: Vec<&Value> = findings.iter().filter(|finding| checks::advice(finding).is_some()).collect();
     if args.json {
@@ -93,7 +102,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         for finding in &findings {
             print_finding(finding, out);
         }
-        print_verdicts(args, &failures, out);
+        match &args.campus {
+            Some(student) => out.line(campus::verdict(student, failures.is_empty())),
+            None => print_verdicts(args, &failures, out),
+        }
         if let Some(path) = &args.report {
             out.line(&printable(&format!("The report is in {}.", path.display())));
         }
