@@ -11,6 +11,7 @@ mod departures;
 mod files;
 mod gpu_histories;
 mod graces;
+mod handovers;
 mod hooks;
 mod lasting;
 mod projects;
@@ -630,6 +631,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, stalls::commands()),
         entry(5002, access::commands()),
         entry(5002, resuming::commands(&submit)),
+        entry(5002, handovers::commands(&act, &submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -26,7 +26,7 @@ pub fn sentences(state: &State, job: &Job) -> Vec<String> {
         }
     }];
     if !state.is_stranded(job) {
-        lines.push("The other machines are being asked whether they have its folder.".to_owned());
+        lines.push("The depot has yet to find out whether another machine has its folder.".to_owned());
         return lines;
     }
     if workspace.location.is_some() {

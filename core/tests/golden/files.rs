@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// All recorded logs, the newest last.
-pub const FILES: [&str; 38] = [
+pub const FILES: [&str; 39] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -42,6 +42,7 @@ pub const FILES: [&str; 38] = [
     "entries_v36",
     "entries_v37",
     "entries_v38",
+    "entries_v39",
 ];
 
 pub fn golden(name: &str) -> PathBuf {

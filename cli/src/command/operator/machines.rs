@@ -111,7 +111,7 @@ fn report_waiting(jobs: &[pb::WaitingDelivery]) {
         let standing = if *is_stranded {
             "is stranded: no other machine is known to have"
         } else {
-            "waits: the other machines are being asked for"
+            "waits: the depot has yet to find out whether another machine has"
         };
         complain(&printable(&format!("job {job_id} of {user} {standing} {folder} of {machine}")));
     }
