@@ -53,14 +53,14 @@ fn get_through_proxy(client: &Client, name: &str, path: &str) -> Answered {
 
 #[test]
 fn a_created_account_has_an_association_and_an_id_that_stays_hers() {
-    let cluster = start_cluster("1", &format!("{CREATE}\n[accounting]\nenforce = ['associations']"));
+    let cluster = start_cluster("1", &format!("{CREATE}\n[accounting]\nenforce = ['safe']"));
     let root = |line: &str| cluster.sh(User::Root, line);
     let client = Client::of_answer(ORIGIN, &ask_through_proxy("amy"));
     let id = root("id -u amy");
     root("sbatch --uid=amy -H --wrap true");
 
     // The machine is now like that of a new leader.
-    root("userdel amy");
+    root("/usr/sbin/userdel amy");
     assert_eq!(ask_through_proxy("bob").status, 200);
     cluster.wait("amy has her account again", || {
         assert_eq!(get_through_proxy(&client, "amy", "me").json["user"], "amy");
@@ -68,7 +68,7 @@ fn a_created_account_has_an_association_and_an_id_that_stays_hers() {
     });
 
     let bobs_id = root("id -u bob");
-    root("userdel bob; gpun people remove bob --yes");
+    root("/usr/sbin/userdel bob; gpun people remove bob --yes");
     assert_eq!(ask_through_proxy("cleo").status, 200);
     assert_safe!(![id, bobs_id].contains(&root("id -u cleo")));
     assert_eq!(root("sacctmgr -nP show associations account=students format=user").trim(), "amy\ncleo");

@@ -247,8 +247,12 @@ fn delete_all(person: &ListedPerson) -> anyhow::Result<()> {
     if person.is_holder {
         with_depot(|depot| depot.ask(Ask::RemovePerson(pb::DepotPerson { uid: *uid, name: name.clone() })))?;
     }
-    if !has_namesake(person) && !person.accounts.is_empty() {
-        act(&Act::Account(vec![Change::RemoveUser { name: name.clone() }]))?;
+    if !has_namesake(person) {
+        let removal = Act::Account(vec![Change::RemoveUser { name: name.clone() }]);
+        // Accounting may know a user who has no association, and refuses one whom it does not know.
+        if let Outcome::Refused(refusal) = controller::act(&mut controller::connect()?, &removal)? {
+            ensure!(person.accounts.is_empty(), "{refusal}");
+        }
     }
     change(PersonChange::Forget)?;
     Ok(())

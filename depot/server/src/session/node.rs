@@ -160,8 +160,8 @@ impl Session<'_> {
             Some(image) if image.is_sent => return self.await_sent_image(&job, digest),
             Some(_) => self.await_registry_image(&job, digest)?,
             None if job.spec.is_sealed() => return Err(denied("the job has another image")),
-            // A step of a plain job may have its own.
-            None => {}
+            // A step of a plain job may have its own. Grants are stored by user id.
+            None => self.depot.cluster.require_holder(job.owner.uid)?,
         }
         self.image_blobs = self.depot.images.open(job.owner.uid, digest)?;
         Ok(())
