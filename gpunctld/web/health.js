@@ -4,8 +4,10 @@
 /** @import { Page } from "./parts.js" */
 import { get } from "./api.js";
 import { fill, h } from "./dom.js";
-import { duration, NONE, number, size } from "./format.js";
+import { count, duration, NONE, number, size } from "./format.js";
 import { badge, card, failure, note, table, terms } from "./parts.js";
+
+const STRANDED_LINKS_MAX = 50;
 
 /** @param {Disk} disk */
 const room = (disk) => `${size(disk.room)} of ${size(disk.bytes)}`;
@@ -35,13 +37,21 @@ function copyState({ copy, copy_age_s, is_recalling }) {
   return `${copy}, ${copy_age_s === null ? "not complete yet" : `complete ${duration(copy_age_s)} ago`}`;
 }
 
+/** @param {number[]} ids */
+function strandedLine(ids) {
+  const links = ids.slice(0, STRANDED_LINKS_MAX).flatMap((id) => [" ", h("a", { href: `#/jobs/${id}` }, id)]);
+  const text = `No machine can deliver the files of ${count(ids.length, "job")}:`;
+  return h("p", { class: "error" }, text, ...links, ids.length > STRANDED_LINKS_MAX && " …");
+}
+
 /** @param {Health} health */
-function depotCard({ depot }) {
+function depotCard({ depot, stranded }) {
   return card(
     "Depot",
     !depot && failure("The depot does not answer. Sealed jobs and their results wait for it."),
     depot?.is_full && failure("Its disk is full: `gpun workspace usage --all` shows who holds the room."),
     depot?.copy_problem && failure(`Its copy cannot be updated: ${depot.copy_problem}`),
+    stranded.length > 0 && strandedLine(stranded),
     depot &&
       terms("facts", [
         ["On controller", depot.controller],

@@ -28,7 +28,11 @@ partitions: Array<string>,
 /**
  * The values of KIND in `--gres=gpu:KIND:1`.
  */
-gpu_kinds: Array<string>, are_all_gpus_apart: boolean, has_presets: boolean, };
+gpu_kinds: Array<string>, are_all_gpus_apart: boolean, has_presets: boolean,
+/**
+ * Whether the caller's account lets her type commands.
+ */
+has_shell: boolean, is_operator: boolean, };
 
 /**
  * A job, as one row of a table shows it.
@@ -144,6 +148,73 @@ export type Campus = { nodes: Array<Node>,
  * Everybody's unfinished jobs. By default, those that run come first, and then those that wait, by priority.
  */
 queue: Jobs, };
+
+/**
+ * The answer to `GET notices`.
+ */
+export type Notices = { now: number,
+/**
+ * The text of `gpun announce`.
+ */
+message: string | null,
+/**
+ * The one that begins first is first.
+ */
+reservations: Array<Reservation>, };
+
+export type Reservation = { name: string, is_maintenance: boolean,
+/**
+ * A host list, such as `n[1-2]`.
+ */
+nodes: string, start: number,
+/**
+ * This is null if the end is not in the foreseeable future.
+ */
+end: number | null, };
+
+/**
+ * The answer to `GET health`.
+ */
+export type Health = { controllers: Array<ControllerHealth>,
+/**
+ * This is null if the depot does not answer.
+ */
+depot: DepotHealth | null,
+/**
+ * The ids of the sealed jobs whose files no machine can deliver.
+ */
+stranded: Array<number>, faults: Array<Fault>,
+/**
+ * The nodes' names with their disks. The one with the least room is first.
+ */
+disks: Array<[string, Disk]>, };
+
+export type ControllerHealth = { id: number, address: string, is_leader: boolean,
+/**
+ * The entries of the log that it has not received yet.
+ */
+lag: number, problem: string | null, };
+
+export type DepotHealth = { controller: number, disk: Disk | null, is_full: boolean,
+/**
+ * The location is empty if there is no copy.
+ */
+copy: string,
+/**
+ * This is null until the copy is complete.
+ */
+copy_age_s: number | null, copy_problem: string, is_recalling: boolean, };
+
+export type Disk = { bytes: number,
+/**
+ * The bytes that fit before caches give way.
+ */
+room: number, };
+
+/**
+ * A node or a GPU that is out of service.
+ */
+export type Fault = { name: string, state: string, reason: string, };
 
 /**
  * The answer to `GET usage`: the mean number of GPUs and CPUs that jobs held in each step of the last day. It changes

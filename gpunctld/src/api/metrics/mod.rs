@@ -225,6 +225,11 @@ fn write_jobs(page: &mut MetricsPage, state: &State) {
     }
     let started = state.jobs().filter(|job| job.state != JobState::Pending && job.attempt.0 > 0).count();
     page.gauge("slurm_jobs_started", "Started jobs that are still in the queue", started);
+    page.gauge(
+        "gpunion_jobs_stranded",
+        "Sealed jobs whose files no machine can deliver",
+        state.stranded_jobs().count(),
+    );
 }
 
 /// Each count of nodes: its name, its help text and the nodes that it counts.

@@ -20,6 +20,8 @@ pub struct Health<'a> {
     pub controllers: Vec<ControllerHealth>,
     /// This is null if the depot does not answer.
     pub depot: Option<DepotHealth<'a>>,
+    /// The ids of the sealed jobs whose files no machine can deliver.
+    pub stranded: Vec<u32>,
     pub faults: Vec<Fault>,
     /// The nodes' names with their disks. The one with the least room is first.
     pub disks: Vec<(&'a str, Disk)>,
@@ -83,6 +85,7 @@ pub async fn show(request: LoggedIn) -> JsonResult {
     Ok(Json::of(&Health {
         controllers: controllers(service, &browser.caller),
         depot: depot.as_ref().map(|depot| describe_depot(depot, &browser.caller)),
+        stranded: service.view().stranded_jobs().map(|job| job.id.0).collect(),
         faults: nodes.iter().flat_map(faults_of).collect(),
         disks,
     }))
