@@ -62,11 +62,8 @@ enum Subtask {
         #[arg(long)]
         trial: bool,
     },
-    /// For `gpun reload` and `gpun down`: fail if gpund.toml is invalid
-    CheckConfig {
-        /// The cluster's folder
-        dir: PathBuf,
-    },
+    /// For `gpun reload` and `gpun down`: fail if the daemon would refuse these options or gpund.toml
+    CheckConfig(Box<Args>),
     /// For `gpun doctor --gpu`: test the GPUs, and print the results as JSON
     TryGpus {
         /// The cluster's folder
@@ -125,7 +122,10 @@ impl Subtask {
                 };
                 Ok(serde_json::to_writer(std::io::stdout(), &results)?)
             }
-            Self::CheckConfig { dir } => read_machine(&dir).map(drop),
+            Self::CheckConfig(args) => {
+                args.stated().with_context(|| format!("[[node]] {} in gpunion.toml is invalid", args.node))?;
+                read_machine(&args.dir).map(drop)
+            }
             Self::CallDriver { task } => task.run(),
             Self::TrySealing { dir } => doctor::sealing::prove(&read_machine(&dir)?, &dir, &shim()?),
             Self::Clean { dir, node } => {

@@ -25,9 +25,11 @@ const LOGIN_SOCKET: u8 = 33;
 /// The first byte of [`Opening::JobLog`].
 const JOB_LOG: u8 = 34;
 /// The only byte of [`Opening::MachineSettings`].
-const MACHINE_SETTINGS: u8 = 40;
+const MACHINE_SETTINGS: u8 = 35;
 /// The first byte of [`Opening::Reload`].
 const RELOAD: u8 = 41;
+/// The only byte of [`Opening::CampusCheck`].
+const CAMPUS_CHECK: u8 = 40;
 
 /// The options of `gpun reload`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -37,8 +39,6 @@ pub struct ReloadOptions {
     /// Only reports what would change.
     pub dry_run: bool,
 }
-/// The only byte of [`Opening::CampusCheck`].
-const CAMPUS_CHECK: u8 = 40;
 
 /// The sockets that users have in the cluster's folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,6 +186,16 @@ mod tests {
     use super::*;
 
     const ALICE: Identity = Identity { uid: u32::MAX - 2, gid: 4_000_000_000 };
+
+    #[tokio::test]
+    async fn each_opening_has_its_own_first_byte() {
+        let reload = Opening::Reload(ReloadOptions { force: true, dry_run: false });
+        for opening in
+            [Opening::LoginSocket, Opening::JobLog(JobId(1)), Opening::CampusCheck, Opening::MachineSettings, reload]
+        {
+            assert_eq!(Opening::read(&mut &*opening.to_bytes()).await.unwrap(), opening);
+        }
+    }
 
     #[tokio::test]
     async fn a_caller_keeps_its_kind_between_controllers() {

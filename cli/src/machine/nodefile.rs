@@ -167,11 +167,13 @@ pub fn parse(text: &str, host: &str) -> anyhow::Result<Vec<Node>> {
         Some(_) => bail!("`node` must be written as [[node]]"),
     };
     let mut nodes: Vec<Node> = Vec::new();
-    for entry in entries {
+    for (index, entry) in entries.iter().enumerate() {
+        let place = || line_of_node(text, index).map(|line| format!(" at line {line}")).unwrap_or_default();
         let table = entry.as_table().context("`node` must be written as [[node]]")?;
-        let name = table.get("name").and_then(Value::as_str).context("a [[node]] has no name")?;
-        let args = daemon_args(table).with_context(|| format!("[[node]] {name}"))?;
-        let hosts = Hostlist::parse(name).with_context(|| format!("[[node]] {name}"))?;
+        let name =
+            table.get("name").and_then(Value::as_str).with_context(|| format!("a [[node]]{} has no name", place()))?;
+        let args = daemon_args(table).with_context(|| format!("[[node]] {name}{}", place()))?;
+        let hosts = Hostlist::parse(name).with_context(|| format!("[[node]] {name}{}", place()))?;
         let total = nodes.len() as u64 + hosts.len();
         if total > NODES_MAX as u64 {
             bail!("{total} nodes are too many for one machine: the limit is {NODES_MAX}");
@@ -184,6 +186,12 @@ pub fn parse(text: &str, host: &str) -> anyhow::Result<Vec<Node>> {
         }
     }
     Ok(nodes)
+}
+
+fn line_of_node(text: &str, index: usize) -> Option<usize> {
+    let file = toml::de::DeTable::parse(text).ok()?;
+    let start = file.get_ref().get("node")?.get_ref().as_array()?.get(index)?.span().start;
+    Some(text.get(..start)?.matches('\n').count() + 1)
 }
 
 /// Translates the keys of a `[[node]]` table into arguments for the node's daemon.
@@ -317,7 +325,7 @@ mod tests {
         let rows = [
             ("[[node]]\ncpus = 4\n", "no name"),
             ("[node]\nname = \"n\"\n", "[[node]]"),
-            ("[[node]]\nname = \"n\"\ncpu = 4\n", "unknown key `cpu`"),
+            ("[[node]]\nname = \"n\"\ncpu = 4\n", "at line 1: unknown key `cpu`"),
             ("[[node]]\nname = \"n\"\ncpus = \"4\"\n", "`cpus` must be a number"),
             ("[[node]]\nname = \"n[1-\"\n", "n[1-"),
             ("[[node]]\nname = \"n[1-2]\"\n[[node]]\nname = \"n2\"\n", "named twice"),

@@ -30,8 +30,12 @@ pub(crate) fn check_files(dir: &Path) -> anyhow::Result<()> {
     if has_controller(dir) {
         run_check("--check-restart", dir)?;
     }
-    if !nodefile::read(dir, &gpun_proto::host_name())?.is_empty() {
-        daemon::chore("check-config", dir, None)?;
+    let mut nodes = nodefile::read(dir, &gpun_proto::host_name())?;
+    nodes.dedup_by(|node, previous| node.args == previous.args);
+    for node in nodes {
+        let mut check = Command::new(daemon::program("gpund")?);
+        check.args(["check-config", "--controller=none", "--node", &node.name, "--dir"]).arg(dir).args(&node.args);
+        require_success(&mut check)?;
     }
     Ok(())
 }
@@ -44,8 +48,11 @@ pub(crate) fn check_text(text: &str) -> anyhow::Result<()> {
 }
 
 fn run_check(option: &str, dir: &Path) -> anyhow::Result<()> {
-    let mut check = Command::new(daemon::program("gpunctld")?);
-    let output = check.args([option, "--dir"]).arg(dir).output().context("cannot start gpunctld")?;
+    require_success(Command::new(daemon::program("gpunctld")?).args([option, "--dir"]).arg(dir))
+}
+
+fn require_success(check: &mut Command) -> anyhow::Result<()> {
+    let output = check.output().with_context(|| format!("cannot start {}", check.get_program().display()))?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }

@@ -72,7 +72,8 @@ fn one_machines_file_sets_every_controller_without_a_restart() {
     assert_says(third, "reload --dry-run", 0, "cluster:\n  [[partition]] short name: not set -> \"short\"\n");
     let refused = third.run(User::Guest(61001), "scontrol", &["reconfigure"]);
     assert_eq!(refused.err, "slurm_reconfigure error: Invalid user id\n");
-    assert_eq!(third.sh(User::Root, "scontrol reconfigure && sinfo -h -o %R").trim(), "short");
+    assert_eq!(third.gpun("scontrol reconfigure"), "");
+    assert_eq!(login.sh(User::Root, "sinfo -h -o %R").trim(), "short");
 
     replace(third, "[controller]\n", "[controller]\nlog_batch_max = 5\n");
     replace(third, "[[node]]\n", "[[node]]\nfeatures = ['new']\n");
