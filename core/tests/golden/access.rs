@@ -14,6 +14,7 @@ pub fn commands() -> Vec<Command> {
         Command::Act { who: Identity::ROOT, act: Act::LiftBar { name: name() } },
         Command::RevokeToken { user: name(), token: LoginId { expires: TimeMs(u64::MAX), number: 7 } },
         Command::HoldBrokenJob { job: JobId(2), fault: "the planner failed on it".to_owned() },
+        Command::Act { who: Identity::ROOT, act: Act::Announce("New drivers on Friday".to_owned()) },
         Command::CompareReplicas,
     ]
 }
