@@ -40,8 +40,15 @@ pub fn of_job(job: &Job) -> Option<DepotLocation> {
 /// Checks that this process is the same person, and reaches the same storage.
 pub fn verify(location: &DepotLocation) -> io::Result<()> {
     let uid = getuid().as_raw();
-    // A user without an account goes by the number.
-    if local_name(uid)?.unwrap_or_else(|| uid.to_string()) != location.user {
+    let is_same_person = match local_name(uid)? {
+        Some(name) => name == location.user,
+        // A user without any account goes by the number. A campus login creates one only on the leader's machine.
+        None => {
+            location.user == uid.to_string()
+                || location.paths.first().is_some_and(|path| fs::metadata(path).is_ok_and(|folder| folder.uid() == uid))
+        }
+    };
+    if !is_same_person {
         return Err(io::Error::other(format!("user id {uid} is not {} there", location.user)));
     }
     match identify(&location.paths) {

@@ -1,7 +1,11 @@
 //! Sets up three controllers with the commands of `docs/guides/campus.md`. The leader restarts, and then its machine is
 //! lost together with the depot and the proxies that the student has used.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Stdio},
+};
 
 use gpun_e2e::{
     User,
@@ -12,7 +16,7 @@ use gpun_e2e::{
 };
 
 use crate::{
-    PERSON, assert_notebook_is_at_home, guide, run_cell, save_notebook, sign_in, start_provider, stop_notebook,
+    PERSON, Server, assert_notebook_is_at_home, guide, run_cell, save_notebook, sign_in, start_provider, stop_notebook,
     write_first_cell,
 };
 
@@ -58,6 +62,13 @@ impl Drop for Campus {
             self.run(machine, "gpun down || gpun down --keep-jobs || true");
         }
     }
+}
+
+/// Serves the guide's names. Chromium takes only one address of a name from `/etc/hosts`.
+fn start_name_server(programs: &Path, work: &Path) -> Server {
+    let mut command = Command::new(programs.join("provider/bin/python"));
+    command.args(["-m", "dnslib.zoneresolver", "--glob", "--zone=zone", "--address=10.77.0.1"]);
+    Server::start(command.current_dir(work).stdout(Stdio::null()))
 }
 
 /// Logs in with a new browser.
@@ -107,7 +118,7 @@ pub fn run(programs: &Path) {
     let prepare = format!("'{CLONE}/e2e/guides/prepare-campus' '{CLONE}' {:?} {programs:?}", program("."));
     campus.0.folders.sh(User::Root, &prepare);
     let homes = campus.0.folders.work().join("home");
-    let _provider = start_provider(programs);
+    let _servers = [start_name_server(programs, campus.0.folders.work()), start_provider(programs)];
     campus.follow(setup);
     for head in &MACHINES[..3] {
         let ping = format!("GET https://{head}/ping");
@@ -125,15 +136,20 @@ pub fn run(programs: &Path) {
     reopen_first_notebook(&browser);
     drop(browser);
     let browser = log_in(9516);
-    start_notebook(&browser, "after-restart", "head1");
+    start_notebook(&browser, "slow-start", "head1");
     show_page(&browser, "notebooks/2");
     stop_notebook(&browser);
     drop(browser);
 
     campus.run("head1", "gpun controller lead 1");
+    // The other machines must also deliver for a student who has never logged in while one of them led.
+    for head in ["head2", "head3"] {
+        campus.run(head, "sed -i /^carol:/d /etc/{passwd,shadow,group,gshadow}");
+    }
     campus.lose("head1");
     campus.wait_for_leader("[23]");
     campus.follow(removal);
+    campus.run("head2", "until gpun logs 1 | grep 'another machine has its folder'; do sleep 1; done");
     let browser = log_in(9517);
     start_notebook(&browser, "after-loss", "head2");
     show_page(&browser, "notebooks/3");
@@ -146,7 +162,7 @@ pub fn run(programs: &Path) {
     show_page(&browser, "notebooks/1");
     stop_notebook(&browser);
     assert_notebook_is_at_home(&homes, &["42042", "42084"]);
-    for project in ["after-restart", "after-loss"] {
+    for project in ["slow-start", "after-loss"] {
         let saved = fs::read_to_string(homes.join("carol/projects").join(project).join(crate::NOTEBOOK_FILE)).unwrap();
         assert!(saved.contains("42042"), "{saved}");
     }

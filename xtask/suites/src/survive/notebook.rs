@@ -1,5 +1,5 @@
 //! Runs `e2e/src/bin/gpun-campus-notebook`, and installs what that needs: oauth2-proxy, a mock of an OpenID provider,
-//! and an image with JupyterLab.
+//! a name server and an image with JupyterLab.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +22,7 @@ const ROWS: [Row; 2] = [
 
 const PROXY_PACKAGE: &str = "oauth2-proxy=7.15.1";
 /// Later versions of the provider need a newer Python than Debian 12 has, and this one fails with a later Authlib.
-const PROVIDER_PACKAGES: [&str; 2] = ["oidc-provider-mock==0.3.4", "authlib==1.6.12"];
+const PROVIDER_PACKAGES: [&str; 3] = ["oidc-provider-mock==0.3.4", "authlib==1.6.12", "dnslib==0.9.26"];
 
 pub(super) fn select(filter: &str) -> Vec<Row> {
     ROWS.into_iter().filter(|(_, description)| description.contains(filter)).collect()
