@@ -16,6 +16,7 @@ tests:
       - { series: 'gpunion_node_disk_room_bytes{node="n1"}', values: 9x120 0x120 }
       - { series: 'gpunion_gpu_fault{node="n1"}', values: 0x120 1x120 }
       - { series: 'gpunion_placements_refused_total', values: 0x100 1x19 2+1x120 }
+      - { series: 'gpunion_certificate_expiry_timestamp_seconds', values: 612000x240 }
     promql_expr_test:
       - expr: ALERTS
         eval_time: 2h
@@ -35,3 +36,4 @@ tests:
           - { labels: '{alertname="GpunionNodeDiskFull"}', value: 1 }
           - { labels: '{alertname="GpunionGpuFault"}', value: 1 }
           - { labels: '{alertname="GpunionPlacementsRefused"}', value: 1 }
+          - { labels: '{alertname="GpunionCertificateExpires"}', value: 1 }

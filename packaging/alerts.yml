@@ -74,3 +74,9 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Planned starts keep being refused. The controller's log names the job; please report it.
+      - alert: GpunionCertificateExpires
+        expr: gpunion_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The certificate of {{ $labels.url }} at {{ $labels.address }} has less than a week left. Renew it.

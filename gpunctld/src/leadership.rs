@@ -188,11 +188,6 @@ impl Leadership {
         };
         term.tasks.spawn(send_ticks(self.store.clone(), events.clone()).in_current_span());
         volatile.stats.reset(&self.store.view().view);
-        if let Some(address) = self.config.started.metrics_address {
-            let depot_socket = Path::new(&self.about.cluster_dir).join(DEPOT_SOCKET);
-            term.tasks
-                .spawn(metrics::serve(address, self.store.clone(), volatile.clone(), depot_socket).in_current_span());
-        }
         term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()).in_current_span());
         term.tasks.spawn(audit::run(self.store.clone(), proposer.clone()).in_current_span());
         term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()).in_current_span());
@@ -220,7 +215,7 @@ impl Leadership {
             cluster_name: config.started.settings.cluster_name.clone(),
             config: config.clone(),
         });
-        let service = Service {
+        let service = Arc::new(Service {
             store: store.clone(),
             keys: keys.clone(),
             proposer,
@@ -232,7 +227,11 @@ impl Leadership {
             access: HttpAuth::new(config.clone()),
             keep_alive: KeepAliveCalls::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),
-        };
+        });
+        if let Some(address) = self.config.started.metrics_address {
+            let depot_socket = Path::new(&self.about.cluster_dir).join(DEPOT_SOCKET);
+            term.tasks.spawn(metrics::serve(address, service.clone(), depot_socket).in_current_span());
+        }
         let service = GrpcService(GuardedService::new(service));
 
         let (http, http_connections) = mpsc::channel(1);

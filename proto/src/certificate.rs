@@ -7,7 +7,6 @@ use std::{
     sync::Arc,
 };
 
-use gpun_core::TimeMs;
 use parking_lot::Mutex;
 use rustls::{
     crypto::CryptoProvider,
@@ -22,15 +21,6 @@ pub fn acceptor(certificate: &Path, key: &Path) -> io::Result<TlsAcceptor> {
     let resolver = Arc::new(Resolver::open(certificate, key)?);
     let config = rustls::ServerConfig::builder_with_provider(provider().into()).with_safe_default_protocol_versions();
     Ok(Arc::new(config.map_err(io::Error::other)?.with_no_client_auth().with_cert_resolver(resolver)).into())
-}
-
-/// Returns when the certificate in these files expires. Fails if [`acceptor`] could not use them.
-pub fn certificate_expiry(certificate: &Path, key: &Path) -> io::Result<TimeMs> {
-    let loaded = load(certificate, key)?;
-    let first = loaded.end_entity_cert().map_err(io::Error::other)?;
-    let (_, parsed) =
-        x509_parser::parse_x509_certificate(first).map_err(|why| unreadable("certificates", certificate, why))?;
-    Ok(TimeMs((parsed.validity().not_after.timestamp() * 1000).try_into().unwrap_or(0)))
 }
 
 /// Serves the latest certificate and key that fitted each other: a renewal replaces one file after the other.
@@ -109,12 +99,10 @@ mod tests {
 
     use super::*;
 
-    /// Returns a certificate that expires at the start of `year`, and its key.
-    fn issue(year: i32) -> (Vec<u8>, Vec<u8>) {
-        let key = rcgen::KeyPair::generate().unwrap();
-        let mut params = rcgen::CertificateParams::new(["gpu.example.edu".to_owned()]).unwrap();
-        params.not_after = rcgen::date_time_ymd(year, 1, 1);
-        (params.self_signed(&key).unwrap().der().to_vec(), key.serialize_der())
+    /// Returns a certificate and its key.
+    fn issue() -> (Vec<u8>, Vec<u8>) {
+        let issued = rcgen::generate_simple_self_signed(["gpu.example.edu".to_owned()]).unwrap();
+        (issued.cert.der().to_vec(), issued.signing_key.serialize_der())
     }
 
     fn write(path: &Path, label: &str, der: &[u8]) {
@@ -126,18 +114,18 @@ mod tests {
     fn a_renewal_counts_once_both_files_are_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let [certificate, key] = ["certificate", "key"].map(|name| folder.path().join(name));
-        let ((old, old_key), (new, new_key)) = (issue(2030), issue(2031));
+        let ((old, old_key), (new, new_key)) = (issue(), issue());
         write(&certificate, "CERTIFICATE", &old);
         write(&key, "PRIVATE KEY", &old_key);
         let resolver = Resolver::open(&certificate, &key).unwrap();
-        let state = || (resolver.current().cert[0].to_vec(), certificate_expiry(&certificate, &key).ok());
-        assert_eq!(state(), (old.clone(), Some(TimeMs(1_893_456_000_000))));
+        let served = || resolver.current().cert[0].to_vec();
+        assert_eq!(served(), old);
 
         fs::remove_file(&certificate).unwrap();
-        assert_eq!(state(), (old.clone(), None));
+        assert_eq!(served(), old);
         write(&certificate, "CERTIFICATE", &new);
-        assert_eq!(state(), (old, None));
+        assert_eq!(served(), old);
         write(&key, "PRIVATE KEY", &new_key);
-        assert_eq!(state(), (new, Some(TimeMs(1_924_992_000_000))));
+        assert_eq!(served(), new);
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 pub use tokio_rustls::TlsAcceptor;
 
-pub use crate::certificate::{acceptor, certificate_expiry};
+pub use crate::certificate::acceptor;
 
 /// Returns a complete response with the status 503, which both Slurm's clients and the dashboard can read.
 pub fn refusal(why: &str) -> Vec<u8> {

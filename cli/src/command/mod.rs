@@ -249,7 +249,10 @@ mod tests {
     use crate::catalog::examples_of;
 
     fn words(line: &str) -> Vec<String> {
-        line.split_whitespace().map(str::to_owned).collect()
+        let parts = line.split('\'').zip([false, true].into_iter().cycle());
+        let words =
+            parts.flat_map(|(part, is_quoted)| if is_quoted { vec![part] } else { part.split_whitespace().collect() });
+        words.map(str::to_owned).collect()
     }
 
     #[test]

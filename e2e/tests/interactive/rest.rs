@@ -276,14 +276,18 @@ fn tls_and_a_key_of_the_site_are_used() {
     let certificate = files.path().join("certificate");
     let tls_key = files.path().join("key");
     let jwt_key = files.path().join("jwt");
-    let mut openssl = std::process::Command::new("openssl");
-    openssl
-        .args("req -x509 -newkey ed25519 -nodes -subj /CN=ctl -addext subjectAltName=DNS:localhost -keyout".split(' '));
-    assert!(openssl.arg(&tls_key).arg("-out").arg(&certificate).output().unwrap().status.success());
+    let issue_certificate = || {
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args("req -x509 -days 30 -newkey ed25519 -nodes -subj /CN=ctl".split(' '));
+        openssl.args(["-addext", "subjectAltName=DNS:localhost", "-keyout"]).arg(&tls_key);
+        assert!(openssl.arg("-out").arg(&certificate).output().unwrap().status.success());
+    };
+    issue_certificate();
     fs::write(&jwt_key, [0xff; 32]).unwrap();
     let toml = format!(
         "[controller]\nrest_address = \"0.0.0.0:6820\"\nrest_url = \"https://localhost:6820\"\nrest_certificate = {certificate:?}\n\
-         rest_certificate_key = {tls_key:?}\nrest_jwt_key = {jwt_key:?}\nrest_slurm_user = \"portal\"\n"
+         rest_certificate_key = {tls_key:?}\nrest_jwt_key = {jwt_key:?}\nrest_slurm_user = \"portal\"\n\
+         metrics_address = \"127.0.0.1:9341\"\n"
     );
     let cluster = Cluster::up(&["--nodes", "1"], &toml);
 
@@ -292,6 +296,16 @@ fn tls_and_a_key_of_the_site_are_used() {
     let trust = ["--cacert", certificate.to_str().unwrap()];
     assert_safe_eq!(ping_status("https", &trust, &token), 200);
     assert_safe_eq!(ping_status("http", &trust, &token), 0);
+
+    let expiry_s: u64 = cluster.wait("the metrics have the certificate", || {
+        let metrics = request("GET http://127.0.0.1:9341/metrics", &[], None).text;
+        let line = metrics.lines().find(|line| line.starts_with("gpunion_certificate_expiry"))?;
+        line.rsplit(' ').next()?.parse().ok()
+    });
+    assert_eq!((expiry_s - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).div_ceil(86_400), 30);
+
+    // From here on, the client trusts only the renewed certificate.
+    issue_certificate();
 
     // A portal signs as the site's SlurmUser, which has no account here, and names the person who uses it.
     for (signer, named, expected) in

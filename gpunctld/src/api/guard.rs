@@ -17,8 +17,8 @@ use crate::person;
 pub struct GuardedService(Arc<Service>);
 
 impl GuardedService {
-    pub fn new(service: Service) -> Self {
-        Self(Arc::new(service))
+    pub fn new(service: Arc<Service>) -> Self {
+        Self(service)
     }
 
     /// Brings the state's records about a caller up to date. This comes before her rights are checked.

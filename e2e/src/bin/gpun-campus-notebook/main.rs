@@ -120,9 +120,9 @@ fn guide() -> String {
 /// Waits for JupyterLab, and saves a new notebook that has set the variable `number`.
 fn write_first_cell(browser: &Browser) {
     browser.until(&["Python 3 (ipykernel)"]);
-    call_on(&browser, ".jp-LauncherCard[data-category=Notebook]", 0, "click");
-    run_cell(&browser, 0, "number = 6 * 7; number * 1001", "42042");
-    save_notebook(&browser, "42042");
+    call_on(browser, ".jp-LauncherCard[data-category=Notebook]", 0, "click");
+    run_cell(browser, 0, "number = 6 * 7; number * 1001", "42042");
+    save_notebook(browser, "42042");
 }
 
 /// Stops the notebook whose page is shown, and waits until its files are at home.

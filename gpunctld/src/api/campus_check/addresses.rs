@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use gpun_proto::pb::CampusFinding;
-use reqwest::{Client, Response, StatusCode, header::CONTENT_TYPE, redirect::Policy};
+use reqwest::{Client, ClientBuilder, Response, StatusCode, header::CONTENT_TYPE, redirect::Policy};
 
 use super::{failed, passed, warned};
 use crate::api::{
@@ -81,11 +81,16 @@ fn is_web_proxys_refusal(answer: &Response) -> bool {
 }
 
 async fn visit(url: &str) -> anyhow::Result<Response> {
+    Ok(direct_client().build()?.get(url).send().await?)
+}
+
+/// Prepares a client that uses no proxy and follows no redirect.
+pub(in crate::api) fn direct_client() -> ClientBuilder {
     #[expect(deprecated, reason = "the other provider needs cmake")]
     let provider = rustls::crypto::ring::default_provider();
     #[expect(clippy::let_underscore_must_use, reason = "this fails only if a provider is installed already")]
     let _ = provider.install_default();
     // The time to connect is divided among a name's addresses, so one that is down does not hide the others.
     let builder = Client::builder().connect_timeout(VISIT_TIMEOUT).read_timeout(VISIT_TIMEOUT);
-    Ok(builder.no_proxy().redirect(Policy::none()).build()?.get(url).send().await?)
+    builder.no_proxy().redirect(Policy::none())
 }

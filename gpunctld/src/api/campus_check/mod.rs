@@ -2,7 +2,7 @@
 //!
 //! Any controller may lead one day, so each tests its own machine with [`machine`]. The leader tests the rest.
 
-mod addresses;
+pub(super) mod addresses;
 pub(crate) mod machine;
 
 use std::{fmt::Display, io, time::Duration};

@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::page::MetricsPage;
+use super::{Sampled, page::MetricsPage};
 use crate::api::health::{ask_depot, copy_age_s};
 
 /// The pause between two counts of the depot's files is this many times as long as a count takes.
@@ -18,14 +18,13 @@ const COUNT_PAUSE_MIN: Duration = Duration::from_secs(10);
 const COUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
 const COUNT_WAIT: Duration = Duration::from_secs(120);
 
-/// Keeps `bytes` current. The depot visits all its files for that, which a scrape must neither cause nor wait for.
-pub(super) async fn count_files(socket: PathBuf, bytes: watch::Sender<Option<u64>>) {
+/// Keeps [`Sampled::depot_bytes`] current. The depot visits all its files for that.
+pub(super) async fn count_files(socket: PathBuf, sampled: watch::Sender<Sampled>) {
     loop {
         let started = Instant::now();
         let usage = ask_depot::<DepotUsage>(socket.clone(), Ask::Usage(DepotUsers::default()), COUNT_WAIT).await;
-        bytes.send_replace(
-            usage.map(|usage| usage.image_bytes + usage.users.iter().map(|user| user.bytes).sum::<u64>()),
-        );
+        let bytes = usage.map(|usage| usage.image_bytes + usage.users.iter().map(|user| user.bytes).sum::<u64>());
+        sampled.send_modify(|sampled| sampled.depot_bytes = bytes);
         sleep((started.elapsed() * COUNT_PAUSE_FACTOR).clamp(COUNT_PAUSE_MIN, COUNT_PAUSE_MAX)).await;
     }
 }

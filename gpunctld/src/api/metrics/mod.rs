@@ -1,5 +1,6 @@
 //! Serves metrics for Prometheus, under the names that Slurm 25.11 uses for its own. Only the leader serves them.
 
+mod certificates;
 mod depot;
 mod disks;
 mod gpus;
@@ -27,7 +28,7 @@ use tokio::{
 };
 
 use self::page::MetricsPage;
-use super::{health, members::is_reachable};
+use super::{health, members::is_reachable, service::Service};
 use crate::{leader::volatile::VolatileState, log::app::StateMachine};
 
 /// Most connections that are served at the same time.
@@ -37,38 +38,42 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The figures that take too long to find for a scrape to wait for them.
+#[derive(Clone, Default)]
+struct Sampled {
+    depot_bytes: Option<u64>,
+    certificates: certificates::Expiries,
+}
+
 /// Serves metrics at `address` until the future is dropped.
-pub async fn serve(
-    address: SocketAddr,
-    store: Store<StateMachine>,
-    volatile: Arc<VolatileState>,
-    depot_socket: PathBuf,
-) {
+pub async fn serve(address: SocketAddr, service: Arc<Service>, depot_socket: PathBuf) {
     let listener = crate::network::http::listen(address, "metrics").await;
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (counted, depot_bytes) = watch::channel(None);
-    // The count ends when this set is dropped.
+    let sampled = watch::Sender::new(Sampled::default());
+    // The sampling ends when this set is dropped.
     let mut tasks = JoinSet::new();
-    tasks.spawn(depot::count_files(depot_socket.clone(), counted));
+    tasks.spawn(depot::count_files(depot_socket.clone(), sampled.clone()));
+    tasks.spawn(certificates::watch_expiries(service.clone(), sampled.clone()));
     loop {
         let Ok(permit) = connections.clone().acquire_owned().await else { return };
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_INTERVAL).await;
             continue;
         };
-        let store = store.clone();
-        let volatile = volatile.clone();
+        let store = service.store.clone();
+        let volatile = service.volatile.clone();
         let depot_socket = depot_socket.clone();
-        let depot_bytes = *depot_bytes.borrow();
+        let sampled = sampled.subscribe();
         let answer = service_fn(move |request: Request<_>| {
             let store = store.clone();
             let volatile = volatile.clone();
             let depot_socket = depot_socket.clone();
+            let sampled = sampled.borrow().clone();
             let path = request.uri().path().to_owned();
             async move {
                 let shows_depot = matches!(path.as_str(), "/metrics" | "/metrics/depot");
                 let depot = if shows_depot { health::depot_state(depot_socket).await } else { None };
-                Ok::<_, Infallible>(answer(&path, &store, &volatile, depot.as_ref(), depot_bytes))
+                Ok::<_, Infallible>(answer(&path, &store, &volatile, depot.as_ref(), &sampled))
             }
         });
         tokio::spawn(async move {
@@ -86,10 +91,10 @@ fn answer(
     store: &Store<StateMachine>,
     volatile: &VolatileState,
     depot: Option<&DepotCopyState>,
-    depot_bytes: Option<u64>,
+    sampled: &Sampled,
 ) -> Response<String> {
     let view = store.view();
-    let text = render_page(path, &view.view, volatile, store, depot, depot_bytes);
+    let text = render_page(path, &view.view, volatile, store, depot, sampled);
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = Response::new(text.unwrap_or_else(|| "Not found. The metrics are at /metrics.\n".to_owned()));
     *response.status_mut() = status;
@@ -104,7 +109,7 @@ fn render_page(
     volatile: &VolatileState,
     store: &Store<StateMachine>,
     depot: Option<&DepotCopyState>,
-    depot_bytes: Option<u64>,
+    sampled: &Sampled,
 ) -> Option<String> {
     let mut page = MetricsPage::default();
     let stats = &volatile.stats.view(state);
@@ -117,7 +122,8 @@ fn render_page(
             write_partitions(&mut page, state);
             write_scheduler(&mut page, stats);
             write_controllers(&mut page, store);
-            depot::write_depot(&mut page, depot, depot_bytes);
+            depot::write_depot(&mut page, depot, sampled.depot_bytes);
+            certificates::write_certificates(&mut page, &sampled.certificates);
         }
         "/metrics/jobs" => write_jobs(&mut page, state),
         "/metrics/nodes" => write_nodes(&mut page, state),
@@ -126,7 +132,7 @@ fn render_page(
         "/metrics/scheduler" => write_scheduler(&mut page, stats),
         "/metrics/jobs-users-accts" => write_users(&mut page, state),
         "/metrics/controllers" => write_controllers(&mut page, store),
-        "/metrics/depot" => depot::write_depot(&mut page, depot, depot_bytes),
+        "/metrics/depot" => depot::write_depot(&mut page, depot, sampled.depot_bytes),
         _ => return None,
     }
     Some(page.into_text())
