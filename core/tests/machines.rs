@@ -48,7 +48,9 @@ fn an_invitation_for_many_counts_machines_and_can_be_revoked() {
     }
 
     world.act(&ROOT, many(2, Role::Apart)).unwrap();
-    world.act(&ROOT, Act::Invite { secret: digest(2), role: Role::Apart, valid_s: 0 }).unwrap();
+    let revoke = |secret| world.act(&ROOT, Act::Invite { secret: digest(secret), role: Role::Apart, valid_s: 0 });
+    assert_eq!([9, 2, 2].map(revoke), [Ok(0), Ok(1), Ok(0)]);
+    assert!(world.state.machines().invited.is_empty());
     assert_eq!(world.apply(join(2, "d", 4)), Outcome::Refused(Refusal::Invitation));
 }
 

@@ -50,12 +50,18 @@ impl Invitation {
 
 /// Asks the controller to change which machines belong to the cluster, and turns a refusal into an error.
 pub fn change(client: &mut BlockingClient, act: &Act) -> anyhow::Result<()> {
+    count_changes(client, act).map(drop)
+}
+
+/// Like [`change`], and returns how many records have changed.
+pub(crate) fn count_changes(client: &mut BlockingClient, act: &Act) -> anyhow::Result<u32> {
     match controller::act(client, act)? {
         Outcome::Refused(gpun_proto::core::Refusal::AccessDenied) => {
             bail!("only root can add or remove machines")
         }
         Outcome::Refused(refusal) => bail!("{refusal}"),
-        _ => Ok(()),
+        Outcome::Done { count } => Ok(count),
+        _ => Ok(0),
     }
 }
 

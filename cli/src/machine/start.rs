@@ -99,7 +99,10 @@ pub(crate) fn start_locked(
                 Ok(client)
             });
             check_running(&mut started_nodes)?;
-            (answered.with_context(|| describe_unreached(&addresses))?, started_nodes)
+            match answered {
+                Err(error) if error.is_refusal() => return Err(error.into()),
+                answered => (answered.with_context(|| describe_unreached(&addresses))?, started_nodes),
+            }
         }
     };
     wait_for_nodes(&mut client, dir, &nodes, started_nodes, started_at, &progress)?;

@@ -17,6 +17,13 @@ impl Applier<'_> {
     pub(super) fn change_machines(&mut self, who: &Identity, act: &Act) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
         match act {
+            // This revokes an invitation, and the count says whether it was open.
+            Act::Invite { secret, valid_s: 0, .. } if self.version >= version::SOUND_REPLICAS => {
+                if self.state.machines.invited.get(secret).is_none_or(|invitation| invitation.until <= self.now) {
+                    return Ok(0);
+                }
+                self.state.machines.make_mut().set_invitation_uses(*secret, 0);
+            }
             Act::Invite { secret, role, valid_s } => self.invite(*secret, *role, *valid_s, 1)?,
             Act::InviteMany { role: Role::Controller, .. } => {
                 return Err(Refusal::Invalid { what: "an invitation for several controllers".to_owned() });

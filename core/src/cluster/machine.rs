@@ -12,6 +12,10 @@ use crate::{
 /// The longest name of a machine, in bytes.
 const NAME_MAX: usize = 64;
 
+/// The words after its name with which a removed machine is refused.
+pub const IS_REMOVED: &str =
+    "no longer belongs to this cluster: to rejoin, run `gpun leave` on it, and then `gpun join` with a new invitation";
+
 /// The role of a machine, which decides how far it is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]

@@ -262,6 +262,15 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     assert_safe!(!output.contains("Submitted"), "{output}");
     cluster
         .wait("the lab's node is rejected", || lab.logs().contains("no longer belongs to this cluster").then_some(()));
+
+    // It is told how to come back, and that works.
+    let token = invite(&cluster, &["--submit"]);
+    let refused = lab.join(&token, "--name lab");
+    assert!(!refused.succeeded && refused.output.contains("run `gpun leave`"), "{}", refused.output);
+    assert!(!refused.output.contains("check the network"), "{}", refused.output);
+    for ran in [lab.shell(0, "gpun leave"), lab.join(&token, "--name lab --cpus 1 --mem 500")] {
+        assert!(ran.succeeded, "{}", ran.output);
+    }
 }
 
 /// Returns the text of a `passwd` file with one more line for each name. Their user ids count up from 61001.

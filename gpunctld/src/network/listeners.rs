@@ -290,7 +290,13 @@ impl Listeners {
                 stream.write_all(&gpun_proto::step::frame(&job_log(job.0, None).await?)).await?;
                 stream.shutdown().await
             }
-            _ if !is_controller && !is_admitted(&self.store, &machine) => Err(not_permitted()),
+            opening if !is_controller && !is_admitted(&self.store, &machine) => {
+                // A follower may not have heard yet that the machine has joined.
+                if !matches!(opening, Opening::Errand(Preamble::Calls(_))) || self.services.borrow().is_none() {
+                    return Err(not_permitted());
+                }
+                deny(stream, &quick::denial(&format!("{} {}", machine.name, gpun_core::machine::IS_REMOVED))).await
+            }
             Opening::Errand(Preamble::Terms) if !is_controller => self.announce_terms(stream).await,
             opening => {
                 let forwarded = forwarded(&machine, opening).ok_or_else(not_permitted)?;

@@ -228,10 +228,7 @@ impl NodeSession {
         if is_admitted(&self.store, &self.machine.who) {
             return Ok(());
         }
-        Err(Status::unauthenticated(format!(
-            "{} no longer belongs to this cluster: to rejoin, run `gpun join` with a new invitation",
-            self.machine.who.name
-        )))
+        Err(Status::unauthenticated(format!("{} {}", self.machine.who.name, gpun_core::machine::IS_REMOVED)))
     }
 }
 

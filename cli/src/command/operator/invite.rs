@@ -106,8 +106,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         format!("cannot read {}: run `gpun invite` on a machine with a controller", key_file.display())
     })?;
     if let Some(text) = &args.revoke {
-        revoke(text, cluster_key)?;
-        out.line("No more machines can join with that invitation. `gpun machines` lists those that have joined.");
+        out.line(if revoke(text, cluster_key)? {
+            "No more machines can join with that invitation. `gpun machines` lists those that have joined."
+        } else {
+            "Nothing was revoked: that invitation is used up, has ended, or is mistyped."
+        });
         return Ok(0);
     }
     let secret = random::bytes()?;
@@ -157,14 +160,14 @@ fn digest_of(secret: &[u8]) -> Digest {
     Digest(*blake3::hash(secret).as_bytes())
 }
 
-/// Replaces an invitation by one that has expired.
-fn revoke(text: &str, cluster_key: PublicKey) -> anyhow::Result<()> {
+/// Ends an invitation, and returns whether it was open.
+fn revoke(text: &str, cluster_key: PublicKey) -> anyhow::Result<bool> {
     let without_prefix = text.split_once('@').map_or(text, |(_, rest)| rest);
     let invitation = Invitation::parse(without_prefix)
         .context("--revoke: that is not an invitation: give the word that follows `gpun join`")?;
     ensure!(invitation.cluster == cluster_key, "--revoke: that invitation was not made with this cluster's key");
     let expired = Act::Invite { secret: digest_of(&invitation.secret), role: Role::Provider, valid_s: 0 };
-    membership::change(&mut controller::connect()?, &expired)
+    Ok(membership::count_changes(&mut controller::connect()?, &expired)? > 0)
 }
 
 fn check_lab_exists(client: &mut BlockingClient, lab: &str) -> anyhow::Result<()> {

@@ -117,6 +117,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if sees_all_jobs(&mut client) {
         out.line(&format!("Jobs: {} running, {} waiting, {} held", counts.running, counts.pending, counts.held));
     }
+    let waiting = client.show_members(&pb::ShowMembersRequest {}).unwrap_or_default().waiting_deliveries;
+    if let stranded @ 1.. = waiting.iter().filter(|job| job.is_stranded).count() {
+        out.line(&format!("Stranded jobs, whose files cannot come home: {stranded}; `gpun machines` lists them"));
+    }
     if let Some(history) = format_history(&cluster) {
         out.line(&history);
     }
@@ -237,7 +241,7 @@ fn format_overview(cluster: &ClusterView, nodes: &[NodeView], now_ms: u64) -> St
 
 fn format_node(view: &NodeView) -> String {
     let node = &view.node;
-    let state = node_state(view);
+    let state = if view.maint && node_state(view) == "idle" { "maint" } else { node_state(view) };
     let cpus = format!("{}/{}", view.cpus_taken, node.inventory.cpus);
     let memory = format!("{}/{}", memory::exact(view.memory_taken.0), memory::exact(node.inventory.memory.0));
     let gres = format_gres_usage(view);

@@ -5,7 +5,7 @@ use std::{fs, io::ErrorKind, path::Path, time::Duration};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_host::{folders, mountinfo};
-use gpun_proto::core::command::Act;
+use gpun_proto::core::{command::Act, machine::IS_REMOVED};
 
 use crate::{
     catalog::examples,
@@ -107,10 +107,13 @@ fn send_jobs_away(args: &Options, dir: &Path, nodes: &[Node], out: &mut Out) -> 
     Ok(())
 }
 
-/// Asks the controller to remove a node from the cluster's machines.
+/// Asks the controller to remove a node from the cluster's machines, unless an operator has done that.
 fn dismiss_node(dir: &Path, name: &str) -> anyhow::Result<()> {
     let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
-    membership::change(&mut client, &Act::Dismiss { name: name.to_owned() })
+    match membership::change(&mut client, &Act::Dismiss { name: name.to_owned() }) {
+        Err(error) if error.to_string().contains(IS_REMOVED) => Ok(()),
+        result => result,
+    }
 }
 
 /// Removes `dir`, unless something is mounted below it. If `dir` is a mount point itself, it is only emptied.

@@ -146,6 +146,9 @@ fn free_if_sealed(state: &State, job: &Job, why: &Why) -> Option<Cause> {
         if state.bar(&node.inventory, job, state.now()).is_some() || !node.takes_jobs() || !node.inventory.seals {
             continue;
         }
+        if state.closed_to(job, clock_now()).any(|reservation| reservation.nodes.contains(&node.name)) {
+            continue;
+        }
         count += if wants_gpus {
             u64::from(node.gres_count(GPU, None)).saturating_sub(node.gres_busy(GPU).len())
         } else {
