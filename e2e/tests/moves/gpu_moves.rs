@@ -414,7 +414,8 @@ fn a_good_dump_outlasts_a_drain_and_a_full_gpu() {
     world.fault("n1", "fail_in = restore");
     world.gpun(&["checkpoint", &job.id.to_string()]);
     let why = job.wait_for_why("it could not return to its GPU: cuCheckpointProcessRestore");
-    assert!(!why.contains("taken back by the owner"), "{why}");
+    // The owner's drain explains the wait, but not the move.
+    assert!(!why.replace("The reason for n1: taken back", "").contains("taken back by the owner"), "{why}");
     world.fault("n1", NO_FAULT);
     world.gpun(&["resume", "--node", "n1"]);
     job.wait_for_step();

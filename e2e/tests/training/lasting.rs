@@ -142,7 +142,8 @@ fn a_training_with_a_range_resumes_with_the_free_gpus_that_can_run_it() {
     job.wait_for_restart(1);
     world.gpun(&["drain", "--now", "--node", "n2"]);
     let why = job.wait_for_why("sm_80 or later");
-    assert!(why.contains("only on 1 node with 1 GPU, or 1 node with 2 GPUs, or 2 nodes with 1 GPU each."), "{why}");
+    let sizes = "1 node with 1 GPU, or 1 node with 2 GPUs, or 2 nodes with 1 GPU each";
+    assert!(why.contains(&format!("only on {sizes}, because its ranks must divide its global batch.")), "{why}");
 
     // The command that it names lets the job use the old GPU too.
     assert!(why.contains(&format!("scontrol update job={} ReqNodeList=NODES", job.id)), "{why}");
