@@ -64,24 +64,24 @@ async function send(path, signal, body) {
 
 /** @param {string} path @param {object} [body] */
 async function request(path, body) {
+  const silence = `No controller answered.${body ? " Check whether this took effect before you repeat it." : ""}`;
   let response;
   let text;
   try {
     response = await send(path, AbortSignal.timeout(body ? 4 * SILENCE_MS : SILENCE_MS), body);
     text = await response.text();
   } catch {
-    throw new Unreachable(
-      `No controller answered.${body ? " Check whether this took effect before you repeat it." : ""}`,
-    );
+    throw new Unreachable(silence);
   }
   if (response.ok) return text ? JSON.parse(text) : null;
-  let message = `The request failed with status ${response.status}.`;
+  const isUnreachable = [502, 503, 504].includes(response.status);
+  let message = isUnreachable ? silence : `The request failed with status ${response.status}.`;
   try {
     message = /** @type {Failure} */ (JSON.parse(text)).error ?? message;
   } catch {
     // The answer of a proxy is not JSON.
   }
-  throw [502, 503, 504].includes(response.status) ? new Unreachable(message) : new Error(message);
+  throw isUnreachable ? new Unreachable(message) : new Error(message);
 }
 
 /** @template T @param {string} path @returns {Promise<T>} */

@@ -12,6 +12,9 @@ const parentOf = (path) => path.split("/").slice(0, -1).join("/");
 /** @param {string} path */
 const nameOf = (path) => path.slice(path.lastIndexOf("/") + 1);
 
+/** The depot's notes are written to follow a line that names the job. @param {string} line */
+const asSentence = (line) => line.replace(/^it(s?) /, (_, s) => (s ? "The job's " : "The job ")).replace(/\.?$/, ".");
+
 /** @param {JobFile[]} files @param {number} total @param {(file: JobFile) => HTMLElement} control */
 function fileTable(files, total, control) {
   const rows = table(
@@ -95,7 +98,7 @@ export function filesCard(id) {
       listing.replaceChildren(
         ...inFolder(files),
         ...inDepot(files),
-        ...files.notes.map((line) => note(...prose(line))),
+        ...files.notes.map((line) => note(...prose(asSentence(line)))),
       );
       fill(status);
     } catch (error) {

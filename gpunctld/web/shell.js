@@ -1,6 +1,8 @@
 // Keeps advice to type a command from a reader who has no shell. The server's messages are those of the terminal.
 
 const COMMAND = /`(?:gpun|sacct|sacctmgr|salloc|sbatch|scancel|scontrol|sinfo|squeue|srun|sshare)(?: [^`\n]*)?`/g;
+/** Begins a clause that suggests an option, such as "With --time=25:00 it would start now". */
+const OPTION = /(?<=^|; )(?:with|use) --[a-z-]+=/gi;
 /** Stands for a command, so that the command's own punctuation ends no clause. */
 const MARK = "\ue000";
 
@@ -21,9 +23,12 @@ function withoutCommands(sentence) {
   return rest && rest.replace(/^[;:] (.)/, (_, first) => first.toUpperCase()) + end;
 }
 
-/** Removes the clauses that name a command, unless the reader has a shell. @param {string} text */
+/** Removes the clauses that name a command or suggest an option, unless the reader has a shell. @param {string} text */
 export function forReader(text) {
   if (reader.hasShell) return text;
-  const sentences = text.replace(COMMAND, MARK).split(/(?<=\. |\n)/);
+  const sentences = text
+    .replace(COMMAND, MARK)
+    .replace(OPTION, MARK)
+    .split(/(?<=\. |\n)/);
   return sentences.map(withoutCommands).join("");
 }

@@ -1,8 +1,8 @@
 // The form that makes a batch script and submits it.
 
-/** @import { Me, Submission, Submitted } from "./types.d.ts" */
+/** @import { Me, NotebookSession, Submission, Submitted } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
-import { get, post } from "./api.js";
+import { get, post, Unreachable } from "./api.js";
 import { fill, h } from "./dom.js";
 import { time } from "./format.js";
 import { button, card, code, failure, field, form, note, outcome, prose } from "./parts.js";
@@ -46,6 +46,23 @@ function adviseSealing(error) {
   throw error;
 }
 
+const UNCONFIRMED =
+  "The job may have been submitted, but no controller has confirmed it. If it is not in “My jobs” in a minute, try again.";
+
+/** @param {unknown} error @returns {never} */
+function adviseLooking(error) {
+  throw error instanceof Unreachable ? new Error(UNCONFIRMED) : error;
+}
+
+/** @param {NotebookSession} notebook */
+function notebookWarning({ id, project, stage }) {
+  const advice = ["ending", "undelivered"].includes(stage)
+    ? "Some of them have not come home."
+    : "They come home every two minutes, so wait that long after you save.";
+  const link = h("a", { href: `#/notebooks/${id}` }, project);
+  return h("p", {}, h("strong", {}, "The job may miss the latest files"), " of your notebook ", link, `. ${advice}`);
+}
+
 /** @param {Me} me @returns {Page} */
 export function submitPage(me) {
   const verbatim = { spellcheck: "false", autocapitalize: "off" };
@@ -86,7 +103,7 @@ export function submitPage(me) {
 
   function script() {
     const resources = directives("#SBATCH", [
-      ["job-name", name.value && quote(name.value)],
+      ["job-name", quote(name.value || (folder.value.trim().split("/").filter(Boolean).pop() ?? "job"))],
       ["partition", word(partition.value)],
       ["gres", gpus.valueAsNumber > 0 && word(["gpu", kind.value, gpus.valueAsNumber].filter(Boolean).join(":"))],
       ["cpus-per-task", cpus.valueAsNumber],
@@ -104,6 +121,23 @@ export function submitPage(me) {
     const lines = commands.value.split("\n");
     const first = lines[0].startsWith("#!") ? lines.shift() : shell;
     return [first, ...resources, ...(place.value ? sealing : []), "", ...lines, ""].join("\n");
+  }
+
+  const warnings = h("div", { "aria-live": "polite", hidden: true });
+  let notebooks = /** @type {NotebookSession[]} */ ([]);
+  function warnOfNotebooks() {
+    const paths = [folder.value, ...(place.value ? data.value.split("\n") : [])];
+    const folders = paths.map((path) => `${path.trim().replace(/^~/, me.home)}/`);
+    const used = notebooks.filter(({ project }) =>
+      folders.some((path) => path.startsWith(`${me.home}/projects/${project}/`)),
+    );
+    warnings.hidden = used.length === 0;
+    fill(warnings, ...used.map(notebookWarning));
+  }
+  async function refresh() {
+    await update();
+    notebooks = await get("notebooks");
+    warnOfNotebooks();
   }
 
   const { status, action } = outcome();
@@ -129,7 +163,7 @@ export function submitPage(me) {
   function follow(submission) {
     if (!submission || !isSending(submission)) awaited = null;
     if (!submission) {
-      fill(status, failure("The controller has changed. Look in “My jobs” before you submit the job again."));
+      fill(status, failure(UNCONFIRMED));
     } else if (submission.job !== null && submission.warnings.length === 0 && status.isConnected) {
       location.hash = `#/jobs/${submission.job}`;
     } else fill(status, ...progress(submission));
@@ -137,7 +171,7 @@ export function submitPage(me) {
 
   const submit = action(async () => {
     if (awaited !== null) throw new Error("The last job's files are still being sent.");
-    const request = post("jobs", { script: script(), directory: folder.value });
+    const request = post("jobs", { script: script(), directory: folder.value }).catch(adviseLooking);
     /** @type {Submitted} */
     const { id, submission } = await (place.value ? request : request.catch(adviseSealing));
     awaited = submission;
@@ -148,7 +182,7 @@ export function submitPage(me) {
     h(
       "div",
       { class: "pairs" },
-      field("Name", name),
+      field("Name", name, "Empty: that of the folder."),
       field("Partition", partition),
       field("GPUs", gpus),
       field("GPU kind", kind),
@@ -160,16 +194,20 @@ export function submitPage(me) {
     field("Folder", folder, "The job starts and writes its output here."),
     project,
     field("Commands", commands),
+    warnings,
     h("div", { class: "actions" }, button("Submit job", null, "primary")),
     status,
   );
   const preview = h("pre", {}, script());
-  fields.oninput = () => fill(preview, script());
+  fields.oninput = () => {
+    fill(preview, script());
+    warnOfNotebooks();
+  };
   const result = card(
     "Script",
     me.has_shell && note("To submit it from a shell, save it and give it to sbatch."),
     preview,
   );
   const columns = h("div", { class: "columns" }, card("What to run", fields), result);
-  return { title: "New job", content: [columns, recent], refresh: update, poll: update };
+  return { title: "New job", content: [columns, recent], refresh, poll: update };
 }

@@ -32,6 +32,8 @@ impl Resource {
             Self::Cpus => format!("{count} CPUs"),
             Self::Memory => format!("{count}M of memory"),
             Self::TmpDisk => format!("{count}M of temporary disk"),
+            Self::Gres(name) if name == GPU && count == 1 => "1 GPU".to_owned(),
+            Self::Gres(name) if name == GPU => format!("{count} GPUs"),
             Self::Gres(name) => format!("{count} x {name}"),
         }
     }
@@ -83,9 +85,13 @@ pub fn add_sizes(answer: &mut WhyView, nodes: &[&Node]) {
     for ((resource, needed), offers) in too_small.into_iter().rev() {
         let names = hostlist::compress(offers.iter().map(|(name, _)| *name));
         let most = offers.iter().map(|(_, offered)| *offered).max().unwrap_or(0);
-        let verb = if offers.len() == 1 { "offers" } else { "each offer at most" };
-        let what =
-            format!("it needs {} on a node, and {names} {verb} {}", resource.amount(needed), resource.amount(most));
+        let offer = match (offers.len(), most) {
+            (1, 0) => "offers none".to_owned(),
+            (_, 0) => "offer none".to_owned(),
+            (1, _) => format!("offers {}", resource.amount(most)),
+            _ => format!("each offer at most {}", resource.amount(most)),
+        };
+        let what = format!("it needs {} on a node, and {names} {offer}", resource.amount(needed));
         answer.causes.insert(index + 1, Cause::Limit { what });
     }
 }

@@ -134,7 +134,13 @@ fn a_job_that_goes_first_has_a_higher_priority_or_was_submitted_earlier() {
 fn a_node_that_is_too_small_is_told_with_the_resource_and_the_sizes() {
     let cpus = JobSpec { cpus_per_task: Some(2), ..JobSpec::default() };
     let memory = JobSpec { memory: MemoryRequest::PerNode(MemoryMib(500)), ..JobSpec::default() };
+    let gres = vec![gpun_core::spec::GresRequest { name: "gpu".into(), kind: None, count: 1, bare: false }];
     let rows = [
+        (
+            JobSpec { gres, ..JobSpec::default() },
+            "m5",
+            ["m5 is too small for it.", "It needs 1 GPU on a node, and m5 offers none."],
+        ),
         (cpus, "m5", ["m5 is too small for it.", "It needs 2 CPUs on a node, and m5 offers 1 CPU."]),
         (
             memory.clone(),

@@ -74,6 +74,8 @@ fn a_sealed_job_of_the_form_has_its_project_and_only_its_user_downloads_its_file
         ("alice/missing", String::new(), "cannot open the folder"),
         ("bob/private", String::new(), "Permission denied"),
         ("alice/p", format!("--data={}", private.display()), "Permission denied"),
+        ("alice/p", "--gres=gpu:5".to_owned(), "no node of the partition has a GPU"),
+        ("alice/p", "--env=.venv".to_owned(), "not submitted: under “Environment”"),
         ("alice/p", "--partition=none".to_owned(), "partition"),
     ];
     for (folder, options, reason) in refused {

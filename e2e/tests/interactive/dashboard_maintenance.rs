@@ -8,7 +8,8 @@ use gpun_e2e::{
 use serde_json::json;
 
 /// Messages of the server, and what a reader without a shell sees of them.
-const MESSAGES: [(&str, &str); 7] = [
+const MESSAGES: [(&str, &str); 8] = [
+    ("With --time=25:00 it would start now.", ""),
     ("`gpun workspace pull 3` fetches what it can, and lists the rest.", ""),
     ("they stay for 14 days; fetch them with `gpun workspace pull --all 3`", "they stay for 14 days"),
     ("there is no such image, or it needs `gpun login example.edu:5000`", "there is no such image"),
@@ -52,7 +53,7 @@ fn a_maintenance_is_announced_and_explained() {
     let causes = [
         "2 of 3 nodes are reserved during its time limit.",
         "Reservation drivers is for maintenance, and lasts from ",
-        "; a time limit of 4:",
+        "; a time limit of 4 h ",
         "The reason for n3: broken fan.",
     ];
     cluster.wait("`gpun why` names the causes", || {

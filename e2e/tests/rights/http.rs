@@ -167,6 +167,7 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
                 .with_body(json!({"path": "missing", "is_in_depot": false, "is_archive": false})),
             Probe::new(&format!("POST jobs/{id}/notebook"), Call::ReadOutput).about(job),
             Probe::new(&format!("POST notebooks/{id}/wake"), Call::ReadOutput).about(job),
+            Probe::new(&format!("POST notebooks/{id}/shorten"), Call::ControlJob).about(job),
             Probe::new(&format!("POST jobs/{id}/extend"), Call::ControlJob).about(job).with_body(json!({"seconds": 0})),
         ]);
         // A cancellation that is allowed would end a job of the scene.

@@ -152,7 +152,7 @@ impl UserProcess {
         let messages = self.messages.await.map_err(Error::internal)?;
         if status.success() {
             Ok(messages)
-        } else if messages.is_empty() {
+        } else if messages.is_empty() || status.code().is_none() {
             Err(Error::Internal(format!("the process that works on your files has failed ({status})")))
         } else {
             Err(Error::Invalid(messages.join("; ")))

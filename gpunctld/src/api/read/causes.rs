@@ -3,9 +3,11 @@
 //! The reason that the scheduler acted on comes first. If it would hold the job back however many nodes were free, no
 //! shortage of resources is mentioned.
 
+use std::collections::BTreeSet;
+
 use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist, why::training::sizes_to_resume};
 use gpun_core::{
-    JobId, State,
+    JobId, NodeId, State,
     accounting::PreemptMode,
     dependency::{Condition, Dependency, DependencyKind},
     gpu::GpuModel,
@@ -18,7 +20,7 @@ use gpun_core::{
     spec::MemoryRequest,
     view::Cause,
 };
-use gpun_sched::{Shortage, Verdict, Why};
+use gpun_sched::{Shortage, Why};
 
 use super::closed_nodes;
 use crate::log::propose::clock_now;
@@ -95,7 +97,7 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
         let what = format!("its planned start was refused ({refusal}); if that lasts, please report it");
         return vec![text_cause(what)];
     }
-    let mut causes: Vec<Cause> = blocking_jobs(state, &why.verdict).into_iter().collect();
+    let mut causes: Vec<Cause> = blocking_jobs(state, why).into_iter().collect();
     if why.verdict.costly {
         let what = "scheduling it, or its user's other jobs, takes too long; it will be tried again within a minute";
         causes.push(text_cause(what.to_owned()));
@@ -486,10 +488,27 @@ fn less_memory(state: &State, job: &Job, why: &Why) -> Option<Cause> {
     Some(text_cause(format!("it needs {wanted}M on a node{default}; with --mem={free}M it would fit on {node}")))
 }
 
+/// Returns the planned nodes, without those that would be closed to the job even if they were idle.
+fn contested_nodes(why: &Why) -> BTreeSet<NodeId> {
+    use Shortage::{Cpus, ExclusiveUser, Gres, Kept, Memory, PartitionCpus, Shared, SharedWithOtherUsers};
+    let mut planned: BTreeSet<NodeId> = why.verdict.planned_nodes.iter().copied().collect();
+    for (shortage, nodes) in &why.shortages {
+        if !matches!(
+            shortage,
+            Cpus | ExclusiveUser | Gres(_) | Kept | Memory | PartitionCpus | Shared | SharedWithOtherUsers
+        ) {
+            for node in nodes {
+                planned.remove(node);
+            }
+        }
+    }
+    planned
+}
+
 /// Names the jobs on the planned nodes that must end before the job can start there.
-fn blocking_jobs(state: &State, verdict: &Verdict) -> Option<Cause> {
-    let until = verdict.start_estimate?;
-    let nodes = verdict.planned_nodes.iter().filter_map(|node| state.node(*node));
+fn blocking_jobs(state: &State, why: &Why) -> Option<Cause> {
+    let until = why.verdict.start_estimate?;
+    let nodes = contested_nodes(why).into_iter().filter_map(|node| state.node(node));
     let jobs = nodes.flat_map(|node| &node.taken.jobs).filter_map(|id| state.job(*id));
     let mut ending: Vec<_> =
         jobs.filter_map(|job| Some((job.limit_end()?, job.id))).filter(|(end, _)| *end <= until).collect();
@@ -544,6 +563,17 @@ fn shortage_name(shortage: &Shortage) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn jobs_are_blamed_only_where_their_end_would_help() {
+        for (shortage, count) in
+            [(Shortage::Cpus, 1), (Shortage::Reserved("drivers".into()), 0), (Shortage::Drained, 0)]
+        {
+            let mut why = Why { shortages: vec![(shortage, vec![NodeId(1)])], ..Why::default() };
+            why.verdict.planned_nodes = [NodeId(1)].into();
+            assert_eq!(contested_nodes(&why).len(), count, "{why:?}");
+        }
+    }
 
     #[test]
     fn a_job_that_asks_for_a_departed_node_is_told_how_to_run_elsewhere() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gpun_compat::{
-    text::{hostlist, time},
+    text::hostlist,
     why::{FAR_S, moment_in_cause},
 };
 use gpun_core::{
@@ -15,7 +15,10 @@ use gpun_core::{
 };
 use gpun_sched::Shortage;
 
-use super::{causes::NAMED_MAX, hints::round_down};
+use super::{
+    causes::NAMED_MAX,
+    hints::{limit_text, round_down},
+};
 
 /// Returns the sentences that follow the count of the nodes with a shortage. Any caller may read them.
 pub(super) fn details(state: &State, shortage: &Shortage, nodes: &[NodeId], now: TimeMs) -> Vec<String> {
@@ -52,7 +55,7 @@ pub(super) fn own_reservation(state: &State, job: &Job, now: TimeMs) -> Option<S
 fn fitting_limit(deadline: TimeMs, now: TimeMs) -> String {
     match round_down(deadline.since_s(now)) {
         0 => String::new(),
-        seconds => format!("; a time limit of {} would still fit before that", time::short(seconds)),
+        seconds => format!("; a time limit of {} would still fit before that", limit_text(seconds)),
     }
 }
 
@@ -88,7 +91,7 @@ mod tests {
         let start = TimeMs(5 * 3_600_000);
         let course = Reservation { name: "course".into(), start, end: start.plus_s(3600), ..Reservation::default() };
         let period = "reservation course lasts from 1970-01-01T05:00:00Z to 1970-01-01T06:00:00Z";
-        let rows = [(0, "; a time limit of 4:55:00 would still fit before that"), (17_990, ""), (19_000, "")];
+        let rows = [(0, "; a time limit of 4 h 55 min would still fit before that"), (17_990, ""), (19_000, "")];
         for (now_s, offer) in rows {
             assert_eq!(other_reservation(&course, TimeMs(now_s * 1000)), format!("{period}{offer}"));
         }

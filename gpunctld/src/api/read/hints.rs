@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use gpun_compat::text::time;
 use gpun_core::{
-    Command, Entry, Outcome, State, TimeLimit,
+    Command, Entry, Outcome, State, TimeLimit, TimeMs,
     command::{Act, ENTRY_VERSION, Identity, JobChange, JobRef},
     job::{ArrayRole, Job},
     layout::GPU,
@@ -31,6 +31,26 @@ pub fn find(state: &State, plan: &Plan, job: &Job) -> Vec<String> {
     let hints =
         [search.shorter_time(), search.fewer_gpus(), search.fewer_cpus(), search.other_partition(), search.other_qos()];
     hints.into_iter().flatten().collect()
+}
+
+/// Returns the longest time limit, in seconds, with which a job that only reservations keep waiting gets nodes now.
+pub(crate) fn limit_before_reservation(state: &State, plan: &Plan, job: &Job, now: TimeMs) -> Option<u64> {
+    let search = HintSearch { state, plan, job };
+    let gets_nodes = |time_limit| {
+        search.plan_with(JobChange { time_limit, ..JobChange::default() }).is_some_and(|next| {
+            starts(&next, job) || next.verdicts.get(&job.id).is_some_and(|verdict| verdict.awaits_image)
+        })
+    };
+    let gaps = state.closed_to(job, now).map(|reservation| round_down(reservation.start.since_s(now)));
+    let mut limits: Vec<u64> = gaps.filter(|seconds| *seconds > 0).collect();
+    limits.sort_unstable();
+    greatest_passing(&limits, |seconds| gets_nodes(Some(TimeLimit::Seconds(seconds)))).filter(|_| !gets_nodes(None))
+}
+
+/// Returns whether a plan starts the job, or preempts others in order to.
+fn starts(plan: &Plan, job: &Job) -> bool {
+    plan.placements.iter().any(|placement| placement.job == job.id)
+        || plan.preemptions.iter().any(|preemption| preemption.job == job.id)
 }
 
 struct HintSearch<'a> {
@@ -94,8 +114,12 @@ impl HintSearch<'_> {
         None
     }
 
-    /// Returns whether the changed job would start now, or preempt others in order to.
     fn starts_with(&self, change: JobChange) -> bool {
+        self.plan_with(change).is_some_and(|next| starts(&next, self.job))
+    }
+
+    /// Returns `None` if the change is refused.
+    fn plan_with(&self, change: JobChange) -> Option<Plan> {
         let Self { state, plan, job } = *self;
         let mut trial = state.clone();
         let now = plan.made_at.max(state.now());
@@ -104,12 +128,10 @@ impl HintSearch<'_> {
             let commands = vec![Command::Act { who: Identity::ROOT, act }];
             let outcomes = trial.apply(Entry { version: ENTRY_VERSION, stamp: now, commands }, &mut Discard);
             if !matches!(outcomes.as_slice(), [Outcome::Done { .. }]) {
-                return false;
+                return None;
             }
         }
-        let next = gpun_sched::plan_after(plan, &trial, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
-        next.placements.iter().any(|placement| placement.job == job.id)
-            || next.preemptions.iter().any(|preemption| preemption.job == job.id)
+        Some(gpun_sched::plan_after(plan, &trial, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true))
     }
 
     /// Returns the time limits worth trying, in seconds and ascending: those with which the job would just end before
@@ -141,6 +163,15 @@ fn reference_to_record(job: &Job) -> JobRef {
 /// Rounds a time limit down to whole minutes, or to five above twenty, and leaves the user a moment to type it.
 pub(super) fn round_down(seconds: u64) -> u64 {
     if seconds > 1200 { (seconds - 60) / 300 * 300 } else { seconds.saturating_sub(30) / 60 * 60 }
+}
+
+/// Formats a result of [`round_down`] so that it cannot be taken for a time of day.
+pub(crate) fn limit_text(seconds: u64) -> String {
+    match (seconds / 3600, seconds / 60 % 60) {
+        (0, minutes) => format!("{minutes} min"),
+        (hours, 0) => format!("{hours} h"),
+        (hours, minutes) => format!("{hours} h {minutes} min"),
+    }
 }
 
 /// Returns the greatest of ascending values that passes. If a value passes, all smaller ones must pass too.

@@ -5,7 +5,7 @@ mod closed_nodes;
 pub mod cluster;
 pub mod estimate;
 pub mod filter;
-mod hints;
+pub(super) mod hints;
 pub mod jobs;
 pub mod lines;
 pub mod listing;

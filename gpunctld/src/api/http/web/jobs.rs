@@ -211,6 +211,8 @@ pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): Raw
             }
         }
     }
+    let is_before_start = !job.state.is_final()
+        && attempts.iter().filter_map(|record| record.view.job.run.as_ref()).all(|run| run.launched.is_none());
     match answer {
         Some(Ok(node_answer::Answer::Output(part))) => {
             let whole = whole_characters(&part.bytes);
@@ -218,7 +220,7 @@ pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): Raw
             let text = String::from_utf8_lossy(whole).into_owned();
             Ok(Json::of(&types::Output { path, from: part.from, next, text }))
         }
-        Some(Err(error)) => Err(Error::NotFound(format!("Cannot read {path}. {error}"))),
+        Some(Err(error)) if !is_before_start => Err(Error::NotFound(format!("Cannot read {path}. {error}"))),
         _ => Err(Error::NotFound("The job has not started.".to_owned())),
     }
 }

@@ -16,11 +16,13 @@ mod list;
 mod login;
 mod machine;
 mod notebook;
+mod notebook_limit;
 mod notebook_link;
 mod notices;
 mod report;
 mod slow_work;
 mod submit;
+mod submit_error;
 mod types;
 
 use std::sync::Arc;
@@ -84,6 +86,7 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/presets", get(notebook::presets))
         .route("/notebooks", get(notebook::list).post(notebook::start))
         .route("/notebooks/{id}", get(notebook::show))
+        .route("/notebooks/{id}/shorten", post(notebook_limit::shorten))
         .route("/notebooks/{id}/wake", post(notebook::wake))
         .route("/machines/{name}", get(machine::show))
         .route("/machines/{name}/take-back", post(machine::take_back))

@@ -11,7 +11,7 @@ use gpun_proto::pb;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Browser, Json, JsonBody, JsonResult, LoggedIn, types};
+use super::{Browser, Json, JsonBody, JsonResult, LoggedIn, submit_error, types};
 use crate::{
     api::{Error, as_user::SENDING_MAX, blocking},
     log::propose::clock_now,
@@ -70,10 +70,13 @@ pub async fn submit(
     let job = blocking(move || of_script(script, &directory, variables, &render.option_context()))
         .await?
         .map_err(Error::Invalid)?;
+    // The nodes may be private, and a refusal then has no figures.
+    let nodes = browser.service.nodes(&browser.caller, &[]).await.unwrap_or_default();
+    let excess = submit_error::excess(&job.spec, &nodes);
     let answer = if job.spec.is_sealed() {
-        types::Submitted { id: None, submission: Some(begin_sealed(&browser, &owner, folder, job.script)?) }
+        types::Submitted { id: None, submission: Some(begin_sealed(&browser, &owner, folder, job.script, excess)?) }
     } else {
-        types::Submitted { id: Some(submit_plain(&browser, job).await?.0), submission: None }
+        types::Submitted { id: Some(submit_plain(&browser, job, excess.as_deref()).await?.0), submission: None }
     };
     Ok(Json::of(&answer))
 }
@@ -86,11 +89,14 @@ fn expand_home(path: &str, home: &str) -> String {
     }
 }
 
-async fn submit_plain(browser: &Browser, job: Job) -> Result<JobId, Error> {
+async fn submit_plain(browser: &Browser, job: Job, excess: Option<&str>) -> Result<JobId, Error> {
     let mut messages = Vec::new();
     let id = RequestId(rand::random());
     let submitted = browser.service.submit_parsed(&browser.caller, id, job, Vec::new(), &mut messages).await;
     match submitted {
+        Err(Error::Refused(refusal)) if excess.is_some() => {
+            Err(Error::Invalid(submit_error::not_submitted(&refusal_text(&refusal, &messages), excess)))
+        }
         Err(Error::Refused(refusal)) if advice(&refusal).is_some() || !messages.is_empty() => {
             Err(Error::Invalid(refusal_text(&refusal, &messages)))
         }
@@ -104,7 +110,13 @@ pub(super) fn projects_folder(owner: &Owner) -> String {
 }
 
 /// Starts the submission of a sealed job, and returns its number.
-fn begin_sealed(browser: &Browser, owner: &Owner, folder: String, script: Vec<u8>) -> Result<u32, Error> {
+fn begin_sealed(
+    browser: &Browser,
+    owner: &Owner,
+    folder: String,
+    script: Vec<u8>,
+    excess: Option<String>,
+) -> Result<u32, Error> {
     let user = (owner.uid, owner.user.clone());
     // The number is random, so that a page does not take another controller's submission for its own.
     let number = rand::random();
@@ -114,7 +126,10 @@ fn begin_sealed(browser: &Browser, owner: &Owner, folder: String, script: Vec<u8
     let creates_folder = Path::new(&folder).parent() == Some(Path::new(&projects_folder(owner)));
     let job = pb::SealedSubmission { folder, creates_folder, script, ..Default::default() };
     let runner = browser.service.user_runner(owner);
-    tokio::spawn(async move { record_outcome(&user, number, runner.submit(job).await) });
+    tokio::spawn(async move {
+        let outcome = runner.submit(job).await.map_err(|error| submit_error::of_sealed_job(&error, excess.as_deref()));
+        record_outcome(&user, number, outcome);
+    });
     Ok(number)
 }
 
@@ -132,7 +147,7 @@ fn remember(own: &mut Vec<Submission>, new: Submission) -> Result<(), Error> {
     Ok(())
 }
 
-fn record_outcome(user: &(u32, String), number: u32, outcome: Result<(JobId, Vec<String>), Error>) {
+fn record_outcome(user: &(u32, String), number: u32, outcome: Result<(JobId, Vec<String>), String>) {
     let mut all = SUBMISSIONS.lock();
     let Some(own) = all.get_mut(user) else { return };
     let Some(submission) = own.iter_mut().find(|submission| submission.number == number) else { return };
@@ -141,7 +156,7 @@ fn record_outcome(user: &(u32, String), number: u32, outcome: Result<(JobId, Vec
             submission.job = Some(job.0);
             submission.warnings = warnings;
         }
-        Err(error) => submission.error = Some(error.to_string()),
+        Err(error) => submission.error = Some(error),
     }
 }
 
