@@ -135,6 +135,14 @@ impl ClusterKeys {
         Self { tables: merge(&self.tables, &cluster.tables, &base.tables), has_services: cluster.has_services }
     }
 
+    /// Returns this file's edits since `base` that are not in `merged`, the result of [`Self::merged`].
+    pub fn conflicts(&self, merged: &Self, base: &Self) -> Vec<Difference> {
+        let edits = self.differences(base);
+        let mut replaced = self.differences(merged);
+        replaced.retain(|difference| edits.iter().any(|edit| edit.key == difference.key));
+        replaced
+    }
+
     /// Returns every key whose value differs between this file and the cluster.
     pub fn differences(&self, cluster: &Self) -> Vec<Difference> {
         self.undone(cluster, None)
@@ -263,6 +271,8 @@ mod tests {
         let file = keys("cluster = { a = 3, b = 3, c = 1 }\npreset = [{ name = 'z', gpus = 1 }, { name = 'x' }]");
         let merged = "cluster = { a = 2, b = 3 }\npreset = [{ name = 'z', gpus = 1 }, { name = 'y' }, { name = 'x' }]";
         assert_eq!(file.merged(&cluster, &base), keys(merged));
+        let conflicts: Vec<String> = file.conflicts(&keys(merged), &base).iter().map(Difference::to_string).collect();
+        assert_eq!(conflicts, ["[cluster] a: 2 in the cluster, 3 in the file"]);
     }
 
     #[test]

@@ -55,7 +55,7 @@ struct Args {
     /// Check DIR/gpunion.toml and exit. If it is invalid, print the error and exit with 1.
     #[arg(long)]
     check_config: bool,
-    /// Like --check-config, and also check the cluster's name, the address, the certificate and the keys.
+    /// Check only that this cluster's controller would start again with DIR/gpunion.toml, and exit.
     #[arg(long)]
     check_restart: bool,
     /// Write the log as JSON lines.
@@ -94,8 +94,12 @@ fn main() -> ExitCode {
 }
 
 fn check_config(args: &Args) -> ExitCode {
-    let read = if args.check_restart { config::Config::read_for_restart } else { config::Config::read };
-    let Err(error) = read(&args.dir) else { return ExitCode::SUCCESS };
+    let checked = if args.check_restart {
+        config::Config::read_for_restart(&args.dir).map(drop)
+    } else {
+        config::Config::read(&args.dir).and_then(|config| config.check_as_new(&args.dir))
+    };
+    let Err(error) = checked else { return ExitCode::SUCCESS };
     #[expect(clippy::let_underscore_must_use, reason = "the exit status reports the failure even if stderr is closed")]
     let _ = writeln!(std::io::stderr(), "{error:#}");
     ExitCode::FAILURE

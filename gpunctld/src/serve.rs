@@ -19,8 +19,7 @@ use gpun_host::{
     sockets::{SocketsLock, show_liveness},
 };
 use gpun_proto::{
-    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, caller::UserSocket, host_name, http::TlsAcceptor, step::RELAY_SOCKET,
-    trust::Tls,
+    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, caller::UserSocket, host_name, step::RELAY_SOCKET, trust::Tls,
 };
 use gpun_raft_store::{Member, OpenError, ProposeError, Store};
 use tokio::{
@@ -95,7 +94,6 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     let started = clock_now();
     let StartOptions { cluster, number, .. } = *options;
     let config = Config::read(cluster)?;
-    let rest_tls = load_rest_keys(&config)?;
     let dir = &controller_dir(cluster, number);
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let _lock = lock_folder(dir)?;
@@ -137,7 +135,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     tasks.spawn(update_depot(depot.clone(), leadership.config.clone()));
     tasks.spawn(depot.run());
     if let Some(address) = leadership.config.started.rest.address {
-        tasks.spawn(http::serve(listeners.clone(), address, rest_tls));
+        tasks.spawn(http::serve(listeners.clone(), address, leadership.config.started.rest.tls.clone()));
     }
     tasks.spawn(login_socket::serve(listeners.clone(), leadership.config.clone()));
     tasks.spawn(show_liveness(dir).with_context(|| format!("cannot listen in {}", dir.display()))?);
@@ -199,19 +197,6 @@ async fn serve_until_stopped(
     }
     tracing::info!("stopped");
     Ok(())
-}
-
-/// Returns the TLS acceptor for `rest_address`, if one is configured. Also reads the key that signs tokens, so that a
-/// bad file is reported at the start.
-pub fn load_rest_keys(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
-    let acceptor = match &config.rest.tls {
-        Some((certificate, key)) => Some(gpun_proto::http::acceptor(certificate, key)?),
-        None => None,
-    };
-    if let Some(path) = &config.rest.jwt_key {
-        crate::api::access::read_key(path)?;
-    }
-    Ok(acceptor)
 }
 
 /// Opens the store in `dir`, and finishes a restore from a backup if one is under way.
@@ -291,6 +276,7 @@ async fn prepare_membership(
             config.take_as_base(cluster);
         }
     } else if dir == cluster && members.is_empty() {
+        config.check_as_new(cluster)?;
         store.initialize_single(link_address).await.context("cannot set up the consensus group")?;
     }
     Ok(())

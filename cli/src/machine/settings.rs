@@ -1,6 +1,6 @@
 //! Checks this machine's files of settings, compares `gpunion.toml` with the cluster's settings, and brings it up to date.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
+use std::{fs, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use gpun_compat::cluster_keys::{ClusterKeys, Difference};
@@ -28,7 +28,7 @@ pub(crate) fn has_controller(dir: &Path) -> bool {
 /// Fails with a daemon's own message if it would not start again with this machine's files.
 pub(crate) fn check_files(dir: &Path) -> anyhow::Result<()> {
     if has_controller(dir) {
-        run_check("--check-restart", dir)?;
+        run_check(dir)?;
     }
     let mut nodes = nodefile::read(dir, &gpun_proto::host_name())?;
     nodes.dedup_by(|node, previous| node.args == previous.args);
@@ -44,11 +44,11 @@ pub(crate) fn check_files(dir: &Path) -> anyhow::Result<()> {
 pub(crate) fn check_text(text: &str) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     file::replace_unsynced(&dir.path().join(cluster::CONFIG_FILE), text.as_bytes(), 0o600)?;
-    run_check("--check-config", dir.path())
+    run_check(dir.path())
 }
 
-fn run_check(option: &str, dir: &Path) -> anyhow::Result<()> {
-    require_success(Command::new(daemon::program("gpunctld")?).args([option, "--dir"]).arg(dir))
+fn run_check(dir: &Path) -> anyhow::Result<()> {
+    require_success(Command::new(daemon::program("gpunctld")?).args(["--check-restart", "--dir"]).arg(dir))
 }
 
 fn require_success(check: &mut Command) -> anyhow::Result<()> {
@@ -57,10 +57,23 @@ fn require_success(check: &mut Command) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if the caller may not read the cluster's key.
+pub(crate) fn require_root(dir: &Path) -> anyhow::Result<()> {
+    let key = fs::File::open(dir.join(folders::CLUSTER_KEY_FILE));
+    let is_denied = key.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    ensure!(!is_denied, "you may not change the settings in {}: run this as root", dir.display());
+    Ok(())
+}
+
 /// Makes each running controller of this machine read the file, and returns the answer of the first.
 pub(crate) fn reload(dir: &Path, options: ReloadOptions) -> anyhow::Result<pb::Reloaded> {
-    let key = dir.join(folders::CLUSTER_KEY_FILE);
-    fs::File::open(&key).with_context(|| format!("cannot read {}: run this as root", key.display()))?;
+    let reply = ask_controllers(dir, options)?;
+    ensure!(reply.error.is_empty(), "{}", reply.error);
+    Ok(reply)
+}
+
+fn ask_controllers(dir: &Path, options: ReloadOptions) -> anyhow::Result<pb::Reloaded> {
+    require_root(dir)?;
     // A controller would take a missing or empty file for the defaults.
     ensure!(
         options.force || !read_file(dir)?.is_empty(),
@@ -76,8 +89,7 @@ pub(crate) fn reload(dir: &Path, options: ReloadOptions) -> anyhow::Result<pb::R
         let reply = peers::reload(dir, &address, options).with_context(|| {
             format!("controller {number} does not answer; after an upgrade, run `gpun down --keep-jobs && gpun up`")
         })?;
-        ensure!(reply.error.is_empty(), "{}", reply.error);
-        if options.dry_run {
+        if options.dry_run || !reply.error.is_empty() {
             return Ok(reply);
         }
         first.get_or_insert(reply);
@@ -88,18 +100,20 @@ pub(crate) fn reload(dir: &Path, options: ReloadOptions) -> anyhow::Result<pb::R
 pub(crate) fn describe_refusal(dir: &Path, reply: &pb::Reloaded) -> String {
     format!(
         "{} is not in effect, because it would undo changes that were made on another machine:\n{}\
-         To put them into the file beside your own, run `gpun reload --pull`, and then `gpun reload`.\n\
+         To put them into the file, run `gpun reload --pull`, and then `gpun reload`.\n\
          To undo them instead, run `gpun reload --force` or `gpun controller settings --force`.",
         dir.join(cluster::CONFIG_FILE).display(),
         indented(&reply.lacking)
     )
 }
 
-/// Warns if the controller refuses the file because it is outdated.
-pub(crate) fn warn_if_outdated(dir: &Path) {
-    if let Ok(reply) = reload(dir, ReloadOptions { dry_run: true, force: false })
-        && reply.is_refused
-    {
+/// Warns if the controller refuses the file because it is outdated, or cannot use something that it names.
+pub(crate) fn warn_about_file(dir: &Path) {
+    let Ok(reply) = ask_controllers(dir, ReloadOptions { dry_run: true, force: false }) else { return };
+    for problem in &reply.problems {
+        complain(&format!("gpun up: {problem}"));
+    }
+    if reply.is_refused {
         complain(&format!("gpun up: {}", describe_refusal(dir, &reply)));
     }
 }
@@ -155,6 +169,13 @@ pub(crate) fn pull(dir: &Path, out: &mut Out) -> anyhow::Result<u8> {
         file::replace(&fs::canonicalize(&path)?, merged.put_into(&whole).to_string().as_bytes(), mode)?;
         let changes: Vec<String> = merged.differences(&in_file).iter().map(Difference::as_change).collect();
         out.text(&format!("Changed in {}:\n{}", path.display(), indented(&changes)));
+        // Without a base, each value in the file may be an edit.
+        let conflicts = in_file.conflicts(&merged, &base.unwrap_or_default());
+        if !conflicts.is_empty() {
+            out.line("These edits of yours conflicted with the cluster's changes, and were replaced:");
+            out.text(&indented(&conflicts));
+            out.line("To use your values, write them again and run `gpun reload`.");
+        }
         out.line(&format!("The previous file, with its comments, is {}.", copy.display()));
     }
     folders::set_settings_base(dir, &source).with_context(|| format!("cannot write in {}", dir.display()))?;
@@ -167,7 +188,7 @@ pub(crate) fn pull(dir: &Path, out: &mut Out) -> anyhow::Result<u8> {
 /// Returns one line for each key in which the file differs from the cluster. Fails if the file is invalid.
 fn differences(dir: &Path) -> anyhow::Result<String> {
     let file = read_file(dir)?;
-    run_check("--check-config", dir)?;
+    run_check(dir)?;
     let in_cluster: ClusterKeys = cluster_source(dir)?.text.parse()?;
     Ok(indented(&ClusterKeys::of_file(&file, in_cluster.has_services()).differences(&in_cluster)))
 }

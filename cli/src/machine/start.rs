@@ -115,7 +115,7 @@ pub(crate) fn start_locked(
     }
     progress.done();
     if !has_joined {
-        settings::warn_if_outdated(dir);
+        settings::warn_about_file(dir);
     }
     if json {
         out.line(&json!({ "dir": dir, "nodes": names_of(&nodes), "bin": dir.join("bin") }).to_string());

@@ -123,10 +123,7 @@ const GPUNCTLD_OPTIONS: &[(&str, &str)] = &[
         "Start with what can still be read of a damaged state; jobs that were accepted last may be lost. Prefer a \
          backup: see `gpun controller restore`.",
     ),
-    (
-        "--check-restart",
-        "Like --check-config, and also check the cluster's name, the address, the certificate and the keys.",
-    ),
+    ("--check-restart", "Check only that this cluster's controller would start again with DIR/gpunion.toml, and exit."),
     ("--check-config", "Check DIR/gpunion.toml and exit. If it is invalid, print the error and exit with 1."),
     LOG_JSON,
     HELP,

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gpun_e2e::{Campus, Site, User};
+use gpun_e2e::{Campus, Cluster, Site, User};
 
 use super::controller_machines::TOML;
 
@@ -78,5 +78,44 @@ fn one_machines_file_sets_every_controller_without_a_restart() {
     replace(third, "[controller]\n", "[controller]\nlog_batch_max = 5\n");
     replace(third, "[[node]]\n", "[[node]]\nfeatures = ['new']\n");
     assert_says(third, "reload", 0, "on this machine:\n  [controller] log_batch_max\n  [[node]] m3");
+    replace(third, "[controller]\n", "[controller]\nmetrics_address = '127.0.0.1:9341'\n");
+    assert_says(third, "reload", 0, "metrics_address is missing on controller 1");
     assert_eq!(pids(), pids_before);
+}
+
+#[test]
+fn a_controller_restarts_while_the_directory_lacks_a_user_and_a_group() {
+    let toml = "[cluster]\noperators = ['games']\n[[partition]]\nname = 'a'\nallow_groups = ['games']\n";
+    let cluster = Cluster::up(&["--nodes", "1"], toml);
+    let assert_prints = |line: &str, words: &str| {
+        let printed = cluster.sh(User::Root, &format!("({line}) 2>&1"));
+        assert!(printed.contains(words), "{line}: {printed}");
+    };
+    let games = cluster.sh(User::Root, "id -u games").trim().parse().unwrap();
+    let is_operator = || cluster.run(User::Guest(games), "scontrol", &["update", "node=n1", "weight=2"]).code == 0;
+    assert!(cluster.run(User::Guest(games), "gpun", &["reload"]).err.contains("run this as root"));
+
+    cluster.sh(User::Root, "sed -i s/^games:/other:/ /etc/passwd /etc/group");
+    for line in ["gpun down --keep-jobs && gpun up", "gpun reload", "gpun status"] {
+        assert_prints(line, "`games`, who is not a user here");
+    }
+    assert!(!is_operator());
+    cluster.sh(User::Root, "sed -i s/^other:/games:/ /etc/passwd /etc/group");
+    cluster.wait("the operator has her rights again", || is_operator().then_some(()));
+    assert_prints("gpun status", "id of group `games`: run `gpun reload`");
+    assert!(!cluster.sh(User::Root, "gpun reload").contains("To correct"));
+
+    let file = cluster.dir().join("gpunion.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(&file, text.replace("games", "gmaes")).unwrap();
+    assert_prints("! gpun reload", "nothing was changed: cluster.operators names `gmaes`");
+    fs::write(&file, text + "[[partition]]\nname = 'b'\nnodes = 'lx'\n").unwrap();
+    // A folder in its place makes the write fail, as a full disk does.
+    let trial = file.with_added_extension("trial");
+    fs::create_dir(&trial).unwrap();
+    assert_prints("! gpun reload", "nothing was changed: make room");
+    fs::remove_dir(trial).unwrap();
+    for line in ["gpun reload --dry-run", "gpun reload"] {
+        assert_prints(line, "partition `b` match no node");
+    }
 }

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::value::{SourceText, TextOrNumber, parse_memory};
+use crate::users::UserDirectory;
 
 const DEFAULT_KEEP_DAYS: u32 = 365;
 
@@ -95,7 +96,7 @@ enum MpiValue {
 }
 
 impl ClusterTable {
-    /// Returns the settings that this table makes. All others have their defaults.
+    /// Returns the settings that this table makes, except the operators. All others have their defaults.
     pub fn settings(&self, source: SourceText<'_>) -> anyhow::Result<Settings> {
         let defaults = Settings::default();
         if let Some(seconds) = &self.node_down_s
@@ -137,7 +138,6 @@ impl ClusterTable {
                 .unwrap_or_default(),
             append_output: self.append_output,
             session_idle_s: self.session_idle_s,
-            operators: self.operators.iter().map(|name| operator_uid(name, source)).collect::<anyhow::Result<_>>()?,
             licenses: source.parse(&self.licenses, "cluster.licenses", parse_licenses)?.unwrap_or_default(),
             private_data: self.private_data(source)?,
             enforce_partition_limits: match self.enforce_partition_limits {
@@ -159,6 +159,19 @@ impl ClusterTable {
             },
             ..defaults
         })
+    }
+
+    /// Returns the operators' uids, and the name and the line of those who have none. [`crate::person`] restores the
+    /// rights of such an operator once the directory knows her again.
+    pub fn operators(&self, source: SourceText<'_>) -> (Vec<u32>, Vec<(String, String)>) {
+        let (mut uids, mut unknown) = (Vec::new(), Vec::new());
+        for name in &self.operators {
+            match UserDirectory::default().uid_of_user(name.get_ref()) {
+                Some(uid) => uids.push(uid),
+                None => unknown.push((name.get_ref().clone(), source.line_of(name))),
+            }
+        }
+        (uids, unknown)
     }
 
     fn private_data(&self, source: SourceText<'_>) -> anyhow::Result<Vec<PrivateData>> {
@@ -187,18 +200,6 @@ impl ClusterTable {
         };
         StepDefaults { mpi, kill_on_bad_exit: self.kill_on_bad_exit, wait_s: self.step_wait_s.into() }
     }
-}
-
-/// Returns the uid of an operator who is given by name or number.
-fn operator_uid(operator: &Spanned<String>, source: SourceText<'_>) -> anyhow::Result<u32> {
-    let name = operator.get_ref();
-    if let Ok(Some(user)) = nix::unistd::User::from_name(name) {
-        return Ok(user.uid.as_raw());
-    }
-    let Ok(uid) = name.parse() else {
-        bail!("{}: cluster.operators names `{name}`, who is not a user here", source.line_of(operator));
-    };
-    Ok(uid)
 }
 
 fn parse_exit_codes(text: &str) -> anyhow::Result<IndexSet> {

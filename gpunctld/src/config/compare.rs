@@ -1,6 +1,7 @@
 //! Compares the keys that stay with each controller's machine, so that a difference shows before the lead moves.
 //!
-//! Only digests of the values leave a machine, and only the names of keys reach a command.
+//! Only digests of the values leave a machine, and only the names of keys reach a command. A user or a file that
+//! cannot be used is named.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Config, live::LiveConfig, offer::cluster_keys};
+use super::{
+    Config,
+    live::LiveConfig,
+    offer::cluster_keys,
+    references::{empty_partition, outdated_groups},
+};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,7 +90,17 @@ impl LiveConfig {
             service_keys: config.service_digests().into_iter().collect(),
             need_restart: config.changed_keys(&self.started, needs_restart),
             unreadable: Vec::new(),
+            problems: config.problems(&self.dir),
         };
+        let state = self.store.view();
+        answer.problems.extend(self.file().why_not_applied(&self.dir, state.view.settings()));
+        if self.store.status().role.is_leader {
+            answer.problems.extend(outdated_groups(&state.view));
+        }
+        // Only the leader serves metrics.
+        if config.metrics_address.is_some() {
+            answer.own_keys.insert("[controller] metrics_address".to_owned(), String::new());
+        }
         // A leader that has neither makes no link for `gpun web`.
         if config.rest.origin(&answer.host).is_some() {
             answer.own_keys.insert("[controller] rest_address or rest_url".to_owned(), String::new());
@@ -92,7 +108,7 @@ impl LiveConfig {
         let mut files = vec![
             (
                 "[cluster] job_submit".to_owned(),
-                self.store.view().view.settings().job_submit.as_ref().map(|path| self.dir.join(path)),
+                state.view.settings().job_submit.as_ref().map(|path| self.dir.join(path)),
             ),
             ("[controller] rest_jwt_key".to_owned(), config.rest.jwt_key.clone()),
             ("[login] create".to_owned(), config.rest.login.as_ref().and_then(|login| login.create.clone())),
@@ -129,7 +145,10 @@ impl LiveConfig {
     /// Returns what an operator should correct in the controllers' files.
     pub async fn compare_controllers(&self, tls: &Tls) -> Vec<String> {
         let shares_services = cluster_keys(self.store.view().view.settings()).has_services();
-        problems(&self.ask_controllers(tls).await, shares_services)
+        let mut problems = problems(&self.ask_controllers(tls).await, shares_services);
+        let state = self.store.view();
+        problems.extend(state.view.partitions().filter_map(|partition| empty_partition(partition, &state.view)));
+        problems
     }
 }
 
@@ -153,19 +172,22 @@ fn problems(answers: &Answers, shares_services: bool) -> Vec<String> {
             continue;
         };
         let name = format!("controller {number} ({})", answer.host);
-        for key in &answer.unreadable {
-            problems.push(format!("{name} cannot read the file that {key} names: put it on that machine"));
-        }
         if !answer.need_restart.is_empty() {
             let keys = answer.need_restart.join(", ");
             problems.push(format!("{name} needs `gpun down --keep-jobs && gpun up` for {keys}"));
         }
         machines.push((name, answer));
     }
+    for problem in machines.iter().flat_map(|(_, machine)| &machine.problems).collect::<BTreeSet<_>>() {
+        let affected = machines.iter().filter(|(_, machine)| machine.problems.contains(problem));
+        let names: Vec<&str> = affected.map(|(name, _)| name.as_str()).collect();
+        problems.push(format!("on {}: {problem}", names.join(", ")));
+    }
     for key in machines.iter().flat_map(|(_, machine)| machine.own_keys.keys()).collect::<BTreeSet<_>>() {
         let readable = machines.iter().filter(|(_, machine)| !machine.unreadable.contains(key));
         if let Some(how) = difference(readable.map(|(name, machine)| (name, machine.own_keys.get(key)))) {
-            problems.push(format!("{key} {how}: make it the same on each machine, and run `gpun reload` there"));
+            let advice = if key.contains("_address") { "set it" } else { "make it the same" };
+            problems.push(format!("{key} {how}: {advice} on each machine, and run `gpun reload` there"));
         }
     }
     let service_keys: BTreeSet<_> = machines.iter().flat_map(|(_, machine)| machine.service_keys.keys()).collect();

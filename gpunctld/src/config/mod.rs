@@ -14,6 +14,7 @@ pub mod offer;
 mod partition;
 pub(crate) mod preset;
 mod priority;
+mod references;
 mod reload;
 pub mod rest;
 mod switch;
@@ -125,6 +126,8 @@ pub struct Config {
     pub mailer: Option<Mailer>,
     /// These settings matter only if this controller keeps the depot.
     pub depot: DepotSettings,
+    /// The name and the line of each operator who was not a user when the file was read.
+    unknown_operators: Vec<(String, String)>,
     /// The whole file.
     table: toml::Table,
     /// The time of the file's last change before it was read.
@@ -148,7 +151,6 @@ impl Config {
     }
 
     fn check_restart(&self, dir: &Path) -> anyhow::Result<()> {
-        crate::serve::load_rest_keys(self)?;
         if let Some(base) = folders::settings_base(dir)
             && let Ok(base) = toml::from_str::<ConfigFile>(&base.text)
         {
@@ -178,11 +180,13 @@ impl Config {
         Ok(())
     }
 
-    /// Parses and checks the text of a configuration. This looks up users, groups and the mail program on this machine.
+    /// Parses and checks the text of a configuration. This looks up users and groups on this machine.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         let file: ConfigFile = toml::from_str(text)?;
         let source = SourceText(text);
         let mut settings = file.cluster.settings(source)?;
+        let (operators, unknown_operators) = file.cluster.operators(source);
+        settings.operators = operators;
         settings.enforce = file.accounting.enforce();
         settings.history_days = file.accounting.history_days();
         settings.priority = file.priority.map(|priority| priority.weights(source).map(Box::new)).transpose()?;
@@ -201,6 +205,7 @@ impl Config {
             link_address: file.controller.link_address(source)?,
             table: text.parse()?,
             modified: None,
+            unknown_operators,
             settings,
             partitions,
             metrics_address: file.controller.metrics_address,
@@ -319,9 +324,11 @@ mod tests {
             ("[cluster]\nmpi = \"openmpi\"\n", "line 2"),
             ("[accounting]\nenforce = [\"all\"]\n", "line 2"),
             ("[cluster]\noperators = [\"no-such-user\"]\n", "line 2: cluster.operators names"),
+            ("[mail]\nprogram = '/no/such'\n", "/no/such does not exist"),
         ];
         for (text, needle) in rows {
-            let error = format!("{:#}", Config::parse(text).expect_err(text));
+            let checked = Config::parse(text).and_then(|config| config.check_as_new(Path::new("")));
+            let error = format!("{:#}", checked.expect_err(text));
             assert!(error.contains(needle), "{text}: {error}");
         }
     }

@@ -43,7 +43,10 @@ impl Config {
         }
         // A file that was written since this controller read it waits for `gpun reload`, even if its old text is back.
         let was_written = super::modified(dir) != self.modified || table_on_disk(dir).as_ref() != Some(&self.table);
-        if cluster.config_digest == self.settings.config_digest || was_written {
+        if cluster.config_digest == self.settings.config_digest
+            || was_written
+            || self.why_not_applied(dir, cluster).is_some()
+        {
             return FileStatus::NothingNew;
         }
         self.compare(dir, folders::settings_base(dir).as_ref(), cluster)

@@ -1,6 +1,6 @@
 //! Carries out `gpun reload` on the controller of the machine where it was run, whether or not that one leads.
 
-use std::sync::Arc;
+use std::{fs, sync::Arc};
 
 use anyhow::Context;
 use gpun_compat::cluster_keys::{ClusterKeys, Difference, is_machine_key};
@@ -9,7 +9,7 @@ use gpun_core::{
     version,
     view::{ClusterView, PartitionView},
 };
-use gpun_host::folders;
+use gpun_host::{file::replace, folders, log::Discard as _};
 use gpun_proto::{caller::ReloadOptions, decode, pb, trust::Tls};
 use tokio::task::spawn_blocking;
 
@@ -17,12 +17,16 @@ use super::{
     Config,
     compare::needs_restart,
     live::LiveConfig,
-    offer::{self, FileStatus, cluster_keys},
+    offer::{FileStatus, cluster_keys},
+    references::empty_partition,
 };
 use crate::{
     log::app::version_to_write,
     membership::{addresses, ask_leader, configure_request},
 };
+
+/// Written and removed again, to learn whether the disk has room for the base.
+const TRIAL_FILE: &str = "gpunion.toml.trial";
 
 impl LiveConfig {
     /// Reads the file again, and applies all of it that needs no restart.
@@ -39,7 +43,10 @@ impl LiveConfig {
         let base = folders::settings_base(&self.dir);
         let cluster = self.settings_of_leader().await?;
         let mut keys = file.keys(&cluster);
-        let mut reply = pb::Reloaded::default();
+        let mut reply = self.check_references(&file, &cluster).await?;
+        if !reply.error.is_empty() {
+            return Ok(reply);
+        }
         match file.compare(&self.dir, base.as_ref(), &cluster) {
             FileStatus::Outdated(undone) if !options.force => {
                 reply.lacking = undone.iter().map(Difference::to_string).collect();
@@ -73,6 +80,26 @@ impl LiveConfig {
             self.file.send_replace(Arc::new(file));
         }
         Ok(reply)
+    }
+
+    /// Returns a reply with the warnings about `file`, and with an error if an edit has caused one of its problems.
+    async fn check_references(&self, file: &Config, cluster: &Settings) -> anyhow::Result<pb::Reloaded> {
+        let empty_partitions = file
+            .partitions
+            .iter()
+            .filter_map(|partition| empty_partition(partition, &self.store.view().view))
+            .collect();
+        let (file, running, cluster, dir) = (file.clone(), self.file(), cluster.clone(), self.dir.clone());
+        let checked = spawn_blocking(move || {
+            let mut reply = pb::Reloaded { problems: file.problems(&dir), empty_partitions, ..pb::Reloaded::default() };
+            let new = file.new_problems(&dir, &running, &cluster);
+            if !new.is_empty() {
+                reply.error = format!("nothing was changed: {}", new.join("\n"));
+                reply.problems.extend(running.why_not_applied(&dir, &cluster));
+            }
+            reply
+        });
+        Ok(checked.await?)
     }
 
     /// This member's own state may lag.
@@ -113,7 +140,7 @@ impl LiveConfig {
             changes.push("the order of tables".to_owned());
         }
         let configured = spawn_blocking(move || Config::parse(&before.to_string())).await?;
-        // The cluster's text is invalid here if it names an operator who has left since.
+        // The cluster's text may be invalid here if another version has recorded it.
         let configured = configured.as_ref().unwrap_or(file);
         let request = pb::ListPartitionsRequest::default();
         let listed =
@@ -132,9 +159,20 @@ impl LiveConfig {
 
     async fn record(&self, file: &Config, source: SettingsSource) -> anyhow::Result<()> {
         let request = configure_request(&file.settings, &file.partitions, &source, version_to_write(&self.store))?;
+        // With an outdated base, this change would later count as another machine's.
+        let trial = self.dir.join(TRIAL_FILE);
+        replace(&trial, source.text.as_bytes(), 0o600).with_context(|| {
+            format!("nothing was changed: make room in {}, or use another controller's machine", self.dir.display())
+        })?;
+        fs::remove_file(trial).log_err();
         let recorded = ask_leader(&self.dir, addresses(&self.store), move |client| client.configure(&request)).await;
         recorded.context("the leader has not confirmed the settings; run `gpun reload` again")?;
-        offer::set_base(&self.dir, &source);
-        Ok(())
+        folders::set_settings_base(&self.dir, &source).with_context(|| {
+            format!(
+                "the cluster has the new settings, but this machine cannot record that: make room in {}, and run \
+                 `gpun reload --pull && gpun reload` before the next edit",
+                self.dir.display()
+            )
+        })
     }
 }

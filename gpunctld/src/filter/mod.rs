@@ -19,5 +19,7 @@ mod written;
 
 use std::time::Duration;
 
+pub use self::script::check_syntax;
+
 /// The longest time for one call of the script.
 const TIME_LIMIT: Duration = Duration::from_secs(5);

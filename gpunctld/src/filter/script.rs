@@ -1,6 +1,6 @@
 //! Runs the script in a Lua interpreter. `prelude.lua` builds the tables that it sees.
 
-use std::{fs, io, rc::Rc};
+use std::{fs, io, path::Path, rc::Rc};
 
 use gpun_compat::text::time::Limit;
 use mlua::{Function, Lua, LuaString, Table, Value};
@@ -98,6 +98,17 @@ impl LoadedScript {
             verdict.log.push((line.raw_get::<u32>("level")?, line.raw_get::<LuaString>("text")?.to_string_lossy()));
         }
         Ok(verdict)
+    }
+}
+
+/// Fails if a script cannot be read or compiled. None of it runs, so this needs no other process.
+pub fn check_syntax(path: &Path) -> anyhow::Result<()> {
+    let lua = Lua::new();
+    let loaded = lua.load("return select(2, loadfile(...))").call::<Option<LuaString>>(path);
+    match loaded {
+        Ok(None) => Ok(()),
+        Ok(Some(why)) => anyhow::bail!("{}", why.to_string_lossy()),
+        Err(error) => anyhow::bail!("{error}"),
     }
 }
 

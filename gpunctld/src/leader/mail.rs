@@ -89,8 +89,7 @@ impl Mailer {
     /// Checks the settings. Returns `None` if they name no transport and the system has no `sendmail`.
     pub fn new(table: &MailTable) -> anyhow::Result<Option<Self>> {
         let transport = match (&table.program, &table.smtp) {
-            (Some(program), None) if program.is_file() => MailTransport::Program(program.clone()),
-            (Some(program), None) => anyhow::bail!("mail.program: {} does not exist", program.display()),
+            (Some(program), None) => MailTransport::Program(program.clone()),
             (None, Some(url)) => MailTransport::Smtp(smtp_transport(url)?),
             (Some(_), Some(_)) => anyhow::bail!("[mail] has both a program and an smtp server: remove one of them"),
             (None, None) => match SENDMAIL_PATHS.iter().find(|path| Path::new(path).is_file()) {
@@ -312,7 +311,6 @@ mod tests {
     fn what_is_wrong_is_found_at_the_start() {
         let read = |text: &str| Mailer::new(&toml::from_str(text).unwrap());
         for (text, words) in [
-            ("program = '/no/such'", "/no/such does not exist"),
             ("smtp = 'mail.example.edu'", "mail.smtp"),
             ("program = '/bin/sh'\nsmtp = 'smtp://x'", "remove one of them"),
             ("program = '/bin/sh'\nfrom = 'nobody'", "mail.from"),

@@ -1,6 +1,12 @@
 //! Accepts HTTP at `rest_address`, on every member. TLS ends here, and only the leader reads the requests.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use gpun_proto::{
     admission::{AnonymousConnections, ConnectionHandle},
@@ -15,7 +21,7 @@ use tokio::{
 use super::{callers::Destination, listeners::Listeners};
 use crate::api::http::REQUEST_TIMEOUT;
 
-/// The pause after an error of `bind` or `accept`.
+/// The pause after an error of `bind` or `accept`, or with the certificate.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Listens on an address as soon as it is free. If several controllers share a machine, one has it at a time.
@@ -36,8 +42,27 @@ pub async fn listen(address: SocketAddr, service: &str) -> TcpListener {
     }
 }
 
-/// Accepts connections to `rest_address`, for ever.
-pub async fn serve(listeners: Arc<Listeners>, address: SocketAddr, tls: Option<TlsAcceptor>) {
+async fn wait_for_certificate(certificate: &Path, key: &Path) -> TlsAcceptor {
+    let mut has_warned = false;
+    loop {
+        match gpun_proto::http::acceptor(certificate, key) {
+            Ok(acceptor) => return acceptor,
+            Err(error) if !has_warned => {
+                tracing::error!(%error, "cannot use rest_certificate; rest_address stays closed until it is corrected");
+                has_warned = true;
+            }
+            Err(_) => {}
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Accepts connections to `rest_address`, for ever. `tls` has the files of the certificate and of its key.
+pub async fn serve(listeners: Arc<Listeners>, address: SocketAddr, tls: Option<(PathBuf, PathBuf)>) {
+    let tls = match tls {
+        Some((certificate, key)) => Some(wait_for_certificate(&certificate, &key).await),
+        None => None,
+    };
     let listener = listen(address, "HTTP").await;
     // No gate counts a connection during its handshake. If there are too many of those, the oldest is closed.
     let mut handshakes = AnonymousConnections::new(listeners.limits.total / 4);

@@ -49,6 +49,7 @@ pub struct Options {
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = args.dir.path()?;
+    settings::require_root(&dir)?;
     if args.pull {
         return settings::pull(&dir, out);
     }
@@ -82,7 +83,9 @@ fn reload(dir: &Path, options: ReloadOptions) -> anyhow::Result<(String, String)
         let verb = if options.dry_run { "Would change" } else { "Changed" };
         changes = section(&format!("{verb} in the whole cluster"), &reply.cluster_changes)
             + &section(&format!("{verb} on this machine"), &reply.machine_changes);
-        if !options.dry_run {
+        if options.dry_run {
+            problems.extend(reply.problems.iter().chain(&reply.empty_partitions).cloned());
+        } else {
             problems = settings::problems(&mut controller::connect_to(dir, settings::CONNECT_TIMEOUT)?);
         }
     }
