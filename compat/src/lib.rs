@@ -40,6 +40,7 @@ pub mod figures;
 pub mod format;
 mod former;
 pub mod names;
+pub mod operators;
 pub mod option;
 pub mod policy;
 pub mod rest;

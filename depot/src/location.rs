@@ -51,6 +51,11 @@ pub fn verify(location: &DepotLocation) -> io::Result<()> {
     if !is_same_person {
         return Err(io::Error::other(format!("user id {uid} is not {} there", location.user)));
     }
+    verify_storage(location)
+}
+
+/// Checks only the storage. `gpun` cannot call [`verify`], because its static C library cannot look up users.
+pub(crate) fn verify_storage(location: &DepotLocation) -> io::Result<()> {
     match identify(&location.paths) {
         Ok(digest) if location.digest == digest.0 => Ok(()),
         Ok(_) => {

@@ -1,5 +1,6 @@
 //! Compares the user ids in the state with the directory of users, so that rights stay with a person (ADR 0044).
 
+use gpun_compat::operators::operator_names;
 use gpun_core::{Command, State, authz::is_operator, command::Identity, settings::Settings};
 
 use crate::users::UserDirectory;
@@ -56,12 +57,6 @@ fn corrections(state: &State, who: &Identity, name: Option<&str>, uid_of: impl F
         }
     }
     found
-}
-
-/// Returns `operators` as it is written in the text of the settings.
-fn operator_names(settings: &Settings) -> Option<Vec<String>> {
-    let text: toml::Table = settings.source.as_ref()?.text.parse().ok()?;
-    text.get("cluster")?.get("operators")?.clone().try_into().ok()
 }
 
 #[cfg(test)]

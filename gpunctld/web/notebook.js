@@ -18,6 +18,7 @@ const STAGES = {
   leaving: ["Being saved", "taken_back", "The notebook is leaving its machine, to move or to sleep."],
   asleep: ["Asleep", "away", "The notebook was idle and has been saved. Open it to continue where you were."],
   ending: ["Ending", "away", "The notebook has ended, and its files are not at home yet."],
+  undelivered: ["Files missing", "taken_back", "The notebook has ended, but some of its files could not come home."],
   ended: ["Ended", "away", "The notebook has ended. Start another on the same project to continue with its files."],
 };
 
@@ -59,9 +60,10 @@ function startForm({ presets, projects }) {
   const verbatim = { spellcheck: "false", autocapitalize: "off", autocomplete: "off" };
   const project = h("input", { ...verbatim, value: projects[0] ?? "notebooks", list: "projects", required: true });
   const { status, action } = outcome();
-  const start = action(async () => {
+  /** @param {boolean} accepts_missing_files */
+  async function submit(accepts_missing_files) {
     const preset = choices.find((choice) => choice.checked)?.value;
-    const wanted = { preset, project: project.value.trim() };
+    const wanted = { preset, project: project.value.trim(), accepts_missing_files };
     let { id } = /** @type {Submitted} */ (await post("notebooks", wanted));
     while (id === null) {
       fill(status, note("The project's files are being sent. This goes on if you close the page."));
@@ -70,8 +72,21 @@ function startForm({ presets, projects }) {
     if (!status.isConnected) return;
     awaited = String(id);
     location.hash = `#/notebooks/${id}`;
+  }
+  const question = confirmation(
+    "Start without the missing files?",
+    "Some files of an earlier notebook have not come home to this project, so the new one will not have them. " +
+      "They are kept for 14 days after that notebook's end: ask the cluster's operators to fetch them.",
+    ["Do not start", "Start without them"],
+    action(() => submit(true)),
+  );
+  const start = action(async () => {
+    /** @type {NotebookSession[]} */
+    const notebooks = await get("notebooks");
+    const lacksFiles = notebooks.some((each) => each.stage === "undelivered" && each.project === project.value.trim());
+    return lacksFiles ? question.showModal() : submit(false);
   });
-  return form(
+  const fields = form(
     start,
     h("fieldset", { class: "choices" }, h("legend", {}, "Kind"), ...rows),
     field("Project", project, "A folder in ~/projects, which is created if it is new. Saved files return to it."),
@@ -79,6 +94,7 @@ function startForm({ presets, projects }) {
     h("div", { class: "actions" }, button("Start a notebook", null, "primary")),
     status,
   );
+  return h("div", {}, fields, question);
 }
 
 /** @returns {Page} */
@@ -157,7 +173,7 @@ export function notebookPage(id) {
     /** @type {[NotebookSession, JobDetail]} */
     const [notebook, detail] = await Promise.all([get(`notebooks/${id}`), get(`jobs/${id}`)]);
     stage = notebook.stage;
-    const hasEnded = stage === "ending" || stage === "ended";
+    const hasEnded = ["ending", "undelivered", "ended"].includes(stage);
     const opensSoon = awaited === id && stage !== "ready" && !hasEnded;
     fill(heading, notebook.project);
     fill(sentence, STAGES[stage][2], opensSoon && " It opens here as soon as it is ready.");

@@ -562,7 +562,7 @@ export type Presets = { presets: Array<OfferedPreset>,
  */
 projects: Array<string>, };
 
-export type NotebookStage = "downloading" | "fetching" | "waiting" | "starting" | "ready" | "leaving" | "asleep" | "ending" | "ended";
+export type NotebookStage = "downloading" | "fetching" | "waiting" | "starting" | "ready" | "leaving" | "asleep" | "ending" | "undelivered" | "ended";
 
 /**
  * The part of an image that the depot has.

@@ -44,7 +44,9 @@ pub fn sentences(state: &State, job: &Job) -> Vec<String> {
         );
     }
     lines.push(if job.state == JobState::Pending && job.undelivered.is_none() {
-        "You can cancel it, and submit it on another machine.".to_owned()
+        "A new or restored folder of the same name does not count. You can cancel it, and submit it on another \
+         machine."
+            .to_owned()
     } else {
         format!(
             "`gpun workspace pull {}` writes the files into {} on the machine where its user runs that.",
@@ -63,6 +65,6 @@ fn declines(job: &Job) -> Vec<String> {
     by_reason
         .into_iter()
         .take(NAMED_MAX)
-        .map(|(why, nodes)| format!("Asked {}: {why}.", hostlist::compress(nodes)))
+        .map(|(why, nodes)| format!("Asked {} earlier: {why}.", hostlist::compress(nodes)))
         .collect()
 }

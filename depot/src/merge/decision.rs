@@ -12,6 +12,7 @@
 //! | text to which both only appended | – | – | append the job's part |
 //! | not sent, and untouched since | – | – | replace, keep a copy, and say so |
 //! | changed | leave it, and say so | set the mode | set the job's aside, and say so |
+//! | different, in another folder than the job's | leave it, and say so | – | set the job's aside, and say so |
 //! | a folder | – | – | set the job's aside, and say so |
 
 use gpun_proto::pb::FileEntry;
@@ -40,6 +41,8 @@ pub(super) enum HomeState {
     /// The job was not given the file, and nobody has touched it since the workspace was sent.
     Unsent,
     Changed,
+    /// The file differs from the job's, and its folder may be another than the one that was sent.
+    Unrelated,
     Folder,
 }
 
@@ -62,7 +65,7 @@ pub(super) fn decide(change: JobChange, home: HomeState) -> MergeAction {
     use {HomeState as Home, JobChange as Job};
     match (change, home) {
         (Job::Deleted, Home::AsGiven) => MergeAction::Remove,
-        (Job::Deleted, Home::Changed) => MergeAction::RefuseDeletion,
+        (Job::Deleted, Home::Changed | Home::Unrelated) => MergeAction::RefuseDeletion,
         (Job::Deleted, _) => MergeAction::Nothing,
         (Job::Attributes, Home::AsGiven | Home::AsJobs) => MergeAction::SetModeAndTime,
         (Job::Attributes, Home::Changed) => MergeAction::SetMode,
@@ -73,7 +76,7 @@ pub(super) fn decide(change: JobChange, home: HomeState) -> MergeAction {
         (Job::Written, Home::SameLines) => MergeAction::KeepOnce,
         (Job::Written, Home::Appendable { from }) => MergeAction::Append { from },
         (Job::Written, Home::Unsent) => MergeAction::ReplaceUnsent,
-        (Job::Written, Home::Changed | Home::Folder) => MergeAction::SetAside,
+        (Job::Written, Home::Changed | Home::Unrelated | Home::Folder) => MergeAction::SetAside,
     }
 }
 

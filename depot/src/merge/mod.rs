@@ -64,6 +64,9 @@ const FAILURES_NAMED_MAX: usize = 5;
 /// The words with which the note on kept copies begins.
 const KEPT_NOTE_START: &str = "the files that it replaced or deleted are kept for";
 
+/// The `copied_ms` of a delivery into a folder that is not proven to be the one from which the job got its files.
+pub const NEVER_COPIED: u64 = 0;
+
 /// The inputs of a merge.
 pub(crate) struct MergeOrder<'a> {
     pub(crate) workspace: &'a Path,
@@ -102,6 +105,10 @@ pub(crate) struct MergeReport {
 }
 
 impl MergeOrder<'_> {
+    fn is_other_folder(&self) -> bool {
+        self.copied_ms == Some(NEVER_COPIED)
+    }
+
     fn is_array_task(&self) -> bool {
         // `squeue` names a task of an array `7_1`, and any other job `7`.
         self.label.contains('_')
@@ -128,7 +135,9 @@ pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Resu
     lock.lock().log_err();
     let mut merger = Merger::begin(order, root, source)?;
     let times_at_home = merger.read_folder_times();
-    merger.note_missing()?;
+    if !order.is_other_folder() {
+        merger.note_missing()?;
+    }
     merger.delete_removed();
     merger.set_folders_aside()?;
     merger.note_unsent_leftovers()?;
@@ -188,7 +197,7 @@ struct Merger<'a> {
     interim: BTreeMap<&'a [u8], &'a FileEntry>,
     /// The entries of `after` that differ from `before` or are `missing`, and may come home, by their index.
     changed: BTreeMap<usize, &'a FileEntry>,
-    /// The restorable entries that are not at home, by their index.
+    /// The restorable entries that are not known to be at home, by their index.
     missing: BTreeMap<usize, &'a FileEntry>,
     staging: Staging,
     diversions: Diversions,
@@ -213,7 +222,8 @@ impl<'a> Merger<'a> {
             let old = before.get(entry.path.as_slice()).copied();
             let has_new_contents = old.is_none_or(|old| !list::has_same_contents(old, entry));
             let is_restorable = entry.kind() != Kind::Folder && restorable.contains_key(entry.path.as_slice());
-            let comes_again = is_restorable && is_missing(&root, &diversions.home_path(&entry.path));
+            let comes_again =
+                is_restorable && (order.is_other_folder() || is_missing(&root, &diversions.home_path(&entry.path)));
             if !has_new_contents && !comes_again && old.is_some_and(|old| list::has_same_attributes(old, entry)) {
                 continue;
             }

@@ -9,6 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gpun_core::job::Job;
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDiversion, DepotDone, DepotDue, DepotFiles, DepotJobStatus, DepotMerged, DepotPull,
     DepotPullState, DepotTask, FileList, depot_ask::Ask, depot_task::What, file_entry::Kind,
@@ -132,6 +133,21 @@ impl SyncAgent {
 
     fn due(&mut self, node: &str, pull: u32) -> io::Result<Vec<DepotTask>> {
         Ok(self.depot.ask(Ask::Due(DepotDue { node: node.to_owned(), pull }))?.tasks)
+    }
+
+    /// Tells the depot before a pull whether this machine, which has `local_nodes`, has the job's own folder. Without
+    /// that, the depot assumes so unless the job's machine is away.
+    pub fn check_folder(&mut self, job: &Job, local_nodes: &[String]) -> Result<(), DepotError> {
+        let Some(location) = location::of_job(job) else { return Ok(()) };
+        // The job's own machine needs no proof, and has none for a local folder after a reboot.
+        let is_own_machine = local_nodes.iter().any(|node| job.delivering_node() == Some(node));
+        let problem = match location::verify_storage(&location) {
+            Err(error) if !is_own_machine => error.to_string(),
+            _ => String::new(),
+        };
+        let task = Some(DepotTask { job_id: job.id.0, what: Some(What::Verify(location)), ..DepotTask::default() });
+        self.depot.ask(Ask::Done(DepotDone { task, problem, ..DepotDone::default() }))?;
+        Ok(())
     }
 
     /// Brings a job's files home now. `waits` is told, about once a second, what the pull is waiting for.

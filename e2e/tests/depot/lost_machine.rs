@@ -76,7 +76,12 @@ fn another_machine_delivers_to_the_same_folder_and_to_no_other() {
         }
     });
 
-    head.sh(ALICE, &format!("gpun workspace pull {local}"));
+    login.sh(ALICE, "mv local aside");
+    let refusal = head.sh(ALICE, &format!("! gpun workspace pull {local} 2>&1"));
+    assert!(refusal.contains("is missing on this machine"), "{refusal}");
+    login.sh(ALICE, "mv aside local");
+    let pulled = head.sh(ALICE, &format!("gpun workspace pull {local}"));
+    assert!(pulled.contains("another folder than on m4"), "{pulled}");
     assert_eq!(head.wait_over(local), "COMPLETED");
     assert_eq!(login.read("local/result"), "local\n");
     assert_counted(&login.read("local/out"));

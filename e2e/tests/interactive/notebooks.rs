@@ -190,6 +190,30 @@ fn either_server_of_vs_code_opens_and_only_for_its_user() {
 }
 
 #[test]
+fn a_notebook_starts_without_the_files_of_an_earlier_one_only_if_its_user_agrees() {
+    let cluster = start_cluster("[depot]\nresults_gib = 0.0001\n");
+    let alice = Account::new(&cluster, "alice", 61001);
+    let _proxy = WebProxy::start(&cluster);
+    let client = Client::log_in(&alice.sh("gpun web"));
+    let id = start_notebook(&client, "lab", "thesis");
+    wait_for_stage(&cluster, &client, id, "ready");
+    alice.sh(&format!("srun --jobid={id} --overlap sh -c 'printf %200000s x > large' && scancel {id}"));
+    wait_for_stage(&cluster, &client, id, "undelivered");
+    assert_refused(&client, "lab", "thesis", "have not come home");
+
+    let browser = Browser::start(9515);
+    browser.open(&login_link(&alice.sh("gpun web")));
+    browser.activate("Notebooks");
+    browser.until(&["Files missing", "Start a notebook"]);
+    browser.activate("Start a notebook");
+    browser.until(&["Start without the missing files?"]);
+    browser.activate("Start without them");
+    wait_for_stage(&cluster, &client, id + 1, "ready");
+    alice.sh("scancel --me");
+    cluster.wait_clean();
+}
+
+#[test]
 fn a_notebook_that_was_never_opened_sleeps_and_is_woken() {
     let cluster = start_cluster("session_idle_s = 3\n");
     let alice = Account::new(&cluster, "alice", 61001);

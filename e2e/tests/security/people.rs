@@ -28,6 +28,8 @@ fn an_operators_rights_begin_and_end_with_her_account() {
         cluster.sh(User::Root, &format!("sed -i s/^{name}:/new{uid}:/ /etc/passwd"));
         assert_safe!(!is_operator(uid), "{name}");
     }
+    let said = cluster.sh(User::Root, "gpun people remove games --yes");
+    assert!(said.contains("`operators` still has"), "{said}");
 }
 
 #[test]
@@ -121,7 +123,10 @@ fn data_follows_a_renamed_person_and_is_deleted_with_her() {
         assert_safe_eq!(sees(), [false; 5]);
     };
     rename_account("olga", "helga");
-    root("gpun people rename olga helga; sacctmgr -i add account lab; sacctmgr -i add user helga account=lab");
+    user.sh("mv p moved");
+    let said = root("gpun people rename olga helga");
+    assert!(said.contains("/p\" of job 1"), "{said}");
+    root("sacctmgr -i add account lab; sacctmgr -i add user helga account=lab");
     assert_eq!(sees(), [true; 5]);
 
     rename_account("helga", "newt");

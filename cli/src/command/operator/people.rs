@@ -2,13 +2,14 @@
 
 use std::{
     io::{IsTerminal, stdin},
+    path::Path,
     thread::sleep,
     time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
-use gpun_compat::text::printable::printable;
+use gpun_compat::{operators::operator_names, text::printable::printable};
 use gpun_depot::size;
 use gpun_proto::{
     core::{Outcome, Refusal, accounting::Change, command::Act, people::PersonChange},
@@ -144,7 +145,7 @@ fn print_ids(uids: impl IntoIterator<Item = u32>, out: &mut Out) {
 fn note(person: &ListedPerson) -> String {
     match &person.name_of_uid {
         _ if person.is_leaving => "her removal is not complete".to_owned(),
-        None => "her account is gone".to_owned(),
+        None => "the leading controller's machine has no account for her".to_owned(),
         Some(other) if *other != person.name => format!("{other} has her id now: remove or rename her"),
         Some(_) if !person.is_holder => "cannot use the depot until her id's former user is removed".to_owned(),
         Some(_) => String::new(),
@@ -170,6 +171,36 @@ fn rename(old: &str, new: &str, out: &mut Out) -> anyhow::Result<()> {
     if !former.accounts.is_empty() {
         let accounts = printable(&former.accounts.join(",")).to_string();
         out.line(&format!("Associations belong to a name: run `sacctmgr add user {new} account={accounts}`."));
+    }
+    print_missing_folders(uid, out)?;
+    print_operator_hint(&[old], out)
+}
+
+/// Names the jobs of a user whose folders do not exist, as after `usermod --move-home`.
+fn print_missing_folders(uid: u32, out: &mut Out) -> anyhow::Result<()> {
+    let request = pb::ListJobsRequest { users: vec![uid.to_string()], all_states: true, ..Default::default() };
+    let mut jobs = controller::list_jobs(&mut controller::connect()?, &request)?.jobs;
+    jobs.retain(|view| !view.job.is_settled() && matches!(Path::new(&view.job.spec.work_dir).try_exists(), Ok(false)));
+    let Some(first) = jobs.first() else { return Ok(()) };
+    out.line(&printable(&format!(
+        "Queued and recurring jobs keep their paths, and this machine lacks the folder of {} of hers, such as {:?} of \
+         job {}.",
+        jobs.len(),
+        first.job.spec.work_dir,
+        first.job.id
+    )));
+    out.line("If her home has moved, make its old path a link to the new one: `ln -s NEW OLD`.");
+    Ok(())
+}
+
+/// Says so if one of these names or numbers is in `operators`.
+fn print_operator_hint(names: &[&str], out: &mut Out) -> anyhow::Result<()> {
+    let settings = controller::show_cluster(&mut controller::connect()?)?.settings;
+    for name in operator_names(&settings).iter().flatten().filter(|name| names.contains(&name.as_str())) {
+        out.line(&format!(
+            "`operators` still has {name:?}, so any such account is an operator: change gpunion.toml, and run `gpun \
+             reload`."
+        ));
     }
     Ok(())
 }
@@ -228,7 +259,7 @@ fn remove(person: &ListedPerson, is_confirmed: bool, out: &mut Out) -> anyhow::R
     if person.uid_of_name == Some(person.uid) {
         out.line("Her account on the machines still exists, and can use the cluster until you delete it.");
     }
-    Ok(())
+    print_operator_hint(&[name, &person.uid.to_string()], out)
 }
 
 /// Each step can be repeated, and the person is listed until the last one.

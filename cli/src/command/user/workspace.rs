@@ -18,13 +18,17 @@ use gpun_depot::{
     returned, size,
     sync_agent::{PullReport, PullScope, SyncAgent},
 };
-use gpun_proto::pb::{
-    DepotJobStatus, DepotJobStatuses, DepotPushReport, DepotSize, DepotUsage, DepotUserUsage, DepotUsers, FileEntry,
-    FileList, depot_ask::Ask, file_entry::Kind,
+use gpun_proto::{
+    core::job::Job,
+    pb::{
+        DepotJobStatus, DepotJobStatuses, DepotPushReport, DepotSize, DepotUsage, DepotUserUsage, DepotUsers,
+        FileEntry, FileList, ListJobsRequest, depot_ask::Ask, file_entry::Kind,
+    },
 };
 
 use crate::{
     catalog::examples,
+    cluster, controller,
     job::{
         data::warnings_about_unsent_files,
         depot::{self, with_depot},
@@ -204,11 +208,18 @@ fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
     let job_ids = match (fetch_statuses(name), name.parse()) {
         // A depot of an earlier version cannot resolve names, but a plain job id can be pulled without that.
         (Err(DepotError::UnknownRequest), Ok(job_id)) => vec![job_id],
-        (statuses, _) => statuses?.iter().map(|status| status.job_id).collect(),
+        (statuses, _) => {
+            let statuses = statuses?;
+            statuses.iter().try_for_each(require_folder)?;
+            statuses.iter().map(|status| status.job_id).collect()
+        }
     };
+    let request = ListJobsRequest { mine: true, all_states: true, ..Default::default() };
+    let own_jobs = controller::list_jobs(&mut controller::connect()?, &request)?.jobs;
     let mut exit_status = 0;
     for job_id in job_ids {
-        let report = pull_job(job_id, scope)?;
+        let job = own_jobs.iter().map(|view| &*view.job).find(|job| job.id.0 == job_id);
+        let report = pull_job(job_id, job, scope)?;
         out.line(&printable(&format_pull_summary(job_id, &report)));
         print_indented(&report.notes, out);
         if let Some(status) = &report.status {
@@ -220,6 +231,16 @@ fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
         out.flush();
     }
     Ok(exit_status)
+}
+
+fn require_folder(job: &DepotJobStatus) -> anyhow::Result<()> {
+    let DepotJobStatus { label, folder, .. } = job;
+    ensure!(
+        !matches!(Path::new(folder).try_exists(), Ok(false)),
+        "the folder {folder:?} of job {label} is missing on this machine: pull on a machine that has it, or first \
+         create it or a link to its new place; ask an operator if you may not"
+    );
+    Ok(())
 }
 
 fn print_indented(lines: &[String], out: &mut Out) {
@@ -293,11 +314,15 @@ fn print_push_report(job: &DepotJobStatus, report: &DepotPushReport, out: &mut O
     print_indented(&lines, out);
 }
 
-fn pull_job(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
+/// `job` is `None` once the controller has forgotten it.
+fn pull_job(job_id: u32, job: Option<&Job>, scope: PullScope) -> std::io::Result<PullReport> {
     let mut waits = waiting_printer();
     // The sync agent opens a connection of its own. `with_depot` only supplies the retries while the depot is starting.
     with_depot(|_| {
         let mut sync_agent = SyncAgent::connect(&depot::socket(), std::env::home_dir().as_deref())?;
+        if let Some(job) = job {
+            sync_agent.check_folder(job, &cluster::local_nodes(&cluster::dir()).unwrap_or_default())?;
+        }
         Ok(sync_agent.pull(job_id, scope, &mut waits)?)
     })
 }

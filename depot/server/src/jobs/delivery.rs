@@ -17,7 +17,13 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_depot::{client::name, error::DepotError, file_count, merge::join_kept_notes, size};
+use gpun_depot::{
+    client::name,
+    error::DepotError,
+    file_count,
+    merge::{NEVER_COPIED, join_kept_notes},
+    size,
+};
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask, FileList,
     depot_task::What, file_entry::Kind,
@@ -51,6 +57,8 @@ pub struct Claimant {
     /// The user has asked, so neither size nor earlier failures hold anything back.
     pub is_pull: bool,
     pub version: ClientVersion,
+    /// Whether a pull has proven that it writes to the job's own folder. `None` means that it has not checked.
+    pub has_same_folder: Option<bool>,
 }
 
 /// The generation of the protocol that a sync agent, pull or node speaks. It follows from the kind of its request.
@@ -116,7 +124,9 @@ impl JobFiles {
             self.drop_files(context)?;
         }
         let mut tasks = Vec::new();
-        if !claimant.is_pull {
+        if claimant.is_pull {
+            self.note_folder_of_pull(context, claimant)?;
+        } else {
             tasks.extend(self.copy_task(context, claimant));
         }
         tasks.extend(self.output_tasks(context, claimant)?);
@@ -216,12 +226,13 @@ impl JobFiles {
         let Some(delivery) = &self.record.delivery else { return Ok(None) };
         let before = self.record.delivered_list().to_vec();
         let after = delivery.target.clone();
+        let is_other_folder = claimant.is_pull && self.record.other_folder.is_some();
         let what = match claimant.version {
             ClientVersion::Current => What::Delivery(DepotDelivery {
                 before,
                 after,
                 sent: self.record.base.clone(),
-                copied_ms: self.record.copied_ms,
+                copied_ms: if is_other_folder { NEVER_COPIED } else { self.record.copied_ms },
                 label: self.label().to_owned(),
                 diversions: self.record.diversions.clone(),
                 is_merged: delivery.is_merged,
@@ -615,6 +626,7 @@ impl JobFiles {
     /// Returns the status with which a pull ends.
     pub fn pull_status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
         let mut status = DepotJobStatus { is_incomplete: false, ..self.status(context)? };
+        status.lines.extend(self.record.other_folder.iter().flat_map(|other| other.lines.clone()));
         let Some(node) = self.node_with_files(context) else { return Ok(status) };
         if context.job.is_some_and(Job::holds_resources) {
             let is_silent = self.activity.requested.is_some();

@@ -19,6 +19,7 @@ mod contents;
 mod copied;
 mod delivery;
 mod lost;
+mod other_folder;
 mod output;
 mod pins;
 mod push;

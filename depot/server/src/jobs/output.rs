@@ -70,7 +70,7 @@ impl JobFiles {
         fs::metadata(self.stream_path(number)).map_or(0, |metadata| metadata.len())
     }
 
-    fn appends(&self) -> bool {
+    pub(super) fn appends(&self) -> bool {
         self.record.home.as_ref().is_some_and(|home| home.appends)
     }
 
@@ -252,7 +252,11 @@ impl JobFiles {
             stream.tried_at = piece.tried_at;
             stream.tried = done.bytes;
             stream.is_displaced |= !is_appended;
-            if !is_appended && piece.tried_at < Some(piece.offset) {
+            if !is_appended && self.is_output_rewound() {
+                if piece.tried_at > Some(0) {
+                    self.note_stream(number, "had other contents here, so the job's output was appended to them");
+                }
+            } else if !is_appended && piece.tried_at < Some(piece.offset) {
                 self.note_stream(
                     number,
                     "was removed or truncated here while the job ran, so earlier output is missing from it",

@@ -109,6 +109,19 @@ pub struct JobRecord {
     /// The latest attempt when the record came from the depot's copy, or 0. The copy may have lacked its last snapshot.
     #[prost(uint32, tag = "70")]
     pub recalled_attempt: u32,
+    #[prost(message, optional, tag = "71")]
+    pub other_folder: Option<OtherFolder>,
+}
+
+/// The last pull went into a folder that is not proven to be the job's own.
+#[derive(Clone, PartialEq, Message)]
+pub struct OtherFolder {
+    /// The lines that each such pull shows.
+    #[prost(string, repeated, tag = "1")]
+    pub lines: Vec<String>,
+    /// The attempt whose output was made due again, or 0.
+    #[prost(uint32, tag = "2")]
+    pub rewound_attempt: u32,
 }
 
 /// The facts about a job that a delivery needs after the state has forgotten it.

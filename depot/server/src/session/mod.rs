@@ -137,6 +137,8 @@ struct Session<'a> {
     upload: Option<FolderUpload>,
     /// A pull of version 20 asks the job's node only with its first request.
     has_pulled: bool,
+    /// The job whose folder this pull has checked, and whether that is the job's own.
+    checked_folder: Option<(JobKey, bool)>,
 }
 
 impl Drop for Session<'_> {
@@ -175,6 +177,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         leased: None,
         upload: None,
         has_pulled: false,
+        checked_folder: None,
     };
     loop {
         match read_frame::<DepotAsk>(&mut session.reader)?.ask {

@@ -190,7 +190,7 @@ impl Session<'_> {
     pub(super) fn claim(&mut self, node: &str, version: ClientVersion) -> Result<DepotAnswer, DepotError> {
         self.release_claims();
         self.agent_node = Some(node.to_owned());
-        let claimant = Claimant { is_pull: false, version };
+        let claimant = Claimant { is_pull: false, version, has_same_folder: None };
         let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
             let tasks = session.take_sync_agent_tasks(state, node, claimant)?;
             Ok((!tasks.is_empty()).then_some(tasks))
@@ -244,6 +244,10 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, job_id)?;
         let news = match what {
+            What::Verify(_) if self.agent_node.is_none() => {
+                self.checked_folder = Some((key, done.problem.is_empty()));
+                None
+            }
             What::Verify(_) => self.verification_done(&state, key, done.problem),
             _ => self.with_job(&state, key, |files, context| files.done(context, what, done))?,
         };
@@ -287,7 +291,8 @@ impl Session<'_> {
                 Ok(())
             })?;
         }
-        let claimant = Claimant { is_pull: true, version };
+        let has_same_folder = self.checked_folder.and_then(|(checked, is_same)| (checked == key).then_some(is_same));
+        let claimant = Claimant { is_pull: true, version, has_same_folder };
         let mut waiting = DepotPullState::default();
         let advanced = self.await_result(PULL_WAIT, |session, state| {
             let pulled = session.advance_pull(state, key, claimant)?;

@@ -1,7 +1,7 @@
 //! Tests which machine gets a job's tasks when the submitting one is away.
 
 use std::{
-    thread,
+    fs, thread,
     time::{Duration, Instant},
 };
 
@@ -13,10 +13,18 @@ use gpun_core::{
     machine::Role,
     spec::JobSpec,
 };
-use gpun_depot::{attempt::SealedAttempt, client::Depot as Client, sync_agent::PullScope};
+use gpun_depot::{
+    attempt::SealedAttempt,
+    client::Depot as Client,
+    location,
+    sync_agent::{PullScope, SyncAgent},
+};
 use gpun_proto::pb::{DepotDone, DepotNothing, DepotOccasion, DepotTask, depot_ask::Ask, depot_task::What};
 
-use super::world::{World, write};
+use super::{
+    cases::print_and_deliver,
+    world::{World, write},
+};
 use crate::{ClusterLink, clock_now};
 
 const LEASE: Ask = Ask::Lease(DepotNothing {});
@@ -121,4 +129,70 @@ fn a_job_of_an_earlier_version_is_stranded_until_its_user_pulls() {
     assert!(why.contains("earlier version") && why.contains("`gpun workspace pull 1`"), "{why}");
     world.with_depot(|| world.pull(&attempt, PullScope::Results)).unwrap();
     assert!(world.workspace().join("result").exists() && world.job(job).is_settled());
+}
+
+/// Checks the folder and pulls on the machine of `node`. Returns all that the user is told.
+fn pull_on(world: &World, job: JobId, node: &str) -> String {
+    world.with_depot(|| {
+        let mut agent = SyncAgent::connect(&world.socket(), None).unwrap();
+        agent.check_folder(&world.job(job), &[node.to_owned()]).unwrap();
+        let report = agent.pull(job.0, PullScope::Results, &mut |_| {}).unwrap();
+        [report.notes, report.status.unwrap().lines].concat().join("\n")
+    })
+}
+
+#[test]
+fn a_pull_replaces_a_file_only_on_the_jobs_machine_or_in_a_proven_folder() {
+    for (node, is_proven, expected) in [("home", false, "1"), ("lab", true, "1"), ("lab", false, "mine")] {
+        let (_temp, world) = World::create();
+        write(&world.workspace(), "result", "mine");
+        let paths = [world.workspace(), world.path("home/out")].map(|path| path.display().to_string());
+        let (job, _) = run_job(&world, if is_proven { location::identify(&paths).ok() } else { LOCATION });
+        let said = pull_on(&world, job, node);
+        assert_eq!(fs::read_to_string(world.workspace().join("result")).unwrap(), expected, "{node}: {said}");
+    }
+}
+
+#[test]
+fn another_folder_gets_all_that_the_depot_has_and_loses_nothing() {
+    let long = "x".repeat(256 << 10);
+    // The output that went to the lost machine, the file on the next one → that file after the pull.
+    let rows = [("one ", "", "one two"), ("one ", "on", "one two"), ("", "mine ", "mine two"), (&long, "", "two")];
+    for (early, found, expected) in rows {
+        let (_temp, world) = World::create();
+        let home = world.workspace();
+        write(&home, "log", "0");
+        write(&home, "del", "sent");
+        let job = world.submit(JobSpec::default());
+        let attempt = world.start();
+        if !early.is_empty() {
+            print_and_deliver(&world, &attempt, early);
+        }
+        write(&attempt.files.workspace, "early", "job");
+        world.with_depot(|| world.pull(&attempt, PullScope::Results)).unwrap();
+        world.apply(Command::NodeLost { node: world.state().node_named("home").unwrap().id });
+        fs::write(&attempt.files.streams[0], format!("{early}two")).unwrap();
+        write(&attempt.files.workspace, "log", "01");
+        write(&attempt.files.workspace, "res", "job");
+        fs::remove_file(attempt.files.workspace.join("del")).unwrap();
+        world.end(&attempt, EndKind::Exited);
+        world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
+
+        fs::remove_file(home.join("log")).unwrap();
+        write(&home, "res", "mine");
+        write(&home, "early", "mine");
+        write(&world.path("home"), "out", found);
+        let said = pull_on(&world, job, "lab");
+        let output = world.output();
+        assert_eq!(output.split("gpun: ").next(), Some(expected));
+        for text in [&said, &output] {
+            assert_eq!(text.contains("went to home"), early == long, "{text}");
+            assert!(!text.contains("meantime") && !text.contains("truncated"), "{text}");
+        }
+        let files = ["log", "del", "res", "res.job-1", "early", "early.job-1"];
+        let contents = files.map(|name| fs::read_to_string(home.join(name)).unwrap());
+        assert_eq!(contents, ["01", "sent", "mine", "job", "mine", "job"]);
+        pull_on(&world, job, "lab");
+        assert!(world.output() == output && world.job(job).is_settled());
+    }
 }

@@ -79,6 +79,8 @@ pub enum NotebookStage {
     Asleep,
     /// The session has ended, and its files are not at home yet.
     Ending,
+    /// The job is over, and the depot keeps files that could not come home.
+    Undelivered,
     Ended,
 }
 
@@ -107,8 +109,11 @@ pub struct NotebookSession {
 }
 
 pub(super) fn stage_of(job: &Job) -> NotebookStage {
-    if job.is_over() {
+    if job.is_settled() {
         return NotebookStage::Ended;
+    }
+    if job.is_over() {
+        return NotebookStage::Undelivered;
     }
     if job.state.is_final() {
         return NotebookStage::Ending;
@@ -150,9 +155,9 @@ fn describe(job: &Job, view: &JobView, app: NotebookApp) -> NotebookSession {
     }
 }
 
-/// Returns a user's notebooks that are not over, each with its app.
+/// Returns a user's notebooks that are not over or have files to deliver, each with its app.
 fn notebooks_of(state: &State, uid: u32) -> impl Iterator<Item = (&Shared<Job>, NotebookApp)> {
-    let own = state.jobs().filter(move |job| state.owns(uid, job) && !job.is_over());
+    let own = state.jobs().filter(move |job| state.owns(uid, job) && !job.is_settled());
     own.filter_map(|job| Some((job, NotebookApp::of(&job.spec)?)))
 }
 
@@ -185,8 +190,9 @@ impl Drop for ProjectClaim {
 }
 
 /// Refuses a second notebook on a project. It would begin with old files, and the two would overwrite each other's.
-fn require_unused(state: &State, uid: u32, project: &str) -> Result<(), Error> {
-    let Some((job, _)) = notebooks_of(state, uid).find(|(job, _)| job.spec.name == project) else { return Ok(()) };
+fn require_unused(state: &State, uid: u32, project: &str, accepts_missing_files: bool) -> Result<(), Error> {
+    let blocks = |job: &Job| job.spec.name == project && !(accepts_missing_files && job.is_over());
+    let Some((job, _)) = notebooks_of(state, uid).find(|(job, _)| blocks(job)) else { return Ok(()) };
     let id = job.id;
     Err(Error::Invalid(if job.state.is_final() {
         format!("The files of {project} have not come home from notebook {id} yet. Its page says what they wait for.")
@@ -235,6 +241,9 @@ pub async fn presets(request: LoggedIn) -> JsonResult {
 pub struct StartRequest {
     preset: String,
     project: String,
+    /// The user has agreed to start without the files of a notebook in [`NotebookStage::Undelivered`].
+    #[serde(default)]
+    accepts_missing_files: bool,
 }
 
 /// Starts a notebook. The answer has no id while the project's files are being sent, and the page then asks again.
@@ -246,7 +255,7 @@ pub async fn start(request: LoggedIn, JsonBody(wanted): JsonBody<StartRequest>) 
 }
 
 async fn submit(service: Arc<Service>, owner: Owner, wanted: StartRequest) -> Result<JobId, Error> {
-    let StartRequest { preset, project } = wanted;
+    let StartRequest { preset, project, accepts_missing_files } = wanted;
     if !is_project_name(&project) {
         return Err(Error::Invalid(format!(
             "{project:?} is not a valid name for a project. Use at most {PROJECT_NAME_MAX_BYTES} letters, digits, \
@@ -261,7 +270,7 @@ async fn submit(service: Arc<Service>, owner: Owner, wanted: StartRequest) -> Re
             "There is no preset {preset:?}. Reload the page to see the present ones."
         )));
     };
-    require_unused(&state, owner.uid, &project)?;
+    require_unused(&state, owner.uid, &project, accepts_missing_files)?;
     // Without the proxy, the session would hold a GPU that nobody can use.
     choose_proxy(&service).await?;
     let session = pb::SealedSubmission {
