@@ -26,7 +26,9 @@ function controllersCard(controllers) {
     },
     "",
   );
-  const problems = controllers.map(({ id, problem }) => problem && failure(`Controller ${id}: ${problem}.`));
+  const problems = controllers.map(
+    ({ id, problem }) => problem && failure(`Controller ${id} needs attention, because ${problem}.`),
+  );
   return card("Controllers", ...problems, rows);
 }
 

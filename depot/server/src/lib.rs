@@ -75,6 +75,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+pub use self::copy::verify_copy;
 use self::{
     copy::Copier,
     images::ImageStore,

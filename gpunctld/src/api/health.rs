@@ -19,10 +19,14 @@ use tokio::task::spawn_blocking;
 /// How long the depot may take to give its state. The other facts must not fail because its controller is down.
 const STATE_WAIT: Duration = Duration::from_secs(2);
 
-/// Returns whether a node is down or drained. An owner who has taken a machine back may also switch it off.
+/// Returns whether a node is down or drained.
 pub(super) fn is_out_of_service(node: &Node) -> bool {
-    let is_with_owner = node.inventory.taken_back.as_ref().is_some_and(|notice| notice.gpus.is_empty());
-    !node.is_gone() && (node.drain.is_some() || (node.liveness != Liveness::Up && !is_with_owner))
+    !node.is_gone() && (node.drain.is_some() || (node.liveness != Liveness::Up && !is_with_owner(node)))
+}
+
+/// Returns whether an owner has taken the whole machine back, and so may also switch it off.
+pub(super) fn is_with_owner(node: &Node) -> bool {
+    node.inventory.taken_back.as_ref().is_some_and(|notice| notice.gpus.is_empty())
 }
 
 pub(super) async fn depot_state(socket: PathBuf) -> Option<DepotCopyState> {

@@ -5,12 +5,13 @@ use std::{
     sync::Arc,
 };
 
+use gpun_compat::cluster_keys::is_machine_key;
 use gpun_core::settings::{Settings, SettingsSource};
 use gpun_raft_store::Store;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Config, ConfigFile, offer::cluster_keys, rest::RestSettings};
+use super::{Config, ConfigFile, compare::needs_restart, offer::cluster_keys, rest::RestSettings};
 use crate::{leader::mail::Mailer, log::app::StateMachine};
 
 /// The configuration of a running controller.
@@ -62,6 +63,18 @@ impl LiveConfig {
         let current = Arc::new(current);
         *cache = Some(CachedConfig { file, source: cluster.source.clone(), current: current.clone() });
         current
+    }
+
+    /// Returns the machine's keys whose value on disk is not in effect, each with the command that applies it.
+    pub(crate) fn unapplied_keys(&self) -> anyhow::Result<Vec<(String, &'static str)>> {
+        let on_disk = Config::read(&self.dir)?;
+        let by_reload = on_disk.changed_keys(&self.file(), |table, key, value| {
+            is_machine_key(table, key, value) && !needs_restart(table, key, value)
+        });
+        let by_restart = on_disk.changed_keys(&self.started, needs_restart);
+        let mut keys: Vec<_> = by_reload.into_iter().map(|key| (key, "gpun reload")).collect();
+        keys.extend(by_restart.into_iter().map(|key| (key, "gpun down --keep-jobs && gpun up")));
+        Ok(keys)
     }
 
     /// Waits until the result of [`Self::current`] meets a condition.

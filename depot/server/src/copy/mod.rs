@@ -25,7 +25,7 @@ mod session;
 
 use std::{
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     thread,
     time::{Duration, Instant, SystemTime},
@@ -34,6 +34,7 @@ use std::{
 use gpun_core::{State, TimeMs, depot::DepotPrimary, version};
 use gpun_depot::error::DepotError;
 use gpun_proto::pb::DepotCopyState;
+use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 
 pub use self::recall::Recall;
@@ -97,6 +98,24 @@ struct CopyStatus {
     /// The copy has all that the depot had at this time.
     complete: Option<TimeMs>,
     problem: Option<String>,
+}
+
+/// Fails unless this machine reaches the copy that `primary` has claimed. It blocks, and writes nothing.
+pub fn verify_copy(settings: &Settings, primary: DepotPrimary) -> io::Result<()> {
+    let location = settings.copy.as_deref().ok_or(io::ErrorKind::NotFound)?;
+    let token = if let Some(options_file) = &settings.copy_options_file {
+        FencingToken::read_remote(&Remote::open_bucket(location, options_file)?)?
+    } else {
+        access(location, AccessFlags::W_OK)?;
+        FencingToken::read_local(&Path::new(location).join(TOKEN_KEY))?
+    };
+    match token {
+        Some(token) if token.term >= primary.term => token.check_claim(primary),
+        _ => Err(io::Error::other(format!(
+            "controller {}, which keeps the depot, has not written to it",
+            primary.controller
+        ))),
+    }
 }
 
 /// The copy of one controller's depot. It also decides whether that controller may serve the depot now.

@@ -61,12 +61,17 @@ pub struct Remote {
 impl Remote {
     /// Creates the folder, or checks the bucket's address and options. `depot` is the depot's own folder.
     pub fn open(location: &str, options_file: Option<&Path>, depot: &Path) -> io::Result<Self> {
-        let (store, folder) = match options_file {
-            Some(file) if location.starts_with(S3_SCHEME) => {
-                (bucket::open(location, &read_options(file)?, &file.to_string_lossy())?, None)
-            }
-            _ => (open_folder(Path::new(location), depot)?, Some(PathBuf::from(location))),
-        };
+        match options_file {
+            Some(file) if location.starts_with(S3_SCHEME) => Self::open_bucket(location, file),
+            _ => Self::new(open_folder(Path::new(location), depot)?, Some(PathBuf::from(location))),
+        }
+    }
+
+    pub fn open_bucket(location: &str, options_file: &Path) -> io::Result<Self> {
+        Self::new(bucket::open(location, &read_options(options_file)?, &options_file.to_string_lossy())?, None)
+    }
+
+    fn new(store: Arc<dyn ObjectStore>, folder: Option<PathBuf>) -> io::Result<Self> {
         Ok(Self { store, folder, runtime: runtime()?, buffers: Semaphore::new(BUFFERS_KIB as usize) })
     }
 

@@ -310,3 +310,23 @@ fn another_clusters_copy_is_left_alone_and_holds_up_nothing() {
     });
     assert_eq!(fs::read_to_string(world.path("copy/users/mark")).unwrap(), token);
 }
+
+#[test]
+fn only_the_folder_that_the_primary_writes_is_verified_as_the_copy() {
+    let (_temp, world) = World::create();
+    world.submit(JobSpec::default());
+    synchronise(&world, 0);
+    fs::create_dir(world.path("empty")).unwrap();
+    let rows = [
+        ("copy", FIRST_PRIMARY, true),
+        ("copy", DepotPrimary { term: 2, ..FIRST_PRIMARY }, false),
+        ("copy", DepotPrimary { cluster: 8, ..FIRST_PRIMARY }, false),
+        ("empty", FIRST_PRIMARY, false),
+        ("missing", FIRST_PRIMARY, false),
+    ];
+    for (folder, primary, passes) in rows {
+        let settings =
+            Settings { copy: Some(world.path(folder).to_string_lossy().into_owned()), ..Settings::default() };
+        assert_eq!(crate::verify_copy(&settings, primary).is_ok(), passes, "{folder}, {primary:?}");
+    }
+}

@@ -45,6 +45,15 @@ impl Campus {
         self.run("head2", &format!("until gpun controller list | grep '^ *{numbers} .* leader '; do sleep 1; done"));
     }
 
+    /// Checks that the doctor fails, with exactly one finding for each of these beginnings.
+    #[track_caller]
+    fn assert_doctor_finds(&self, expected: &[&str]) {
+        let report = self.run("head2", "! gpun doctor --campus");
+        let failures: Vec<&str> = report.lines().filter_map(|line| line.strip_prefix("FAILED ")).collect();
+        assert_eq!(failures.len(), expected.len(), "{report}");
+        assert!(failures.iter().zip(expected).all(|(line, start)| line.starts_with(start)), "{report}");
+    }
+
     fn lose(&mut self, machine: &str) {
         let lost = self.0.machines.remove(machine).unwrap();
         lost.cut();
@@ -118,7 +127,8 @@ pub fn run(programs: &Path) {
     let prepare = format!("'{CLONE}/e2e/guides/prepare-campus' '{CLONE}' {:?} {programs:?}", program("."));
     campus.0.folders.sh(User::Root, &prepare);
     let homes = campus.0.folders.work().join("home");
-    let _servers = [start_name_server(programs, campus.0.folders.work()), start_provider(programs)];
+    let name_server = start_name_server(programs, campus.0.folders.work());
+    let _provider = start_provider(programs);
     campus.follow(setup);
     for head in &MACHINES[..3] {
         let ping = format!("GET https://{head}/ping");
@@ -127,6 +137,9 @@ pub fn run(programs: &Path) {
     campus.run("head1", "gpun controller lead 1");
     let browser = log_in(9515);
     campus.follow(check);
+    campus.run("head2", "sed -i s/login.sock/other.sock/ /var/lib/gpunion/gpunion.toml");
+    campus.assert_doctor_finds(&["gpunion.toml on controller 2: the change of [login] socket"]);
+    campus.run("head2", "sed -i s/other.sock/login.sock/ /var/lib/gpunion/gpunion.toml");
     start_notebook(&browser, "thesis", "head1");
 
     campus.run("head1", "gpun down --keep-jobs");
@@ -148,6 +161,12 @@ pub fn run(programs: &Path) {
     }
     campus.lose("head1");
     campus.wait_for_leader("[23]");
+    campus.assert_doctor_finds(&[
+        "login proxy: cannot open https://gpunion.example.edu at 10.77.1.2",
+        "daemon on controller 1",
+        "depot on controller 2",
+        "depot on controller 3",
+    ]);
     campus.follow(removal);
     campus.run("head2", "until gpun logs 1 | grep 'another machine has its folder'; do sleep 1; done");
     let browser = log_in(9517);
@@ -172,6 +191,10 @@ pub fn run(programs: &Path) {
     let page = browser.text();
     assert!(["Still in the depot", "~/.", "gpun "].iter().all(|words| !page.contains(words)), "{page}");
     submit_with_the_forms_defaults(&browser);
+    drop(name_server);
+    campus.0.folders.sh(User::Root, "sed -i /10.77.1.2/d zone");
+    let _name_server = start_name_server(programs, campus.0.folders.work());
+    campus.run("head3", "until getent hosts gpunion.example.edu; do sleep 1; done");
     campus.run("head3", "gpun doctor --campus carol");
     println!(
         "notebooks have started after the leader's restart and after its loss, and the first one's file is at home"

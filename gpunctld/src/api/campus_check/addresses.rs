@@ -1,10 +1,17 @@
 //! Opens the addresses of the dashboard and of the web proxies, as a browser would.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    time::Duration,
+};
 
+use anyhow::Context;
 use futures_util::future::join_all;
 use gpun_proto::pb::CampusFinding;
-use reqwest::{Client, ClientBuilder, Response, StatusCode, header::CONTENT_TYPE, redirect::Policy};
+use reqwest::{Client, ClientBuilder, Response, StatusCode, Url, header::CONTENT_TYPE, redirect::Policy};
+use tokio::net::lookup_host;
 
 use super::{failed, passed, warned};
 use crate::api::{
@@ -21,7 +28,7 @@ impl Service {
         let mut findings = Vec::new();
         // Each controller reports a missing address itself.
         if let Some(origin) = self.origin() {
-            findings.push(check_dashboard(&origin).await);
+            findings.extend(check_dashboard(&origin).await);
         }
         let proxies = self.web_proxies().await;
         let sites: BTreeSet<&str> = proxies.iter().map(|proxy| proxy.site.as_str()).collect();
@@ -47,15 +54,37 @@ impl Service {
     }
 }
 
-async fn check_dashboard(origin: &str) -> CampusFinding {
-    let advice = "start gpunion-login, and check rest_url, its name in the DNS and the certificate";
-    match visit(origin).await.map(|answer| answer.status()) {
-        Ok(status) if status.is_server_error() || status == StatusCode::NOT_FOUND => {
-            failed(LOGIN_PROXY, format!("{origin} answers {status}"), advice)
+async fn check_dashboard(origin: &str) -> Vec<CampusFinding> {
+    match visit_each_address(origin, direct_client).await {
+        Ok(visits) => visits.into_iter().map(|(address, answer)| judge_login_proxy(origin, address, answer)).collect(),
+        Err(error) => {
+            vec![failed(
+                LOGIN_PROXY,
+                format!("cannot find {origin}: {error}"),
+                "check rest_url, and its name in the DNS",
+            )]
         }
-        Ok(_) => passed(LOGIN_PROXY, format!("{origin} answers")),
-        Err(error) => failed(LOGIN_PROXY, format!("cannot open {origin}: {}", error.root_cause()), advice),
     }
+}
+
+fn judge_login_proxy(origin: &str, address: SocketAddr, answer: anyhow::Result<Response>) -> CampusFinding {
+    let place = format!("{origin} at {}", address.ip());
+    let advice = "start gpunion-login there and check its certificate, or remove that address from the DNS";
+    match answer.map(|answer| answer.status()) {
+        Ok(status) if status.is_server_error() || status == StatusCode::NOT_FOUND => {
+            failed(LOGIN_PROXY, format!("{place} answers {status}"), advice)
+        }
+        Ok(_) => passed(LOGIN_PROXY, format!("{place} answers")),
+        Err(error) if address.is_ipv6() && has_no_route(&error) => {
+            CampusFinding { is_skipped: true, ..passed(LOGIN_PROXY, format!("the leader has no route to {place}")) }
+        }
+        Err(error) => failed(LOGIN_PROXY, format!("cannot open {place}: {}", error.root_cause()), advice),
+    }
+}
+
+fn has_no_route(error: &anyhow::Error) -> bool {
+    let kind = error.root_cause().downcast_ref().map(io::Error::kind);
+    matches!(kind, Some(ErrorKind::NetworkUnreachable | ErrorKind::AddrNotAvailable))
 }
 
 async fn check_site(site: &str, machines: BTreeSet<String>) -> CampusFinding {
@@ -82,6 +111,20 @@ fn is_web_proxys_refusal(answer: &Response) -> bool {
 
 async fn visit(url: &str) -> anyhow::Result<Response> {
     Ok(direct_client().build()?.get(url).send().await?)
+}
+
+/// Requests a URL from each address of its name.
+pub(in crate::api) async fn visit_each_address(
+    url: &str,
+    client: fn() -> ClientBuilder,
+) -> anyhow::Result<Vec<(SocketAddr, anyhow::Result<Response>)>> {
+    let url = &Url::parse(url)?;
+    let (host, port) = url.host_str().zip(url.port_or_known_default()).context("the URL has no host")?;
+    let addresses: BTreeSet<SocketAddr> = lookup_host(format!("{host}:{port}")).await?.collect();
+    let visit_at =
+        |address| async move { anyhow::Ok(client().resolve(host, address).build()?.get(url.clone()).send().await?) };
+    let answers = join_all(addresses.iter().copied().map(visit_at)).await;
+    Ok(addresses.into_iter().zip(answers).collect())
 }
 
 /// Prepares a client that uses no proxy and follows no redirect.

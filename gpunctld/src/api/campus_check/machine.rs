@@ -1,6 +1,6 @@
 //! Tests whether this controller's machine could serve a student if it led.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::{fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use gpun_core::job::Owner;
 use gpun_proto::{
@@ -12,7 +12,11 @@ use gpun_proto::{
 use gpun_raft_store::Store;
 use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 
-use super::{CREATE_CHECK, SOCKET_CHECK, failed, locate_home, passed, warned};
+use super::{
+    CREATE_CHECK, SOCKET_CHECK,
+    depot::{check_copy, check_depot},
+    failed, locate_home, passed,
+};
 use crate::{
     api::as_user::{USERS_PATH, UserRunner},
     config::{live::LiveConfig, preset::Preset, rest::RestSettings},
@@ -27,16 +31,19 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) async fn serve(
     mut stream: RemoteStream,
     store: &Store<StateMachine>,
-    config: &LiveConfig,
+    config: &Arc<LiveConfig>,
 ) -> io::Result<()> {
     let request: pb::CheckControllerRequest = first_frame(&mut stream, MESSAGE_MAX_BYTES).await?;
     let rest = config.current().rest.clone();
     let creates_accounts = rest.login.as_ref().is_some_and(|login| login.create.is_some());
-    let mut findings = spawn_blocking(move || [check_login(&rest), vec![check_ssh()]].concat()).await?;
-    if config.started.depot.copy.is_none() && store.status().members.len() > 1 {
-        let warning = "no notebook starts while the depot's machine is down, unless you set `copy` under [depot]";
-        findings.push(warned("depot", "it has no copy", warning));
-    }
+    let live = config.clone();
+    let mut findings =
+        spawn_blocking(move || [check_file(&live), check_login(&rest), vec![check_ssh()]].concat()).await?;
+    let depot = check_depot(config).await;
+    // Without the depot each preset would fail, whatever it says.
+    let presets = if depot.advice.is_none() { Preset::all(store.view().view.settings()) } else { Vec::new() };
+    findings.push(depot);
+    findings.extend(check_copy(store, config).await);
     if !request.student.is_empty() {
         let student: Owner = decode(&request.student).map_err(io::Error::other)?;
         let runner = UserRunner::new(fs::canonicalize(&config.dir)?.to_string_lossy().into_owned(), student.clone());
@@ -50,12 +57,28 @@ pub(crate) async fn serve(
         let is_same_person = account.advice.is_none();
         findings.push(account);
         if is_same_person {
-            let presets = Preset::all(store.view().view.settings());
             findings.extend(check_home_and_presets(&runner, &student, &request.home_location, &presets).await);
         }
     }
     stream.write_all(&frame(&pb::CampusFindings { findings })).await?;
     stream.shutdown().await
+}
+
+fn check_file(config: &LiveConfig) -> Vec<CampusFinding> {
+    const CHECK: &str = "gpunion.toml";
+    match config.unapplied_keys() {
+        Ok(keys) => keys
+            .into_iter()
+            .map(|(key, command)| {
+                failed(CHECK, format!("the change of {key} is not in effect"), format!("run `{command}` there"))
+            })
+            .collect(),
+        // The error may quote a line with a secret.
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the settings for the doctor");
+            vec![failed(CHECK, "it is invalid or unreadable", "run `gpun reload` there, which says why")]
+        }
+    }
 }
 
 fn is_program(path: &Path) -> bool {
@@ -138,7 +161,7 @@ async fn check_home_and_presets(
     presets: &[Preset],
 ) -> Vec<CampusFinding> {
     let home = &student.home;
-    match locate_home(runner, student).await {
+    match locate_home(runner, student, "mount the homes there as on the leader's machine, for writing").await {
         Ok(location) if location == leaders_location => {}
         Ok(_) => {
             let advice = "mount the homes from one file server, and give that the same name on each machine";

@@ -3,6 +3,7 @@
 //! Any controller may lead one day, so each tests its own machine with [`machine`]. The leader tests the rest.
 
 pub(super) mod addresses;
+mod depot;
 pub(crate) mod machine;
 
 use std::{fmt::Display, io, time::Duration};
@@ -47,10 +48,10 @@ fn warned(check: &str, found: impl Display, warning: impl Display) -> CampusFind
 }
 
 /// Returns the digest by which machines prove that they have the same folder, before they deliver each other's results.
-async fn locate_home(runner: &UserRunner, student: &Owner) -> Result<Vec<u8>, CampusFinding> {
+async fn locate_home(runner: &UserRunner, student: &Owner, advice: &str) -> Result<Vec<u8>, CampusFinding> {
     match runner.run(Task::LocateFolder(student.home.clone()), QUERY_TIMEOUT).await {
         Ok((location, _)) => Ok(location),
-        Err(error) => Err(failed("home", error, "mount the homes on every controller's machine, for writing")),
+        Err(error) => Err(failed("home", error, advice)),
     }
 }
 
@@ -73,6 +74,9 @@ fn compare_logins(findings: &[CampusFinding], controllers: usize) -> Vec<CampusF
             "only one controller has it",
             "no student can log in while that one is down",
         ));
+    } else if count(SOCKET_CHECK) < controllers {
+        let warning = "a login proxy on the machine of another controller lets nobody in";
+        lacking.push(warned(SOCKET_CHECK, "only some controllers have it", warning));
     }
     if (1..controllers).contains(&count(CREATE_CHECK)) {
         lacking.push(failed(
@@ -95,10 +99,18 @@ impl Service {
         }
         let mut request = pb::CheckControllerRequest::default();
         match student {
-            Some(student) => match locate_home(&self.user_runner(&student), &student).await {
-                Ok(home_location) => request = pb::CheckControllerRequest { student: encode(&student), home_location },
-                Err(finding) => findings.push(finding),
-            },
+            Some(student) => {
+                let advice = format!(
+                    "create or restore {}, and let {} write to it. If that works on the other machines, mount it on {}",
+                    student.home, student.user, self.about.host
+                );
+                match locate_home(&self.user_runner(&student), &student, &advice).await {
+                    Ok(home_location) => {
+                        request = pb::CheckControllerRequest { student: encode(&student), home_location }
+                    }
+                    Err(finding) => findings.push(finding),
+                }
+            }
             None => findings.push(CampusFinding { is_skipped: true, ..passed("student", "none was named") }),
         }
         let members = self.store.status().members;

@@ -12,11 +12,14 @@ use std::{
 use anyhow::Context;
 use futures_util::future::join_all;
 use gpun_host::log::Discard as _;
-use reqwest::{Url, tls::TlsInfo};
-use tokio::{net::lookup_host, sync::watch, time::sleep};
+use reqwest::{Response, tls::TlsInfo};
+use tokio::{sync::watch, time::sleep};
 
 use super::{Sampled, page::MetricsPage};
-use crate::api::{campus_check::addresses::direct_client, service::Service};
+use crate::api::{
+    campus_check::addresses::{direct_client, visit_each_address},
+    service::Service,
+};
 
 const FETCH_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -39,20 +42,17 @@ pub(super) async fn watch_expiries(service: Arc<Service>, sampled: watch::Sender
 }
 
 async fn expiries_at(site: &str) -> anyhow::Result<Expiries> {
-    let url = Url::parse(&site.replace('*', "metrics"))?;
-    let host = url.host_str().context("the URL has no host")?;
+    // An expired certificate must be read too. The request carries no secret, and its answer is not used.
+    let client = || direct_client().tls_danger_accept_invalid_certs(true).tls_info(true);
     let mut expiries = Expiries::new();
-    for address in lookup_host(format!("{host}:{}", url.port().unwrap_or(443))).await? {
-        let expiry = fetch_expiry(&url, host, address).await;
+    for (address, answer) in visit_each_address(&site.replace('*', "metrics"), client).await? {
+        let expiry = answer.and_then(|answer| expiry_of(&answer));
         expiry.map(|expiry| expiries.insert((site.to_owned(), address), expiry)).log_err();
     }
     Ok(expiries)
 }
 
-async fn fetch_expiry(url: &Url, host: &str, address: SocketAddr) -> anyhow::Result<i64> {
-    // An expired certificate must be read too. The request carries no secret, and its answer is not used.
-    let client = direct_client().tls_danger_accept_invalid_certs(true).tls_info(true).resolve(host, address).build()?;
-    let answer = client.head(url.clone()).send().await?;
+fn expiry_of(answer: &Response) -> anyhow::Result<i64> {
     let der = answer.extensions().get().and_then(TlsInfo::peer_certificate).context("no certificate was sent")?;
     Ok(x509_parser::parse_x509_certificate(der)?.1.validity().not_after.timestamp())
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use gpun_compat::names::node_state;
 use gpun_core::{
+    TimeMs,
     authz::{Call, Caller},
     view::NodeView,
 };
@@ -11,7 +12,13 @@ use gpun_proto::{DEPOT_SOCKET, pb::DepotCopyState};
 use serde::Serialize;
 
 use super::{Json, JsonResult, LoggedIn};
-use crate::api::{health, read::cluster, service::Service};
+use crate::{
+    api::{health, read::cluster, service::Service},
+    log::propose::clock_now,
+};
+
+/// A node that has been silent for this long has missed several heartbeats.
+const NOT_RESPONDING_AFTER_S: u64 = 20;
 
 /// The answer to `GET health`.
 #[derive(Serialize)]
@@ -126,6 +133,10 @@ fn faults_of(view: &NodeView) -> Vec<Fault> {
     if health::is_out_of_service(node) {
         let reason = node_state::mark(view).map(|mark| mark.reason).unwrap_or_default();
         faults.push(Fault { name: node.name.clone(), state: node_state::of(view, false).long(), reason });
+    } else if !health::is_with_owner(node)
+        && let Some(reason) = describe_silence(view.last_contact, clock_now())
+    {
+        faults.push(Fault { name: node.name.clone(), state: "not responding".to_owned(), reason });
     }
     for (position, gpu) in node.inventory.gpus.iter().enumerate() {
         if let Some(reason) = gpu.fault.clone() {
@@ -133,4 +144,23 @@ fn faults_of(view: &NodeView) -> Vec<Fault> {
         }
     }
     faults
+}
+
+fn describe_silence(last_contact: Option<TimeMs>, now: TimeMs) -> Option<String> {
+    let Some(last_contact) = last_contact else { return Some("No message since the leader was elected".to_owned()) };
+    let silence_s = now.since_s(last_contact);
+    (silence_s >= NOT_RESPONDING_AFTER_S).then(|| format!("No message for {silence_s} s"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_node_is_shown_before_it_counts_as_down() {
+        let now = TimeMs(60_000);
+        assert_eq!(describe_silence(Some(TimeMs(54_000)), now), None);
+        assert_eq!(describe_silence(Some(TimeMs(9_000)), now).unwrap(), "No message for 51 s");
+        assert!(describe_silence(None, now).is_some());
+    }
 }
