@@ -1,7 +1,7 @@
 // The page that lists and starts notebooks, and the page that waits for one and opens it.
 
 /** @import { JobDetail, NotebookSession, NotebookStage, OfferedPreset, Presets } from "./types.d.ts" */
-/** @import { Notebook, Submitted } from "./types.d.ts" */
+/** @import { Extended, Notebook, Submitted } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";
@@ -21,6 +21,8 @@ const STAGES = {
   undelivered: ["Files missing", "taken_back", "The notebook has ended, but some of its files could not come home."],
   ended: ["Ended", "away", "The notebook has ended. Start another on the same project to continue with its files."],
 };
+
+const SHORTEN_EVERY_MS = 10_000;
 
 /** The notebook that opens as soon as it is ready. A reload or the Back button does not open it again. */
 let awaited = /** @type {string | null} */ (null);
@@ -169,6 +171,21 @@ export function notebookPage(id) {
   const stopButton = button("Stop", () => question.showModal(), "danger");
   const jobLink = h("a", { class: "button", href: `#/jobs/${id}` }, "More time and details");
 
+  const limitNote = h("p", { role: "status", hidden: true });
+  let lastShortening = 0;
+  async function shortenForReservation() {
+    const isWanted = awaited === id || !limitNote.hidden;
+    if (!isWanted || Date.now() - lastShortening < SHORTEN_EVERY_MS) return;
+    lastShortening = Date.now();
+    // If the site refuses the change, the notebook waits, and the page says why.
+    const changed = /** @type {Extended | null} */ (await post(`notebooks/${id}/shorten`).catch(console.warn));
+    if (!changed) return;
+    // The app would replace this page before the user has read the note.
+    awaited = null;
+    limitNote.hidden = false;
+    fill(limitNote, h("strong", {}, changed.message));
+  }
+
   async function refresh() {
     /** @type {[NotebookSession, JobDetail]} */
     const [notebook, detail] = await Promise.all([get(`notebooks/${id}`), get(`jobs/${id}`)]);
@@ -188,13 +205,14 @@ export function notebookPage(id) {
   return {
     title: `Notebook ${id}`,
     content: [
-      h("section", { class: "card" }, heading, sentence, details),
+      h("section", { class: "card" }, heading, sentence, limitNote, details),
       h("div", { class: "actions" }, openButton, stopButton, jobLink),
       status,
       question,
     ],
     refresh,
     async poll() {
+      if (stage === "waiting") await shortenForReservation();
       // A download is no change of the cluster's state.
       if (stage === "downloading") await refresh();
     },

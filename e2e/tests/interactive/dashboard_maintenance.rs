@@ -3,7 +3,7 @@
 use gpun_e2e::{
     Account, Cluster, User, assert_safe_eq,
     browser::Browser,
-    dashboard::{MARKUP, ORIGIN, REST_TOML, login_link},
+    dashboard::{Client, MARKUP, ORIGIN, REST_TOML, login_link},
 };
 use serde_json::json;
 
@@ -74,10 +74,16 @@ fn a_maintenance_is_announced_and_explained() {
         assert_eq!(browser.eval(&format!("{module}.then(shell => shell.forReader({}))", json!(message))), shown);
     }
 
+    let client = Client::log_in(&alice.sh("gpun web"));
+    assert_eq!(client.post("notebooks/2/shorten", &json!({})).text.trim(), "null");
+    let shortened = client.post("notebooks/1/shorten", &json!({}));
+    assert!(shortened.text.contains("runs for only 4 h "), "{shortened:?}");
+    assert_eq!(cluster.wait_over(1), "COMPLETED");
+
     browser.open(&login_link(&cluster.sh(User::Root, "gpun web")));
     browser.until(&["Health", MARKUP]);
     view(&browser, "health", &["leader", "In service", "Room on its disk", "broken fan"]);
-    cluster.sh(User::Root, "gpun announce --clear && scancel 1 2 && scontrol delete reservation=drivers");
+    cluster.sh(User::Root, "gpun announce --clear && scancel 2 && scontrol delete reservation=drivers");
     cluster.wait("the notices are removed", || {
         (browser.eval("document.getElementById('notices').textContent") == "").then_some(())
     });

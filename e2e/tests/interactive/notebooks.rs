@@ -147,6 +147,29 @@ fn a_notebook_waits_opens_moves_and_brings_its_file_home() {
 }
 
 #[test]
+fn a_notebook_is_shortened_for_a_maintenance_and_the_form_warns_of_its_files() {
+    let cluster = start_cluster("");
+    let alice = Account::new(&cluster, "alice", 61001);
+    let _proxy = WebProxy::start(&cluster);
+    cluster.sh(
+        User::Root,
+        "scontrol create reservation=r starttime=now+30minutes duration=240 flags=maint users=root nodes=ALL",
+    );
+    let browser = Browser::start(9515);
+    browser.open(&login_link(&alice.sh("gpun web")));
+    browser.activate("Notebooks");
+    browser.activate("Start a notebook");
+    browser.until(&["runs for only 25 min", "keeps running when you close its tab"]);
+
+    browser.open(&format!("{ORIGIN}/#/submit"));
+    browser.fill("Folder", "~/projects/notebooks");
+    browser.until(&["may miss the latest files", "--job-name='notebooks'"]);
+    assert_eq!(browser.errors(), Vec::<String>::new());
+    alice.sh("scancel --me");
+    cluster.wait_clean();
+}
+
+#[test]
 fn either_server_of_vs_code_opens_and_only_for_its_user() {
     let cluster = start_cluster("");
     let alice = Account::new(&cluster, "alice", 61001);

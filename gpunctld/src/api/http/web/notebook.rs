@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::{
     Browser, Json, JsonBody, JsonResult, LoggedIn, cache::Cache, notebook_link::choose_proxy, slow_work::SlowWork,
-    submit::projects_folder, types,
+    submit::projects_folder, submit_error, types,
 };
 use crate::{
     api::{Error, as_user::QUERY_TIMEOUT, blocking, read::views::job_view, service::Service},
@@ -283,13 +283,15 @@ async fn submit(service: Arc<Service>, owner: Owner, wanted: StartRequest) -> Re
     let runner = service.user_runner(&owner);
     // The submission may outlast this leader's term.
     drop((service, state));
-    let (id, _) = runner.submit(session).await.map_err(|error| match error {
-        Error::Invalid(why) => Error::Invalid(format!(
-            "The notebook cannot start: {why}. If that is about its image or its resources, tell the cluster's \
+    let (id, _) =
+        runner.submit(session).await.map_err(|error| match (submit_error::of_cluster("notebook", &error), error) {
+            (Some(text), _) => Error::Invalid(text),
+            (None, Error::Invalid(why)) => Error::Invalid(format!(
+                "The notebook cannot start: {why}. If that is about its image or its resources, tell the cluster's \
              operators, who have set up {preset:?}."
-        )),
-        other => other,
-    })?;
+            )),
+            (None, other) => other,
+        })?;
     Ok(id)
 }
 
