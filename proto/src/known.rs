@@ -40,6 +40,8 @@ pub struct User {
 }
 
 /// Returns this machine's name for a uid, or `None` if it has none. This may wait for a directory server.
+///
+/// The static `gpun` must not call it, because it cannot load the modules of NSS.
 pub fn local_name(uid: u32) -> io::Result<Option<String>> {
     match nix::unistd::User::from_uid(uid.into()) {
         Ok(user) => Ok(user.map(|user| user.name)),

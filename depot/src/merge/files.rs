@@ -83,7 +83,7 @@ impl Merger<'_> {
         };
         let home = match &slot.existing {
             // Only a version that was set aside is known to be the job's.
-            Some(metadata) if self.order.is_other_folder() && self.diversions.home_path(job_path) == job_path => {
+            Some(metadata) if self.order.is_other_folder && self.diversions.home_path(job_path) == job_path => {
                 let is_jobs = versions.job.is_some_and(|job| HomeFile { path: &slot.path, metadata }.equals(job));
                 if is_jobs { HomeState::AsJobs } else { HomeState::Unrelated }
             }
@@ -114,7 +114,7 @@ impl Merger<'_> {
                 self.pending.add_folder_of(&slot.path)
             }
             MergeAction::Remove => self.keep_copy(&slot, Original::Leaves),
-            MergeAction::RefuseDeletion if self.order.is_other_folder() => {
+            MergeAction::RefuseDeletion if self.order.is_other_folder => {
                 self.note(&old.path, "was kept, although the job deleted its file of this name")
             }
             MergeAction::RefuseDeletion => {
@@ -235,7 +235,7 @@ impl Merger<'_> {
     fn was_deleted_at_home(&self, entry: &FileEntry, slot: &HomeSlot) -> bool {
         let was_given = self.before.get(entry.path.as_slice()).is_some_and(|given| given.kind() != Kind::Folder);
         let copy = self.kept_folder.as_ref().map(|folder| folder.join(list::as_path(&slot.relative)));
-        was_given && !self.order.is_other_folder() && copy.is_none_or(|copy| copy.symlink_metadata().is_err())
+        was_given && !self.order.is_other_folder && copy.is_none_or(|copy| copy.symlink_metadata().is_err())
     }
 
     fn mode_for(&self, entry: &FileEntry, slot: &HomeSlot) -> Permissions {
@@ -291,7 +291,7 @@ impl Merger<'_> {
         let why = match &slot.existing {
             Some(metadata) if metadata.is_dir() => "is a folder here",
             Some(metadata) if metadata.is_symlink() => "is a link here",
-            _ if self.order.is_other_folder() => "has other contents here",
+            _ if self.order.is_other_folder => "has other contents here",
             _ => "was changed here in the meantime",
         };
         let aside = self.divert(&entry.path, why, |merger, candidate| {

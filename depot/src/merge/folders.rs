@@ -27,7 +27,7 @@ const OWNER_BITS: u32 = 0o700;
 
 impl<'a> Merger<'a> {
     pub(super) fn delete_folder(&mut self, old: &FileEntry) -> io::Result<()> {
-        if self.order.is_other_folder() {
+        if self.order.is_other_folder {
             return Ok(());
         }
         let Some(slot) = self.find_slot(&old.path)?.filter(HomeSlot::has_folder) else { return Ok(()) };

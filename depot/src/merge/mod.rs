@@ -64,9 +64,6 @@ const FAILURES_NAMED_MAX: usize = 5;
 /// The words with which the note on kept copies begins.
 const KEPT_NOTE_START: &str = "the files that it replaced or deleted are kept for";
 
-/// The `copied_ms` of a delivery into a folder that is not proven to be the one from which the job got its files.
-pub const NEVER_COPIED: u64 = 0;
-
 /// The inputs of a merge.
 pub(crate) struct MergeOrder<'a> {
     pub(crate) workspace: &'a Path,
@@ -89,6 +86,8 @@ pub(crate) struct MergeOrder<'a> {
     /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at
     /// home.
     pub(crate) copied_ms: Option<u64>,
+    /// The folder is not proven to be the one from which the job got its files.
+    pub(crate) is_other_folder: bool,
     pub(crate) diversions: &'a [DepotDiversion],
     /// Appending cannot be repeated, so it needs a caller that records the merge before it calls [`tidy`].
     pub(crate) may_append: bool,
@@ -105,10 +104,6 @@ pub(crate) struct MergeReport {
 }
 
 impl MergeOrder<'_> {
-    fn is_other_folder(&self) -> bool {
-        self.copied_ms == Some(NEVER_COPIED)
-    }
-
     fn is_array_task(&self) -> bool {
         // `squeue` names a task of an array `7_1`, and any other job `7`.
         self.label.contains('_')
@@ -117,7 +112,7 @@ impl MergeOrder<'_> {
     /// True if nobody has touched a file at home since the workspace was sent.
     fn is_older_than_copy(&self, metadata: &Metadata) -> bool {
         let changed_ms = metadata.ctime().saturating_mul(1000) + metadata.ctime_nsec() / 1_000_000;
-        self.copied_ms.is_some_and(|copied_ms| changed_ms < copied_ms as i64)
+        !self.is_other_folder && self.copied_ms.is_some_and(|copied_ms| changed_ms < copied_ms as i64)
     }
 }
 
@@ -135,7 +130,7 @@ pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Resu
     lock.lock().log_err();
     let mut merger = Merger::begin(order, root, source)?;
     let times_at_home = merger.read_folder_times();
-    if !order.is_other_folder() {
+    if !order.is_other_folder {
         merger.note_missing()?;
     }
     merger.delete_removed();
@@ -223,7 +218,7 @@ impl<'a> Merger<'a> {
             let has_new_contents = old.is_none_or(|old| !list::has_same_contents(old, entry));
             let is_restorable = entry.kind() != Kind::Folder && restorable.contains_key(entry.path.as_slice());
             let comes_again =
-                is_restorable && (order.is_other_folder() || is_missing(&root, &diversions.home_path(&entry.path)));
+                is_restorable && (order.is_other_folder || is_missing(&root, &diversions.home_path(&entry.path)));
             if !has_new_contents && !comes_again && old.is_some_and(|old| list::has_same_attributes(old, entry)) {
                 continue;
             }
@@ -449,6 +444,7 @@ impl Home {
             interim: None,
             restorable: &FileList::default(),
             copied_ms: None,
+            is_other_folder: false,
             diversions: &[],
             may_append: false,
         };

@@ -150,6 +150,7 @@ impl Project {
             after: lists[2],
             interim: None,
             restorable: &FileList::default(),
+            is_other_folder: false,
             copied_ms: Some(match self.changed {
                 Changed::BeforeTheCopy => i64::MAX as u64,
                 Changed::AfterTheCopy => 1,

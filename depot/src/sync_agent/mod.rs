@@ -239,6 +239,7 @@ impl SyncAgent {
                 interim: delivery.is_periodic.then_some(&interim),
                 restorable: &restorable,
                 copied_ms: Some(delivery.copied_ms),
+                is_other_folder: delivery.is_other_folder,
                 diversions: &delivery.diversions,
                 may_append: true,
             };

@@ -17,13 +17,7 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_depot::{
-    client::name,
-    error::DepotError,
-    file_count,
-    merge::{NEVER_COPIED, join_kept_notes},
-    size,
-};
+use gpun_depot::{client::name, error::DepotError, file_count, merge::join_kept_notes, size};
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask, FileList,
     depot_task::What, file_entry::Kind,
@@ -232,7 +226,8 @@ impl JobFiles {
                 before,
                 after,
                 sent: self.record.base.clone(),
-                copied_ms: if is_other_folder { NEVER_COPIED } else { self.record.copied_ms },
+                copied_ms: self.record.copied_ms,
+                is_other_folder,
                 label: self.label().to_owned(),
                 diversions: self.record.diversions.clone(),
                 is_merged: delivery.is_merged,
