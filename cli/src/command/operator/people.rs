@@ -84,7 +84,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         Some(Verb::Revoke { name }) => {
             named(name)?;
             act(&Act::RevokeTokens { name: name.clone() })?;
-            out.line(&format!("All tokens of {name} and her logins to the dashboard are revoked."));
+            out.line(&format!("All tokens and dashboard logins of {name} are revoked."));
         }
         // The name only keeps the controller from looking everybody up in the directory.
         Some(Verb::Ids { name: None }) => print_ids(list("root")?.used_uids, out),
@@ -144,10 +144,10 @@ fn print_ids(uids: impl IntoIterator<Item = u32>, out: &mut Out) {
 
 fn note(person: &ListedPerson) -> String {
     match &person.name_of_uid {
-        _ if person.is_leaving => "her removal is not complete".to_owned(),
-        None => "the leading controller's machine has no account for her".to_owned(),
-        Some(other) if *other != person.name => format!("{other} has her id now: remove or rename her"),
-        Some(_) if !person.is_holder => "cannot use the depot until her id's former user is removed".to_owned(),
+        _ if person.is_leaving => "the removal is not complete".to_owned(),
+        None => "the leading controller's machine has no such account".to_owned(),
+        Some(other) if *other != person.name => format!("{other} has this id now: use remove or rename"),
+        Some(_) if !person.is_holder => "cannot use the depot until this id's former user is removed".to_owned(),
         Some(_) => String::new(),
     }
 }
@@ -189,7 +189,7 @@ fn print_missing_folders(uid: u32, out: &mut Out) -> anyhow::Result<()> {
         first.job.spec.work_dir,
         first.job.id
     )));
-    out.line("If her home has moved, make its old path a link to the new one: `ln -s NEW OLD`.");
+    out.line("If the home has moved, make its old path a link to the new one: `ln -s NEW OLD`.");
     Ok(())
 }
 
@@ -255,9 +255,9 @@ fn remove(person: &ListedPerson, is_confirmed: bool, out: &mut Out) -> anyhow::R
         ensure!(matches!(answer.trim(), "y" | "Y" | "yes"), "nothing was deleted");
     }
     delete_all(person).with_context(|| format!("the removal of {name} is not complete; run the command again"))?;
-    out.line(&format!("{name} is removed. The records of her past jobs stay for accounting."));
+    out.line(&format!("{name} is removed. The records of past jobs stay for accounting."));
     if person.uid_of_name == Some(person.uid) {
-        out.line("Her account on the machines still exists, and can use the cluster until you delete it.");
+        out.line("The account on the machines still exists, and can use the cluster until you delete it.");
     }
     print_operator_hint(&[name, &person.uid.to_string()], out)
 }
@@ -270,7 +270,9 @@ fn delete_all(person: &ListedPerson) -> anyhow::Result<()> {
         act(&Act::RevokeTokens { name: name.clone() })?;
     }
     if change(PersonChange::EndJobs)? > 0 {
-        complain("Waiting for her jobs to end...");
+        complain(
+            "Waiting for the jobs to end. One on a silent or removed node takes up to `node_down_s`, by default 5 minutes.",
+        );
         while change(PersonChange::EndJobs)? > 0 {
             sleep(POLL_INTERVAL);
         }
