@@ -156,7 +156,7 @@ impl<'a> NodeRestrictions<'a> {
         if self.all.is_empty() && job.spec.reservation.is_none() {
             return Ok(access);
         }
-        let until = job.time_limit.end_after(now);
+        let until = state.end_if_started(job, now);
         let own = match state.own_reservation(job, now) {
             Ok(own) => own,
             Err(Unusable::Gone) => return Err(Verdict::of(Reason::ReservationDeleted)),
@@ -199,7 +199,7 @@ impl<'a> NodeRestrictions<'a> {
         if closes.is_some_and(|closes| closes <= start) || table.state.bar(inventory, job, start).is_some() {
             return false;
         }
-        let until = job.time_limit.end_after(start);
+        let until = table.state.end_if_started(job, start);
         for (reservation, slots) in &self.all {
             let is_own = job.spec.reservation.as_ref() == Some(&reservation.name);
             if !is_own && reservation.overlaps(start, until) && slots.binary_search(&slot).is_ok() {

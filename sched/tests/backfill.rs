@@ -57,11 +57,7 @@ fn a_job_is_held_back_only_by_the_room_that_is_kept_on_its_own_node() {
     assert_eq!(cluster.starts(&plan), ["6=n2:1"]);
 }
 
-#[test]
-fn a_start_is_expected_after_a_reservation_that_the_job_would_run_into() {
-    let mut cluster = Cluster::uniform(1, cpu_node(1));
-    cluster.submit(task_job(1, 100));
-    cluster.run_plan();
+fn reserve_from_300_to_1000(cluster: &mut Cluster) {
     cluster.act(Act::CreateReservation(Box::new(Reservation {
         name: "work".into(),
         start: START.plus_s(300),
@@ -71,6 +67,30 @@ fn a_start_is_expected_after_a_reservation_that_the_job_would_run_into() {
         flags: vec![ReservationFlag::Maint],
         ..Reservation::default()
     })));
+}
+
+#[test]
+fn a_saved_job_continues_before_a_reservation_if_the_rest_of_its_limit_fits() {
+    for (limit_s, continues) in [(290, true), (310, false)] {
+        let mut cluster = Cluster::uniform(1, cpu_node(1));
+        let job = cluster.submit(task_job(1, limit_s));
+        cluster.run_plan();
+        cluster.launch(job);
+        cluster.advance(200);
+        let checkpoint = gpun_core::checkpoint::Checkpoint { ran_s: 200, ..cluster.checkpoint() };
+        cluster.end_as(job, gpun_core::command::EndKind::Released, Some(checkpoint));
+        reserve_from_300_to_1000(&mut cluster);
+        cluster.run_plan();
+        assert_eq!(cluster.job(job).holds_resources(), continues, "{limit_s}");
+    }
+}
+
+#[test]
+fn a_start_is_expected_after_a_reservation_that_the_job_would_run_into() {
+    let mut cluster = Cluster::uniform(1, cpu_node(1));
+    cluster.submit(task_job(1, 100));
+    cluster.run_plan();
+    reserve_from_300_to_1000(&mut cluster);
 
     // The node is free from 100 s to 300 s. The second job would fit only if it started now, and the third does fit.
     let jobs = [task_job(1, 400), task_job(1, 250), task_job(1, 200)].map(|spec| cluster.submit(spec));

@@ -128,9 +128,15 @@ impl State {
         self.reservations.values().map(|reservation| &**reservation)
     }
 
+    /// Returns when a waiting job would reach its time limit. A saved job has used a part of that already.
+    pub fn end_if_started(&self, job: &Job, start: TimeMs) -> Option<TimeMs> {
+        let used_s = if self.entry_version() >= crate::version::SOUND_REPLICAS { job.saved_run_s() } else { 0 };
+        Some(start.plus_s(job.time_limit.seconds()?.saturating_sub(used_s)))
+    }
+
     /// Returns the reservations whose nodes a job may not use if it runs from `now` to its time limit.
     pub fn closed_to<'a>(&'a self, job: &'a Job, now: TimeMs) -> impl Iterator<Item = &'a Reservation> {
-        let until = job.time_limit.end_after(now);
+        let until = self.end_if_started(job, now);
         let own = job.spec.reservation.as_deref();
         self.reservations().filter(move |other| own != Some(other.name.as_str()) && other.overlaps(now, until))
     }
@@ -145,7 +151,7 @@ impl State {
         if now < reservation.start {
             return Err(Unusable::NotYet(reservation.start));
         }
-        if job.time_limit.end_after(now).is_none_or(|end| end > reservation.end) {
+        if self.end_if_started(job, now).is_none_or(|end| end > reservation.end) {
             return Err(Unusable::TooShort);
         }
         Ok(Some(reservation))

@@ -108,7 +108,7 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
         causes.push(text_cause(what.to_owned()));
     }
     if why.nodes_fitting < why.nodes_needed || why.lacks_common_switch {
-        causes.extend(shortages(state, why));
+        causes.extend(shortages(state, job, why));
         causes.extend(withheld_gpus(state, why));
         causes.extend(crowded_gpus(state, job, why));
         causes.extend(less_memory(state, job, why));
@@ -118,7 +118,7 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
 }
 
 /// Returns one cause for each thing that some nodes lack.
-fn shortages(state: &State, why: &Why) -> Vec<Cause> {
+fn shortages(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
     let mut causes = Vec::new();
     for (shortage, nodes) in &why.shortages {
         // `uid_conflicts` and `barred_by_terms` explain these two in more detail.
@@ -132,7 +132,7 @@ fn shortages(state: &State, why: &Why) -> Vec<Cause> {
             of: why.nodes_total,
             names: if why.is_of_named { hostlist::compress(known) } else { String::new() },
         });
-        causes.extend(closed_nodes::details(state, shortage, nodes, clock_now()).into_iter().map(text_cause));
+        causes.extend(closed_nodes::details(state, job, shortage, nodes, clock_now()).into_iter().map(text_cause));
     }
     causes
 }

@@ -21,22 +21,22 @@ use super::{
 };
 
 /// Returns the sentences that follow the count of the nodes with a shortage. Any caller may read them.
-pub(super) fn details(state: &State, shortage: &Shortage, nodes: &[NodeId], now: TimeMs) -> Vec<String> {
+pub(super) fn details(state: &State, job: &Job, shortage: &Shortage, nodes: &[NodeId], now: TimeMs) -> Vec<String> {
     let is_public = |kind| !state.settings().private_data.contains(&kind);
     match shortage {
-        Shortage::Reserved(name) if is_public(PrivateData::Reservations) => {
-            Vec::from_iter(state.reservation(name).map(|reservation| other_reservation(reservation, now)))
-        }
+        Shortage::Reserved(name) if is_public(PrivateData::Reservations) => Vec::from_iter(
+            state.reservation(name).map(|reservation| other_reservation(reservation, now, job.saved_run_s())),
+        ),
         Shortage::Drained if is_public(PrivateData::Nodes) => drains(state, nodes, now),
         _ => Vec::new(),
     }
 }
 
-fn other_reservation(reservation: &Reservation, now: TimeMs) -> String {
+fn other_reservation(reservation: &Reservation, now: TimeMs, used_s: u64) -> String {
     let Reservation { name, start, end, .. } = reservation;
     let purpose = if reservation.has(ReservationFlag::Maint) { "is for maintenance, and " } else { "" };
     let period = format!("from {} to {}", moment_in_cause(*start), moment_in_cause(*end));
-    format!("reservation {name} {purpose}lasts {period}{}", fitting_limit(*start, now))
+    format!("reservation {name} {purpose}lasts {period}{}", fitting_limit(*start, now, used_s))
 }
 
 /// Says why a job cannot start in the reservation that it names.
@@ -47,15 +47,17 @@ pub(super) fn own_reservation(state: &State, job: &Job, now: TimeMs) -> Option<S
         _ => format!(
             "it would outlast its reservation {name}, which ends at {}{}",
             moment_in_cause(*end),
-            fitting_limit(*end, now)
+            fitting_limit(*end, now, job.saved_run_s())
         ),
     })
 }
 
-fn fitting_limit(deadline: TimeMs, now: TimeMs) -> String {
+fn fitting_limit(deadline: TimeMs, now: TimeMs, used_s: u64) -> String {
     match round_down(deadline.since_s(now)) {
         0 => String::new(),
-        seconds => format!("; a time limit of {} would still fit before that", limit_text(seconds)),
+        seconds => {
+            format!("; a time limit of {} would still fit before that", limit_text(seconds.saturating_add(used_s)))
+        }
     }
 }
 
@@ -93,7 +95,7 @@ mod tests {
         let period = "reservation course lasts from 1970-01-01T05:00:00Z to 1970-01-01T06:00:00Z";
         let rows = [(0, "; a time limit of 4 h 55 min would still fit before that"), (17_990, ""), (19_000, "")];
         for (now_s, offer) in rows {
-            assert_eq!(other_reservation(&course, TimeMs(now_s * 1000)), format!("{period}{offer}"));
+            assert_eq!(other_reservation(&course, TimeMs(now_s * 1000), 0), format!("{period}{offer}"));
         }
     }
 }

@@ -42,7 +42,7 @@ pub(crate) fn limit_before_reservation(state: &State, plan: &Plan, job: &Job, no
         })
     };
     let gaps = state.closed_to(job, now).map(|reservation| round_down(reservation.start.since_s(now)));
-    let mut limits: Vec<u64> = gaps.filter(|seconds| *seconds > 0).collect();
+    let mut limits: Vec<u64> = gaps.filter(|gap| *gap > 0).map(|gap| gap.saturating_add(job.saved_run_s())).collect();
     limits.sort_unstable();
     greatest_passing(&limits, |seconds| gets_nodes(Some(TimeLimit::Seconds(seconds)))).filter(|_| !gets_nodes(None))
 }
