@@ -65,6 +65,11 @@ pub(crate) fn count_changes(client: &mut BlockingClient, act: &Act) -> anyhow::R
     }
 }
 
+/// Returns whether a call has failed because this machine was removed from the cluster.
+pub(crate) fn is_removed(error: &impl ToString) -> bool {
+    error.to_string().contains(gpun_proto::core::machine::IS_REMOVED)
+}
+
 /// The prefix of an invitation for a new controller.
 pub(crate) const FOR_CONTROLLER: &str = "controller@";
 

@@ -70,7 +70,7 @@ fn try_once(dir: &Path) -> Reach {
     let connected = controller::connect_to(dir, Duration::ZERO);
     match connected.and_then(|mut client| controller::show_cluster(&mut client)) {
         // A refusal also shows that a controller answers.
-        Err(error) if !error.is_refusal() => Reach::Silent,
+        Err(error) if !error.is_refusal() && !super::membership::is_removed(&error) => Reach::Silent,
         _ => Reach::Answers,
     }
 }

@@ -100,7 +100,7 @@ pub(crate) fn start_locked(
             });
             check_running(&mut started_nodes)?;
             match answered {
-                Err(error) if error.is_refusal() => return Err(error.into()),
+                Err(error) if membership::is_removed(&error) => return Err(error.into()),
                 answered => (answered.with_context(|| describe_unreached(&addresses))?, started_nodes),
             }
         }

@@ -264,6 +264,7 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
         .wait("the lab's node is rejected", || lab.logs().contains("no longer belongs to this cluster").then_some(()));
 
     // It is told how to come back, and that works.
+    assert!(lab.shell(0, "gpun status").output.contains("run `gpun leave`"));
     let token = invite(&cluster, &["--submit"]);
     let refused = lab.join(&token, "--name lab");
     assert!(!refused.succeeded && refused.output.contains("run `gpun leave`"), "{}", refused.output);

@@ -5,7 +5,7 @@ use std::{fs, io::ErrorKind, path::Path, time::Duration};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_host::{folders, mountinfo};
-use gpun_proto::core::{command::Act, machine::IS_REMOVED};
+use gpun_proto::core::command::Act;
 
 use crate::{
     catalog::examples,
@@ -36,6 +36,8 @@ impl Options {
     /// Passes on the result of a step. With `--force`, an error is only printed. `failure` says what went wrong.
     fn unless_forced(&self, failure: &str, result: anyhow::Result<()>) -> anyhow::Result<()> {
         match result {
+            // The cluster takes nothing more from a machine that an operator has removed.
+            Err(error) if membership::is_removed(&error) => Ok(()),
             Err(error) if self.force => {
                 complain(&format!("gpun leave: {failure}: {error:#}"));
                 Ok(())
@@ -107,13 +109,10 @@ fn send_jobs_away(args: &Options, dir: &Path, nodes: &[Node], out: &mut Out) -> 
     Ok(())
 }
 
-/// Asks the controller to remove a node from the cluster's machines, unless an operator has done that.
+/// Asks the controller to remove a node from the cluster's machines.
 fn dismiss_node(dir: &Path, name: &str) -> anyhow::Result<()> {
     let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
-    match membership::change(&mut client, &Act::Dismiss { name: name.to_owned() }) {
-        Err(error) if error.to_string().contains(IS_REMOVED) => Ok(()),
-        result => result,
-    }
+    membership::change(&mut client, &Act::Dismiss { name: name.to_owned() })
 }
 
 /// Removes `dir`, unless something is mounted below it. If `dir` is a mount point itself, it is only emptied.
