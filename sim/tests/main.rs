@@ -7,3 +7,4 @@
 mod campus;
 mod commands;
 mod seeds;
+mod sessions;

@@ -20,11 +20,17 @@ pub const ARMS: [(&str, Arm); 3] = [("alone", Arm::Alone), REQUEUE_ARM, ("gpunio
 /// This and [`TRAINING_ARM`] are the further arms of a campus with trainings.
 pub const DEFAULTS_ARM: (&str, Arm) = ("defaults", Arm::Defaults);
 pub const TRAINING_ARM: (&str, Arm) = ("training", Arm::Training);
+/// The arms of a campus whose sessions idle. The others are compared with the first.
+pub const SESSION_ARMS: [(&str, Arm); 4] =
+    [("neither", Arm::Defaults), ("yield", Arm::Yield), ("slices", Arm::Slices), ("both", Arm::YieldAndSlices)];
 /// The arm with which the others' lost work is compared.
 pub(crate) const REQUEUE_ARM: (&str, Arm) = ("requeue", Arm::Requeue);
 
 /// Returns the arms that differ on this campus.
 pub fn arms_of(campus: &Campus) -> Vec<(&'static str, Arm)> {
+    if campus.has_idle_sessions() {
+        return SESSION_ARMS.to_vec();
+    }
     let mut arms = ARMS.to_vec();
     if campus.work.iter().any(|job| job.files.training_step.is_some()) {
         arms.extend([TRAINING_ARM, DEFAULTS_ARM]);
@@ -68,7 +74,9 @@ impl ArmResult {
     /// Returns the utilisation by work that was kept: without the time that was lost or went into checkpoints.
     pub fn useful(&self) -> Option<f64> {
         let total = &self.figures.total;
-        let busy_ms = self.outcome.computed_ms.saturating_sub(total.lost_ms);
+        // The records weigh a session's lost work by its share of a GPU's memory, and not by the time that it computed.
+        let lost_ms = if self.outcome.idle_sessions.is_some() { self.outcome.lost_ms } else { total.lost_ms };
+        let busy_ms = self.outcome.computed_ms.saturating_sub(lost_ms);
         self.figures.utilisation(&LabFigures { busy_ms, owned: total.owned, ..LabFigures::default() })
     }
 }

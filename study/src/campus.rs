@@ -18,7 +18,7 @@ use gpun_sim::{
 };
 use serde::Deserialize;
 
-use crate::trace::JOBS_MAX;
+use crate::{sessions::SessionModel, trace::JOBS_MAX};
 
 #[doc(hidden)]
 pub use crate::former::campus::*;
@@ -26,10 +26,12 @@ pub use crate::former::campus::*;
 /// The example campus that `gpun sim --example` prints.
 pub const EXAMPLE: &str = include_str!("../../examples/campus.toml");
 
-const HOUR: f64 = 3_600_000.0;
+pub(crate) const HOUR: f64 = 3_600_000.0;
 const DAY: f64 = 24.0 * HOUR;
 const WEEK: f64 = 7.0 * DAY;
 const DAYS_MAX: f64 = 3660.0;
+const USUAL_GPU_GB: u32 = 24;
+const GPU_GB_MAX: u32 = 1024;
 const MACHINES_MAX: usize = 10_000;
 
 /// The contents of a campus file. [`EXAMPLE`] explains the keys.
@@ -40,7 +42,11 @@ pub struct CampusDescription {
     pub days: Option<f64>,
     /// The seed of all random draws.
     pub seed: u64,
+    /// Whether sessions idle as the table `[sessions]` says. Otherwise they compute all the time.
+    #[serde(skip)]
+    pub has_idle_sessions: bool,
     load: LoadModel,
+    sessions: SessionModel,
     checkpoint: CheckpointCosts,
     #[serde(rename = "lab")]
     labs: Vec<LabDescription>,
@@ -88,9 +94,7 @@ impl LoadModel {
     /// Draws a batch job of at most `max_gpus` GPUs.
     fn draw_job(&self, max_gpus: u32, dice: &mut Dice) -> JobSize {
         let gpus = dice.choose(&self.gpus).unwrap_or(1).min(max_gpus);
-        // The Box-Muller transform makes a normally distributed number from two uniform ones.
-        let normal = (-2.0 * uniform(dice).ln()).sqrt() * (std::f64::consts::TAU * uniform(dice)).cos();
-        let hours = (self.median_hours * (self.sigma * normal).exp()).min(self.max_hours);
+        let hours = log_normal(dice, self.median_hours, self.sigma).min(self.max_hours);
         JobSize { gpus, hours }
     }
 
@@ -199,6 +203,7 @@ struct MachineGroup {
     lab: Option<String>,
     gpus: u32,
     gpu: String,
+    gpu_gb: u32,
     driver: String,
     cpus: u32,
     memory: String,
@@ -210,12 +215,14 @@ struct MachineGroup {
 impl MachineGroup {
     fn from_node(name: &str, inventory: &Inventory) -> Self {
         let gpus: u32 = inventory.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).sum();
+        let gpu_memory = inventory.gpus.first().and_then(|gpu| gpu.memory);
         Self {
             name: name.to_owned(),
             lab: inventory.lab.clone(),
             gpus: gpus.min(256),
             gpu: inventory.gpus.first().map(|gpu| gpu.model.name.clone()).unwrap_or_default(),
             driver: inventory.gpus.first().map(|gpu| gpu.model.driver.clone()).unwrap_or_default(),
+            gpu_gb: gpu_memory.map_or(USUAL_GPU_GB, |memory| memory.0.div_ceil(1024).min(GPU_GB_MAX.into()) as u32),
             cpus: inventory.cpus,
             memory: format!("{}M", inventory.memory.0),
             ..Self::default()
@@ -225,6 +232,7 @@ impl MachineGroup {
     fn check(&self) -> Result<(), String> {
         self.check_key("cpus", self.cpus.into(), 1.0, 65_536.0)?;
         self.check_key("gpus", self.gpus.into(), 0.0, 256.0)?;
+        self.check_key("gpu_gb", self.gpu_gb.into(), 1.0, GPU_GB_MAX.into())?;
         self.check_key("drains_per_week", self.drains_per_week, 0.0, 200.0)?;
         self.check_key("crashes_per_week", self.crashes_per_week, 0.0, 200.0)?;
         self.check_key("away_hours", self.away_hours, 0.0, 10_000.0)
@@ -266,6 +274,7 @@ impl Default for MachineGroup {
             lab: None,
             gpus: 0,
             gpu: String::new(),
+            gpu_gb: USUAL_GPU_GB,
             driver: String::new(),
             cpus: 16,
             memory: "64G".to_owned(),
@@ -281,12 +290,23 @@ fn uniform(dice: &mut Dice) -> f64 {
     ((dice.number() >> 12) as f64 + 0.5) / (1_u64 << 52) as f64
 }
 
+pub(crate) fn log_normal(dice: &mut Dice, median: f64, sigma: f64) -> f64 {
+    // The Box-Muller transform makes a normally distributed number from two uniform ones.
+    let normal = (-2.0 * uniform(dice).ln()).sqrt() * (std::f64::consts::TAU * uniform(dice)).cos();
+    median * (sigma * normal).exp()
+}
+
+/// Returns the time limit of a job that runs for `hours`: twice that, and a minute.
+pub(crate) fn time_limit_s(hours: f64) -> u64 {
+    (hours * 7200.0) as u64 + 60
+}
+
 /// Returns the time to the next event of a Poisson process whose events are `mean` apart on average.
 fn exponential(dice: &mut Dice, mean: f64) -> f64 {
     -mean * uniform(dice).ln()
 }
 
-fn check_range(what: &str, value: f64, min: f64, max: f64) -> Result<(), String> {
+pub(crate) fn check_range(what: &str, value: f64, min: f64, max: f64) -> Result<(), String> {
     if (min..=max).contains(&value) {
         Ok(())
     } else {
@@ -308,6 +328,7 @@ impl CampusDescription {
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut description: Self = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
         description.load.check()?;
+        description.sessions.check()?;
         description.checkpoint.check()?;
         for lab in &mut description.labs {
             normalize_lab_name(&mut lab.name)?;
@@ -352,6 +373,9 @@ impl CampusDescription {
         }
         work.sort_by_key(|work| work.submitted);
         self.set_save_times_and_patience(&mut work);
+        if self.has_idle_sessions {
+            self.sessions.divide(&mut work, &mut Dice::new(self.seed ^ 0xce11_0000_0000))?;
+        }
         Ok(Campus {
             machines,
             work,
@@ -408,6 +432,7 @@ impl CampusDescription {
             // Traces and generated jobs use `Some(0)` only to mark a job as interactive.
             if job.patience.is_some() {
                 job.patience = Some(Ms::from(self.load.session_patience_minutes.max(1)) * 60_000);
+                job.vram = Some(MemoryMib(((gb_per_gpu * 1024.0) as u64).max(1)));
             }
         }
     }
@@ -455,6 +480,7 @@ impl CampusDescription {
                     gpus: group.gpus,
                     gpu: group.gpu.clone(),
                     driver: group.driver.clone(),
+                    gpu_memory: Some(MemoryMib(u64::from(group.gpu_gb) << 10)),
                     absences,
                 });
             }
@@ -514,6 +540,7 @@ impl CampusDescription {
         jobs: &mut Vec<CampusJob>,
     ) -> Result<(), String> {
         let mean_gpu_hours = self.load.mean_gpu_hours(max_gpus, &mut dice);
+        let session_hours = if self.has_idle_sessions { self.sessions.open_hours } else { self.load.session_hours };
         for week in 0..(length / WEEK).ceil() as usize {
             let jobs_per_day = lab.daily_demand(week) / mean_gpu_hours + lab.sessions_per_day;
             let end = length.min((week + 1) as f64 * WEEK);
@@ -525,7 +552,7 @@ impl CampusDescription {
                 }
                 let is_session = uniform(&mut dice) * jobs_per_day < lab.sessions_per_day;
                 let JobSize { gpus, hours } = if is_session {
-                    JobSize { gpus: 1, hours: self.load.session_hours }
+                    JobSize { gpus: 1, hours: session_hours }
                 } else {
                     self.load.draw_job(max_gpus, &mut dice)
                 };
@@ -536,8 +563,7 @@ impl CampusDescription {
                     cpus: gpus,
                     gpus,
                     runs: (hours * HOUR) as Ms,
-                    // The limit is twice the run time plus a minute.
-                    limit_s: Some((hours * 7200.0) as u64 + 60),
+                    limit_s: Some(time_limit_s(hours)),
                     patience: is_session.then_some(0),
                     ..CampusJob::default()
                 });

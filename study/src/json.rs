@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     arms::ArmResult,
     figures::{Figures, LabFigures},
-    measures::MEASURES,
+    measures::measures_of,
     seeds::SeedResult,
     text::hours,
 };
@@ -66,7 +66,7 @@ fn seed(result: &SeedResult) -> Value {
 fn ranges(seeds: &[&[ArmResult]], index: usize, name: &str) -> Value {
     let mut object = Map::new();
     object.insert("arm".to_owned(), name.into());
-    for row in &MEASURES {
+    for row in measures_of(seeds) {
         let range = match row.measure.spread(seeds, index) {
             Some(spread) => json!({ "mean": spread.mean, "min": spread.min, "max": spread.max }),
             None => Value::Null,

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`figures`] | adds up the records |
 //! | [`text`], [`json`], [`svg`] | render the figures |
+//! | [`gpu_use`] | renders what a real cluster's nodes have measured |
 //! | [`campus`] | reads the description of a campus and generates its load |
 //! | [`trace`] | reads recorded loads |
 //! | [`arms`] | runs one campus under several policies |
@@ -16,9 +17,11 @@ pub mod arms;
 pub mod campus;
 pub mod figures;
 mod former;
+pub mod gpu_use;
 pub mod json;
 mod measures;
 pub mod seeds;
+mod sessions;
 pub mod svg;
 pub mod text;
 pub mod trace;

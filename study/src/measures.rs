@@ -1,7 +1,7 @@
 //! The figures by which arms are compared, and their ranges over seeds. Text, JSON and SVG all use this one list.
 
 use crate::{
-    arms::{ArmResult, REQUEUE_ARM},
+    arms::{ArmResult, REQUEUE_ARM, SESSION_ARMS},
     figures::{LabFigures, ratio},
     text::hours,
 };
@@ -28,6 +28,13 @@ pub(crate) enum Measure {
     LongWait,
     Sessions,
     SessionsServed,
+    MoreServed,
+    GivenUpAtStart,
+    GivenUpAtWake,
+    GivenUpAtMove,
+    Wakes,
+    MedianWake,
+    LongWake,
     Moves,
     MovesWithNotice,
     MovesWithoutLoss,
@@ -51,8 +58,29 @@ const fn row(measure: Measure, key: &'static str, label: &'static str, quantity:
     MeasureRow { measure, key, label, quantity }
 }
 
-/// Every measure, in the order of the table.
-pub(crate) const MEASURES: [MeasureRow; 17] = [
+/// Returns the measures by which these arms are compared, in the order of the table.
+pub(crate) fn measures_of(seeds: &[&[ArmResult]]) -> &'static [MeasureRow] {
+    let has_idle_sessions = seeds.iter().copied().flatten().any(|run| run.outcome.idle_sessions.is_some());
+    if has_idle_sessions { &SESSION_MEASURES } else { &MEASURES }
+}
+
+const SESSION_MEASURES: [MeasureRow; 13] = [
+    row(Measure::Sessions, "sessions", "interactive sessions", Quantity::Count),
+    row(Measure::SessionsServed, "sessions_served", "  served", Quantity::Count),
+    row(Measure::MoreServed, "more_served_than_neither", "  more than with neither", Quantity::Fraction),
+    row(Measure::GivenUpAtStart, "given_up_at_start", "  given up before the start", Quantity::Count),
+    row(Measure::GivenUpAtWake, "given_up_at_wake", "  given up at a wake", Quantity::Count),
+    row(Measure::GivenUpAtMove, "given_up_at_move", "  given up at a move", Quantity::Count),
+    row(Measure::Wakes, "wakes", "wakes in time", Quantity::Count),
+    row(Measure::MedianWake, "median_wake_s", "  median wait", Quantity::Seconds),
+    row(Measure::LongWake, "p95_wake_s", "  95th percentile", Quantity::Seconds),
+    row(Measure::UsefulUtilisation, "useful_utilisation", "useful {unit} time", Quantity::Fraction),
+    row(Measure::LongWait, "p95_wait_s", "95th percentile of all jobs' waits", Quantity::Seconds),
+    row(Measure::Waiting, "waiting", "jobs still waiting", Quantity::Count),
+    row(Measure::Refused, "refused", "jobs refused", Quantity::Count),
+];
+
+const MEASURES: [MeasureRow; 17] = [
     row(Measure::Utilisation, "utilisation", "{unit} utilisation", Quantity::Fraction),
     row(Measure::UsefulUtilisation, "useful_utilisation", "  without lost work and checkpoints", Quantity::Fraction),
     row(Measure::Completed, "completed", "jobs completed", Quantity::Count),
@@ -108,6 +136,16 @@ impl Measure {
             Self::LongWait => Some(total.wait_s(0.95)? as f64),
             Self::Sessions => Some(run.outcome.sessions as f64),
             Self::SessionsServed => Some(run.outcome.sessions_served as f64),
+            Self::MoreServed => {
+                let neither = arms.iter().find(|arm| arm.name == SESSION_ARMS[0].0 && arm.name != run.name)?;
+                Some(ratio(run.outcome.sessions_served, neither.outcome.sessions_served)? - 1.0)
+            }
+            Self::GivenUpAtStart => Some(run.outcome.idle_sessions?.given_up_at_start as f64),
+            Self::GivenUpAtWake => Some(run.outcome.idle_sessions?.given_up_at_wake as f64),
+            Self::GivenUpAtMove => Some(run.outcome.idle_sessions?.given_up_at_move as f64),
+            Self::Wakes => Some(run.outcome.idle_sessions?.wakes as f64),
+            Self::MedianWake => Some(run.outcome.idle_sessions?.median_wake? as f64 / 1000.0),
+            Self::LongWake => Some(run.outcome.idle_sessions?.p95_wake? as f64 / 1000.0),
             Self::Moves => Some(total.moves.count() as f64),
             Self::MovesWithNotice => Some(total.moves.with_notice as f64),
             Self::MovesWithoutLoss => ratio(total.moves.continued, total.moves.with_notice),

@@ -5,7 +5,7 @@ use gpun_compat::text::{printable::printable, time};
 use crate::{
     arms::ArmResult,
     figures::{Figures, LabFigures},
-    measures::{MEASURES, Quantity, Spread},
+    measures::{Quantity, Spread, measures_of},
     seeds::SeedResult,
 };
 
@@ -15,12 +15,12 @@ pub(crate) fn hours(ms: u64) -> f64 {
 }
 
 /// Formats hours, with two decimals if they are above zero and below ten.
-fn format_hours(hours: f64) -> String {
+pub(crate) fn format_hours(hours: f64) -> String {
     let decimals = if hours > 0.0 && hours < 10.0 { 2 } else { 0 };
     format!("{hours:.decimals$}")
 }
 
-fn percent(part: Option<f64>) -> String {
+pub(crate) fn percent(part: Option<f64>) -> String {
     part.map_or_else(|| "-".to_owned(), |part| format!("{:.1} %", part * 100.0))
 }
 
@@ -29,7 +29,7 @@ fn wait(lab: &LabFigures, part: f64) -> String {
 }
 
 /// Lays out a table whose first column is aligned to the left, and the others to the right.
-fn table(rows: &[Vec<String>]) -> String {
+pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.first().map_or(0, Vec::len);
     let widths: Vec<usize> = (0..columns).map(|column| column_width(rows, column)).collect();
     let mut text = String::new();
@@ -101,7 +101,7 @@ fn comparison(seeds: &[&[ArmResult]]) -> String {
     let heading =
         if seeds.len() > 1 { format!("SIMULATED, MEAN OF {} SEEDS", seeds.len()) } else { "SIMULATED".to_owned() };
     let mut rows = vec![labelled(heading, runs.iter().map(|run| run.name.to_owned()))];
-    for row in &MEASURES {
+    for row in measures_of(seeds) {
         let spreads: Vec<Option<Spread>> = (0..runs.len()).map(|index| row.measure.spread(seeds, index)).collect();
         let means = spreads.iter().map(|spread| cell(*spread, row.quantity, format_mean));
         rows.push(labelled(row.label.replace("{unit}", unit), means));

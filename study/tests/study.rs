@@ -5,7 +5,7 @@
 use gpun_compat::text::saved;
 use gpun_sim::campus::{Absence, Campus, CampusJob};
 use gpun_study::{
-    arms::{ARMS, ArmResult, DEFAULTS_ARM, TRAINING_ARM, arms_of},
+    arms::{ARMS, ArmResult, DEFAULTS_ARM, SESSION_ARMS, TRAINING_ARM, arms_of},
     campus::{CampusDescription, EXAMPLE},
     figures::Moves,
     json,
@@ -355,6 +355,33 @@ fn a_study_gives_each_seeds_results_and_their_range() {
     assert!(text::study(&results).contains(&shown));
     assert!(svg::draw_study("two seeds", &results).contains(&shown));
     assert!(!text::study(&results[..1]).contains("range"));
+}
+
+#[test]
+fn idle_sessions_have_their_share_of_pauses_and_leave_the_other_jobs_as_they_are() {
+    let mut description = CampusDescription::parse(EXAMPLE).unwrap();
+    description.days = Some(0.5);
+    let busy = description.campus(None).unwrap();
+    description.has_idle_sessions = true;
+    let idle = description.campus(None).unwrap();
+
+    assert_eq!(arms_of(&idle), SESSION_ARMS);
+    for (before, job) in busy.work.iter().zip(&idle.work) {
+        if job.patience.is_none() {
+            assert_eq!(before, job);
+            continue;
+        }
+        assert_eq!(job.cells.iter().map(|cell| cell.runs).sum::<u64>(), job.runs);
+        let paused: u64 = job.cells.iter().map(|cell| cell.pause).sum();
+        assert_eq!((job.runs / 60_000, (paused * 100).div_ceil(paused + job.runs)), (90, 81));
+    }
+
+    let results = Study { description: &description, trace: None, arms: &SESSION_ARMS, seeds: 1 }.run(&|_| {}).unwrap();
+    assert!(text::study(&results).contains("given up at a wake"));
+    assert!(json::study(&results)["ranges"][3]["more_served_than_neither"]["mean"].is_number());
+
+    let batch_only = trace::read("submit,runtime,gpus\n0,3h,1\n", false).unwrap();
+    assert!(description.campus(Some(batch_only)).unwrap_err().contains("no sessions"));
 }
 
 fn rounded_hours(ms: u64) -> u64 {

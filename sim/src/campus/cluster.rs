@@ -7,13 +7,14 @@ use gpun_core::{
     accounting::{AssociationChange, Change, Limit, Rule, Tres, change::AssociationKey, limit::LimitEdit},
     checkpoint::CheckpointOptions,
     command::{Act, Blob, Identity, Submit},
-    gpu::{Gpu, GpuModel},
+    gpu::{Gpu, GpuModel, SHARD},
     interval::INTERVAL_MIN_S,
     job::Owner,
     layout::GPU,
     node::{GresInventory, Inventory},
     partition::Partition,
     priority::Weights,
+    session::YIELD_S,
     settings::{Enforce, Settings},
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
@@ -41,7 +42,7 @@ impl<'a> CommandBuilder<'a> {
         let partitions = match self.arm {
             Arm::Alone => labs.iter().map(|lab| self.lab_partition(lab)).collect(),
             Arm::Requeue | Arm::Gpunion | Arm::Training => vec![Partition::all_nodes("all")],
-            Arm::Defaults => {
+            Arm::Defaults | Arm::Yield | Arm::Slices | Arm::YieldAndSlices => {
                 let best = CheckpointOptions { training: true, best: true, ..CheckpointOptions::default() };
                 vec![Partition { checkpoint: Some(best), ..Partition::all_nodes("all") }]
             }
@@ -50,12 +51,31 @@ impl<'a> CommandBuilder<'a> {
         let limits = has_budgets || !max_gpus.is_empty();
         let enforce = Enforce { associations: true, limits, qos: false, safe: budgets.is_safe };
         let priority = has_budgets.then(|| Box::new(Weights { half_life_s: 0, ..Weights::default() }));
-        // No job of the load may be refused because the queue is long.
-        let settings = Settings { enforce, priority, max_job_count: u32::MAX, ..Settings::default() };
+        let settings = Settings {
+            enforce,
+            priority,
+            // No job of the load may be refused because the queue is long.
+            max_job_count: u32::MAX,
+            // Each user keeps her tab open, which rules out the sleep of a session without connections.
+            session_idle_s: Some(0),
+            session_yield_s: self.arm.yields().then_some(YIELD_S),
+            limit_gpu_memory: self.arm.has_slices(),
+            ..Settings::default()
+        };
         vec![
             Command::Configure { settings: Box::new(settings), partitions },
             Command::Act { who: Identity::ROOT, act: Act::Account(self.accounting_changes(&labs, budgets)) },
         ]
+    }
+
+    /// Returns the inventory with which a machine registers in this arm.
+    pub fn inventory(&self, machine: &Machine) -> Inventory {
+        let mut inventory = machine.inventory();
+        let count = machine.gpus * machine.gpu_memory.map_or(0, |memory| (memory.0 >> 10) as u32);
+        if self.arm.has_slices() && count > 0 {
+            inventory.gres.push(GresInventory { name: SHARD.to_owned(), kind: None, count, files: Vec::new() });
+        }
+        inventory
     }
 
     /// Returns a partition with the machines of `lab` and those that have no lab.
@@ -106,7 +126,7 @@ impl<'a> CommandBuilder<'a> {
     }
 
     fn checkpoint_options(&self, work: &CampusJob) -> Option<CheckpointOptions> {
-        if self.arm == Arm::Defaults {
+        if self.arm.has_default_checkpoints() {
             return None;
         }
         if matches!(self.arm, Arm::Alone | Arm::Requeue) {
@@ -126,8 +146,11 @@ impl<'a> CommandBuilder<'a> {
     pub fn submit(&self, number: usize, work: &CampusJob) -> Command {
         let fits_one_node =
             self.campus.machines.iter().any(|machine| machine.cpus >= work.cpus && machine.gpus >= work.gpus);
+        let is_session = !work.cells.is_empty();
+        let vram = if is_session && work.gpus == 1 && self.arm.has_slices() { work.vram } else { None };
+        let name = if vram.is_some() { SHARD } else { GPU };
         let gpus =
-            (work.gpus > 0).then(|| GresRequest { name: GPU.to_owned(), kind: None, count: work.gpus, bare: false });
+            (work.gpus > 0).then(|| GresRequest { name: name.to_owned(), kind: None, count: work.gpus, bare: false });
         let (gres, gres_total) = if fits_one_node { (gpus, None) } else { (None, gpus) };
         let spec = JobSpec {
             account: Some(work.lab.clone()),
@@ -139,6 +162,8 @@ impl<'a> CommandBuilder<'a> {
             gres_total: gres_total.into_iter().collect(),
             time_limit: work.limit_s.map(TimeLimit::Seconds),
             checkpoint: self.checkpoint_options(work),
+            session: is_session,
+            vram,
             ..JobSpec::default()
         };
         let uid = self.uid(work);
@@ -175,7 +200,7 @@ impl Machine {
     /// Returns the inventory with which the machine registers.
     pub fn inventory(&self) -> Inventory {
         let model = GpuModel { name: self.gpu.clone(), driver: self.driver.clone(), ..GpuModel::default() };
-        let gpu = Gpu { model, ..Gpu::default() };
+        let gpu = Gpu { model, memory: self.gpu_memory, ..Gpu::default() };
         let gres = (self.gpus > 0).then(|| GresInventory {
             name: GPU.to_owned(),
             kind: None,

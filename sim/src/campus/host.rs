@@ -6,6 +6,7 @@ use gpun_core::{Digest, NodeId, TimeMs, command::JobEvent};
 use gpun_node::{
     Act, Event, Node, Now,
     agent::Key,
+    idle::Work,
     ledger,
     phase::{Chip, ExitKind, ExitRecord, Leaving},
     shimlink::ShimCommand,
@@ -118,6 +119,8 @@ pub(super) struct Host {
     acts: VecDeque<Act<Launch>>,
     /// When the machine needs its next turn.
     pub wake: Ms,
+    /// When the node next needs to know how much its sessions have worked.
+    next_reading: Option<Ms>,
     /// The pauses for checkpoints of memory that the run has not added to [`super::CampusOutcome::saving_ms`] yet.
     pub saving_ms: u64,
 }
@@ -135,6 +138,7 @@ impl Host {
             containers: BTreeMap::new(),
             acts: VecDeque::new(),
             wake: now,
+            next_reading: None,
             saving_ms: 0,
         }
     }
@@ -143,6 +147,22 @@ impl Host {
     pub fn handle(&mut self, event: Event<Launch>, now: Ms) {
         self.acts.extend(self.node.on(event, Now { boot_ms: now, wall: wall(now) }));
         self.wake = now;
+    }
+
+    /// Tells the node that a session's user has typed.
+    pub fn note_input(&mut self, key: Key, now: Ms) {
+        self.node.note_input(key, Now { boot_ms: now, wall: wall(now) });
+        self.wake = now;
+    }
+
+    /// Tells the node how much its sessions have worked. A cell keeps one CPU and the GPU busy.
+    fn read_sessions(&mut self, programs: &Programs, now: Ms) {
+        let keys: Vec<Key> = self.node.sessions().map(|(key, _)| key).collect();
+        for key in keys {
+            if let Some(done) = programs.work(key, now) {
+                self.handle(Event::Worked(key, Work { cpu_us: done * 1000, gpu: done }), now);
+            }
+        }
     }
 
     /// Ends all containers without any report.
@@ -156,6 +176,9 @@ impl Host {
     pub fn turn(&mut self, programs: &mut Programs, now: Ms) {
         // There are no heartbeats here. Without an answer from the controller, the node would freeze its jobs.
         self.handle(Event::Answered(now), now);
+        if self.next_reading.is_some_and(|due| due <= now) {
+            self.read_sessions(programs, now);
+        }
         loop {
             if let Some(act) = self.acts.pop_front() {
                 self.carry_out(act, programs, now);
@@ -166,8 +189,11 @@ impl Host {
             } else {
                 let (acts, wake) = self.node.turn(Now { boot_ms: now, wall: wall(now) });
                 if acts.is_empty() {
+                    programs.share_gpus(self.containers.keys().copied(), now);
+                    // All machines read at the same times, so that the run has fewer of them.
+                    self.next_reading = self.node.sessions().map(|(_, every)| (now + 1).next_multiple_of(every)).min();
                     let next_change = self.next_change(programs).map(|(when, _)| when);
-                    self.wake = next_change.into_iter().chain(wake).min().unwrap_or(Ms::MAX);
+                    self.wake = next_change.into_iter().chain(wake).chain(self.next_reading).min().unwrap_or(Ms::MAX);
                     return;
                 }
                 self.acts.extend(acts);

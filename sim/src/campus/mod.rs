@@ -8,6 +8,7 @@ mod fit;
 mod host;
 mod program;
 mod run;
+mod user;
 
 use gpun_core::{Attempt, JobId, MemoryMib, history::AttemptRecord};
 
@@ -29,6 +30,8 @@ pub struct Machine {
     pub gpu: String,
     /// The version of the GPUs' driver. A checkpoint of memory needs the same model and the same driver.
     pub driver: String,
+    /// The memory of each GPU. An arm with slices has a shard for each GiB of it.
+    pub gpu_memory: Option<MemoryMib>,
     /// The times in which the machine is away, in order and without overlap.
     pub absences: Vec<Absence>,
 }
@@ -62,6 +65,17 @@ pub struct CampusJob {
     pub files: FileSaves,
     /// For an interactive session, how long its user waits before giving up. `None` means a batch job.
     pub patience: Option<Ms>,
+    /// The cells of a session that idles, whose work adds up to `runs`. Without any, the job computes all the time.
+    pub cells: Vec<Cell>,
+    /// The GPU memory that such a session asks for in an arm with slices.
+    pub vram: Option<MemoryMib>,
+}
+
+/// A piece of work that a session's user starts after a pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cell {
+    pub pause: Ms,
+    pub runs: Ms,
 }
 
 /// How a job's program writes its work to files, from which it resumes on any machine. By default it never does.
@@ -93,6 +107,12 @@ pub struct Campus {
     pub forgets_promises: bool,
 }
 
+impl Campus {
+    pub fn has_idle_sessions(&self) -> bool {
+        self.work.iter().any(|job| !job.cells.is_empty())
+    }
+}
+
 /// The GPU time that labs may use in a run. What they have used does not decay.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Budgets {
@@ -115,6 +135,38 @@ pub enum Arm {
     Training,
     /// All labs share all machines, whose partition has the `best` of a new cluster. No job has `--checkpoint`.
     Defaults,
+    /// As [`Self::Defaults`], and idle sessions give way to waiting jobs.
+    Yield,
+    /// As [`Self::Defaults`], and sessions ask for a slice of a GPU.
+    Slices,
+    YieldAndSlices,
+}
+
+impl Arm {
+    fn yields(self) -> bool {
+        matches!(self, Self::Yield | Self::YieldAndSlices)
+    }
+
+    fn has_slices(self) -> bool {
+        matches!(self, Self::Slices | Self::YieldAndSlices)
+    }
+
+    fn has_default_checkpoints(self) -> bool {
+        self == Self::Defaults || self.yields() || self.has_slices()
+    }
+}
+
+/// The waits of the users of sessions that idle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SessionOutcome {
+    pub given_up_at_start: u64,
+    pub given_up_at_wake: u64,
+    /// Sessions that were given up after their machine had left, or its lab had taken their GPU.
+    pub given_up_at_move: u64,
+    /// Wakes that came before the user gave up. The times are of those, from her action to the end of the restore.
+    pub wakes: u64,
+    pub median_wake: Option<Ms>,
+    pub p95_wake: Option<Ms>,
 }
 
 /// The results of a run that the records of its jobs do not show.
@@ -124,13 +176,17 @@ pub struct CampusOutcome {
     pub refused: u64,
     /// Interactive sessions that were asked for.
     pub sessions: u64,
-    /// Interactive sessions that started before their user gave up.
+    /// Interactive sessions that started before their user gave up. One that idles must not be given up later either.
     pub sessions_served: u64,
+    /// `None` if no session idles.
+    pub idle_sessions: Option<SessionOutcome>,
     /// The time in which jobs stood still to be saved or to resume, from memory or files, multiplied by their GPUs.
     /// On a campus without GPUs it is multiplied by their CPUs.
     pub saving_ms: u64,
     /// The time in which jobs computed, multiplied likewise. It includes the work that was lost later.
     pub computed_ms: u64,
+    /// The part of `computed_ms` that was lost.
+    pub lost_ms: u64,
     /// Starts that were promised.
     pub promises: u64,
 }

@@ -24,6 +24,10 @@ pub(super) struct ProgramSpec {
     pub nodes: Vec<NodeId>,
     /// The factor with which the program's times count in [`super::CampusOutcome`].
     pub weight: u64,
+    /// The program computes only as far as [`Programs::run_to`] says.
+    pub has_cells: bool,
+    /// The position on its node of the GPU of which the program has a slice.
+    pub shared_gpu: Option<u32>,
 }
 
 /// The work that is in a job's files. A file counts only once it is written completely.
@@ -60,6 +64,8 @@ enum Activity {
     Waiting,
     /// One of the job's parts has ended, so the others cannot continue.
     Stalled,
+    /// A session waits for its next cell.
+    Idle,
 }
 
 #[derive(Debug)]
@@ -72,6 +78,10 @@ struct Program {
     /// The time up to which `done` and `activity` are brought.
     since: Ms,
     done: Ms,
+    /// The work at which the program ends or idles.
+    goal: Ms,
+    /// The number of programs that compute on its GPU, each at that fraction of the speed. At least 1.
+    sharers: u64,
     /// The work at which the program next writes its own files.
     next_own_save: Option<Ms>,
 }
@@ -80,12 +90,12 @@ impl Program {
     fn next_change(&self) -> Option<Ms> {
         let left = match self.activity {
             _ if self.is_frozen => return None,
-            Activity::Waiting | Activity::Stalled => return None,
+            Activity::Waiting | Activity::Stalled | Activity::Idle => return None,
             Activity::Transferring { left, .. } => left,
             Activity::Computing => {
                 let next_save = self.fit.as_ref().and_then(|fit| fit.next_save(self.done));
-                let stop = next_save.into_iter().chain(self.next_own_save).fold(self.spec.runs, Ms::min);
-                stop.saturating_sub(self.done)
+                let stop = next_save.into_iter().chain(self.next_own_save).fold(self.goal, Ms::min);
+                stop.saturating_sub(self.done).saturating_mul(self.sharers)
             }
         };
         Some(self.since.saturating_add(left))
@@ -100,15 +110,16 @@ impl Program {
         let weighted = elapsed * self.spec.weight;
         match &mut self.activity {
             Activity::Computing => {
-                self.done += elapsed;
-                totals.computed_ms += weighted;
+                let work = elapsed / self.sharers;
+                self.done += work;
+                totals.computed_ms += work * self.spec.weight;
             }
             Activity::Transferring { left, .. } => {
                 *left = left.saturating_sub(elapsed);
                 totals.saving_ms += weighted;
             }
             Activity::Waiting => totals.saving_ms += weighted,
-            Activity::Stalled => {}
+            Activity::Stalled | Activity::Idle => {}
         }
     }
 
@@ -116,6 +127,7 @@ impl Program {
     fn advance(&mut self, saved: &mut SavedWork) {
         let FileSaves { write_takes, own_interval, .. } = self.spec.files;
         self.activity = match self.activity {
+            Activity::Computing if self.done >= self.goal => Activity::Idle,
             Activity::Computing if self.next_own_save.is_some_and(|at| at <= self.done) => {
                 self.next_own_save = next_own_save(self.done, own_interval);
                 Activity::Transferring { transfer: Transfer::OwnSave, left: write_takes }
@@ -130,7 +142,7 @@ impl Program {
                 saved.training = Some(self.done);
                 self.answer_requests()
             }
-            Activity::Waiting | Activity::Stalled => self.activity,
+            Activity::Waiting | Activity::Stalled | Activity::Idle => self.activity,
         };
     }
 
@@ -154,6 +166,7 @@ fn next_own_save(done: Ms, interval: Option<Ms>) -> Option<Ms> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ProgramTimes {
     pub computed_ms: u64,
+    pub lost_ms: u64,
     /// The time in which programs wrote files, resumed from them, or waited after a save.
     pub saving_ms: u64,
 }
@@ -164,6 +177,7 @@ struct ProgramEnd {
     attempt: Attempt,
     reached: Ms,
     is_complete: bool,
+    weight: u64,
 }
 
 /// Whether a program still runs after a change.
@@ -190,15 +204,18 @@ impl Programs {
     pub fn start(&mut self, key: Key, spec: ProgramSpec, memory: Option<Digest>, now: Ms) {
         let done = self.resume_point(key.job, memory);
         if let Some(end) = self.ends.remove(&key.job) {
-            self.restarts.push(Restart { job: key.job, attempt: end.attempt, reached: end.reached, resumed: done });
+            self.record_restart(key.job, end, done);
         }
         let files = spec.files;
         let loaded = memory.is_none().then_some(done);
         let activity = match loaded {
+            _ if spec.has_cells => Activity::Idle,
             None | Some(0) => Activity::Computing,
             Some(_) => Activity::Transferring { transfer: Transfer::Resume, left: files.resume_takes },
         };
         let program = Program {
+            goal: spec.runs,
+            sharers: 1,
             spec,
             fit: files.training_step.map(|step| Fit::new(step, files.write_takes, loaded)),
             activity,
@@ -209,6 +226,53 @@ impl Programs {
         };
         self.running.insert(key, program);
         self.update(key, now);
+    }
+
+    fn record_restart(&mut self, job: JobId, end: ProgramEnd, resumed: Ms) {
+        let restart = Restart { job, attempt: end.attempt, reached: end.reached, resumed };
+        self.times.lost_ms += restart.lost() * end.weight;
+        self.restarts.push(restart);
+    }
+
+    /// Makes an idle session compute until its work is `goal`. Returns false if that changes nothing.
+    pub fn run_to(&mut self, key: Key, goal: Ms, now: Ms) -> bool {
+        let Some(program) = self.running.get_mut(&key) else { return false };
+        if program.activity != Activity::Idle || program.done >= goal {
+            return false;
+        }
+        program.pass_time(now, &mut self.times);
+        program.goal = goal;
+        program.activity = Activity::Computing;
+        self.affected.extend(&program.spec.nodes);
+        true
+    }
+
+    /// Returns how far a program has computed, unless it is frozen.
+    pub fn work(&self, key: Key, now: Ms) -> Option<Ms> {
+        let program = self.running.get(&key).filter(|program| !program.is_frozen)?;
+        let computing = if program.activity == Activity::Computing { now - program.since } else { 0 };
+        Some(program.done + computing / program.sharers)
+    }
+
+    /// Divides the time of each shared GPU evenly among the programs that compute on it. `keys` are those of one node.
+    pub fn share_gpus(&mut self, keys: impl Iterator<Item = Key>, now: Ms) {
+        let mut computing: BTreeMap<u32, Vec<Key>> = BTreeMap::new();
+        for key in keys {
+            if let Some(program) = self.running.get(&key)
+                && let Some(gpu) = program.spec.shared_gpu
+                && program.activity == Activity::Computing
+                && !program.is_frozen
+            {
+                computing.entry(gpu).or_default().push(key);
+            }
+        }
+        for sharers in computing.values() {
+            for key in sharers {
+                if let Some(program) = self.update(*key, now) {
+                    program.sharers = sharers.len() as u64;
+                }
+            }
+        }
     }
 
     fn resume_point(&self, job: JobId, memory: Option<Digest>) -> Ms {
@@ -296,7 +360,10 @@ impl Programs {
     pub fn end(&mut self, key: Key, now: Ms) {
         self.update(key, now);
         if let Some(program) = self.running.remove(&key) {
-            let end = ProgramEnd { attempt: key.attempt, reached: program.done, is_complete: program.is_complete() };
+            // The user of a session has seen its results, so they are lost only if she has to compute them again.
+            let is_complete = program.is_complete() || program.spec.has_cells;
+            let end =
+                ProgramEnd { attempt: key.attempt, reached: program.done, is_complete, weight: program.spec.weight };
             self.ends.insert(key.job, end);
         }
     }
@@ -313,7 +380,7 @@ impl Programs {
             }
             let memory = waiting.and_then(|job| job.checkpoint.as_ref()).map(|checkpoint| checkpoint.manifest);
             let resumed = self.resume_point(id, memory);
-            self.restarts.push(Restart { job: id, attempt: end.attempt, reached: end.reached, resumed });
+            self.record_restart(id, end, resumed);
         }
         (self.times, self.restarts)
     }

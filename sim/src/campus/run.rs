@@ -9,6 +9,7 @@ use gpun_control::{self as control, Leader, Now, StreamId};
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome as CommandOutcome, State, TimeMs,
     command::{Act, ENTRY_VERSION, Identity, JobRef},
+    gpu::SHARD,
     history::{self, AttemptRecord},
     job::JobState,
     mirror::{MirrorSink, Table, decode},
@@ -26,6 +27,7 @@ use super::{
     cluster::CommandBuilder,
     host::{Host, Launch},
     program::{ProgramSpec, Programs},
+    user::{SessionState, SessionUser, UserAction, WaitCounts},
 };
 use crate::{
     START,
@@ -92,6 +94,9 @@ pub(super) struct CampusRun<'a> {
     hosts: BTreeMap<NodeId, Host>,
     programs: Programs,
     work: BTreeMap<JobId, &'a CampusJob>,
+    /// The users of the sessions that idle, until those end.
+    users: BTreeMap<JobId, SessionUser<'a>>,
+    waits: WaitCounts,
     outcome: CampusOutcome,
 }
 
@@ -132,6 +137,8 @@ impl<'a> CampusRun<'a> {
             hosts: BTreeMap::new(),
             programs: Programs::default(),
             work: BTreeMap::new(),
+            users: BTreeMap::new(),
+            waits: WaitCounts::default(),
             outcome: CampusOutcome::default(),
         }
     }
@@ -155,8 +162,12 @@ impl<'a> CampusRun<'a> {
                 self.notify_leader(control::Event::Wake);
             }
             self.settle()?;
+            while self.let_users_act() {
+                self.settle()?;
+            }
+            let users = self.users.values().filter_map(SessionUser::next_action);
             let hosts = self.hosts.values().map(|host| host.wake);
-            let next = hosts.chain(self.wake).chain(self.agenda.first().map(|(when, _)| *when)).min();
+            let next = hosts.chain(users).chain(self.wake).chain(self.agenda.first().map(|(when, _)| *when)).min();
             self.now = next.unwrap_or(Ms::MAX).max(self.now + 1);
         }
         // The period may end before the patience of a user whose session has started.
@@ -165,6 +176,7 @@ impl<'a> CampusRun<'a> {
                 self.outcome.sessions_served += 1;
             }
         }
+        self.outcome.sessions_served += self.users.values().filter(|user| !user.is_waiting()).count() as u64;
         for job in self.state.jobs().filter(|job| !job.is_over()) {
             let view = history::view(&self.state, job);
             (self.records.0)(AttemptRecord {
@@ -178,6 +190,8 @@ impl<'a> CampusRun<'a> {
         let outcome = CampusOutcome {
             saving_ms: self.outcome.saving_ms + times.saving_ms,
             computed_ms: times.computed_ms,
+            lost_ms: times.lost_ms,
+            idle_sessions: self.campus.has_idle_sessions().then(|| self.waits.finish()),
             promises: self.promises.made,
             ..self.outcome
         };
@@ -218,8 +232,7 @@ impl<'a> CampusRun<'a> {
             CampusEvent::Submitted(at) => self.submit(at),
             CampusEvent::GivesUp(job) => {
                 if self.has_never_started(job) {
-                    let act = Act::Cancel(JobRef { job, tasks: None, component: None });
-                    self.apply(vec![Command::Act { who: Identity::ROOT, act }]);
+                    self.act_on(job, Act::Cancel);
                 } else {
                     self.outcome.sessions_served += 1;
                 }
@@ -238,6 +251,50 @@ impl<'a> CampusRun<'a> {
         }
     }
 
+    fn act_on(&mut self, job: JobId, act: fn(JobRef) -> Act) {
+        let act = act(JobRef { job, tasks: None, component: None });
+        self.apply(vec![Command::Act { who: Identity::ROOT, act }]);
+    }
+
+    /// Lets each user look at her session. Returns true if any has changed something.
+    fn let_users_act(&mut self) -> bool {
+        let jobs: Vec<JobId> = self.users.keys().copied().collect();
+        let mut has_acted = false;
+        for job in jobs {
+            has_acted |= self.let_user_act(job);
+        }
+        has_acted
+    }
+
+    fn let_user_act(&mut self, id: JobId) -> bool {
+        let (Some(job), Some(user)) = (self.state.job(id), self.users.get_mut(&id)) else { return false };
+        if job.state.is_final() {
+            self.outcome.sessions_served += u64::from(job.state == JobState::Completed);
+            self.users.remove(&id);
+            return false;
+        }
+        let key = Key { job: id, attempt: job.attempt };
+        let session = match self.programs.work(key, self.now) {
+            Some(done) => SessionState::Runs { done },
+            None if job.is_asleep() => SessionState::Asleep,
+            None => SessionState::Away,
+        };
+        match user.look(session, &mut self.waits, self.now) {
+            None => return user.goal().is_some_and(|goal| self.programs.run_to(key, goal, self.now)),
+            Some(UserAction::Types) => {
+                if let Some(host) = job.run.as_ref().and_then(|run| self.hosts.get_mut(&run.script_node()?)) {
+                    host.note_input(key, self.now);
+                }
+            }
+            Some(UserAction::Wakes) => self.act_on(id, Act::Release),
+            Some(UserAction::GivesUp) => {
+                self.users.remove(&id);
+                self.act_on(id, Act::Cancel);
+            }
+        }
+        true
+    }
+
     /// Returns whether a job still waits for its first start. A session that waits again counts as served.
     fn has_never_started(&self, job: JobId) -> bool {
         self.state.job(job).is_some_and(|job| job.state == JobState::Pending && job.attempt == Attempt(0))
@@ -249,7 +306,7 @@ impl<'a> CampusRun<'a> {
         let machine = &self.campus.machines[index];
         let now = self.now;
         let taken_back = leave.is_some().then(|| eviction_notice(self.wall()));
-        let inventory = Inventory { taken_back, ..machine.inventory() };
+        let inventory = Inventory { taken_back, ..self.commands.inventory(machine) };
         let host = self.hosts.entry(node).or_insert_with(|| Host::new(node, machine, now));
         host.node.ledger.view.leave = leave;
         host.handle(Event::Answered(now), now);
@@ -266,8 +323,11 @@ impl<'a> CampusRun<'a> {
         match self.apply(vec![self.commands.submit(at, work)]).pop() {
             Some(CommandOutcome::Submitted { job }) => {
                 self.work.insert(job, work);
-                if let Some(patience) = work.patience {
+                let Some(patience) = work.patience else { return };
+                if work.cells.is_empty() {
                     self.agenda.insert((self.now + patience, CampusEvent::GivesUp(job)));
+                } else {
+                    self.users.insert(job, SessionUser::new(&work.cells, patience, self.now));
                 }
             }
             _ => self.outcome.refused += 1,
@@ -335,6 +395,10 @@ impl<'a> CampusRun<'a> {
 
     /// Makes a plan, applies its placements, and checks the limits and the promises.
     fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Violation> {
+        if self.state.settings().session_yield_s.is_some() {
+            // Sessions that give way and wake can delay a promised start, as the manual says.
+            self.promises.excuse();
+        }
         let last = std::mem::take(&mut self.last_plan);
         let last = if self.campus.forgets_promises { Plan::default() } else { last };
         let mut plan =
@@ -365,11 +429,15 @@ impl<'a> CampusRun<'a> {
         let run = job.run.as_ref()?;
         let has_gpus = self.campus.machines.iter().any(|machine| machine.gpus > 0);
         let training_step = if job.spec.saves_training() { work.files.training_step } else { None };
+        let inventory = &self.state.node(node)?.inventory;
+        let shards = run.allocs.first()?.gres.iter().find(|gres| gres.name == SHARD);
         let program = ProgramSpec {
             runs: work.runs,
             files: FileSaves { training_step, ..work.files },
             nodes: run.allocs.iter().map(|alloc| alloc.node).collect(),
             weight: if has_gpus { work.gpus } else { work.cpus }.into(),
+            has_cells: !work.cells.is_empty(),
+            shared_gpu: shards.and_then(|shards| inventory.gpus_of_shards(&shards.indexes).iter().next()),
         };
         let launch = Launch {
             program,

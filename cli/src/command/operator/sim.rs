@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use gpun_compat::text::saved;
 use gpun_study::{
-    arms::{ARMS, DEFAULTS_ARM, TRAINING_ARM, arms_of},
+    arms::{ARMS, DEFAULTS_ARM, SESSION_ARMS, TRAINING_ARM, arms_of},
     campus::{CampusDescription, EXAMPLE},
     json,
     seeds::{SEEDS_MAX, SeedResult, Study},
@@ -37,6 +37,10 @@ const MS_PER_DAY: f64 = 86_400_000.0;
 /// likewise: no job has an option, and the partition has the `best` of a new cluster. Jobs that save
 /// themselves do so in every arm.
 ///
+/// With --sessions, interactive sessions idle between their cells, and there are four other arms. `neither`: as
+/// `defaults`, and each session keeps a whole GPU. `yield`: idle sessions give way to waiting jobs. `slices`: sessions
+/// ask for a slice of a GPU. `both`: they do both.
+///
 /// A trace is the output of `sacct -P`, a CSV file, or in the Standard Workload Format (SWF), and has at most 1,000,000
 /// jobs. The first line of a table names its columns: submit or start, runtime or end, and any of user, lab, gpus,
 /// cpus, memory, nodes, limit, interactive and jobid. The names of sacct and of the public traces Helios, Acme,
@@ -48,6 +52,7 @@ const MS_PER_DAY: f64 = 86_400_000.0;
 #[command(after_help = examples(&[
     ("gpun sim --svg month.svg", "a month of the example: twelve machines in five labs"),
     ("gpun sim --seeds 5", "five such months, with the mean and the range of each figure"),
+    ("gpun sim --sessions", "what a campus gains when idle sessions give way or share GPUs"),
     ("gpun sim --example > campus.toml", "a description that you can edit"),
     ("gpun sim --campus campus.toml jobs.csv", "your jobs on your machines"),
     ("gpun sim --column gpus=cards --column lab=team jobs.csv", "a table with other names"),
@@ -71,7 +76,10 @@ pub struct Options {
     /// Read a role, such as gpus, from the table's column NAME, or from none if NAME is empty; may be repeated
     #[arg(long, value_name = "ROLE=NAME", requires = "trace")]
     column: Vec<String>,
-    /// Run only this arm: alone, requeue, gpunion, training or defaults
+    /// Let sessions idle, and compare the ways to use their GPUs meanwhile
+    #[arg(long, conflicts_with = "svg")]
+    sessions: bool,
+    /// Run only this arm: alone, requeue, gpunion, training or defaults; with --sessions: neither, yield, slices or both
     #[arg(long)]
     arm: Option<String>,
     /// The number of days to simulate [default: the whole trace, or the campus's setting]
@@ -101,7 +109,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         return Ok(0);
     }
     let mut only_arm = None;
-    if let Some(wanted) = &args.arm {
+    if let Some(wanted) = &args.arm
+        && args.sessions
+    {
+        only_arm = SESSION_ARMS.into_iter().find(|(name, _)| wanted.eq_ignore_ascii_case(name));
+        ensure!(only_arm.is_some(), "with --sessions, --arm must be neither, yield, slices or both");
+    } else if let Some(wanted) = &args.arm {
         only_arm =
             ARMS.into_iter().chain([TRAINING_ARM, DEFAULTS_ARM]).find(|(name, _)| wanted.eq_ignore_ascii_case(name));
         ensure!(only_arm.is_some(), "--arm must be alone, requeue, gpunion, training or defaults");
@@ -173,8 +186,9 @@ fn print_notes(notes: &[String]) {
     }
 }
 
-/// Applies `--days` and `--seed` to the description of the campus.
+/// Applies `--sessions`, `--days` and `--seed` to the description of the campus.
 fn apply_overrides(args: &Options, description: &mut CampusDescription) -> anyhow::Result<()> {
+    description.has_idle_sessions = args.sessions;
     if let Some(text) = &args.days {
         description.days = Some(parse_number("--days", text)?);
     }
