@@ -79,6 +79,7 @@ impl Device<'_> {
             "link": gpu.link,
             "memory_mib": gpu.memory.map(|memory| memory.0),
             "held_by_others_mib": gpu.held_by_others.map_or(0, |memory| memory.0),
+            "unified": gpu.is_unified,
             "mig": gpu.is_mig,
             "fault": gpu.fault,
             "not_saved": gpu.unsaved,

@@ -43,7 +43,7 @@
 //! | [`bounds`], [`footprint`] | size limits for one submission and for all jobs of a user |
 //! | [`long_parts`] | the parts of a request that are kept on disk only |
 //! | [`machine`], [`logins`] | the cluster's trusted machines, and logouts of the dashboard |
-//! | [`mail`], [`message`] | notifications about jobs, and messages to them |
+//! | [`mail`], [`notice`], [`message`] | notifications about jobs, and messages to them |
 //! | [`cron`] | recurring jobs and their tables |
 //! | [`desired`] | the list of jobs that a node must run |
 //! | [`view`], [`stats`] | the records and counters that clients receive |
@@ -75,12 +75,14 @@ pub use cluster::{
     cpus, cuda, desired, gpu, lending, logins, machine, node, partition, people, reboot, reservation, settings,
     topology,
 };
-pub use jobs::{client, delivery, job, job_ref, mail, message, rehearsal, run, session};
+pub use jobs::{client, delivery, job, job_ref, mail, message, notice, rehearsal, run, session};
 use log::change;
 pub use log::{command, mirror, outcome, version};
 use placement::lots;
-pub use placement::{capacity, demand, need, node_search, preempt, prefetch, priority, queue, share, shortage, tenant};
-pub use reporting::{gpu_history, history, stats, task_usage, view};
+pub use placement::{
+    capacity, demand, need, node_search, preempt, prefetch, priority, queue, share, shortage, slice, tenant,
+};
+pub use reporting::{gpu_history, gpu_use, history, stats, task_usage, view};
 pub use requests::{advice, bounds, dependency, depot, footprint, handover, layout, long_parts, project, spec};
 pub use saving::{arrival, checkpoint, grace, interval, moves, quota, savable};
 use values::calendar;

@@ -51,9 +51,11 @@ pub fn job() -> Job {
         training: None,
         runs_pytorch: false,
         slow_save: None,
+        yielded: None,
         messages: Vec::new(),
         has_default_qos: false,
         was_throttled: false,
+        earlier_energy_j: None,
         delivered: None,
         preempted: None,
         priority_is_most: false,
@@ -64,6 +66,7 @@ pub fn job() -> Job {
         gpu_unsavable: false,
         gpu_wait: None,
         gpu_wait_is_over: false,
+        first_slice: None,
         special_exit: false,
     }
 }

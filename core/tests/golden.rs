@@ -10,6 +10,7 @@ mod changes;
 mod departures;
 mod files;
 mod gpu_histories;
+mod gpu_use;
 mod graces;
 mod handovers;
 mod hooks;
@@ -20,9 +21,11 @@ mod resuming;
 mod shares;
 mod shortages;
 mod sites;
+mod slices;
 mod stalls;
 mod steps;
 mod trainings;
+mod unused_sessions;
 
 use std::{collections::BTreeMap, fmt::Write as _, fs};
 
@@ -80,6 +83,8 @@ fn entries() -> Vec<Entry> {
         fault: None,
         cuda: None,
         held_by_others: None,
+        reserved: None,
+        is_unified: false,
         capability: None,
     };
     let gpu = GresInventory { name: "gpu".into(), kind: text("a100"), count: 2, files: list(&["/dev/a", "/dev/b"]) };
@@ -166,7 +171,12 @@ fn entries() -> Vec<Entry> {
         features_same: true,
         prefer_home: true,
         vram: Some(MemoryMib(20_480)),
-        mail: Some(MailOptions { on: vec![MailEvent::Begin, MailEvent::Time50], each_task: true, to: text("a@b") }),
+        mail: Some(MailOptions {
+            on: vec![MailEvent::Begin, MailEvent::Time50],
+            each_task: true,
+            to: text("a@b"),
+            is_off: true,
+        }),
         rlimits: vec![(7, 1024)],
         ..JobSpec::default()
     };
@@ -241,6 +251,7 @@ fn entries() -> Vec<Entry> {
             user_ms: 2,
             system_ms: 3,
             gpu: Some(GpuUsage { percent: Some(4), memory: MemoryMib(5) }),
+            energy_j: Some(6),
         },
         cancelled: true,
         oom: true,
@@ -313,7 +324,7 @@ fn entries() -> Vec<Entry> {
             how,
             exit: ExitStatus { code, signal },
             text: text("words"),
-            usage: Usage { max_rss_kib: 5, user_ms: 6, system_ms: 7, gpu: None },
+            usage: Usage { max_rss_kib: 5, user_ms: 6, system_ms: 7, gpu: None, energy_j: None },
             drain: Some("Epilog error".to_owned()),
             checkpoint: None,
             ran_ms: Some(9),
@@ -627,11 +638,14 @@ fn entries() -> Vec<Entry> {
         entry(5002, graces::commands()),
         entry(5002, arrivals::commands()),
         entry(5002, gpu_histories::commands()),
+        entry(5002, gpu_use::commands()),
         entry(5002, lasting::commands(&act, &submit)),
         entry(5002, stalls::commands()),
         entry(5002, access::commands()),
         entry(5002, resuming::commands(&submit)),
+        entry(5002, slices::commands()),
         entry(5002, handovers::commands(&act, &submit)),
+        entry(5002, unused_sessions::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -795,7 +809,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 26];
+    let mut seen = [false; 28];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -825,10 +839,12 @@ fn every_command_is_in_it() {
             Command::HoldBrokenJob { .. } => 23,
             Command::SetUserId { .. } => 24,
             Command::RevokeToken { .. } => 25,
+            Command::RecordGpuUse { .. } => 26,
+            Command::ForgetGpuUse(_) => 27,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 26]);
+    assert_eq!(seen, [true; 28]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

@@ -455,12 +455,41 @@ CUresult cuCtxSynchronize(void) {
     return CUDA_SUCCESS;
 }
 
+/* Whether the caller is in the cgroup with that inode, or below it. */
+static bool is_in_cgroup(unsigned long inode) {
+    char path[PATH_MAX] = "/sys/fs/cgroup";
+    FILE *file = fopen("/proc/self/cgroup", "re");
+    if (!file) return false;
+    bool is_v2 = fscanf(file, "0::%2000s", path + strlen(path)) == 1;
+    fclose(file);
+    struct stat group;
+    for (; is_v2 && strcmp(path, "/sys/fs/cgroup"); *strrchr(path, '/') = 0)
+        if (!stat(path, &group) && group.st_ino == inode) return true;
+    return false;
+}
+
+/* What the limit of the caller's cgroup leaves of a GPU. A process in a job sees only that job's contexts. */
+static uint64_t bytes_within_limit(const char *uuid) {
+    char limited[96];
+    unsigned long inode;
+    long long bytes, left = LLONG_MAX;
+    FILE *file = fopen(WORLD "/limits", "re");
+    if (!file) return left;
+    while (fscanf(file, "%95s %lu %lld", limited, &inode, &bytes) == 3)
+        if (!strcmp(limited, uuid) && is_in_cgroup(inode)) left = bytes;
+    fclose(file);
+    struct context own[64];
+    for (size_t n = contexts_on(uuid, own, 64); n--;) left -= own[n].bytes;
+    return left > 0 ? left : 0;
+}
+
 CUresult cuMemAlloc_v2(CUdeviceptr *pointer, size_t size) {
     ENTER_CONTEXT();
     if (!pointer || !size) return CUDA_ERROR_INVALID_VALUE;
     int gpu = current - contexts, number = 0;
     while (number < MOST_ALLOCATIONS && allocations[number].size) number++;
     if (number == MOST_ALLOCATIONS || size > measure(gpu, free_bytes)) return CUDA_ERROR_OUT_OF_MEMORY;
+    if (size > bytes_within_limit(box->gpus[gpu].uuid)) return CUDA_ERROR_OUT_OF_MEMORY;
     allocations[number] = (struct allocation){.size = size, .gpu = gpu};
     if (!make_memory(number)) {
         allocations[number].size = 0;

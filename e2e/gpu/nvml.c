@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <linux/magic.h>
 #include <nvml.h>
 #include <pthread.h>
 #include <stdatomic.h>
@@ -11,6 +12,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <sys/vfs.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -430,6 +432,23 @@ nvmlReturn_t nvmlDeviceGetMemoryInfo(nvmlDevice_t device, nvmlMemory_t *memory) 
     if (!memory) return nvmlDeviceGetMemoryInfo_v2(device, NULL);
     TRY(nvmlDeviceGetMemoryInfo_v2(device, &v2));
     *memory = (nvmlMemory_t){.total = v2.total, .free = v2.free, .used = v2.reserved + v2.used};
+    return NVML_SUCCESS;
+}
+
+/* An older library lacks the symbol. The line in `limits` is read by `bytes_within_limit` in cuda.c. */
+nvmlReturn_t nvmlDeviceSetMemoryLimits_v1(nvmlDevice_t device, nvmlSetMemoryLimits_v1_t *limits) {
+    ENTER_GPU(limits && limits->nameSpace && limits->softLimit <= limits->hardLimit);
+    REQUIRE(machine_number(call.machine, 0, "driver", 0) >= 615, FUNCTION_NOT_FOUND);
+    REQUIRE(!geteuid(), NO_PERMISSION);
+    struct statfs system;
+    struct stat group;
+    REQUIRE(!statfs(limits->nameSpace, &system) && !stat(limits->nameSpace, &group), NOT_FOUND);
+    REQUIRE(system.f_type == CGROUP2_SUPER_MAGIC, NOT_SUPPORTED);
+    FILE *file = fopen(WORLD "/limits", "ae");
+    if (!file) return NVML_ERROR_UNKNOWN;
+    fchmod(fileno(file), 0644);
+    fprintf(file, "%s %lu %llu\n", device->uuid, group.st_ino, limits->hardLimit);
+    fclose(file);
     return NVML_SUCCESS;
 }
 

@@ -42,9 +42,11 @@ export async function notebookLink(id) {
 }
 
 /** @param {OfferedPreset} preset */
-function summary({ app, image, gpus, gpu_kind, cpus, memory_mib, time_limit_s }) {
+function summary({ app, image, gpus, gpu_kind, vram_mib, cpus, memory_mib, time_limit_s }) {
+  const lessThanOne = vram_mib === null ? "no GPU" : "a shared GPU";
   const parts = [
-    gpus > 0 ? count(gpus, gpu_kind ? `${gpu_kind} GPU` : "GPU") : "no GPU",
+    gpus > 0 ? count(gpus, gpu_kind ? `${gpu_kind} GPU` : "GPU") : lessThanOne,
+    vram_mib !== null && `${number(vram_mib / 1024)} GiB of GPU memory`,
     cpus !== null && count(cpus, "CPU"),
     memory_mib !== null && `${number(memory_mib / 1024)} GiB of memory`,
     time_limit_s !== null && `up to ${duration(time_limit_s)}`,
@@ -138,7 +140,7 @@ function progress(notebook, { why }) {
     terms("facts", facts),
     download && h("label", {}, h("progress", { value: download.share, max: 1 }), `Image: ${download.sizes}`),
     download?.problem && h("p", { class: "error" }, ...prose(download.problem)),
-    stage !== "asleep" && h("div", { class: "lines note" }, ...why.map((line) => h("p", {}, ...prose(line)))),
+    h("div", { class: "lines note" }, ...why.map((line) => h("p", {}, ...prose(line)))),
   ];
 }
 

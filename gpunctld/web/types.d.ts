@@ -398,6 +398,33 @@ drain: DrainForecast | null,
 vault_warning: string, };
 
 /**
+ * The use of some GPUs in one period. Null means that nothing was measured.
+ */
+export type MeasuredUse = {
+/**
+ * This and the next two are fractions of the measured time.
+ */
+owners: number | null, guests: number | null, idle: number | null, unmeasured_hours: number, kwh: number | null, guests_kwh: number | null,
+/**
+ * Some of the GPUs do not report their power.
+ */
+is_kwh_partial: boolean, };
+
+/**
+ * One lab's GPUs, or all, in both periods.
+ */
+export type ComparedUse = { name: string, period: MeasuredUse, baseline: MeasuredUse, };
+
+/**
+ * The second table of `gpun report`.
+ */
+export type GpuUseReport = {
+/**
+ * The first and the last day, as text.
+ */
+period: string, baseline: string, hides_today: boolean, labs: Array<ComparedUse>, total: ComparedUse, };
+
+/**
  * A row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
  */
 export type LabUsage = { name: string,
@@ -451,8 +478,13 @@ unit: string, size_hours: number, used_hours: number, };
 
 /**
  * The answer to `GET report?period=NAME`, with day, week, month, quarter or year, or to `GET report?from=&until=`.
+ * `baseline_from` and `baseline_until` name the period with which the measured use is compared.
  */
-export type Report = { usage: PeriodUsage, budgets: Array<Budget>, are_budgets_enforced: boolean, };
+export type Report = { usage: PeriodUsage,
+/**
+ * This is null if it is private.
+ */
+gpu_use: GpuUseReport | null, budgets: Array<Budget>, are_budgets_enforced: boolean, };
 
 /**
  * The answer to `POST login` with `{link}`, which is the part of `gpun web`'s link after `#login=`. `POST logout` ends
@@ -551,7 +583,7 @@ link: string | null, };
 /**
  * A kind of notebook. A value that is null is left to the cluster's defaults.
  */
-export type OfferedPreset = { name: string, app: string, image: string, gpus: number, gpu_kind: string | null, cpus: number | null, memory_mib: number | null, time_limit_s: number | null, };
+export type OfferedPreset = { name: string, app: string, image: string, gpus: number, gpu_kind: string | null, vram_mib: number | null, cpus: number | null, memory_mib: number | null, time_limit_s: number | null, };
 
 /**
  * The answer to `GET presets`. `POST notebooks` with `{preset, project}` starts one, and answers as `POST jobs` does.

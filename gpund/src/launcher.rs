@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use crate::config::MachineConfig;
 use crate::container::{device, embed};
-use crate::gpu::NodeGpus;
+use crate::gpu::{NodeGpus, slice};
 use crate::launch::folder::STREAMS;
 use crate::launch::node_folders::NodeFolders;
 use crate::launch::project::Project;
@@ -305,6 +305,7 @@ impl NodeSettings {
             resume: checkpoint_name(&launch.resume),
             resume_before: checkpoint_name(&launch.resume_before),
             resume_at: launch.resume_at.parse().ok(),
+            is_of_lab: launch.is_of_lab,
             moves: MoveFacts {
                 notice: launch.course.clone(),
                 is_latest: launch.resume_is_latest,
@@ -313,6 +314,7 @@ impl NodeSettings {
                 by_itself: false,
                 first_node: launch.first_node.clone(),
                 session: launch.session,
+                can_stay_whole: true,
                 cuts_memory: launch.cuts_memory,
             },
             hosts: launch
@@ -341,6 +343,7 @@ impl NodeSettings {
             cpu: (limits.cpus > 0).then_some(CpuLimit { count: limits.cpus, quota: !self.cpus_stated, list }),
             cpu_numbers,
             memory_mib: (limits.memory_mib > 0).then_some(limits.memory_mib),
+            gpu_slices: slice::of_launch(&self.gpus.found, limits),
             pids_max: Some(self.pids_of_job(limits.cpus)),
             devices,
             shared_devices: Vec::new(),
@@ -504,7 +507,13 @@ mod tests {
             std_out: b"/w/o".to_vec(),
             umask: 0o22,
             rlimits: vec![pb::Rlimit { resource: 7, soft: 64 }, pb::Rlimit { resource: 99, soft: 1 }],
-            limits: Some(pb::Limits { cpus: 2, cpu_list: "0-1".into(), memory_mib: 50, tmp_mib: 9, gres: vec![] }),
+            limits: Some(pb::Limits {
+                cpus: 2,
+                cpu_list: "0-1".into(),
+                memory_mib: 50,
+                tmp_mib: 9,
+                ..pb::Limits::default()
+            }),
             ..pb::Launch::default()
         }
     }

@@ -243,7 +243,7 @@ impl<'a> NodeTable<'a> {
             } else {
                 Vec::new()
             };
-            let memory = demand.memory_for(node, cpus, node.gpus_among(&gres));
+            let memory = demand.memory_with_gres(node, cpus, node.gpus_among(&gres), &gres);
             let counts_for = request.partition_cpus;
             shares.push(NodeShare { cpus, jobs: 1, memory, gres, counts_for, tenant: request.tenant });
         }

@@ -165,6 +165,22 @@ fn an_exclusive_job_with_vram_gets_the_larger_gpus_too() {
 }
 
 #[test]
+fn an_exclusive_job_needs_no_more_on_a_node_without_tasks() {
+    let mut node = gpu_node(2, &[("a", 2), ("b", 1)]);
+    node.gres.push(GresInventory { name: "shard".to_owned(), kind: None, count: 3, files: Vec::new() });
+    let mut cluster = Cluster::uniform(2, node);
+    cluster.submit(JobSpec {
+        exclusive: true,
+        gres_total: typed_gpus(4, 0),
+        gres_per_task: vec![gres_request("shard", None, 1)],
+        cpus_per_gpu: Some(1),
+        ..task_job(1, 60)
+    });
+    let plan = cluster.run_plan();
+    assert_eq!(cluster.starts(&plan), ["1=n1:1,n2:0"]);
+}
+
+#[test]
 fn a_total_of_gpus_without_nodes_or_tasks_stays_on_one_node() {
     assert_eq!(allocation_of(JobSpec { gres_total: gpus(4), ..JobSpec::default() }).as_deref(), Ok("n1:1/4/1"));
 }

@@ -53,6 +53,11 @@ impl NodeTemplate {
             text.push_str("# For jobs that request no memory. With this value, one job can run on each CPU.\n");
             text.push_str(&format!("def_mem_per_cpu = {mib} # MiB\n"));
         }
+        text.push_str("# A job that shares a GPU may use only its part of the memory.\nlimit_gpu_memory = true\n");
+        text.push_str(
+            "# A session without work or input for this long is saved and sleeps, if a waiting job can then start.\n",
+        );
+        text.push_str(&format!("session_yield_s = {}\n", gpun_proto::core::session::YIELD_S));
         text.push_str("\n[[partition]]\nname = \"main\"\ndefault = true\n");
         text.push_str(
             "# Batch jobs are saved in each way that they allow, unless they choose one with --checkpoint.\n",

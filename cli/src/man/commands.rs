@@ -385,7 +385,7 @@ pub const COMMANDS: &[CommandProse] = &[
         description: "Adds up the records of jobs, so a report reaches back only as far as the history. Each attempt of a requeued or moved \
             job counts, with the part of its run that is in the period. Running jobs count until now. Suspended time does not count; of a \
             resumed job only its sum is known, which is spread evenly over the run.\n\n\
-            The history of nodes is not kept. `Reported`, of which percentages are taken, counts the present nodes for the whole period up \
+            The history of nodes is not kept. `Reported`, of which percentages are taken, counts the present nodes from the cluster's start \
             to now. `Down`, `Planned` and `Overcommitted` are 0, and that time is part of `Idle`. `PlannedDown` is the time in reservations \
             for maintenance that still exist; it is not part of `Idle`. Unused time in other reservations is idle. `Energy` is 0, and \
             `Proper` is empty.",
@@ -496,6 +496,7 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
     ("SLURM_OVERCOMMIT", "1 with `--overcommit`"),
     ("SLURM_PROCID", "0, as are `SLURM_LOCALID`, `SLURM_NODEID`, `SLURM_GTIDS`, `SLURM_PRIO_PROCESS` and `SLURM_OOM_KILL_STEP`"),
     ("SLURM_RESTART_COUNT", "how often the job was restarted, if at all"),
+    ("SLURM_SHARD_MEM_PER_GPU", "GPU memory to which the job is limited, such as `0000:01:00.0=3002M`"),
     ("SLURM_SUBMIT_DIR", "the folder from which the job was submitted"),
     ("SLURM_SUBMIT_HOST", "the machine from which the job was submitted"),
     ("SLURM_TASKS_PER_NODE", "tasks on each node, such as `2(x3),1`"),

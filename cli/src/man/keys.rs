@@ -115,10 +115,24 @@ const CLUSTER: &[Key] = &[
         "The same, but the job is held in the state SPECIAL_EXIT until it is released.",
     ),
     (
+        "limit_gpu_memory",
+        "true or false",
+        "false; a new cluster's file says true",
+        "A job with shards may use only their part of the GPU's memory. On a GPU without memory of its own, what a job \
+         uses counts towards its memory. A change applies from each job's next start.",
+    ),
+    (
         "session_idle_s",
         "seconds",
         "7200",
         "A session with no connections and no computation is saved after this long, and its node is freed. 0: never.",
+    ),
+    (
+        "session_yield_s",
+        "seconds",
+        "0",
+        "A session with no input and no computation for this long is saved and sleeps if a waiting job can then start, \
+         even while it has connections. 0: never. gpun up writes 900 into a new cluster's file.",
     ),
     (
         "append_output",
@@ -239,7 +253,12 @@ const CONTROLLER: &[Key] = &[
 ];
 
 const ACCOUNTING: &[Key] = &[
-    ("keep_days", "days", "365", "Records of ended jobs are kept for this many days; 0: indefinitely."),
+    (
+        "keep_days",
+        "days",
+        "365",
+        "Records of ended jobs and totals of GPU use are kept for this many days; 0: indefinitely.",
+    ),
     (
         "enforce",
         "list",
@@ -324,7 +343,7 @@ const MAIL: &[Key] = &[
         "program",
         "path",
         "the system's sendmail",
-        "A program that sends mail. It is called with `-s SUBJECT ADDRESS` and variables such as SLURM_JOB_ID, like Slurm's MailProg.",
+        "A program that sends mail. It is called with `-s SUBJECT ADDRESS` and variables such as SLURM_JOB_ID, like Slurm's MailProg. The body is on its standard input.",
     ),
     (
         "smtp",
@@ -334,7 +353,7 @@ const MAIL: &[Key] = &[
          able to read the file.",
     ),
     ("from", "address", "gpunion at this host", "The sender's address."),
-    ("domain", "text", "none", "The domain that is appended to names without one, such as user names."),
+    ("domain", "text", "that of [login]", "The domain that is appended to names without one, such as user names."),
 ];
 
 const DEPOT: &[Key] = &[
@@ -768,9 +787,9 @@ const MACHINE: &[Key] = &[
         "gpu_idle_s",
         "number",
         "3600",
-        "A job that has not used its GPUs for this many seconds gets a warning on its standard error; 0: never.",
+        "A job that has not used its GPUs for this many seconds gets a warning in its output and by mail; 0: never.",
     ),
-    ("gpu_idle_ends", "true or false", "false", "Whether such a job is ended too."),
+    ("gpu_idle_ends", "true or false", "false", "Whether such a job is ended. It is then warned halfway."),
 ];
 
 /// The pages.
@@ -808,8 +827,8 @@ fn gpunion() -> Page {
         ("[preempt]", "Which running jobs give way to waiting ones.", PREEMPT),
         (
             "[mail]",
-            "How to send the mail that jobs ask for with --mail-type. If there is no way to send it, they run without \
-             it.",
+            "How to send jobs' mail. If there is no way to send it, they run without it. With a program, a server or \
+             a domain, jobs without --mail-type get notices of a hold, a sleep and an idle GPU.",
             MAIL,
         ),
         ("[depot]", "Where images of registries are kept, and the files of jobs with --workspace=sync.", DEPOT),

@@ -8,6 +8,7 @@ pub(super) const PRESET: &[Key] = &[
     ("image", "text", "none: it is required", "An image that has this server."),
     ("gpus", "number", "0", "The session's GPUs."),
     ("gpu_kind", "text", "any", "The kind of these GPUs, such as a100."),
+    ("vram", "size", "none", "GPU memory. Without gpus, the session gets it as shards of a GPU that it shares."),
     ("cpus", "number", "as for other jobs", "The session's CPUs."),
     ("mem", "size", "as for other jobs", "The session's memory."),
     ("time", "time", "as for other jobs", "The session's time limit."),

@@ -36,6 +36,7 @@ const RULES: &[(&str, Rule)] = &[
     ("CgroupPlugin", NotNeeded(OWN_GROUPS)),
     ("CgroupReleaseAgentDir", NotNeeded(REMOVED)),
     ("ConstrainCores", AlwaysOn("a job is always held to its CPUs")),
+    ("ConstrainDeviceMemory", NotCarried("set limit_gpu_memory in [cluster] instead")),
     ("ConstrainDevices", AlwaysOn("a job can only open the GPUs that it was given")),
     ("ConstrainKmemSpace", NotNeeded(REMOVED)),
     ("ConstrainRAMSpace", AlwaysOn("a job that uses more memory than it was given is ended")),

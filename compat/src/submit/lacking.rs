@@ -22,6 +22,7 @@ pub fn lacking(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
         .or_else(|| missing_gpu_memory(spec, nodes))
         .or_else(|| missing_cpus_per_node(spec, nodes))
         .or_else(|| missing_memory(spec, nodes))
+        .or_else(|| missing_unified_memory(spec, nodes))
         .or_else(|| missing_tmp_disk(spec, nodes))
         .or_else(|| missing_nodes(spec, nodes))
         .or_else(|| missing_total_cpus(spec, nodes))
@@ -161,6 +162,24 @@ fn missing_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
     let needed = nodes.iter().map(|node| memory_needed_mib(spec, node)).min()?;
     let largest = nodes.iter().map(|node| node.inventory.memory.0).max()?;
     Some(format!("no node has {needed}M of memory; the most is {largest}M"))
+}
+
+/// Describes a request whose memory and `--vram` fit each by itself, but only on nodes where they add up.
+fn missing_unified_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let gpu_mib = spec.vram?.0;
+    let mut largest = None;
+    for node in nodes.iter().filter(|node| is_selected(spec, node)) {
+        let inventory = &node.inventory;
+        let fits = memory_needed_mib(spec, node).saturating_add(gpu_mib) <= inventory.memory.0;
+        if fits || !inventory.gpus.iter().any(|gpu| gpu.is_unified) {
+            return None;
+        }
+        largest = largest.max(Some(inventory.memory.0));
+    }
+    let mib = largest?;
+    Some(format!(
+        "the GPUs that are large enough use their node's memory: keep --mem and --vram within {mib}M together"
+    ))
 }
 
 /// Returns the least memory that the job would need on `node`.

@@ -108,7 +108,7 @@ impl<'a> IdleFit<'a> {
             nodes_min = spec.nodes_min();
             nodes_max = spec.nodes_max.unwrap_or(u32::MAX);
         }
-        let need = NodeRequirements { cpu_unit: state.settings.cpu_unit, ..NodeRequirements::new(spec) };
+        let need = NodeRequirements::new(spec).in_cluster(state);
         let (required, choice) = spec.named_nodes();
         Self {
             state,

@@ -86,17 +86,20 @@ impl Applier<'_> {
         }
     }
 
-    /// Drains a node that now offers a running job's CPU under another number, because a second job could get it.
+    /// Drains a node that now offers a running job's CPU or slice under another number, because a second job could get
+    /// it.
     fn drain_if_renumbered(&mut self, id: NodeId, before: &Inventory) {
         let Some(node) = self.state.node(id) else { return };
         let runs = node.taken.jobs.iter().filter_map(|job| self.state.job(*job)?.run.as_ref());
         // A job from before the machine's boot no longer runs.
-        let is_renumbered = runs
-            .filter(|run| run.placed >= node.inventory.boot_time)
-            .flat_map(Run::held)
-            .any(|alloc| alloc.node == id && node.inventory.renumbers_any(before, &alloc.cpus));
-        if is_renumbered && node.drain.is_none() {
-            let reason = "its CPUs changed while jobs ran; resume it when they have ended".to_owned();
+        let runs = runs.filter(|run| run.placed >= node.inventory.boot_time);
+        let has_slices = runs.clone().flat_map(|run| &run.slices).any(|slice| slice.node == id);
+        let is_recut = has_slices && node.inventory.shard_layout() != before.shard_layout();
+        let is_renumbered =
+            runs.flat_map(Run::held).any(|alloc| alloc.node == id && node.inventory.renumbers_any(before, &alloc.cpus));
+        if (is_renumbered || is_recut) && node.drain.is_none() {
+            let what = if is_renumbered { "CPUs" } else { "shards" };
+            let reason = format!("its {what} changed while jobs ran; resume it when they have ended");
             let mark = NodeMark { reason, uid: 0, since: self.now };
             self.change_node(id, |node| node.drain = Some(mark));
         }

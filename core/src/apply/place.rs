@@ -66,6 +66,7 @@ impl Applier<'_> {
             self.change_job(id, Job::discard_gpu_checkpoint);
         }
         self.drop_unplaced_checkpoint(id, &placement);
+        self.settle_yields_to(placement.job);
         self.state.meta.jobs.started += 1;
         let mut bill = None;
         if self.version >= version::SHARES
@@ -75,7 +76,11 @@ impl Applier<'_> {
         }
         let now = self.now;
         let version = self.version;
-        self.change_job(id, |job| job.begin_run(placement, bill, now, version));
+        let slices = self.state.slices_of(&placement.allocs);
+        self.change_job(id, |job| {
+            job.begin_run(placement, bill, now, version);
+            job.set_slices(slices);
+        });
         self.note_throttled_tasks(id);
         self.begin_training(id);
         self.resume_steps(id);
@@ -341,6 +346,7 @@ fn matches_request_on_node(
     let gpus = gres_count(alloc, GPU, None) as u32;
     let need = &demand.need;
     let used_gpus = node.inventory.gpus_used(&alloc.gres);
+    let counts = node.inventory.counts_of(&alloc.gres);
     let shares_cpus = spec.overcommit && cpus == 0;
     let cpus_needed = need.cpus_on(&node.inventory, alloc.tasks, gpus);
     // The surplus of cores or sockets that differ in size brings no memory with it.
@@ -356,7 +362,8 @@ fn matches_request_on_node(
             .all(|(index, gpu)| !used_gpus.contains(index) || need.gpus.fits_now(Some(gpu)))
         && alloc.tasks <= spec.layout.tasks_max(&node.inventory)
         && (!demand.exclusive || cpus == u64::from(node.inventory.cpus))
-        && alloc.memory.0 == demand.memory_for(&node.inventory, cpus_counted, gpus)
+        && alloc.memory.0 == demand.memory_with_gres(&node.inventory, cpus_counted, gpus, &counts)
+        && need.slice.is_met_by(node, alloc)
         && spec.ntasks_per_node.is_none_or(|max| alloc.tasks <= max)
         && !spec.exclude.contains(&node.name)
         && demand.gres_of(alloc.tasks, &[]).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))

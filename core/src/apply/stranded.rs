@@ -91,7 +91,7 @@ impl State {
         } else {
             self.needs_to_continue(job)
         };
-        NodeRequirements { cpu_unit: self.settings().cpu_unit, ..need }
+        need.in_cluster(self)
     }
 
     pub(super) fn needs_to_continue<'a>(&self, job: &'a Job) -> NodeRequirements<'a> {

@@ -169,6 +169,7 @@ impl State {
         !has_failed_there
             && gpus_before.is_none_or(|before| before == job.spec.gpus_per_node_in(&placement.allocs))
             && need.admits(&node.inventory)
+            && need.slice.in_cluster(self).is_met_by(node, alloc)
             && gpus.iter().all(|position| need.gpus.fits_now(node.inventory.gpus.get(position as usize)))
     }
 }

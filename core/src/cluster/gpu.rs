@@ -111,6 +111,12 @@ pub struct Gpu {
     /// The compute capability, with 86 for 8.6. `None` for other vendors, and on nodes of an earlier version.
     #[n(13)]
     pub capability: Option<u32>,
+    /// The part of `memory` that the driver keeps for itself.
+    #[n(14)]
+    pub reserved: Option<MemoryMib>,
+    /// Whether the GPU uses its node's memory, as on a DGX Spark. In the state, `memory` is then what the node offers.
+    #[cbor(n(15), default, skip_if = "std::ops::Not::not")]
+    pub is_unified: bool,
 }
 
 /// Returns the new value of [`Gpu::held_by_others`], given the one that was `reported` last.

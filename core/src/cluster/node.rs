@@ -296,6 +296,9 @@ impl Node {
     /// neither its own earlier value nor the operator's.
     pub fn register(&mut self, mut inventory: Inventory) {
         inventory.cpu_layout.take_if(|layout| !layout.describes(inventory.cpus));
+        for gpu in inventory.gpus.iter_mut().filter(|gpu| gpu.is_unified) {
+            gpu.memory = Some(inventory.memory);
+        }
         if let Some(stated) = &mut self.stated {
             // The operator's value comes back when the leader revives a silent node by registering its stored
             // inventory.

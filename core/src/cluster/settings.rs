@@ -94,6 +94,9 @@ pub struct Settings {
     /// The idle time after which a session sleeps. 0 means never, and `None` means [`crate::session::IDLE_S`].
     #[n(54)]
     pub session_idle_s: Option<u64>,
+    /// The time without work or input after which a session gives way to a waiting job. `None` and 0 mean never.
+    #[n(95)]
+    pub session_yield_s: Option<u64>,
     /// `None` if a version before [`crate::version::SETTINGS_SOURCE`] recorded these settings.
     #[n(55)]
     pub source: Option<SettingsSource>,
@@ -117,6 +120,9 @@ pub struct Settings {
     /// The switches of the network. Empty means that nodes are chosen without regard to it.
     #[cbor(n(76), default, skip_if = "Vec::is_empty")]
     pub switches: Vec<Switch>,
+    /// Whether jobs that start are held to their GPU memory. See [`crate::slice`].
+    #[cbor(n(85), default, skip_if = "std::ops::Not::not")]
+    pub limit_gpu_memory: bool,
 }
 
 /// A kind of data that a site can hide from its users. [`crate::authz::Viewer`] has the rules.
@@ -295,6 +301,7 @@ impl Default for Settings {
             def_mem_per_node: None,
             for_gpus: GpuDefaults::default(),
             memory_uncounted: false,
+            limit_gpu_memory: false,
             requeue_exit: IndexSet::new(),
             requeue_exit_hold: IndexSet::new(),
             no_requeue: false,
@@ -302,6 +309,7 @@ impl Default for Settings {
             priority: None,
             preempt: None,
             session_idle_s: None,
+            session_yield_s: None,
             source: None,
             private_data: Vec::new(),
             enforce_partition_limits: None,

@@ -344,6 +344,9 @@ pub struct Usage {
     /// The use of GPUs. Only detected GPUs are measured, not those that are merely configured.
     #[n(3)]
     pub gpu: Option<crate::gpu::GpuUsage>,
+    /// The job's share of its GPUs' energy in that time. `None` if they do not report their power.
+    #[n(4)]
+    pub energy_j: Option<u64>,
 }
 
 /// The reason why the remaining parts of a run must end.
@@ -496,6 +499,9 @@ pub struct Job {
     /// Set once the job has waited in vain for those GPUs. See [`crate::State::may_start_over`].
     #[cbor(n(92), default, skip_if = "std::ops::Not::not")]
     pub gpu_wait_is_over: bool,
+    /// The smallest of [`Run::slices`] when the script began. Its programs may rely on that much after a move.
+    #[n(120)]
+    pub first_slice: Option<MemoryMib>,
     /// Set once the GPU driver has lost a program of this job while saving it. That is not tried again.
     #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
     pub gpu_unsavable: bool,
@@ -518,6 +524,9 @@ pub struct Job {
     /// Set for an idle session that is being saved or is asleep.
     #[n(56)]
     pub sleep: Option<crate::session::Sleep>,
+    /// Set from a session's order to give way until its next run.
+    #[n(105)]
+    pub yielded: Option<Box<crate::session::YieldOrder>>,
     /// The earlier name of a sealed job that was renamed after a node had received it. See [`Job::name_in_paths`].
     #[n(57)]
     pub first_name: Option<Box<str>>,
@@ -542,6 +551,9 @@ pub struct Job {
     /// Whether the job has waited because its array ran as many tasks as it may.
     #[cbor(n(71), default, skip_if = "std::ops::Not::not")]
     pub was_throttled: bool,
+    /// The [`Usage::energy_j`] of the runs from which the job has moved to this one.
+    #[n(110)]
+    pub earlier_energy_j: Option<u64>,
     /// The last signal and message that the last attempt received. Kept from its first node's report of the end until
     /// the next attempt begins.
     #[n(81)]

@@ -73,6 +73,15 @@ pub struct Run {
     /// The latest [`crate::command::JobEvent::Stalled`] of any part.
     #[n(33)]
     pub stall: Option<crate::shortage::Stall>,
+    /// The latest [`crate::command::JobEvent::Unused`]. A new step or a failed save resets it.
+    #[cbor(n(45), default, skip_if = "std::ops::Not::not")]
+    pub is_unused: bool,
+    /// Empty unless the run was placed under [`crate::settings::Settings::limit_gpu_memory`].
+    #[cbor(n(60), default, skip_if = "Vec::is_empty")]
+    pub slices: Vec<crate::slice::GpuSlice>,
+    /// The parts that leave their GPUs idle.
+    #[cbor(n(50), default, skip_if = "Vec::is_empty")]
+    pub idle_gpus: Vec<crate::notice::IdleGpus>,
 }
 
 /// The state of a run on one of its nodes.
@@ -311,7 +320,7 @@ mod tests {
         PartEnd {
             at: TimeMs(at),
             exit: ExitStatus { code: 0, signal: 15 },
-            usage: Usage { max_rss_kib: at, user_ms: 0, system_ms: 0, gpu: None },
+            usage: Usage { max_rss_kib: at, user_ms: 0, system_ms: 0, gpu: None, energy_j: None },
         }
     }
 

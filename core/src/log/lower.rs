@@ -32,6 +32,7 @@ impl Command {
                 report.lower_step_end(version);
                 report.lower_gpu_history(version);
                 report.lower_spool(version);
+                report.lower_energy(version);
             }
         }
         if version < version::REQUEST_RULES
@@ -48,6 +49,20 @@ impl Command {
             return Err(Refusal::Upgrading);
         }
         if version < version::SOUND_REPLICAS && self.needs_sound_replicas() {
+            return Err(Refusal::Upgrading);
+        }
+        if version < version::GPU_USE && matches!(self, Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_)) {
+            return Err(Refusal::Upgrading);
+        }
+        if version < version::NOTICES {
+            self.lower_below_notices();
+        }
+        if version < version::SLICES {
+            self.lower_below_slices()?;
+        }
+        if version < version::YIELDING_SESSIONS
+            && matches!(self, Self::Configure { settings, .. } if settings.session_yield_s.is_some())
+        {
             return Err(Refusal::Upgrading);
         }
         if version < version::HANDOVERS {
@@ -115,6 +130,37 @@ impl Command {
                 | Self::Act { act: Act::Announce(_), .. }
                 | Self::Act { act: Act::Bar { .. } | Act::LiftBar { .. } | Act::InviteMany { .. }, .. }
         )
+    }
+
+    fn lower_below_notices(&mut self) {
+        let mut options = Vec::new();
+        match self {
+            Self::Submit(submit) => {
+                options.extend(submit.components.iter_mut().chain([&mut submit.spec]).map(|spec| &mut spec.mail));
+            }
+            Self::SetCrontab(table) => {
+                options.extend(table.entries.iter_mut().map(|entry| &mut entry.submit.spec.mail))
+            }
+            Self::Act { act: Act::UpdateJob { change, .. }, .. } => options.push(&mut change.mail_events),
+            _ => {}
+        }
+        for mail in options.into_iter().flatten() {
+            mail.is_off = false;
+        }
+    }
+
+    fn lower_below_slices(&mut self) -> Result<(), Refusal> {
+        match self {
+            Self::Configure { settings, .. } if settings.limit_gpu_memory => return Err(Refusal::Upgrading),
+            Self::RegisterNode { inventory, .. } => {
+                for gpu in &mut inventory.gpus {
+                    gpu.reserved = None;
+                    gpu.is_unified = false;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn lower_below_handovers(&mut self) -> Result<(), Refusal> {
@@ -420,6 +466,7 @@ impl Command {
             }
             Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
             Self::SetCrontab(_) | Self::RefreshCrontab { .. } => true,
+            Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_) => true,
             Self::CompareReplicas | Self::HoldBrokenJob { .. } | Self::SetUserId { .. } | Self::RevokeToken { .. } => {
                 true
             }
@@ -508,8 +555,18 @@ impl JobReport {
         match self.event {
             JobEvent::Training(_) | JobEvent::RunsPyTorch => version >= version::TRAINING,
             JobEvent::MoveExpected(_) | JobEvent::SlowSave(_) => version >= version::FAST_MOVES,
+            JobEvent::Unused(_) => version >= version::YIELDING_SESSIONS,
             JobEvent::Stalled(_) => version >= version::FULL_DISKS,
+            JobEvent::GpusIdle(_) => version >= version::NOTICES,
             _ => true,
+        }
+    }
+
+    fn lower_energy(&mut self, version: u16) {
+        if version < version::GPU_USE
+            && let Some(usage) = self.usage_mut()
+        {
+            usage.energy_j = None;
         }
     }
 
@@ -633,6 +690,7 @@ impl JobReport {
             | JobEvent::Launching { .. }
             | JobEvent::NotSaved { .. }
             | JobEvent::Idle
+            | JobEvent::Unused(_)
             | JobEvent::ImageFetched
             | JobEvent::InEpilog(_)
             | JobEvent::Training(_)
@@ -640,6 +698,7 @@ impl JobReport {
             | JobEvent::SlowSave(_)
             | JobEvent::MoveExpected(_)
             | JobEvent::Stalled(_)
+            | JobEvent::GpusIdle(_)
             | JobEvent::Leaving { .. } => {}
         }
     }

@@ -206,6 +206,18 @@ pub(crate) const HANDOVERS: u16 = SOUND_REPLICAS;
 /// Controllers take the settings of the login, the mail and the depot from the text in the state.
 pub const SERVICE_KEYS: u16 = SOUND_REPLICAS;
 
+/// Nodes report the daily use of their GPUs, and the energy of jobs. See [`crate::gpu_use`].
+pub(crate) const GPU_USE: u16 = SOUND_REPLICAS;
+
+/// Jobs get [notices](crate::notice), and letters state the run time of the whole job. A node reports idle GPUs.
+pub(crate) const NOTICES: u16 = SOUND_REPLICAS;
+
+/// A shard is a slice of its GPU's memory, and a GPU can use its node's memory. See [`crate::slice`].
+pub(crate) const SLICES: u16 = SOUND_REPLICAS;
+
+/// An unused session gives way to a waiting job. See [`crate::session`].
+pub(crate) const YIELDING_SESSIONS: u16 = SOUND_REPLICAS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -94,14 +94,25 @@ impl<'a> NodeDemand<'a> {
         self.memory.on(node, cpus, gpus).0
     }
 
+    /// Returns [`Self::memory_for`] together with the memory of unified GPUs. `counts` has one for each lot.
+    pub fn memory_with_gres(&self, node: &Inventory, cpus: u32, gpus: u32, counts: &[u32]) -> u64 {
+        let host_mib = self.memory_for(node, cpus, gpus);
+        match self.memory {
+            // The job has all of the memory already, or the cluster counts none.
+            MemoryNeed::Whole | MemoryNeed::PerNode(0) => host_mib,
+            _ => self.need.slice.with_unified_memory(node, host_mib, counts),
+        }
+    }
+
     /// Returns the memory in MiB that the job takes on a node with as few tasks as possible.
     pub fn memory_least(&self, node: &Inventory, room: NodeRoom<'_>) -> u64 {
         let of_total = self.of_total_least(NodeRole::OneOfSeveral);
-        let gpus = match self.gres_split(node, room.gres, self.tasks_min, &of_total) {
-            Some(split) => node.gpus_among(&split),
+        let split = self.gres_split(node, room.gres, self.tasks_min, &of_total);
+        let gpus = match &split {
+            Some(split) => node.gpus_among(split),
             None => self.gpus_asked(self.tasks_min, &of_total),
         };
-        self.memory_for(node, self.cpus_for(node, self.tasks_min, gpus), gpus)
+        self.memory_with_gres(node, self.cpus_for(node, self.tasks_min, gpus), gpus, &split.unwrap_or_default())
     }
 
     #[inline]
@@ -183,7 +194,7 @@ impl<'a> NodeDemand<'a> {
 
     /// Returns true if `room` has the CPUs, memory and generic resources for `tasks` tasks.
     pub fn has_room(&self, node: &Inventory, room: NodeRoom<'_>, tasks: u32, of_total: &[u32]) -> bool {
-        if !self.has_cpus_and_memory(node, room, tasks, self.gpus_asked(tasks, of_total)) {
+        if !self.has_cpus_and_memory(node, room, tasks, self.gpus_asked(tasks, of_total), &[]) {
             return false;
         }
         if !self.has_gres() {
@@ -191,13 +202,14 @@ impl<'a> NodeDemand<'a> {
         }
         let Some(split) = self.gres_split(node, room.gres, tasks, of_total) else { return false };
         // An exclusive job gets the other GPUs too, and each of them brings its CPUs and its memory.
-        !self.exclusive || self.has_cpus_and_memory(node, room, tasks, node.gpus_among(&split))
+        let may_take_more = self.exclusive || node.has_unified_gpu();
+        !may_take_more || self.has_cpus_and_memory(node, room, tasks, node.gpus_among(&split), &split)
     }
 
-    fn has_cpus_and_memory(&self, node: &Inventory, room: NodeRoom<'_>, tasks: u32, gpus: u32) -> bool {
+    fn has_cpus_and_memory(&self, node: &Inventory, room: NodeRoom<'_>, tasks: u32, gpus: u32, split: &[u32]) -> bool {
         let needed = self.need.cpus_on(node, tasks, gpus);
         let taken = if self.exclusive { node.cpus } else { needed };
-        needed.max(taken) <= room.cpus && self.memory_for(node, taken, gpus) <= room.memory_mib
+        needed.max(taken) <= room.cpus && self.memory_with_gres(node, taken, gpus, split) <= room.memory_mib
     }
 
     /// Returns how many tasks fit into `room`, or 0 if that is less than `tasks_min`.
@@ -214,7 +226,7 @@ impl<'a> NodeDemand<'a> {
             return tasks_max;
         }
         let of_total = self.of_total_least(role);
-        if self.gres_per_task.iter().all(|gres| gres.count == 0) {
+        if self.gres_per_task.iter().all(|gres| gres.count == 0) && !node.has_unified_gpu() {
             return if self.has_room(node, room, 1, &of_total) { tasks_max } else { 0 };
         }
         let devices = room.gres.iter().copied().fold(0, u32::saturating_add);
@@ -269,7 +281,10 @@ impl<'a> NodeDemand<'a> {
 
     /// Returns how many to take from each of the node's lots, or `None` if too few are free.
     pub fn gres_split(&self, node: &Inventory, free: &[u32], tasks: u32, of_total: &[u32]) -> Option<Vec<u32>> {
-        let mut choice = GresChoice::new(node, self.need.gpus, free);
+        let mut choice = GresChoice::new(node, self.need.gpus, self.need.slice, free);
+        // An exclusive job takes the same kinds of devices on a node without tasks. Otherwise a GPU that a task would
+        // have in shards would be taken whole, with its CPUs, and fewer tasks would need more than admission has counted.
+        let tasks = if self.exclusive { tasks.max(1) } else { tasks };
         // Requests for a type go first, so that the others do not use up that type.
         let (typed, untyped): (Vec<_>, Vec<_>) = self.gres_of(tasks, of_total).partition(|(_, kind, _)| kind.is_some());
         for &wanted in typed.iter().chain(&untyped) {

@@ -7,6 +7,7 @@ use crate::{
     gpu::{GpuNeed, GresLot, SHARD},
     layout::{Counted, GPU},
     node::Inventory,
+    slice::SliceNeed,
 };
 
 /// A choice in progress. `free` and `taken` have a count for each of [`Inventory::lots`], and an `at` indexes them.
@@ -14,14 +15,15 @@ pub(crate) struct GresChoice<'a> {
     node: &'a Inventory,
     lots: Vec<GresLot<'a>>,
     need: GpuNeed<'a>,
+    slice: SliceNeed,
     free: &'a [u32],
     pub taken: Vec<u32>,
 }
 
 impl<'a> GresChoice<'a> {
-    pub fn new(node: &'a Inventory, need: GpuNeed<'a>, free: &'a [u32]) -> Self {
+    pub fn new(node: &'a Inventory, need: GpuNeed<'a>, slice: SliceNeed, free: &'a [u32]) -> Self {
         let lots = node.lots();
-        Self { node, need, free, taken: vec![0; lots.len()], lots }
+        Self { node, need, slice, free, taken: vec![0; lots.len()], lots }
     }
 
     fn left(&self, at: usize) -> u32 {
@@ -86,13 +88,7 @@ impl<'a> GresChoice<'a> {
     pub fn take(&mut self, (name, kind, count): Counted<'_>) -> bool {
         let mut candidates = self.candidates(name, kind);
         if name == SHARD && count > 0 && candidates.iter().all(|&at| self.lots[at].gpu.is_some()) {
-            // All shards come from one GPU, the fullest, so that the others stay whole.
-            let large_enough = candidates.into_iter().filter(|&at| self.left(at) >= count);
-            let Some(fullest) = large_enough.min_by_key(|&at| (self.size_rank(at), self.left(at))) else {
-                return false;
-            };
-            self.taken[fullest] += count;
-            return true;
+            return self.take_shards(&candidates, count);
         }
         if name == GPU && !self.node.gpus.is_empty() {
             self.sort_gpus(&mut candidates, count);
@@ -104,6 +100,21 @@ impl<'a> GresChoice<'a> {
             missing -= more;
         }
         missing == 0
+    }
+
+    /// Takes `count` shards, or as many more as hold the job's memory. All come from one GPU, the fullest, so that the
+    /// others stay whole.
+    fn take_shards(&mut self, candidates: &[usize], count: u32) -> bool {
+        let with_room = candidates.iter().filter_map(|&at| {
+            let lot = &self.lots[at];
+            let total = self.taken[at].checked_add(count)?.max(self.slice.shards_min(self.node, lot));
+            (total <= self.slice.shards_max(self.node, lot, self.free[at])).then_some((at, total))
+        });
+        let Some((fullest, total)) = with_room.min_by_key(|&(at, _)| (self.size_rank(at), self.left(at))) else {
+            return false;
+        };
+        self.taken[fullest] = total;
+        true
     }
 
     /// Takes all that is left of that name, for a job that has the node to itself. A job that was saved gets only as

@@ -12,4 +12,5 @@ pub mod priority;
 pub mod queue;
 pub mod share;
 pub mod shortage;
+pub mod slice;
 pub mod tenant;

@@ -2,6 +2,7 @@
 //! rule.
 
 use crate::{
+    State,
     cpus::CpuUnit,
     cuda::CudaVersion,
     depot::Workspace,
@@ -9,6 +10,7 @@ use crate::{
     job::Job,
     layout::{GPU, Layout},
     node::Inventory,
+    slice::SliceNeed,
     spec::{JobSpec, MemoryRequest},
     unit::MemoryMib,
     version,
@@ -86,6 +88,7 @@ pub struct NodeRequirements<'a> {
     /// that it found when it started.
     pub processor: &'a [String],
     pub gpus: GpuNeed<'a>,
+    pub slice: SliceNeed,
     pub ground: MachineRequirements<'a>,
 }
 
@@ -162,6 +165,7 @@ impl<'a> NodeRequirements<'a> {
     pub(crate) fn for_new_start(job: &'a Job) -> Self {
         let mut need = Self::new(&job.spec);
         need.gpus.memory_used = job.gpu_memory_to_resume();
+        need.slice.kept = need.gpus.memory_used.unwrap_or_default();
         need.gpus.supported = job.gpus_to_resume();
         need
     }
@@ -172,6 +176,8 @@ impl<'a> NodeRequirements<'a> {
         if let Some(checkpoint) = &job.checkpoint {
             self.processor = &checkpoint.processor;
             self.gpus.saved = checkpoint.gpus.as_ref();
+            let held = self.gpus.saved.and_then(|saved| saved.memory);
+            self.slice.kept = self.slice.kept.max(held.max(job.first_slice).unwrap_or_default());
         }
         self
     }
@@ -189,8 +195,14 @@ impl<'a> NodeRequirements<'a> {
             feature_sets: &spec.feature_sets,
             processor: &[],
             gpus: GpuNeed { memory: spec.vram, cuda: spec.cuda_needed(), ..GpuNeed::default() },
+            slice: SliceNeed { asked: spec.vram.unwrap_or_default(), ..SliceNeed::default() },
             ground: MachineRequirements::new(spec),
         }
+    }
+
+    /// Adds what the site's settings say.
+    pub(crate) fn in_cluster(self, state: &State) -> Self {
+        Self { cpu_unit: state.settings().cpu_unit, slice: self.slice.in_cluster(state), ..self }
     }
 
     /// Returns these needs as entries of `version` understand them.

@@ -314,7 +314,10 @@ impl State {
         }
         let gpus = alloc.gpus();
         let asked = MemoryNeed::new(job.spec.memory, self.default_memory(job));
-        asked.on(&node.inventory, alloc.cpus.len() as u32, gpus).min(node.inventory.memory)
+        let inventory = &node.inventory;
+        let host = asked.on(inventory, alloc.cpus.len() as u32, gpus);
+        let slice = self.needs_to_start(job).slice;
+        MemoryMib(slice.with_unified_memory(inventory, host.0, &inventory.counts_of(&alloc.gres))).min(inventory.memory)
     }
 
     /// Returns the default memory of the partition in which a job runs, or of the first in which it waits.

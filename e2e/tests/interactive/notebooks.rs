@@ -277,6 +277,29 @@ fn a_notebook_has_the_gpu_of_its_preset_and_closes_at_a_logout() {
     cluster.wait_clean();
 }
 
+#[test]
+fn a_preset_with_vram_seats_a_class_on_one_gpu() {
+    let preset = "[[preset]]\nname = 'class'\nimage = '/var/tmp/lab.tar'\nvram = '5G'\nmem = 500\n";
+    let machine = ("n1", "gres = 'shard:4'", gpu("GeForce RTX 4090", 24_564, 0, 1));
+    let world = World::up(&[machine], &format!("limit_gpu_memory = true\n{REST_TOML}{preset}"), "");
+    let cluster = &world.cluster;
+    build_images(cluster);
+    let _proxy = WebProxy::start(cluster);
+    for (seat, name) in (1..).zip(["alice", "bob", "carol", "dave", "erin"]) {
+        let student = Account::new(cluster, name, 61000 + seat);
+        let client = Client::log_in(&student.sh("gpun web"));
+        assert_eq!(client.get("presets").json["presets"][0]["vram_mib"], 5120);
+        let id = start_notebook(&client, "class", "exercise");
+        if seat <= 4 {
+            wait_for_stage(cluster, &client, id, "ready");
+            let seen = student.sh(&format!("gpun ssh {id} 'echo /dev/nvidia[0-9] $SLURM_SHARD_MEM_PER_GPU'"));
+            assert_eq!(seen, "/dev/nvidia0 0000:01:00.0=6141M\n");
+        } else {
+            world.until(&["why", &id.to_string()], "gres/shard");
+        }
+    }
+}
+
 /// Relays connections from port 5001 to the registry. Each stalls after 1 MiB, until `release` is set.
 fn relay_registry_until(release: &'static OnceLock<()>) {
     let listener = TcpListener::bind("127.0.0.1:5001").unwrap();

@@ -45,7 +45,9 @@ pub(super) struct ClusterTable {
     requeue_exit: Option<Spanned<TextOrNumber>>,
     requeue_exit_hold: Option<Spanned<TextOrNumber>>,
     append_output: bool,
+    limit_gpu_memory: Option<bool>,
     session_idle_s: Option<u64>,
+    session_yield_s: Option<u64>,
     operators: Vec<Spanned<String>>,
     /// A list such as `matlab:10,ansys:2`.
     licenses: Option<Spanned<String>>,
@@ -137,7 +139,9 @@ impl ClusterTable {
                 .parse(&self.requeue_exit_hold, "cluster.requeue_exit_hold", parse_exit_codes)?
                 .unwrap_or_default(),
             append_output: self.append_output,
+            limit_gpu_memory: self.limit_gpu_memory == Some(true),
             session_idle_s: self.session_idle_s,
+            session_yield_s: self.session_yield_s,
             licenses: source.parse(&self.licenses, "cluster.licenses", parse_licenses)?.unwrap_or_default(),
             private_data: self.private_data(source)?,
             enforce_partition_limits: match self.enforce_partition_limits {

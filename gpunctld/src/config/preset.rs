@@ -57,6 +57,8 @@ pub(crate) struct Preset {
     #[serde(default)]
     pub gpus: u32,
     pub gpu_kind: Option<String>,
+    /// Without `gpus`, the session shares a GPU.
+    vram: Option<TextOrNumber>,
     pub cpus: Option<u32>,
     mem: Option<TextOrNumber>,
     time: Option<TextOrNumber>,
@@ -81,6 +83,10 @@ impl Preset {
         Some(parse_memory(self.mem.as_ref()?.as_ref()).ok()?.0)
     }
 
+    pub(crate) fn vram_mib(&self) -> Option<u64> {
+        Some(parse_memory(self.vram.as_ref()?.as_ref()).ok()?.0)
+    }
+
     /// Returns `None` if the preset sets no finite limit.
     pub(crate) fn time_limit_s(&self) -> Option<u64> {
         parse_time_limit(self.time.as_ref()?.as_ref()).ok()?.seconds()
@@ -92,7 +98,10 @@ impl Preset {
         if self.gpus > 0 {
             let kind = self.gpu_kind.as_ref().map(|kind| format!("{kind}:")).unwrap_or_default();
             words.push(format!("--gres=gpu:{kind}{}", self.gpus));
+        } else if self.vram.is_some() {
+            words.push("--gres=shard:1".to_owned());
         }
+        words.extend(self.vram_mib().map(|mib| format!("--vram={mib}M")));
         words.extend(self.cpus.map(|cpus| format!("--cpus-per-task={cpus}")));
         words.extend(self.mem.iter().map(|mem| format!("--mem={}", mem.as_ref())));
         words.extend(self.time.iter().map(|time| format!("--time={}", time.as_ref())));
@@ -108,6 +117,9 @@ impl Preset {
         ensure!(self.cpus != Some(0), "cpus must be at least 1");
         if let Some(mem) = &self.mem {
             parse_memory(mem.as_ref()).context("mem")?;
+        }
+        if let Some(vram) = &self.vram {
+            ensure!(parse_memory(vram.as_ref()).context("vram")?.0 > 0, "vram must be more than 0");
         }
         if let Some(time) = &self.time {
             parse_time_limit(time.as_ref()).context("time")?;
@@ -145,6 +157,8 @@ mod tests {
     fn a_preset_becomes_options_of_sbatch() {
         let rows = [
             ("", "--job-name=p --extra=gpunion-app=jupyter"),
+            ("vram = '2G'", "--gres=shard:1 --vram=2048M --job-name=p --extra=gpunion-app=jupyter"),
+            ("gpus = 1\nvram = '2G'", "--gres=gpu:1 --vram=2048M --job-name=p --extra=gpunion-app=jupyter"),
             ("gpus = 1\ntime = 90", "--gres=gpu:1 --time=90 --job-name=p --extra=gpunion-app=jupyter"),
             (
                 "app = 'vscode'\ngpus = 2\ngpu_kind = 'a100'\ncpus = 4\nmem = '16G'\noptions = ['--qos=class']",
@@ -161,6 +175,7 @@ mod tests {
     fn a_wrong_preset_is_named() {
         let rows = [
             ("time = 'soon'", "preset `a`: time"),
+            ("vram = 'much'", "preset `a`: vram"),
             ("mem = 'much'", "preset `a`: mem"),
             ("gpu_kind = 'a100'", "gpu_kind needs gpus"),
             ("app = 'emacs'", "`jupyter` or `vscode`"),

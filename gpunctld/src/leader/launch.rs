@@ -21,7 +21,6 @@ use gpun_core::{
     moves::{Course, MOVE_IS_LIKELY_CAUSE, Move},
     node::{Inventory, Node, signature},
     run::Run,
-    spec::JobSpec,
 };
 use gpun_proto::pb;
 use gpun_raft_store::{MirrorError, MirrorRead};
@@ -183,7 +182,7 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
         umask: spec.umask.unwrap_or(0o022),
         rlimits: rlimits.map(|(resource, soft)| pb::Rlimit { resource: *resource, soft: *soft }).collect(),
         has_chosen_rlimits: spec.propagate.is_some(),
-        limits: Some(limits(node, alloc, spec, state.memory_limit(job, node, alloc))),
+        limits: Some(limits(node, alloc, job, state.memory_limit(job, node, alloc))),
         image,
         sealed: spec.is_sealed(),
         workspace: spec.workspace.as_deref().map(gpun_proto::encode).unwrap_or_default(),
@@ -192,6 +191,7 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
         nodes: total_node_count(state, job),
         gpu_unsavable: job.gpu_unsavable,
         session: spec.session,
+        is_of_lab: node.inventory.lab.as_deref().is_some_and(|lab| state.is_of_lab(job, lab)),
         warn,
         training: training_launch(state, job),
         ..pb::Launch::default()
@@ -325,13 +325,15 @@ fn facts<'a>(
     AllocationFacts { job, run, places, partition, settings: state.settings(), components, cluster_dir }
 }
 
-fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec, memory: MemoryMib) -> pb::Limits {
+fn limits(node: &Node, alloc: &NodeAlloc, job: &Job, memory: MemoryMib) -> pb::Limits {
+    let slices = job.run.iter().flat_map(|run| &run.slices).filter(|slice| slice.node == node.id);
     pb::Limits {
         cpus: alloc.cpus.len() as u32,
         cpu_list: array::show(&alloc.cpus),
         memory_mib: memory.0,
         gres: gres_shares(&node.inventory, &alloc.gres),
-        tmp_mib: spec.tmp_disk.unwrap_or_default().0,
+        tmp_mib: job.spec.tmp_disk.unwrap_or_default().0,
+        gpu_slices: slices.map(|slice| pb::GpuSlice { position: slice.gpu, memory_mib: slice.memory.0 }).collect(),
     }
 }
 

@@ -5,10 +5,20 @@ use std::path::PathBuf;
 use gpun_core::cuda::CudaVersion;
 use gpun_node::phase::Chip;
 use gpund_sys::device::Device;
+use gpund_sys::text::RawText;
 use serde::{Deserialize, Serialize};
+
+use crate::spec::LaunchSpec;
+use crate::training::{remove, set, value_of};
 
 #[doc(hidden)]
 pub use crate::former::gpus::*;
+
+const SLICE_VARIABLE: &str = "SLURM_SHARD_MEM_PER_GPU";
+
+/// Without these, TensorFlow and JAX take most of a GPU's memory when they start.
+const GROWTH_VARIABLES: [(&str, &str); 2] =
+    [("TF_FORCE_GPU_ALLOW_GROWTH", "true"), ("XLA_PYTHON_CLIENT_PREALLOCATE", "false")];
 
 /// A whole GPU or a MIG instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +31,10 @@ pub struct GpuUnit {
     pub chip: Chip,
     /// `None` if the driver does not report it.
     pub memory_mib: Option<u64>,
+    /// See [`gpun_core::gpu::Gpu::reserved`].
+    pub reserved_mib: Option<u64>,
+    /// The GPU uses the machine's memory.
+    pub is_unified: bool,
     /// The NUMA node, if known.
     pub numa: Option<u32>,
     /// See [`gpun_core::gpu::Gpu::link`].
@@ -66,6 +80,8 @@ pub struct GpuSet {
     pub cuda: Option<u32>,
     /// The GPUs in the order of their positions.
     pub units: Vec<GpuUnit>,
+    /// The node offers its GPUs in shards too.
+    pub has_shards: bool,
     /// The reason why the list may be incomplete.
     pub problem: Option<String>,
 }
@@ -95,4 +111,27 @@ pub struct SavePermit {
     pub bytes_s: u64,
     /// A program with forked children was saved too.
     pub forks: bool,
+}
+
+impl LaunchSpec {
+    /// Returns the GPUs of whose memory the job has a slice, each with its MiB.
+    pub fn gpu_slices(&self) -> impl Iterator<Item = (&GpuUnit, u64)> {
+        let units = self.gpus.iter().flat_map(|given| &given.found.units);
+        units.filter_map(|unit| Some((unit, *self.limits.gpu_slices.get(&unit.uuid)?)))
+    }
+
+    /// Tells the script or a task of the job's slices on this node, in Slurm's notation.
+    pub fn add_slice_variables(&self, env: &mut Vec<RawText>) {
+        let sizes: Vec<String> = self.gpu_slices().map(|(unit, mib)| format!("{}={mib}M", unit.pci)).collect();
+        if sizes.is_empty() {
+            // The job may have been submitted from one that has a slice.
+            return remove(env, SLICE_VARIABLE);
+        }
+        set(env, SLICE_VARIABLE, sizes.join(",").as_bytes());
+        for (name, value) in GROWTH_VARIABLES {
+            if value_of(env, name).is_none() {
+                set(env, name, value.as_bytes());
+            }
+        }
+    }
 }

@@ -102,6 +102,9 @@ pub struct LaunchSpec {
     pub resume_at: Option<SocketAddr>,
     #[serde(default)]
     pub moves: MoveFacts,
+    /// The job is charged to the lab that owns the node.
+    #[serde(default)]
+    pub is_of_lab: bool,
     /// The job's GPUs, if the node has found them.
     #[serde(default)]
     pub gpus: Option<JobGpus>,
@@ -168,6 +171,8 @@ pub struct MoveFacts {
     pub first_node: String,
     /// The job is a session: the parts that cannot be saved are ended, and the rest moves.
     pub session: bool,
+    /// The job's supervisor is of a version that heeds `Sent::stays_whole`.
+    pub can_stay_whole: bool,
     /// At the launch, all nodes could read a checkpoint whose memory is cut by address.
     pub cuts_memory: bool,
 }
@@ -228,6 +233,9 @@ pub struct Limits {
     pub cpu_numbers: Vec<(u32, u32)>,
     /// The limit on memory and swap together. `None` means unlimited.
     pub memory_mib: Option<u64>,
+    /// The MiB that the job may use of each GPU that it shares, by UUID. See [`gpun_core::slice`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpu_slices: BTreeMap<String, u64>,
     /// The limit on the number of processes and threads.
     pub pids_max: Option<u32>,
     /// The device files that the job may open, in addition to those that every container has. They come only from the

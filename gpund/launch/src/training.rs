@@ -181,15 +181,15 @@ fn value_in<'a>(entry: &'a RawText, name: &str) -> Option<&'a [u8]> {
     entry.0.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
 }
 
-fn value_of(env: &[RawText], name: &str) -> Option<RawText> {
+pub(crate) fn value_of(env: &[RawText], name: &str) -> Option<RawText> {
     env.iter().rev().find_map(|entry| value_in(entry, name)).map(|value| RawText(value.to_vec()))
 }
 
-fn remove(env: &mut Vec<RawText>, name: &str) {
+pub(crate) fn remove(env: &mut Vec<RawText>, name: &str) {
     env.retain(|entry| value_in(entry, name).is_none());
 }
 
-fn set(env: &mut Vec<RawText>, name: &str, value: &[u8]) {
+pub(crate) fn set(env: &mut Vec<RawText>, name: &str, value: &[u8]) {
     remove(env, name);
     env.push(RawText([name.as_bytes(), b"=", value].concat()));
 }

@@ -161,6 +161,7 @@ fn prepare_root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Prepar
         gpus::add_to_search_paths(&driver.target, &mut root.env);
     }
     spec.add_training_variables(&mut root.env);
+    spec.add_slice_variables(&mut root.env);
     training_state::check(sys, dir, spec, &mut root)?;
     training_state::write_folder_list(sys, dir, spec, &root)?;
     Ok(root)

@@ -18,6 +18,7 @@ use crate::checkpoint::gpu;
 use crate::config::MachineConfig;
 use crate::gpu::program::{self, ProgramMode};
 use crate::gpu::proof::{DRIVER_MIN, TrialOutcome, why_never_saved};
+use crate::gpu::{NodeGpus, slice};
 use crate::launch::error::{Shortage, is_shortage};
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit, JobGpus, SavePermit};
@@ -39,6 +40,7 @@ const KILL_PATIENCE: Duration = Duration::from_secs(10);
 const USE_ADVICE: &str = "no job gets this model until the check passes; see whether `nvidia-smi` works";
 const SAVE_ADVICE: &str = "a drain restarts programs on this model from the beginning; report this with the file that \
                            `gpun doctor --gpu --report FILE` writes";
+const SLICE_ADVICE: &str = "a job can take the GPU memory of others; offer no shards of this model";
 const FORK_ADVICE: &str = "a drain restarts programs with forked children, such as data loaders, from the beginning";
 const KILL_ADVICE: &str = "a checkpoint that is broken off could damage a job, so no program on this model is saved; \
                            install driver 590 or later";
@@ -119,14 +121,19 @@ impl<'a> ModelTrial<'a> {
         Self { settings, dir, found, attempts: 0, latest_job: None, report }
     }
 
-    /// Runs the checks in order on the first of these idle GPUs. Only `fork` may fail without ending the trial.
-    /// Returns `None` if the last check has met a shortage.
+    /// Runs the checks in order on the first of these idle GPUs. Only `slice` and `fork` may fail without ending the
+    /// trial. Returns `None` if the last check has met a shortage.
     pub(super) fn run_checks(&mut self, gpus: &[&GpuUnit]) -> Option<TrialOutcome> {
         let gpu = gpus[0];
         match self.check("use", USE_ADVICE, gpu, |trial| trial.try_computing(gpu)) {
             Ok(()) => {}
             Err(CheckFailure::Shortage) => return None,
             Err(CheckFailure::Fault(why)) => return Some(TrialOutcome::Unusable(why)),
+        }
+        if (self.found.has_shards || gpu.is_unified)
+            && let Err(CheckFailure::Shortage) = self.check("slice", SLICE_ADVICE, gpu, |trial| trial.try_slice(gpu))
+        {
+            return None;
         }
         match self.run_saving_checks(gpu, gpus.get(1).copied()) {
             Ok(permit) => Some(TrialOutcome::Passed(permit)),
@@ -195,6 +202,34 @@ impl<'a> ModelTrial<'a> {
         }
         job.end_by(ShimCommand::Kill)?;
         Ok(Success::new("a job sees only its own GPU, and computes correct results"))
+    }
+
+    /// Finds out what stops a job that takes twice its slice.
+    fn try_slice(&mut self, gpu: &GpuUnit) -> Result<Success> {
+        let slice_mib = program_mib(gpu) / 2;
+        let mut job = self.launch(gpu, ProgramMode::Compute, None, Some(slice_mib))?;
+        job.wait_until_running()?;
+        let answer = slice::read_drivers_answer(&job.dir);
+        match wait_for_new_step(&job.dir) {
+            // The same program has just run without a limit.
+            Err(error) if answer.is_ok() && error.chain().any(is_shortage) => {
+                job.end_by(ShimCommand::Kill)?;
+                return Ok(Success::new("with `limit_gpu_memory`, the driver refuses memory beyond a job's slice"));
+            }
+            computed => computed?,
+        }
+        let why = answer.err().unwrap_or_else(|| "it accepts one, but ignores it".to_owned());
+        let only_this = GpuSet { units: vec![gpu.clone()], ..self.found.clone() };
+        let samples = NodeGpus::sample_set(self.settings.shim, self.dir, &only_this)?;
+        let pids = [program_pid(&job.dir)?];
+        job.end_by(ShimCommand::Kill)?;
+        ensure!(
+            samples.iter().any(|sample| slice::listed_mib(sample, &pids) > slice_mib),
+            "the driver does not report each process's memory, and sets no limit: {why}"
+        );
+        Ok(Success::new(format!(
+            "with `limit_gpu_memory`, the node ends a job that exceeds its slice; the driver sets no limit: {why}"
+        )))
     }
 
     /// Takes a checkpoint of a job that runs on, and returns how many bytes a second the driver copied off the GPU.
@@ -341,6 +376,24 @@ impl<'a> ModelTrial<'a> {
 
     /// Starts a job, or restores it from the checkpoint `resume`. Returns once it has verified its GPU memory.
     fn start_job(&mut self, gpu: &GpuUnit, mode: ProgramMode, resume: Option<String>) -> Result<TrialJob> {
+        let is_restored = resume.is_some();
+        let mut job = self.launch(gpu, mode, resume, None)?;
+        let computed = job.wait_until_running().and_then(|_| wait_for_new_step(&job.dir));
+        // A restored program brings the log of its earlier calls along.
+        if !is_restored {
+            self.report.calls.extend(parse_calls(&read_job_file(&job.dir, program::CALLS_FILE).unwrap_or_default()));
+        }
+        computed?;
+        Ok(job)
+    }
+
+    fn launch(
+        &mut self,
+        gpu: &GpuUnit,
+        mode: ProgramMode,
+        resume: Option<String>,
+        slice_mib: Option<u64>,
+    ) -> Result<TrialJob> {
         self.report_mover_calls();
         self.attempts += 1;
         let program_path = format!("/run/{PROGRAM_NAME}");
@@ -348,6 +401,7 @@ impl<'a> ModelTrial<'a> {
         spec.attempt = self.attempts;
         spec.resume = resume;
         spec.limits.memory_mib = Some(MEMORY_MIB);
+        spec.limits.gpu_slices.extend(slice_mib.map(|mib| (gpu.uuid.clone(), mib)));
         spec.mounts.push(Mount {
             source: self.settings.shim.into(),
             target: program_path.as_str().into(),
@@ -363,14 +417,8 @@ impl<'a> ModelTrial<'a> {
             is_equipped: true,
         });
         let script = format!("#!/bin/sh\nexec {program_path} gpu {} {}\n", mode.word(), program_mib(gpu));
-        let mut job = TrialJob::start(self.dir, &spec, self.settings.shim, &script)?;
+        let job = TrialJob::start(self.dir, &spec, self.settings.shim, &script)?;
         self.latest_job = Some((job.dir.clone(), 0));
-        let computed = job.wait_until_running().and_then(|_| wait_for_new_step(&job.dir));
-        // A restored program brings the log of its earlier calls along.
-        if spec.resume.is_none() {
-            self.report.calls.extend(parse_calls(&read_job_file(&job.dir, program::CALLS_FILE).unwrap_or_default()));
-        }
-        computed?;
         Ok(job)
     }
 

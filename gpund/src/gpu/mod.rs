@@ -8,6 +8,7 @@ mod amd;
 mod features;
 mod guests;
 mod health;
+pub(crate) mod meter;
 pub mod monitor;
 pub(crate) mod nvidia;
 mod offer;
@@ -15,6 +16,8 @@ mod others;
 pub(crate) mod program;
 pub(crate) mod proof;
 mod sample;
+pub(crate) mod slice;
+mod split;
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -39,6 +42,7 @@ pub use crate::former::gpu::*;
 /// - `find ROOT` prints the GPUs below that folder as JSON.
 /// - `sample LIST` prints a sample of each GPU in that file, and `watch LIST` does so for ever.
 /// - `empty JOB_FOLDER` waits until the driver has forgotten the job's processes.
+/// - `limit JOB_FOLDER` asks the driver to hold the job to its slices.
 /// - `compute MIB` and `fork MIB` run the test program of `gpun doctor --gpu`.
 pub fn run(what: &str, path: &Path) -> io::Result<()> {
     /// The time between two samples, unless the driver reports an error.
@@ -52,6 +56,7 @@ pub fn run(what: &str, path: &Path) -> io::Result<()> {
             sampler.watch(SAMPLE_INTERVAL, |sample| writeln!(io::stdout(), "{}", serde_json::to_string(sample)?))
         }
         "empty" => sample::wait_until_empty(&JobDir::new(path)),
+        "limit" => slice::run_limit(&JobDir::new(path)),
         _ => program::run(what, path),
     }
 }

@@ -1,9 +1,9 @@
 //! Watches a node's GPUs, in a thread of its own.
 //!
 //! A child process samples the GPUs and prints one line each time. For each line, the monitor records faults, notes
-//! what other programs do, adds to the usage of each job, evicts jobs from failed GPUs, and warns or ends jobs that
-//! leave their GPUs idle. If the child dies or falls silent, all GPUs count as faulty until a new child delivers
-//! samples.
+//! what other programs do, adds to the usage of each job, evicts jobs from failed GPUs, ends jobs that exceed their
+//! slices, and warns or ends jobs that leave their GPUs idle. If the child dies or falls silent, all GPUs count as
+//! faulty until a new child delivers samples.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,17 +15,22 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use gpun_core::gpu::{GpuReading, GpuUsage};
-use gpun_core::{JobId, MemoryMib};
+use gpun_core::gpu_use::GpuUse;
+use gpun_core::{Attempt, JobId, MemoryMib};
 use gpun_host::log::Discard as _;
+use gpun_node::agent::Key;
 use gpun_node::gpu_history::GpuRecorder;
 use gpun_node::shimlink::{Event, ShimCommand};
 use serde::{Deserialize, Serialize};
 
-use super::account::{self, GpuUsageTotals};
+use super::account::{self, GpuUsageTotals, IdleAction};
 use super::guests::{GuestProcesses, JobPids};
-use super::offer::{GpuCondition, LatestSamples, has_running_jobs, list_file};
+use super::meter::GpuMeter;
+use super::offer::{GpuCondition, IdleWarnings, LatestSamples, has_running_jobs, list_file};
 use super::others::{self, OthersHistory, OthersWork};
 use super::sample::{EMPTY_TIMEOUT, GpuSample};
+use super::slice::{self, HostMemory};
+use super::split::{GpuHolder, split};
 use super::{NodeGpus, boot_id, driver_command, health, nvidia};
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuUnit, JobGpus};
@@ -56,7 +61,7 @@ const TRIAL_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 pub struct IdleGpuPolicy {
     /// The idle time after which the job is told. 0 means never.
     pub after_s: u64,
-    /// The job is also ended then.
+    /// The job is ended then, and told earlier.
     pub ends: bool,
 }
 
@@ -157,6 +162,11 @@ pub(crate) fn read_usage(dir: &JobDir) -> Option<GpuUsageTotals> {
     read_json(&usage_file(dir)).ok()
 }
 
+/// Returns a job's energy on this node so far, or `None` if its GPUs have reported no power.
+pub(crate) fn read_energy_j(dir: &JobDir) -> Option<u64> {
+    read_usage(dir)?.energy_j()
+}
+
 fn history_file(dir: &JobDir) -> PathBuf {
     dir.path().join("gpu-history.json")
 }
@@ -202,6 +212,7 @@ pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Com
     let may_wait = !has_running_jobs(&gpus.node_dir);
     let (starting, started) = mpsc::channel();
     let monitor = GpuMonitor {
+        meter: GpuMeter::open(&gpus.node_dir),
         others: vec![OthersHistory::default(); gpus.found.units.len()],
         gpus,
         idle,
@@ -224,6 +235,7 @@ struct GpuMonitor {
     cgroups: Cgroups,
     /// The history of each GPU, by position.
     others: Vec<OthersHistory>,
+    meter: GpuMeter,
     trial: Command,
     /// When `trial` was last started.
     trial_started: Option<Instant>,
@@ -283,27 +295,38 @@ impl GpuMonitor {
         let faults = self.record_faults(&samples);
         self.record_guests(&samples, &jobs);
         let work = self.observe_others(&samples, &jobs);
+        let jobs_mj = self.meter_use(&samples, &jobs);
         // The controller must hear of a fault before the job that leaves for it.
         self.refresh_descriptions(samples.iter().map(health::reason_to_withhold));
         let mut readings: Vec<GpuReading> =
             (0..).zip(&samples).map(|(position, sample)| to_reading(position, sample)).collect();
+        let mut idle = IdleWarnings::new();
         for job in &jobs {
-            self.watch_job(job, &samples, &faults, &mut readings);
+            self.watch_job(
+                job,
+                jobs_mj.get(&job.job.spec.job_id).copied(),
+                &samples,
+                &faults,
+                &mut readings,
+                &mut idle,
+            );
         }
         // The trial needs an idle GPU, and keeps new jobs off all GPUs of that model while it runs.
         if jobs.is_empty() {
             self.repeat_trial_if_stale();
         }
-        self.publish(LatestSamples { samples, readings, work });
+        self.publish(LatestSamples { samples, readings, work, idle });
     }
 
     /// Adds a job's shares to `readings` and to its totals. Acts if one of its GPUs has failed, or all are idle.
     fn watch_job(
         &self,
         sampled: &SampledJob<'_>,
+        energy_mj: Option<u64>,
         samples: &[GpuSample],
         faults: &GpuFaults,
         readings: &mut [GpuReading],
+        idle: &mut IdleWarnings,
     ) {
         let SampledJob { job, pids } = sampled;
         let mut shares = Vec::new();
@@ -317,16 +340,53 @@ impl GpuMonitor {
         // The totals are kept in a file, because the supervisor reads them at the job's end and they must survive a
         // restart of the daemon.
         let mut totals = read_usage(&job.dir).unwrap_or_default();
+        totals.add_energy(energy_mj);
         let can_run = !pids.is_empty() && !self.cgroups.is_frozen(&Linux, &job.spec.cgroup());
-        let has_become_idle = totals.add(&shares, can_run, boot_ms(), self.idle.after_s);
+        let idle_action = totals.add(&shares, can_run, boot_ms(), self.idle);
+        if totals.was_ever_warned() {
+            let key = Key { job: JobId(job.spec.job_id), attempt: Attempt(job.spec.attempt) };
+            idle.insert(key, totals.idle_warning(boot_ms(), self.idle));
+        }
         // Failures are ignored from here on, because the job may end at any moment.
         write_json(&usage_file(&job.dir), &totals, false).log_err();
         add_to_history(&job.dir, &shares).log_err();
         if let Some(reason) = faults.reason_to_leave(job.given) {
             send_to_supervisor(&job.dir, ShimCommand::Evict { reason }).warn_err("cannot tell a job to leave its GPU");
-        } else if has_become_idle {
-            warn_or_end_idle_job(job, self.idle).log_err();
+        } else if let Some(reason) = self.find_excess(sampled, samples) {
+            end_job(job, reason).warn_err("cannot end a job that exceeds its GPU memory");
+        } else if let Some(action) = idle_action {
+            warn_or_end_idle_job(job, self.idle, action).log_err();
         }
+    }
+
+    /// Adds the time since the last sample to the node's totals, and returns each job's millijoules in it.
+    fn meter_use(&mut self, samples: &[GpuSample], jobs: &[SampledJob<'_>]) -> BTreeMap<u32, u64> {
+        let elapsed_ms = self.meter.elapse(boot_ms());
+        let mut used = GpuUse::default();
+        let mut jobs_mj = BTreeMap::new();
+        for (unit, sample) in self.gpus.found.units.iter().zip(samples).filter(|(unit, _)| !unit.is_left_out) {
+            let mut holders = Vec::new();
+            for SampledJob { job, pids } in jobs.iter().filter(|sampled| sampled.job.has(unit)) {
+                holders.push(GpuHolder { job_id: job.spec.job_id, pids, is_guest: !job.spec.is_of_lab });
+            }
+            let of_gpu = split(sample, &holders, elapsed_ms);
+            used.add(&of_gpu.used);
+            for (job_id, energy_mj) in of_gpu.jobs_mj {
+                *jobs_mj.entry(job_id).or_default() += energy_mj;
+            }
+        }
+        self.meter.add(&used);
+        jobs_mj
+    }
+
+    /// Returns why a job must end for the memory that it has on a GPU, if it must.
+    fn find_excess(&self, sampled: &SampledJob<'_>, samples: &[GpuSample]) -> Option<String> {
+        let spec = sampled.job.spec;
+        self.gpus.found.units.iter().zip(samples).find_map(|(unit, sample)| {
+            let slice_mib = *spec.limits.gpu_slices.get(&unit.uuid)?;
+            let host = if unit.is_unified { HostMemory::read(&self.cgroups, &spec.cgroup()) } else { None };
+            slice::excess(slice::listed_mib(sample, &sampled.pids), slice_mib, host)
+        })
     }
 
     /// Brings the node's file of the jobs' processes up to date.
@@ -437,17 +497,29 @@ fn reap_in_background(mut child: Child) {
     std::thread::Builder::new().spawn(move || child.wait()).log_err();
 }
 
-fn warn_or_end_idle_job(job: &GpuJob<'_>, idle: IdleGpuPolicy) -> io::Result<()> {
-    let time =
-        if idle.after_s < 120 { format!("{} s", idle.after_s) } else { format!("{} minutes", idle.after_s / 60) };
-    let reason = format!("it has not used its GPUs for {time}");
-    let consequence = if idle.ends { "it is being ended" } else { "others may be waiting for them" };
+fn span_text(seconds: u64) -> String {
+    if seconds < 120 { format!("{seconds} s") } else { format!("{} minutes", seconds / 60) }
+}
+
+fn warn_or_end_idle_job(job: &GpuJob<'_>, idle: IdleGpuPolicy, action: IdleAction) -> io::Result<()> {
+    let reason = |idle_s| format!("it has not used its GPUs for {}", span_text(idle_s));
+    let (idle_s, consequence) = match action {
+        IdleAction::End => return end_job(job, reason(idle.after_s)),
+        IdleAction::Warn if idle.ends => {
+            (idle.warning_after_s(), format!("it will be ended in {} unless it uses them", span_text(idle.grace_s())))
+        }
+        IdleAction::Warn => (idle.after_s, "others may be waiting for them".to_owned()),
+    };
+    send_to_supervisor(&job.dir, ShimCommand::Notice { text: notice_text(job, &reason(idle_s), &consequence) })
+}
+
+fn notice_text(job: &GpuJob<'_>, reason: &str, consequence: &str) -> String {
     let signature = job.spec.signature();
-    let text =
-        notice::expand(&format!("{signature}: *** JOB {} AT {{time}}: {reason}; {consequence} ***", job.spec.job_id));
-    if !idle.ends {
-        return send_to_supervisor(&job.dir, ShimCommand::Notice { text });
-    }
+    notice::expand(&format!("{signature}: *** JOB {} AT {{time}}: {reason}; {consequence} ***", job.spec.job_id))
+}
+
+fn end_job(job: &GpuJob<'_>, reason: String) -> io::Result<()> {
+    let text = notice_text(job, &reason, "it is being ended");
     // The notice is written from outside, because process 1 may be killed before it has written one.
     notice::append_in_background(job.spec, text);
     send_to_supervisor(&job.dir, ShimCommand::Fail { reason })

@@ -131,11 +131,15 @@ fn units_of(nvml: &Nvml, index: u32, driver: &str, root: &Path) -> io::Result<Ve
     let minor = gpu.minor_number().map_err(io::Error::other)?;
     let pci = gpu.pci_info().map_err(io::Error::other)?;
     let is_virtual = matches!(gpu.virtualization_mode(), Ok(GpuVirtualizationMode::Vgpu));
+    // Some drivers report the machine's memory as that of a DGX Spark's GB10, and others report none.
+    let is_unified = name.ends_with(" GB10") || matches!(gpu.memory_info(), Err(NvmlError::NotSupported));
     let whole = GpuUnit {
         uuid,
         pci: sysfs_address(&pci.bus_id),
         chip: Chip { name, device_id: pci.pci_device_id >> 16, driver: driver.to_owned() },
         memory_mib: memory_mib(&gpu),
+        reserved_mib: reserved_mib(&gpu),
+        is_unified,
         sort: if is_virtual { GpuKind::Virtual } else { GpuKind::Nvidia },
         capability: compute_capability(&gpu),
         devices: vec![character_device(format!("/dev/nvidia{minor}"), NVIDIA_MAJOR, minor)],
@@ -166,6 +170,10 @@ fn memory_mib(gpu: &NvmlDevice<'_>) -> Option<u64> {
     gpu.memory_info().ok().map(|memory| memory.total >> 20)
 }
 
+fn reserved_mib(gpu: &NvmlDevice<'_>) -> Option<u64> {
+    gpu.memory_info().ok().map(|memory| memory.reserved.div_ceil(1 << 20))
+}
+
 /// Returns the PCI addresses at the other ends of a GPU's active NVLinks.
 fn nvlink_peers(gpu: &NvmlDevice<'_>) -> BTreeSet<String> {
     let mut peers = BTreeSet::new();
@@ -190,6 +198,8 @@ fn mig_unit(instance: &NvmlDevice<'_>, whole: &GpuUnit, minor: u32, root: &Path)
         uuid: instance.uuid().map_err(io::Error::other)?,
         chip: Chip { name: instance.name().map_err(io::Error::other)?, ..whole.chip.clone() },
         memory_mib: memory_mib(instance),
+        reserved_mib: reserved_mib(instance),
+        is_unified: false,
         sort: GpuKind::Mig,
         devices,
         ..whole.clone()

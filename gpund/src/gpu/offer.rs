@@ -9,9 +9,11 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use gpun_core::MemoryMib;
-use gpun_core::gpu::{Gpu, GpuReading, Vendor};
+use gpun_core::gpu::{Gpu, GpuReading, SHARD, Vendor};
 use gpun_core::layout::GPU;
 use gpun_core::node::GresInventory;
+use gpun_core::notice::IdleGpuReport;
+use gpun_node::agent::Key;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
@@ -45,6 +47,9 @@ pub struct NodeGpus {
     pub(super) latest: Mutex<LatestSamples>,
 }
 
+/// The attempts that were ever warned about idle GPUs, each with its warning while that holds.
+pub(crate) type IdleWarnings = BTreeMap<Key, Option<IdleGpuReport>>;
+
 /// The newest measurements, by position. All are empty while the GPUs cannot be watched.
 #[derive(Debug, Default)]
 pub(super) struct LatestSamples {
@@ -53,6 +58,7 @@ pub(super) struct LatestSamples {
     pub readings: Vec<GpuReading>,
     /// The GPUs on which a program outside of the jobs works.
     pub work: BTreeMap<u32, OthersWork>,
+    pub idle: IdleWarnings,
 }
 
 /// The part of a GPU's description that only the monitor knows.
@@ -100,6 +106,7 @@ impl NodeGpus {
         }
         let resources = to_resources(&chosen);
         found.units = chosen.into_iter().map(|gpu| gpu.unit).collect();
+        found.has_shards = gres.iter().any(|resource| resource.name == SHARD);
         write_json(&list_file(node_dir), &found, false)?;
         let gpus = Self { found, node_dir: node_dir.to_owned(), criu, ..Self::default() };
         gpus.refresh_descriptions(&[]);
@@ -115,6 +122,12 @@ impl NodeGpus {
     pub(crate) fn sample_once(shim: &Path, node_dir: &Path) -> io::Result<Vec<GpuSample>> {
         let command = driver_command(shim, "sample", &list_file(node_dir));
         query_driver(command, &node_dir.join("gpus-seen.json"), QUERY_TIMEOUT)
+    }
+
+    /// Takes a sample of each of these GPUs. The query's files go into `scratch_dir`.
+    pub(crate) fn sample_set(shim: &Path, scratch_dir: &Path, gpus: &GpuSet) -> io::Result<Vec<GpuSample>> {
+        write_json(&list_file(scratch_dir), gpus, false)?;
+        Self::sample_once(shim, scratch_dir)
     }
 
     /// Returns the names by which CUDA selects the GPUs, by position. That of another vendor's GPU is empty.
@@ -171,6 +184,8 @@ impl NodeGpus {
                 vendor: if is_amd { Vendor::Amd } else { Vendor::Nvidia },
                 model: (&unit.chip).into(),
                 memory: unit.memory_mib.map(MemoryMib),
+                reserved: unit.reserved_mib.map(MemoryMib),
+                is_unified: unit.is_unified,
                 numa: unit.numa,
                 link: unit.link,
                 is_mig: unit.sort == GpuKind::Mig,
@@ -217,6 +232,10 @@ impl NodeGpus {
     /// Returns the newest reading of each GPU.
     pub(crate) fn readings(&self) -> Vec<GpuReading> {
         self.latest.lock().map(|latest| latest.readings.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn idle_warnings(&self) -> IdleWarnings {
+        self.latest.lock().map(|latest| latest.idle.clone()).unwrap_or_default()
     }
 
     /// Returns the GPU memory of a process in bytes, and its utilisation in percent, each summed over all GPUs.

@@ -105,8 +105,11 @@ fn count_step(file: &str) -> io::Result<()> {
 fn poll_nvml() -> io::Result<Infallible> {
     let nvml = nvidia::load_nvml(Path::new("/")).map_err(io::Error::other)?;
     loop {
-        nvml.device_by_index(0).and_then(|gpu| gpu.memory_info()).map_err(io::Error::other)?;
-        count_step(MONITOR_STEPS_FILE)?;
+        match nvml.device_by_index(0).and_then(|gpu| gpu.memory_info()) {
+            // The error is the answer of a GPU without memory of its own.
+            Ok(_) | Err(nvml_wrapper::error::NvmlError::NotSupported) => count_step(MONITOR_STEPS_FILE)?,
+            Err(error) => return Err(io::Error::other(error)),
+        }
         std::thread::sleep(Duration::from_millis(100));
     }
 }

@@ -38,6 +38,7 @@ pub struct GpuSample {
     pub used_mib: Option<u64>,
     pub free_mib: Option<u64>,
     pub celsius: Option<u32>,
+    /// The parts of a card, such as MIG instances, have equal shares of its power.
     pub watts: Option<u32>,
     /// The processes on the GPU, by pid.
     pub processes: Option<BTreeMap<i32, GpuProcess>>,
@@ -79,7 +80,13 @@ impl<'a> Sampler<'a> {
 
     /// Returns a sample of each GPU, in the order of the list.
     pub fn sample(&self) -> Vec<GpuSample> {
-        self.found.units.iter().map(|unit| self.sample_gpu(unit)).collect()
+        let mut samples = Vec::new();
+        for unit in &self.found.units {
+            let sample = self.sample_gpu(unit);
+            let parts = self.found.units.iter().filter(|other| other.pci == unit.pci).count() as u32;
+            samples.push(GpuSample { watts: sample.watts.map(|watts| (watts + parts / 2) / parts), ..sample });
+        }
+        samples
     }
 
     fn sample_gpu(&self, unit: &'a GpuUnit) -> GpuSample {
@@ -104,13 +111,18 @@ impl<'a> Sampler<'a> {
         };
         let utilization = self.read_new_utilization(&gpu, &unit.uuid);
         let processes = list_processes(&gpu, utilization.as_deref());
+        let used_bytes = if unit.is_unified {
+            processes.as_ref().map(|listed| listed.values().filter_map(|process| process.bytes).sum())
+        } else {
+            memory.as_ref().map(|memory| memory.used)
+        };
         Ok(GpuSample {
             recovery_action: nvidia::recovery_action(&gpu),
             percent: gpu.utilization_rates().ok().map(|rates| rates.gpu),
-            used_mib: memory.as_ref().map(|memory| memory.used >> 20),
+            used_mib: used_bytes.map(|bytes: u64| bytes >> 20),
             free_mib: memory.as_ref().map(|memory| memory.free >> 20),
             celsius: gpu.temperature(TemperatureSensor::Gpu).ok(),
-            watts: gpu.power_usage().ok().map(|milliwatts| milliwatts / 1000),
+            watts: read_watts(nvml, &gpu, unit),
             processes,
             ..GpuSample::default()
         })
@@ -152,6 +164,19 @@ impl<'a> Sampler<'a> {
             }
         }
     }
+}
+
+/// Returns the power of the card that a GPU is, or is a part of.
+fn read_watts(nvml: &Nvml, gpu: &NvmlDevice<'_>, unit: &GpuUnit) -> Option<u32> {
+    let milliwatts = if unit.sort == GpuKind::Mig {
+        let mut cards = (0..nvml.device_count().ok()?).filter_map(|index| nvml.device_by_index(index).ok());
+        cards
+            .find(|card| card.pci_info().is_ok_and(|pci| nvidia::sysfs_address(&pci.bus_id) == unit.pci))?
+            .power_usage()
+    } else {
+        gpu.power_usage()
+    };
+    Some(milliwatts.ok()?.saturating_add(500) / 1000)
 }
 
 /// Returns the processes on a GPU, each with its highest utilisation.

@@ -220,6 +220,7 @@ fn task_environment(spec: &LaunchSpec, launch: &StepLaunch, request: &StepTask) 
     let merged = merge_environments(&launch.environment, &request.environment);
     let mut env: Vec<RawText> = merged.into_iter().map(RawText).collect();
     spec.add_training_variables(&mut env);
+    spec.add_slice_variables(&mut env);
     env.into_iter().map(|entry| entry.0).collect()
 }
 

@@ -253,6 +253,23 @@ impl Cgroups {
         None
     }
 
+    /// Creates a group in v2 ahead of its container, with the controller for devices' memory if the kernel has that.
+    /// Returns its folder.
+    pub fn create_for_device_limits(&self, sys: &dyn Sys, group: &str) -> io::Result<PathBuf> {
+        let (Some(mount), true) = (&self.v2, self.is_v2()) else {
+            return Err(io::Error::other("the machine does not use cgroup v2"));
+        };
+        let folder = group_folder(mount, group);
+        ensure_dirs(sys, &folder)?;
+        if self.missing_controllers(sys, &["dmem"]).is_empty() {
+            let parents: Vec<&Path> = folder.ancestors().skip(1).take_while(|path| path.starts_with(mount)).collect();
+            for parent in parents.into_iter().rev() {
+                sys.write(&parent.join("cgroup.subtree_control"), b"+dmem")?;
+            }
+        }
+        Ok(folder)
+    }
+
     /// Limits the memory of `group`, which is below the group `job`.
     pub fn limit_memory(&self, sys: &dyn Sys, job: &str, group: &str, bytes: u64) -> io::Result<()> {
         let Some(folder) = self.folder("memory", group) else {
@@ -319,6 +336,7 @@ impl Cgroups {
                 user_us: keyed_number(&cpu_stat, "user_usec"),
                 sys_us: keyed_number(&cpu_stat, "system_usec"),
                 gpu: None,
+                energy_j: None,
             };
         }
         Usage {
@@ -326,6 +344,7 @@ impl Cgroups {
             user_us: number(&self.read_file(sys, "cpuacct", group, "cpuacct.usage_user")) / 1000,
             sys_us: number(&self.read_file(sys, "cpuacct", group, "cpuacct.usage_sys")) / 1000,
             gpu: None,
+            energy_j: None,
         }
     }
 
@@ -635,7 +654,7 @@ mod tests {
             ("/sys/fs/cgroup/j/cpu.stat", "usage_usec 1510\nuser_usec 1500\nsystem_usec 0\nnr_periods 0\n"),
             ("/sys/fs/cgroup/j/memory.events", "low 0\nhigh 0\nmax 9\noom 4\noom_kill 3\noom_group_kill 0\n"),
         ]);
-        let full = Usage { max_rss_kib: 2048, user_us: 1500, sys_us: 0, gpu: None };
+        let full = Usage { max_rss_kib: 2048, user_us: 1500, sys_us: 0, gpu: None, energy_j: None };
         let none = RecordingSys::default();
         let rows = [
             (V1, &v1, full, 3),

@@ -1,10 +1,10 @@
-//! Calls NVIDIA's libcuda, which is loaded at run time, and two functions of NVML that `nvml-wrapper` lacks.
+//! Calls NVIDIA's libcuda, which is loaded at run time, and three functions of NVML that `nvml-wrapper` lacks.
 //!
-//! Types and layouts are those of `cuda.h`. A test compares the layouts with that header.
+//! Types and layouts are those of `cuda.h` and `nvml.h`. A test compares the layouts of the former with that header.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
-use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::fs::File;
 use std::io::{self, Write};
 use std::mem::{ManuallyDrop, offset_of};
@@ -351,6 +351,32 @@ pub fn mig_ids(instance: &nvml_wrapper::Device<'_>) -> io::Result<(u32, u32)> {
         (code == 0).then_some(id)
     });
     gpu_instance.zip(compute_instance).ok_or_else(|| io::Error::other("cannot read the ids of a MIG instance"))
+}
+
+/// `nvmlSetMemoryLimits_v1_t`. The limits are in bytes.
+#[repr(C)]
+struct MemoryLimits {
+    cgroup: *const c_char,
+    soft: u64,
+    hard: u64,
+}
+
+/// Makes the driver refuse allocations beyond `bytes` to the processes in the folder `cgroup`, until that is removed.
+/// `root` is the one from which the GPU's NVML was loaded.
+pub fn limit_memory(root: &Path, gpu: &nvml_wrapper::Device<'_>, cgroup: &Path, bytes: u64) -> io::Result<()> {
+    type SetLimits = unsafe extern "C" fn(*mut c_void, *mut MemoryLimits) -> c_uint;
+    // SAFETY: the library is loaded already, so none of its code runs.
+    let library = unsafe { Library::new(library_path(root, "libnvidia-ml.so.1")) }.map_err(io::Error::other)?;
+    // SAFETY: the type is that of `nvml.h`.
+    let Ok(set_limits) = (unsafe { library.get::<SetLimits>(b"nvmlDeviceSetMemoryLimits_v1\0") }) else {
+        return Err(io::Error::other("it is older than 615"));
+    };
+    let cgroup = CString::new(cgroup.as_os_str().as_encoded_bytes())?;
+    // A soft limit is a reservation in the parent groups, which would outlive a job whose supervisor dies.
+    let mut limits = MemoryLimits { cgroup: cgroup.as_ptr(), soft: 0, hard: bytes };
+    // SAFETY: the handle, the structure and its text are alive.
+    let code = unsafe { set_limits(gpu.handle().cast(), &raw mut limits) };
+    nvml_wrapper::error::nvml_try(code).map_err(io::Error::other)
 }
 
 /// Returns the path from which to load one of NVIDIA's libraries. For the machine's own `/` that is the bare name,

@@ -100,8 +100,9 @@ pub const SUBMISSION: Texts = &[
     ("kill-on-invalid-dep", "Default: no; it waits until somebody changes or cancels it."),
     ("licenses", "One where no count is said. `scontrol show licenses` shows which there are. The job waits until they are free. Default: none."),
     ("mail-type", "NONE, BEGIN, END, FAIL, REQUEUE, INVALID_DEPEND, ALL for these, or TIME_LIMIT, TIME_LIMIT_90, TIME_LIMIT_80, TIME_LIMIT_50; several \
-        with commas between. Of an array one letter tells of all tasks, with ARRAY_TASKS one of each. Default: none."),
-    ("mail-user", "A user's name or an address, or several with commas between. Angle brackets are removed, and what is not an address is dropped with a warning. It does nothing without `--mail-type`."),
+        with commas between. Of an array one letter tells of all tasks, with ARRAY_TASKS one of each. REQUEUE includes moves. \
+        Without NONE, a job also gets notices when somebody else holds it, when it falls asleep and when its GPUs are idle."),
+    ("mail-user", "A user's name or an address, or several with commas between. Angle brackets are removed, and what is not an address is dropped with a warning."),
     ("mem", "In MiB without a unit. It is a limit: a job that uses more is killed with state OUT_OF_MEMORY. Only one of `--mem`, `--mem-per-cpu` and \
         `--mem-per-gpu` may be given in the same place. Default: `def_mem_per_cpu` of the partition or the cluster, else all of the node's."),
     ("mem-bind", "`none`, `rank`, `local`, `map_mem:LIST` or `mask_mem:LIST`, with `quiet` or `verbose` before it; handed to the job's steps as \
@@ -160,7 +161,8 @@ pub const SUBMISSION: Texts = &[
     ("tres-bind", "Such as `gres/gpu:per_task:1`; handed to the job's steps as `SLURM_TRES_BIND`."),
     ("tres-per-task", "`cpu=N` and `gres/NAME[:TYPE]=N` with commas between. Other resources are refused."),
     ("uid", "A name or a number. Refused for others than the superuser."),
-    ("vram", "Written as for `--mem`, so a number below 1024 without a unit gets a warning; `48G` is met by a card that is sold as 48 GB. Alone it asks for one GPU on each node. Write \
+    ("vram", "Written as for `--mem`, so a number below 1024 without a unit gets a warning; `48G` is met by a card that is sold as 48 GB. Alone it asks for one GPU on each node. \
+        With `--gres=shard`, the job gets as many shards of a GPU as hold this much. Write \
         `#GPUN --vram=20G` in a script that Slurm runs too."),
     ("wait", "A signal that ends the command leaves the job alone. For an array: the worst of the tasks' exit codes."),
     ("wckey", "Kept with the job, for accounting. Default: none."),

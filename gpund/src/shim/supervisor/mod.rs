@@ -86,6 +86,8 @@ enum ChildTask {
     Unpack,
     /// Fetches the job's checkpoint, or the files from which a sealed job starts.
     Fetch,
+    /// Asks the driver to limit the job's GPU memory.
+    LimitGpus,
     /// Starts or restores the container.
     Create,
     Dump(DumpPurpose),
@@ -280,6 +282,7 @@ impl<'a> Supervisor<'a> {
                 ChildTask::Prolog => self.on_prolog_exit(&child),
                 ChildTask::Unpack => self.on_unpack_exit(&child),
                 ChildTask::Fetch => self.on_fetch_exit(&child),
+                ChildTask::LimitGpus => self.on_gpu_limit_exit(),
                 ChildTask::Create => self.on_runtime_exit(&child),
                 ChildTask::Dump(purpose) => self.on_dump_exit(&child, purpose),
                 ChildTask::PutOnGpus { deaths } => self.on_gpu_move_exit(&child, deaths),

@@ -10,7 +10,7 @@ use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
 
 use super::finish::Outcome;
-use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
+use super::{ChildTask, OWN_PROGRAM, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
 use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::{self, gpu, memory::pages_in_memory};
@@ -135,13 +135,13 @@ impl Supervisor<'_> {
         if self.is_restore() || self.spec.sealed.is_some() {
             self.await_child(ChildTask::Fetch, self.spawn_shim(ShimMode::Fetch, &[]));
         } else {
-            self.create_container();
+            self.limit_gpus();
         }
     }
 
     pub(super) fn on_fetch_exit(&mut self, child: &ReapedChild) {
         if has_succeeded(child) && !self.is_killed {
-            return self.create_container();
+            return self.limit_gpus();
         }
         let what = if self.is_restore() { "checkpoint" } else { "workspace" };
         let (_, signal) = child.code_signal();
@@ -162,6 +162,24 @@ impl Supervisor<'_> {
     /// Returns true if this attempt continues from a checkpoint.
     pub(super) fn is_restore(&self) -> bool {
         self.spec.resume.is_some()
+    }
+
+    fn limit_gpus(&mut self) {
+        if self.spec.limits.gpu_slices.is_empty() {
+            return self.create_container();
+        }
+        let program = Path::new(OWN_PROGRAM);
+        let arguments = [ShimMode::Gpu.word(), "limit".to_owned(), self.folder_argument()];
+        let spawned = self.sys.spawn(program, &arguments).map_err(on_node("cannot start", program));
+        self.await_child(ChildTask::LimitGpus, spawned);
+    }
+
+    /// Continues whatever the driver has answered, because the node's monitor watches the slices too.
+    pub(super) fn on_gpu_limit_exit(&mut self) {
+        if self.is_killed {
+            return self.fail_start(self.interruption("the process that limits its GPU memory", libc::SIGKILL));
+        }
+        self.create_container();
     }
 
     /// Prepares the container, and starts it: directly if that is possible, and otherwise through the OCI runtime.

@@ -166,7 +166,8 @@ fn print_machine_verdict(args: &Options, failures: &[&Value], out: &mut Out) {
 }
 
 fn prevents_saving(failure: &Value) -> bool {
-    !(checks::is_about_config(failure) || checks::is_about_sealing(failure) || checks::is_skipped(failure))
+    failure["check"] != "slice"
+        && !(checks::is_about_config(failure) || checks::is_about_sealing(failure) || checks::is_skipped(failure))
 }
 
 /// Runs the checks of `--gpu`, keeps the file of `--report` up to date, and returns the report.
