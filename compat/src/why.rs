@@ -7,6 +7,7 @@ pub mod array;
 pub mod containers;
 pub mod delivery;
 pub mod figures;
+pub mod mail;
 #[cfg(test)]
 mod tests;
 pub mod training;
@@ -79,16 +80,9 @@ fn rounded_span(seconds: u64) -> String {
 /// Returns the whole explanation of one job, ending with a line break.
 pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
     let job = &answer.job.job;
-    let head = format!("Job {} ({}) of {}", jobid::shown_id(job), job.spec.name, job.owner.user);
-    let mut out = printable(&head).into_owned();
+    let mut out = head(job);
     match job.state {
-        JobState::Pending if job.is_asleep() => {
-            let _ = write!(
-                out,
-                " is asleep: it was saved because it was idle.\n  `gpun ssh {}` or its notebook wakes it.",
-                job.id
-            );
-        }
+        JobState::Pending if job.is_asleep() => out.push_str(&describe_sleep(job)),
         JobState::Pending => out.push_str(&describe_waiting(answer, zone)),
         JobState::Running => out.push_str(&describe_running(answer, zone)),
         JobState::Suspended => {
@@ -96,6 +90,21 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         }
         _ => out.push_str(&describe_ended(answer, zone)),
     }
+    out.push_str(&describe_past(job));
+    for line in answer.delivery.iter().cloned().chain(training::sentences(answer)) {
+        let _ = write!(out, "\n  {}", printable(&line));
+    }
+    out.push('\n');
+    out
+}
+
+fn head(job: &Job) -> String {
+    printable(&format!("Job {} ({}) of {}", jobid::shown_id(job), job.spec.name, job.owner.user)).into_owned()
+}
+
+/// Returns the lines about the job's last move, and the details of its reason.
+fn describe_past(job: &Job) -> String {
+    let mut out = String::new();
     if let Some(moved) = &job.moved {
         out.push_str(&describe_move(job, moved));
     }
@@ -105,10 +114,17 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
             let _ = write!(out, "\n  {}", printable(text));
         }
     }
-    for line in answer.delivery.iter().cloned().chain(training::sentences(answer)) {
-        let _ = write!(out, "\n  {}", printable(&line));
+    out
+}
+
+/// Returns the lines about a node's warning that the job's GPUs are idle, or nothing.
+fn describe_idle_gpus(job: &Job, zone: &TimeZone) -> String {
+    let Some(idle) = job.idle_gpus() else { return String::new() };
+    let place = if job.run.as_ref().is_some_and(|run| run.allocs.len() > 1) { " on at least one node" } else { "" };
+    let mut out = format!("\n  Its GPUs{place} have been idle since {}.", clock(idle.since, zone));
+    if let Some(end) = idle.ends {
+        let _ = write!(out, "\n  It will be ended at {} unless it uses them.", clock(end, zone));
     }
-    out.push('\n');
     out
 }
 
@@ -116,6 +132,14 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
 fn node_list(names: &[String]) -> String {
     let list = hostlist::compress(names.iter().map(String::as_str));
     printable(&list).into_owned()
+}
+
+fn describe_sleep(job: &Job) -> String {
+    format!(
+        " is asleep: it was saved because {}.\n  `gpun ssh {}` or its notebook wakes it.",
+        job.sleep_cause(),
+        job.id
+    )
 }
 
 fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
@@ -143,6 +167,7 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
         out.push_str("\n  It has to leave one of its nodes, and is being ended on all of them.");
     }
     out.push_str(&cause_lines(answer, zone));
+    out.push_str(&describe_idle_gpus(job, zone));
     if answer.checkpoint_every_s > 0 {
         let _ = write!(out, "\n  It is checkpointed every {}.", rounded_span(answer.checkpoint_every_s));
     }
@@ -244,11 +269,11 @@ fn past_outcome(moved: &Move) -> String {
     }
 }
 
-/// Returns how long an ended job has run, with the time before its checkpoint.
+/// Returns how long an ended job has run, with the time before its checkpoint or its training's save.
 fn run_time_s(job: &Job) -> Option<u64> {
     let run = job.run.as_ref()?;
     let last_s = job.ended?.since_s(run.launched.unwrap_or(run.placed));
-    Some(last_s.saturating_add(run.resumed_s.unwrap_or(0)))
+    Some(last_s.saturating_add(job.earlier_run_s()))
 }
 
 /// Returns how a job has ended.
@@ -275,8 +300,7 @@ fn outcome(job: &Job) -> String {
     }
 }
 
-fn describe_ended(answer: &WhyView, zone: &TimeZone) -> String {
-    let job = &answer.job.job;
+fn describe_result(job: &Job, zone: &TimeZone) -> String {
     let mut out = format!(" {}", outcome(job));
     if job.state == JobState::Deadline {
         if let Some(deadline) = job.spec.deadline {
@@ -291,6 +315,12 @@ fn describe_ended(answer: &WhyView, zone: &TimeZone) -> String {
         let _ = write!(out, ", after {}", time::short(seconds));
     }
     out.push('.');
+    out
+}
+
+fn describe_ended(answer: &WhyView, zone: &TimeZone) -> String {
+    let job = &answer.job.job;
+    let mut out = describe_result(job, zone);
     if job.is_returning() {
         if answer.delivery.is_empty() {
             out.push_str("\n  Its files are on their way home.");

@@ -456,6 +456,7 @@ fn the_events_and_the_recipient_of_mail_change_separately() {
         on: on.to_vec(),
         each_task: false,
         to: to.map(str::to_owned),
+        is_off: false,
     };
     let mut world = World::new();
     let job = world.submit(tasks(1));

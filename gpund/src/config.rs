@@ -205,7 +205,7 @@ pub struct MachineConfig {
     pub find_gpus: bool,
     /// A job gets a notice when it has not used its GPUs for this long. 0 means never.
     pub gpu_idle_s: u64,
-    /// A job is ended after `gpu_idle_s`, in addition to the notice.
+    /// A job is ended after `gpu_idle_s`, and gets its warning after half of that time.
     pub gpu_idle_ends: bool,
 }
 

@@ -92,6 +92,8 @@ fn subject(report: &JobReport) -> Said {
         | JobEvent::SlowSave(_)
         | JobEvent::MoveExpected(_)
         | JobEvent::Stalled(_)
+        | JobEvent::GpusIdle(_)
+        | JobEvent::Unused(_)
         | JobEvent::Idle => Said::Other(key),
     }
 }

@@ -227,6 +227,7 @@ fn spec(nodes: usize, number: u32, dice: &mut Dice) -> JobSpec {
             on: vec![MailEvent::Begin, MailEvent::End, MailEvent::Requeue, MailEvent::Time50, MailEvent::Time90],
             each_task: dice.percent(50),
             to: None,
+            is_off: false,
         }),
         checkpoint: dice.percent(30).then(|| CheckpointOptions {
             every_s: dice.range(10, 90),

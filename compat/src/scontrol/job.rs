@@ -323,7 +323,7 @@ fn optional_lines(row: &JobRow<'_>) -> Vec<String> {
     out.extend(row.tres_per_task().map(|value| format!("TresPerTask={value}")));
     out.extend(spec.ntasks_per_gpu.map(|n| format!("NtasksPerTRES={n}")));
     out.extend(spec.container_image.as_deref().map(|i| format!("Container={i}")));
-    if let Some(wanted) = &spec.mail {
+    if let Some(wanted) = spec.mail.as_ref().filter(|wanted| !wanted.on.is_empty()) {
         let recipient = wanted.to.as_ref().unwrap_or(&row.view.job.owner.user);
         out.push(format!("MailUser={recipient} MailType={}", mail::show(wanted)));
     }

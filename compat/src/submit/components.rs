@@ -38,7 +38,8 @@ fn fill_open_options(spec: &mut JobSpec, from: &JobSpec) {
     if spec.prefer.is_empty() {
         spec.prefer.clone_from(&from.prefer);
     }
-    if spec.mail.is_none() {
+    let has_mail_types = |spec: &JobSpec| spec.mail.as_ref().is_some_and(|mail| !mail.on.is_empty());
+    if spec.mail.is_none() || (has_mail_types(from) && !has_mail_types(spec)) {
         spec.mail.clone_from(&from.mail);
     }
     for (text, other) in [(&mut spec.comment, &from.comment), (&mut spec.extra, &from.extra)] {

@@ -3,10 +3,14 @@
 use gpun_core::{
     job::{ExitStatus, Job, JobState},
     mail::{Letter, MailEvent, MailOptions, is_address},
+    notice::Notice,
 };
 use thiserror::Error;
 
-use crate::{names::job_state, text::time};
+use crate::{
+    names::job_state,
+    text::{printable::printable, time},
+};
 
 /// The names of the mail types, in the order in which Slurm prints them.
 const TYPES: [(&str, MailEvent); 10] = [
@@ -24,6 +28,9 @@ const TYPES: [(&str, MailEvent); 10] = [
 
 /// The number of types at the start of [`TYPES`] that `ALL` selects: all except those about the time limit.
 const TYPES_IN_ALL: usize = 6;
+
+/// The most characters of a job's name in a subject.
+const NAME_MAX: usize = 200;
 
 const ARRAY_TASKS: &str = "ARRAY_TASKS";
 
@@ -49,7 +56,7 @@ pub fn parse(text: &str) -> Result<MailOptions, MailTypeError> {
     }
     wanted.on.sort_unstable();
     wanted.on.dedup();
-    Ok(if has_none { MailOptions::default() } else { wanted })
+    Ok(if has_none { MailOptions { is_off: true, ..MailOptions::default() } } else { wanted })
 }
 
 /// Reduces each recipient such as `Name <me@example.org>` to its address, and removes those that are not addresses.
@@ -82,7 +89,20 @@ pub fn show(wanted: &MailOptions) -> String {
     names.join(",")
 }
 
-/// Returns Slurm's words for an occasion, as used in subjects and in `SLURM_JOB_MAIL_TYPE`.
+/// Returns the words that name a letter's event in its subject and in `SLURM_JOB_MAIL_TYPE`.
+fn type_text(letter: &Letter) -> &'static str {
+    match letter.notice {
+        None => event_text(letter.occasion),
+        Some(Notice::Moved) => "Moved",
+        Some(Notice::RolledBack) => "Rolled back",
+        Some(Notice::Held) => "Held",
+        Some(Notice::Asleep) => "Asleep",
+        Some(Notice::IdleGpus) => "Idle GPU",
+        Some(Notice::IdleGpusEnd) => "Idle GPU will end it",
+    }
+}
+
+/// Returns Slurm's words for an occasion.
 fn event_text(occasion: MailEvent) -> &'static str {
     match occasion {
         MailEvent::InvalidDependency => "Invalid dependency",
@@ -101,8 +121,8 @@ fn event_text(occasion: MailEvent) -> &'static str {
 /// Returns the subject line of a notification.
 pub fn subject(job: &Job, letter: &Letter) -> String {
     let id = job.id;
-    let name = &job.spec.name;
-    let event = event_text(letter.occasion);
+    let name: String = printable(&job.spec.name).chars().take(NAME_MAX).collect();
+    let event = type_text(letter);
     if let (Some(array), Some(tally)) = (job.array_id(), letter.array) {
         let state = tally.state.map_or("Mixed", |state| job_state::base(state).long);
         let details = match (letter.occasion, tally.signal) {
@@ -143,7 +163,7 @@ pub fn variables(job: &Job, letter: &Letter, cluster: &str, nodes: &str) -> Vec<
         ("SLURM_JOB_ID", job.id.to_string()),
         ("SLURM_JOB_GID", job.owner.gid.to_string()),
         ("SLURM_JOB_GROUP", job.owner.group.clone()),
-        ("SLURM_JOB_MAIL_TYPE", event_text(letter.occasion).to_owned()),
+        ("SLURM_JOB_MAIL_TYPE", type_text(letter).to_owned()),
         ("SLURM_JOB_NAME", job.spec.name.clone()),
         ("SLURM_JOB_NODELIST", nodes.to_owned()),
         ("SLURM_JOB_RESTART_COUNT", job.restarts.to_string()),

@@ -225,8 +225,7 @@ impl Submission {
         if let Some(threads) = self.spec.layout.threads_per_core {
             self.told.push(("SLURM_THREADS_PER_CORE", threads.to_string()));
         }
-        // `--mail-user` alone and `--mail-type=NONE` leave options that would never send anything.
-        self.spec.mail.take_if(|mail| mail.on.is_empty());
+        self.spec.drop_unused_mail();
         let mail_warnings = self.spec.mail.as_mut().map(mail::keep_usable_recipients).unwrap_or_default();
 
         let mut lines = self.report_ignored(program);

@@ -32,6 +32,7 @@ mod departure;
 mod depend;
 mod depot;
 mod dirty;
+mod gpu_use;
 mod het;
 mod home;
 mod idle_fit;
@@ -51,6 +52,7 @@ mod readmit;
 mod record;
 mod report;
 mod reserve;
+mod session;
 mod shrink;
 mod step;
 mod stranded;
@@ -140,6 +142,8 @@ struct Applier<'a> {
     /// The job as a node's report of its end leaves it, before a requeue clears the run. The next call of
     /// [`Applier::change_job`] takes it for the history.
     ended_attempt: Option<Shared<Job>>,
+    /// The uid of the user whose [`Act`] is being applied.
+    actor: Option<u32>,
 }
 
 impl<'a> Applier<'a> {
@@ -153,12 +157,14 @@ impl<'a> Applier<'a> {
             version,
             users_back_under_quota: BTreeSet::new(),
             ended_attempt: None,
+            actor: None,
         }
     }
 }
 
 impl Applier<'_> {
     fn apply_command(&mut self, command: Command) -> Outcome {
+        self.actor = if let Command::Act { who, .. } = &command { Some(who.uid) } else { None };
         let result = match command {
             Command::Submit(submit) => self.submit(*submit).map(|job| Outcome::Submitted { job }),
             Command::Act { who, act } => match &act {
@@ -179,6 +185,8 @@ impl Applier<'_> {
             Command::NodeLost { node } => self.lose_node(node, None).map(done),
             Command::Configure { settings, partitions } => self.configure(*settings, partitions).map(done),
             Command::ForgetHistory(records) => Ok(done(self.forget_history(&records))),
+            Command::RecordGpuUse { node, days } => self.record_gpu_use(node, &days).map(done),
+            Command::ForgetGpuUse(records) => Ok(done(self.forget_gpu_use(&records))),
             Command::Tick => Ok(done(self.tick())),
             Command::CreateStep { who, new } => self.create_step(&who, *new),
             Command::TakeLetters { job, through } => self.take_letters(job, through).map(done),
@@ -201,6 +209,7 @@ impl Applier<'_> {
             Command::RevokeToken { user, token } => self.revoke_token(user, token).map(|()| done(1)),
         };
         self.propagate_changes();
+        self.actor = None;
         result.unwrap_or_else(Outcome::Refused)
     }
 
@@ -230,6 +239,7 @@ impl Applier<'_> {
         }
         // This comes before `record_history`, which describes the move and removes the step counter.
         self.update_move(id, job.make_mut(), ran.as_deref());
+        self.carry_energy(job.make_mut(), ran.as_deref());
         if let Some(ran) = &ran
             && !job.holds_resources()
         {

@@ -7,7 +7,7 @@
 use super::{
     Applier,
     lifecycle::RequeueMode,
-    record::{WHY_HAD_TO_LEAVE, WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_SLEPT, WHY_TAKEN_BACK, WHY_TIME_LIMIT},
+    record::{WHY_HAD_TO_LEAVE, WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_TAKEN_BACK, WHY_TIME_LIMIT},
 };
 use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
@@ -21,7 +21,7 @@ use crate::{
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
-    session::Sleep,
+    session::WHY_SLEPT,
     shortage::Stall,
     training::JobTraining,
     version,
@@ -67,12 +67,13 @@ impl Applier<'_> {
     /// Applies a node's reports, and returns how many of them were not stale.
     pub(super) fn apply_reports(&mut self, node: NodeId, reports: Vec<JobReport>) -> Result<u32, Refusal> {
         let mut count = 0;
-        for report in reports {
+        for mut report in reports {
             // A stale report is dropped: its node learns from the desired document that the attempt is not wanted.
             if !self.is_current(node, &report) {
                 continue;
             }
             count += 1;
+            self.bound_energy(node, &mut report);
             let id = report.job;
             match report.event {
                 JobEvent::Launching { at } => self.apply_part_event(id, node, PartEvent::Launching(at)),
@@ -86,12 +87,14 @@ impl Applier<'_> {
                 JobEvent::NotSaved { why } => self.apply_not_saved(id, node, &why),
                 JobEvent::ImageFetched => self.end_fetch(id, node),
                 JobEvent::Idle => self.apply_idle(id, node),
+                JobEvent::Unused(is_unused) => self.set_unused(id, is_unused),
                 JobEvent::InEpilog(end) => self.apply_in_epilog(id, node, end),
                 JobEvent::Leaving { warning_s } => self.begin_departure(id, warning_s),
                 JobEvent::Training(part) => self.apply_training(id, node, *part),
                 JobEvent::RunsPyTorch => self.apply_runs_pytorch(id),
                 JobEvent::SlowSave(slow) => self.apply_slow_save(id, slow),
                 JobEvent::Stalled(stall) => self.apply_stall(id, stall),
+                JobEvent::GpusIdle(idle) => self.apply_idle_gpus(id, node, idle),
                 JobEvent::MoveExpected(is_expected) => self.expect_move(id, node, is_expected),
                 JobEvent::StepEnded(ended) => self.apply_step_ended(id, node, &ended),
             }
@@ -188,6 +191,8 @@ impl Applier<'_> {
     }
 
     fn apply_not_saved(&mut self, id: JobId, node: NodeId, why: &str) {
+        self.set_unused(id, false);
+        self.forget_yield_order(id);
         self.change_job_unindexed(id, |job| {
             job.unsaved = Some(why.chars().take(WHY_MAX).collect());
             job.sleep = None;
@@ -206,17 +211,6 @@ impl Applier<'_> {
                 run.stall = stall;
             }
         });
-    }
-
-    /// Orders an idle session to be saved, unless a step has started in it meanwhile.
-    fn apply_idle(&mut self, id: JobId, node: NodeId) {
-        let Some(job) = self.state.job(id) else { return };
-        let may_sleep = self.state.idle_s(job).is_some() && job.preempted.is_none();
-        if may_sleep && self.state.steps_of(id).next().is_none() {
-            self.change_job_unindexed(id, |job| job.sleep = Some(Sleep::Falling));
-            // The node needs a new document.
-            self.change_node(node, |_| {});
-        }
     }
 
     /// Resets a job's count of lost runs if `saved` is new. A node repeats its last checkpoint on each new stream.
@@ -558,7 +552,9 @@ impl Job {
             EndKind::Released if has_begun && let Some(preemption) = ran.ended_by_preemption() => {
                 (left, preemption.cause_text())
             }
-            EndKind::Released if ran.sleep.is_some() && left == ProgressAtExit::Saved => (left, WHY_SLEPT.to_owned()),
+            EndKind::Released if ran.is_saved_for_sleep(now) && left == ProgressAtExit::Saved => {
+                (left, WHY_SLEPT.to_owned())
+            }
             EndKind::Released if has_begun && ran.returns => (left, WHY_RETURNED.to_owned()),
             EndKind::Released if has_begun && ran.rehearsed_grace_s().is_some() => (left, WHY_REHEARSED.to_owned()),
             EndKind::Released if node.is_off_gpu || (node.is_disk_full && has_begun) => {

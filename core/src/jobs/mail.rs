@@ -7,7 +7,9 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     TimeLimit, TimeMs,
-    job::{ExitStatus, Job, JobState, Reason},
+    job::{ExitStatus, Hold, Job, JobState, Reason},
+    notice::Notice,
+    spec::JobSpec,
     version,
 };
 
@@ -64,11 +66,26 @@ pub struct MailOptions {
     /// The recipients. `None` means the job's owner.
     #[n(2)]
     pub to: Option<String>,
+    /// Set by `--mail-type=NONE`, which also stops the notices that a job gets without asking.
+    #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
+    pub is_off: bool,
 }
 
 impl MailOptions {
     fn has(&self, occasion: MailEvent) -> bool {
         self.on.contains(&occasion)
+    }
+}
+
+impl JobSpec {
+    /// Removes mail options without an effect. An invalid recipient is no reason to refuse a job that asks for no mail.
+    pub fn drop_unused_mail(&mut self) {
+        if let Some(mail) = &mut self.mail
+            && mail.on.is_empty()
+        {
+            mail.to.take_if(|to| !is_address(to));
+            self.mail.take_if(|mail| mail.to.is_none() && !mail.is_off);
+        }
     }
 }
 
@@ -92,6 +109,16 @@ pub struct Letter {
     /// Set if the letter is about a whole array.
     #[n(5)]
     pub array: Option<ArraySummary>,
+    /// Takes the place of `occasion`, which is [`MailEvent::Requeue`] then.
+    #[n(6)]
+    pub notice: Option<Notice>,
+}
+
+impl Letter {
+    /// Returns a letter about one job as it is now. Its outbox numbers it.
+    pub fn new(job: &Job, occasion: MailEvent, seconds: u64) -> Self {
+        Self { number: 0, occasion, seconds, state: job.state, exit: job.exit, array: None, notice: None }
+    }
 }
 
 /// A summary of the results of an array's tasks, for the one letter about all of them.
@@ -150,6 +177,12 @@ pub struct MailOutbox {
     /// [`MailEvent::Time80`].
     #[n(2)]
     pub told: Option<MailEvent>,
+    /// The run time that the job's saved training held when its script last started.
+    #[n(3)]
+    pub trained_s: Option<u64>,
+    /// Set from a hold that the job's user has not set until its notice, which is written once the job waits.
+    #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
+    pub is_hold_untold: bool,
 }
 
 impl MailOutbox {
@@ -159,9 +192,10 @@ impl MailOutbox {
         *self == Self::default()
     }
 
-    /// Adds a letter with the next number, unless the outbox is full.
+    /// Adds a letter with the next number, unless the outbox is full or has the same notice already.
     pub fn write(&mut self, letter: Letter) {
-        if self.letters.len() < LETTERS_MAX {
+        let is_repeat = letter.notice.is_some() && self.letters.iter().any(|unsent| unsent.notice == letter.notice);
+        if self.letters.len() < LETTERS_MAX && !is_repeat {
             self.written = self.written.wrapping_add(1);
             self.letters.push(Letter { number: self.written, ..letter });
         }
@@ -178,11 +212,16 @@ impl MailOutbox {
 /// A snapshot of a job before a change, from which [`MailSnapshot::until`] finds the events to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MailSnapshot {
-    attempt: u32,
+    pub(crate) attempt: u32,
     restarts: u32,
     is_over: bool,
     has_lost_dependency: bool,
     ran_s: u64,
+    pub(crate) earlier_run_s: u64,
+    pub(crate) is_pending: bool,
+    pub(crate) is_asleep: bool,
+    pub(crate) hold: Hold,
+    pub(crate) move_notice: Option<Notice>,
 }
 
 impl MailSnapshot {
@@ -193,10 +232,15 @@ impl MailSnapshot {
             is_over: job.is_over(),
             has_lost_dependency: job.reason == Reason::DependencyNeverSatisfied,
             ran_s: job.run.as_ref().map_or(0, |run| now.since_s(run.placed)),
+            earlier_run_s: job.earlier_run_s(),
+            is_pending: job.state == JobState::Pending,
+            is_asleep: job.is_asleep(),
+            hold: job.ordered_hold(),
+            move_notice: job.move_notice(),
         }
     }
 
-    /// Returns the events between this snapshot and the job as it is now, each with its [`Letter::seconds`].
+    /// Returns the events between this snapshot and the job as it is now, each with the seconds of the last wait or run.
     pub fn until(self, job: &Job, now: TimeMs) -> Vec<(MailEvent, u64)> {
         let current = Self::of(job, now);
         let mut events = Vec::new();

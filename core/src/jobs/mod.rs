@@ -6,6 +6,7 @@ pub mod job;
 pub mod job_ref;
 pub mod mail;
 pub mod message;
+pub mod notice;
 pub mod rehearsal;
 pub mod run;
 pub mod session;

@@ -182,6 +182,15 @@ impl JobReport {
         }
     }
 
+    pub(crate) fn usage_mut(&mut self) -> Option<&mut Usage> {
+        match &mut self.event {
+            JobEvent::Ended(ended) => Some(&mut ended.usage),
+            JobEvent::StepEnded(ended) => Some(&mut ended.usage),
+            JobEvent::InEpilog(end) => Some(&mut end.usage),
+            _ => None,
+        }
+    }
+
     /// Converts the report's times from the node's clock to a clock that is `ms` milliseconds ahead of it.
     pub fn set_ahead(&mut self, ms: i64) {
         match &mut self.event {
@@ -197,12 +206,14 @@ impl JobReport {
             JobEvent::Saved(checkpoint) => shift(&mut checkpoint.at, ms),
             JobEvent::NotSaved { .. }
             | JobEvent::Idle
+            | JobEvent::Unused(_)
             | JobEvent::Leaving { .. }
             | JobEvent::ImageFetched
             | JobEvent::Training(_)
             | JobEvent::SlowSave(_)
             | JobEvent::MoveExpected(_)
             | JobEvent::Stalled(_)
+            | JobEvent::GpusIdle(_)
             | JobEvent::RunsPyTorch => {}
         }
     }
@@ -246,6 +257,9 @@ pub enum JobEvent {
     /// A session has had no step and done no work for [`crate::desired::DesiredJob::idle_s`].
     #[n(6)]
     Idle,
+    /// A session has had no input and done no work for [`crate::desired::DesiredJob::yield_s`]. `false` withdraws that.
+    #[n(45)]
+    Unused(#[n(0)] bool),
     /// The node is sending away a job that has other parts. See [`crate::desired::DesiredJob::departs_after_s`].
     #[n(7)]
     Leaving {
@@ -274,6 +288,9 @@ pub enum JobEvent {
     /// The part makes no progress. `None` means that it runs again.
     #[n(41)]
     Stalled(#[n(0)] Option<crate::shortage::Stall>),
+    /// The part leaves its GPUs idle. `None` means that this is no longer so.
+    #[n(50)]
+    GpusIdle(#[n(0)] Option<crate::notice::IdleGpuReport>),
 }
 
 /// A node's report of the end of a step.
@@ -838,6 +855,17 @@ pub enum Command {
         #[n(1)]
         uid: Option<u32>,
     },
+    /// Replaces the totals of a node's GPUs on these days. See [`crate::gpu_use`].
+    #[n(100)]
+    RecordGpuUse {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        days: crate::gpu_use::GpuUseByDay,
+    },
+    /// Deletes the totals of these days and machines, which are past their retention time.
+    #[n(101)]
+    ForgetGpuUse(#[n(0)] Vec<(crate::gpu_use::Day, String)>),
     /// Refuses a token of the REST interface from now on.
     #[n(94)]
     RevokeToken {

@@ -3,6 +3,7 @@
 mod drain;
 pub mod gpu_moves;
 mod node_disk;
+mod notices;
 mod policy;
 mod servers;
 mod survive;

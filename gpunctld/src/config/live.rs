@@ -96,7 +96,7 @@ impl Config {
         let file: ConfigFile = toml::from_str(&self.table.to_string())?;
         self.depot = file.depot;
         self.rest = RestSettings::from_table(&file.controller, file.login)?;
-        self.mailer = Mailer::new(&file.mail)?;
+        self.mailer = Mailer::new(&file.mail, &self.rest)?;
         Ok(())
     }
 }

@@ -197,7 +197,8 @@ impl Config {
         }
         preset::check(&file.presets)?;
         file.depot.check().map_err(anyhow::Error::msg)?;
-        let mailer = Mailer::new(&file.mail)?;
+        let rest = rest::RestSettings::from_table(&file.controller, file.login)?;
+        let mailer = Mailer::new(&file.mail, &rest)?;
         settings.mail = true;
         let partitions = partition::partitions(&file.partitions, source)?;
         settings.config_digest = Some(config_digest(text, &partitions));
@@ -209,7 +210,7 @@ impl Config {
             settings,
             partitions,
             metrics_address: file.controller.metrics_address,
-            rest: rest::RestSettings::from_table(&file.controller, file.login)?,
+            rest,
             min_free_disk_mib: file.controller.min_free_disk_mib.unwrap_or(DEFAULT_MIN_FREE_DISK_MIB),
             log_batch_max: file.controller.log_batch_max.unwrap_or(DEFAULT_LOG_BATCH_MAX).max(1),
             heartbeat_interval: HEARTBEAT_INTERVAL,

@@ -91,8 +91,7 @@ impl Component<'_> {
             };
             report(name, value, result, &mut self.messages)?;
         }
-        // An address without events would never be written to.
-        self.spec.mail.take_if(|mail| mail.on.is_empty());
+        self.spec.drop_unused_mail();
         for (name, value) in &verdict.variables {
             // `srun` and `salloc` hand their own environment to their commands.
             let result = match self.spec.client {

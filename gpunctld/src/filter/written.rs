@@ -258,6 +258,7 @@ fn write_mail_type(spec: &mut JobSpec, value: &Datum) -> Result<(), Invalid> {
     let mail = spec.mail.get_or_insert_default();
     mail.on = MAIL_EVENTS.iter().filter(|(bit, _)| bits & bit != 0).map(|(_, event)| *event).collect();
     mail.each_task = bits & MAIL_ARRAY_TASKS != 0;
+    mail.is_off = bits == 0;
     Ok(())
 }
 

@@ -1,19 +1,19 @@
 //! Sends jobs' mail, one message after the other, by the transport that `[mail]` of `gpunion.toml` names.
 //!
-//! Delivery is best effort. The queue is in memory only, a user's messages above an hourly limit are dropped, and only
+//! Delivery is best effort. The queue is in memory only, messages beyond a [`MailLimit`] are dropped, and only
 //! an SMTP server's timeouts and temporary errors are retried.
 
 use std::{
-    collections::BTreeMap,
     path::{Path, PathBuf},
     process::Stdio,
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
-use gpun_compat::{submit::mail, text::hostlist};
-use gpun_core::{State, job::Job, mail::Letter};
+use gpun_compat::{submit::mail, text::hostlist, why};
+use gpun_core::{JobId, State, job::Job, mail::Letter, notice::Notice};
 use gpun_host::log::Discard as _;
+use jiff::tz::TimeZone;
 use lettre::{
     AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor,
     message::{
@@ -25,6 +25,9 @@ use lettre::{
 use serde::Deserialize;
 use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
+use super::mail_limit::MailLimit;
+use crate::config::{preset::NotebookApp, rest::RestSettings};
+
 /// Most messages that wait to be sent. Further ones are dropped with a warning.
 const QUEUE_MAX: usize = 10_000;
 
@@ -33,9 +36,6 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delays before each retry of a message that a server has deferred, or that reached no server. Greylisting needs
 /// a delay of several minutes.
 const RETRY_DELAYS_S: [u64; 4] = [5, 360, 900, 3600];
-
-/// Most messages that one user's jobs may send in an hour.
-const HOURLY_MAX: u32 = 500;
 
 /// Simulated controllers must not send real mail.
 const SENDMAIL_PATHS: &[&str] = if cfg!(test) { &[] } else { &["/usr/sbin/sendmail", "/usr/lib/sendmail"] };
@@ -55,7 +55,8 @@ pub struct MailTable {
 
 #[derive(Debug, Clone)]
 enum MailTransport {
-    /// A program that is called with `-s SUBJECT ADDRESS`, and finds the details in its environment.
+    /// A program that is called with `-s SUBJECT ADDRESS`, and finds the body on its input and the details in its
+    /// environment.
     Program(PathBuf),
     /// The system's `sendmail` at this path.
     Sendmail(&'static str),
@@ -68,17 +69,25 @@ pub struct Mailer {
     transport: MailTransport,
     from: Mailbox,
     domain: Option<String>,
+    /// The URL of the dashboard, without a slash at its end.
+    dashboard: Option<String>,
 }
 
 /// A message that is ready to be sent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Mail {
     /// The job's owner, whose hourly limit the message counts towards.
     uid: u32,
+    /// Set for a notice, with the job or array that it is about.
+    notice: Option<(JobId, Notice)>,
+    /// Whether the job has no mail options.
+    is_unasked: bool,
     /// User names or addresses, separated by commas.
     to: String,
     subject: String,
     body: String,
+    /// The job's page in the dashboard.
+    page: String,
     /// The environment for [`MailTransport::Program`].
     variables: Vec<(&'static str, String)>,
     /// The number of failed tries so far.
@@ -87,7 +96,7 @@ pub struct Mail {
 
 impl Mailer {
     /// Checks the settings. Returns `None` if they name no transport and the system has no `sendmail`.
-    pub fn new(table: &MailTable) -> anyhow::Result<Option<Self>> {
+    pub fn new(table: &MailTable, rest: &RestSettings) -> anyhow::Result<Option<Self>> {
         let transport = match (&table.program, &table.smtp) {
             (Some(program), None) => MailTransport::Program(program.clone()),
             (None, Some(url)) => MailTransport::Smtp(smtp_transport(url)?),
@@ -103,7 +112,14 @@ impl Mailer {
             (None, _) => format!("gpunion@{}", host_name()),
         };
         let from = from.parse().with_context(|| format!("mail.from: `{from}` is not a valid address"))?;
-        Ok(Some(Self { transport, from, domain: table.domain.clone() }))
+        // The campus login makes user names from the addresses of its domain.
+        let domain = table.domain.clone().or_else(|| rest.login.as_ref()?.domain.clone());
+        Ok(Some(Self { transport, from, domain, dashboard: rest.url.clone() }))
+    }
+
+    /// Returns false if the site has said nothing on how to reach its users, and the system merely has a `sendmail`.
+    fn is_set_up(&self) -> bool {
+        self.domain.is_some() || !matches!(self.transport, MailTransport::Sendmail(_))
     }
 
     /// Starts the task that sends mail, and returns its queue. The task exits when all senders are dropped.
@@ -121,12 +137,16 @@ impl Mailer {
         mut queue: mpsc::Receiver<Mail>,
         retries: mpsc::WeakSender<Mail>,
     ) {
-        let mut limit = HourlyLimit::default();
+        let mut limit = MailLimit::default();
         while let Some(mail) = queue.recv().await {
-            if mail.tries == 0 && !limit.admit(mail.uid, Instant::now()) {
+            let mailer = current();
+            if mail.is_unasked && !mailer.as_ref().is_some_and(Self::is_set_up) {
                 continue;
             }
-            let Some(mailer) = current() else {
+            if mail.tries == 0 && !limit.admit(mail.uid, mail.notice, Instant::now()) {
+                continue;
+            }
+            let Some(mailer) = mailer else {
                 tracing::warn!(
                     to = mail.to,
                     "mail dropped: sendmail is not installed; configure [mail] in gpunion.toml"
@@ -146,7 +166,9 @@ impl Mailer {
 
     async fn send(&self, mail: &Mail) -> anyhow::Result<()> {
         match &self.transport {
-            MailTransport::Program(program) => run_mail_program(program, mail, &self.addresses(mail).join(",")).await,
+            MailTransport::Program(program) => {
+                run_mail_program(program, mail, &self.addresses(mail).join(","), &self.body_of(mail)).await
+            }
             MailTransport::Sendmail(program) => run_sendmail(program, &self.build_message(mail)?).await,
             MailTransport::Smtp(server) => {
                 server.send(self.build_message(mail)?).await?;
@@ -166,7 +188,14 @@ impl Mailer {
         for address in self.addresses(mail) {
             builder = builder.to(address.parse().with_context(|| format!("`{address}` is not a valid address"))?);
         }
-        Ok(builder.body(mail.body.clone())?)
+        Ok(builder.body(self.body_of(mail))?)
+    }
+
+    fn body_of(&self, mail: &Mail) -> String {
+        match &self.dashboard {
+            Some(url) => format!("{}In the dashboard: {url}/{}\n", mail.body, mail.page),
+            None => mail.body.clone(),
+        }
     }
 
     fn addresses(&self, mail: &Mail) -> Vec<String> {
@@ -240,76 +269,93 @@ async fn run_sendmail(program: &str, message: &Message) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Calls a program as Slurm calls its `MailProg`.
-async fn run_mail_program(program: &Path, mail: &Mail, to: &str) -> anyhow::Result<()> {
+/// Calls a program as Slurm calls its `MailProg`, and offers it the body as `mail` expects it.
+async fn run_mail_program(program: &Path, mail: &Mail, to: &str, body: &str) -> anyhow::Result<()> {
     let mut command = tokio::process::Command::new(program);
     command.args(["-s", &mail.subject, to]).env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin");
     // A value with a NUL would keep the program from starting.
     command.envs(mail.variables.iter().map(|(name, value)| (name, value.replace('\0', ""))));
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn()?;
+    if let Some(mut stdin) = child.stdin.take()
+        && let Err(error) = stdin.write_all(body.as_bytes()).await
+    {
+        tracing::debug!(%error, "the mail program has not read the body");
+    }
+    let output = child.wait_with_output().await?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(output.status.success(), "{} ended with {}: {}", program.display(), output.status, stderr.trim());
     Ok(())
 }
 
-/// Counts each user's messages in the current hour. All users share the hour, which begins with its first message.
-#[derive(Debug, Default)]
-struct HourlyLimit {
-    hour_start: Option<Instant>,
-    count_by_uid: BTreeMap<u32, u32>,
-}
-
-impl HourlyLimit {
-    /// Counts a message, and returns true if it may be sent.
-    fn admit(&mut self, uid: u32, now: Instant) -> bool {
-        if self.hour_start.is_none_or(|start| now.duration_since(start) > Duration::from_secs(3600)) {
-            self.hour_start = Some(now);
-            self.count_by_uid.clear();
-        }
-        let count = self.count_by_uid.entry(uid).or_default();
-        *count += 1;
-        if *count == HOURLY_MAX + 1 {
-            tracing::warn!(
-                uid,
-                "a user's jobs sent {HOURLY_MAX} mails within an hour; dropping further ones for the rest of the hour"
-            );
-        }
-        *count <= HOURLY_MAX
+/// Turns one of a job's letters into a message. Returns `None` for a notice that is no longer true.
+pub fn compose(state: &State, job: &Job, letter: &Letter) -> Option<Mail> {
+    if letter.notice.is_some_and(|notice| !notice.is_true_of(job)) {
+        return None;
     }
-}
-
-/// Turns one of a job's letters into a message.
-pub fn compose(state: &State, job: &Job, letter: &Letter) -> Mail {
     let nodes = job.run.iter().flat_map(|run| &run.allocs).filter_map(|alloc| state.node(alloc.node));
     let nodes = hostlist::compress(nodes.map(|node| node.name.as_str()));
-    let subject = mail::subject(job, letter);
-    let mut body = format!("{subject}\n\nJob {} ({}) of {}", job.id, job.spec.name, job.owner.user);
-    if !nodes.is_empty() {
-        body.push_str(&format!(" on {nodes}"));
-    }
-    body.push_str(&format!(", in {}.\n", job.spec.work_dir));
-    let to = job.spec.mail.as_ref().and_then(|mail| mail.to.clone()).unwrap_or_else(|| job.owner.user.clone());
-    let variables = mail::variables(job, letter, &state.settings().cluster_name, &nodes);
-    Mail { uid: job.owner.uid, to, subject, body, variables, tries: 0 }
+    let options = job.spec.mail.as_ref();
+    let about = match job.array_id() {
+        Some(array) if !options.is_some_and(|options| options.each_task) => array,
+        _ => job.leader_id(),
+    };
+    let section = if NotebookApp::of(&job.spec).is_some() { "notebooks" } else { "jobs" };
+    Some(Mail {
+        uid: job.owner.uid,
+        notice: letter.notice.map(|notice| (about, notice)),
+        is_unasked: options.is_none(),
+        to: options.and_then(|options| options.to.clone()).unwrap_or_else(|| job.owner.user.clone()),
+        subject: mail::subject(job, letter),
+        body: why::mail::body(job, letter, &nodes, &TimeZone::system()),
+        page: format!("#/{section}/{}", job.id),
+        variables: mail::variables(job, letter, &state.settings().cluster_name, &nodes),
+        tries: 0,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn read(text: &str) -> anyhow::Result<Option<Mailer>> {
+        Mailer::new(&toml::from_str(text).unwrap(), &RestSettings::default())
+    }
+
     #[test]
-    fn a_user_sends_so_much_and_no_more() {
-        let mut limit = HourlyLimit::default();
-        let now = Instant::now();
-        let count = (0..HOURLY_MAX + 10).filter(|_| limit.admit(7, now)).count();
-        assert_eq!(count, HOURLY_MAX as usize);
-        assert!(limit.admit(8, now), "others may");
-        assert!(limit.admit(7, now + Duration::from_secs(3601)));
+    fn the_campus_login_gives_the_address_and_the_dashboard_a_link() {
+        let login = toml::from_str("proxy_user = 'p'\nheader = 'H'\ndomain = 'example.edu'").unwrap();
+        let url = Some("https://gpu.example.edu".to_owned());
+        let rest = RestSettings { login: Some(login), url, ..RestSettings::default() };
+        let mail = Mail { to: "carol".into(), page: "#/notebooks/7".into(), ..Mail::default() };
+        for (key, address) in [("", "carol@example.edu"), ("domain = 'example.org'", "carol@example.org")] {
+            let table = toml::from_str(&format!("program = '/bin/sh'\n{key}")).unwrap();
+            let mailer = Mailer::new(&table, &rest).unwrap().unwrap();
+            assert_eq!(mailer.addresses(&mail), [address]);
+            assert!(mailer.body_of(&mail).ends_with(" https://gpu.example.edu/#/notebooks/7\n"));
+        }
+    }
+
+    #[test]
+    fn a_sendmail_that_was_only_found_reaches_nobody_unasked() {
+        let program = read("program = '/bin/sh'").unwrap().unwrap();
+        let found = Mailer { transport: MailTransport::Sendmail("sendmail"), ..program.clone() };
+        let with_domain = Mailer { domain: Some("example.edu".into()), ..found.clone() };
+        assert_eq!([program, found, with_domain].map(|mailer| mailer.is_set_up()), [true, false, true]);
+    }
+
+    #[tokio::test]
+    async fn a_program_need_not_read_the_body() {
+        // A pipe does not hold this body, so writing it is certain to fail.
+        let mail = Mail { body: "x".repeat(1 << 21), ..Mail::default() };
+        for (program, succeeds) in [("/bin/true", true), ("/bin/false", false)] {
+            let mailer = read(&format!("program = '{program}'")).unwrap().unwrap();
+            assert_eq!(mailer.send(&mail).await.is_ok(), succeeds, "{program}");
+        }
     }
 
     #[test]
     fn what_is_wrong_is_found_at_the_start() {
-        let read = |text: &str| Mailer::new(&toml::from_str(text).unwrap());
         for (text, words) in [
             ("smtp = 'mail.example.edu'", "mail.smtp"),
             ("program = '/bin/sh'\nsmtp = 'smtp://x'", "remove one of them"),
@@ -318,8 +364,7 @@ mod tests {
             assert!(format!("{:#}", read(text).unwrap_err()).contains(words), "{text}");
         }
         let mailer = read("program = '/bin/sh'\ndomain = 'example.edu'").unwrap().unwrap();
-        let mail =
-            Mail { uid: 1, to: "x@y.z,bob".into(), subject: "".into(), body: "".into(), variables: vec![], tries: 0 };
+        let mail = Mail { uid: 1, to: "x@y.z,bob".into(), ..Mail::default() };
         assert_eq!(mailer.addresses(&mail), ["x@y.z", "bob@example.edu"]);
     }
 
@@ -328,10 +373,9 @@ mod tests {
         use tokio::io::{AsyncBufReadExt, BufReader};
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let text = format!("smtp = 'smtp://{}'\nfrom = 'jobs@example.edu'", server.local_addr().unwrap());
-        let mailer = Mailer::new(&toml::from_str(&text).unwrap()).unwrap();
+        let mailer = read(&text).unwrap();
         let mailer = Mailer::start(move || mailer.clone());
-        let mail =
-            Mail { uid: 1, to: "bob".into(), subject: "s".into(), body: "ü".into(), variables: vec![], tries: 0 };
+        let mail = Mail { uid: 1, to: "bob".into(), subject: "s".into(), body: "ü".into(), ..Mail::default() };
         mailer.send(mail).await.unwrap();
         server.accept().await.unwrap().0.write_all(b"421 try again later\r\n").await.unwrap();
 

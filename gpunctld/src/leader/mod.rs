@@ -10,6 +10,7 @@ pub mod feed;
 pub mod launch;
 mod launch_queue;
 pub mod mail;
+mod mail_limit;
 mod pending;
 mod placements;
 mod planner;

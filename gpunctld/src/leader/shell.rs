@@ -300,7 +300,7 @@ impl Shell {
         let Some(mailer) = &self.mailer else { return };
         for job in state.unsent().take(JOBS_PER_POST_MAX) {
             let id = job.id;
-            let mails: Vec<Mail> = job.post.letters.iter().map(|letter| mail::compose(state, job, letter)).collect();
+            let mails: Vec<_> = job.post.letters.iter().map(|letter| mail::compose(state, job, letter)).collect();
             let through = job.post.letters.last().map_or(0, |letter| letter.number);
             let mailer = mailer.clone();
             let proposer = self.proposer.clone();
@@ -309,7 +309,7 @@ impl Shell {
                 let Ok(Outcome::Done { count }) = claimed else { return };
                 // An earlier call may have claimed the first letters after `state` was read, and has sent them.
                 let claimed_earlier = mails.len().saturating_sub(count as usize);
-                for mail in mails.into_iter().skip(claimed_earlier) {
+                for mail in mails.into_iter().skip(claimed_earlier).flatten() {
                     if mailer.try_send(mail).is_err() {
                         tracing::warn!(job = id.0, "the mail queue is full; dropping a message");
                     }

@@ -32,6 +32,7 @@ impl Daemon {
                 self.steps.nothing_taken();
                 self.grace.forget_reports();
                 self.stalls.reported.clear();
+                self.reported_idle_gpus.clear();
                 self.tell_node(NodeEvent::Linked);
                 self.repeat_moves();
             }
@@ -62,6 +63,8 @@ impl Daemon {
         publish(&self.sync_agents, desired.porters.clone());
         let fetches = desired.fetches.clone();
         let arrivals = desired.arrivals.clone();
+        // An order to give way must not overtake the latest input.
+        self.check_input(|_| true);
         self.delay_returns(&mut desired);
         self.tell_node(NodeEvent::Sync(desired, launches.into_iter().map(to_arrived).collect()));
         if self.node.desired().is_none_or(|current| current.as_of != as_of) {

@@ -17,6 +17,7 @@
 //! | `policy` | the owner's standing policy |
 //! | `grace` | how long saving the jobs would take, and those for which that is too long |
 //! | `vault_room` | whether the vault has room for the jobs' checkpoints |
+//! | `idle_gpus` | jobs that leave their GPUs idle |
 //! | `stalls` | jobs that wait for room on the disk, or for the depot |
 //! | `stored_jobs` | the checkpoints of jobs that have left |
 //! | `gpu_claims` | the GPUs for which the owner waits |
@@ -34,6 +35,7 @@ mod departures;
 mod former_guests;
 mod gpu_claims;
 mod grace;
+mod idle_gpus;
 mod images;
 mod jobs;
 mod measuring;
@@ -123,6 +125,8 @@ pub struct Daemon {
     report_version: u16,
     reports_sent: Option<Instant>,
     stalls: stalls::Stalls,
+    /// Whether each attempt's GPUs were idle at its last report on the current stream.
+    reported_idle_gpus: BTreeMap<Key, bool>,
     /// The users for whom a sync agent must run.
     sync_agents: watch::Sender<Vec<Owner>>,
     fetches: images::RunningFetches,
@@ -188,6 +192,7 @@ impl Daemon {
             report_version: gpun_core::version::ASSUMED_FOR_PEERS,
             reports_sent: None,
             stalls: stalls::Stalls::default(),
+            reported_idle_gpus: BTreeMap::new(),
             sync_agents: watch::Sender::default(),
             fetches: BTreeMap::new(),
             departures: departures::Departures::default(),
@@ -305,6 +310,7 @@ impl Daemon {
             self.check_grace(),
             self.check_steps(),
             self.report_stalls(),
+            self.report_idle_gpus(),
             self.send_reports(),
             self.update_sleep_lock(),
             self.check_health(),

@@ -193,6 +193,6 @@ impl Draw<'_> {
 
     fn mail(&self) -> MailOptions {
         let event = || self.one_of([MailEvent::Begin, MailEvent::End, MailEvent::Requeue, MailEvent::Time50]);
-        MailOptions { on: self.list(90, event), each_task: self.percent(30), to: None }
+        MailOptions { on: self.list(90, event), each_task: self.percent(30), ..MailOptions::default() }
     }
 }

@@ -32,10 +32,15 @@ impl Draw<'_> {
             4 Saved => JobEvent::Saved(self.checkpoint()),
             1 NotSaved => JobEvent::NotSaved { why: self.text() },
             1 Idle => JobEvent::Idle,
+            1 Unused => JobEvent::Unused(self.percent(70)),
             2 Leaving => JobEvent::Leaving { warning_s: self.amount() },
             1 ImageFetched => JobEvent::ImageFetched,
             1 InEpilog => JobEvent::InEpilog(PartEnd { at, exit: self.exit(), usage: self.usage() }),
             3 Training => JobEvent::Training(self.training().into()),
+            1 GpusIdle => JobEvent::GpusIdle(self.maybe(70, || gpun_core::notice::IdleGpuReport {
+                idle_s: self.one_of([0, 3600, u32::MAX]),
+                ends_in_s: self.one_of([None, Some(0), Some(u32::MAX)]),
+            })),
             1 RunsPyTorch => JobEvent::RunsPyTorch,
             1 SlowSave => JobEvent::SlowSave(None),
             1 MoveExpected => JobEvent::MoveExpected(self.percent(70)),
@@ -122,6 +127,12 @@ impl Draw<'_> {
     }
 
     fn usage(&self) -> Usage {
-        Usage { max_rss_kib: self.amount(), user_ms: self.amount(), system_ms: self.amount(), gpu: None }
+        Usage {
+            max_rss_kib: self.amount(),
+            user_ms: self.amount(),
+            system_ms: self.amount(),
+            gpu: None,
+            energy_j: self.maybe(50, || self.amount()),
+        }
     }
 }
