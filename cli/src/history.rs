@@ -1,13 +1,15 @@
 //! Reads a period of the cluster's history and writes pictures, for `gpun report` and `gpun sim`.
 
-use std::path::Path;
+use std::{ops::Range, path::Path};
 
 use anyhow::{Context, bail, ensure};
 use gpun_compat::{figures::start_within_history, text::moment};
 use gpun_proto::{
-    core::{TimeMs, history::AttemptRecord, node::Inventory, settings::PrivateData, view::NodeView},
-    pb,
-    quick::{BlockingClient, CallError},
+    core::{
+        TimeMs, gpu_use::GpuUseView, history::AttemptRecord, node::Inventory, settings::PrivateData, view::NodeView,
+    },
+    decode, pb,
+    quick::{BlockingClient, CallError, Code},
 };
 
 use crate::{
@@ -35,6 +37,9 @@ pub struct Period {
     pub machines: Vec<(String, Inventory)>,
     pub from: TimeMs,
     pub until: TimeMs,
+    /// The start before it was moved to that of the cluster's history.
+    asked_from: TimeMs,
+    now_ms: u64,
 }
 
 impl Period {
@@ -51,13 +56,37 @@ impl Period {
             Some(text) => parse_moment("end", text, now_ms)?.min(TimeMs(now_ms)),
             None => TimeMs(now_ms),
         };
-        let from = match start {
+        let asked_from = match start {
             Some(text) => parse_moment("start", text, now_ms)?,
-            None => default_start(&mut client, &nodes, until)?,
+            None => TimeMs(until.0.saturating_sub(DEFAULT_PERIOD_MS)),
         };
+        let from = if start.is_some() { asked_from } else { start_within(&mut client, &nodes, asked_from..until)? };
         ensure!(from < until, "the period is empty: --start must be in the past and before --end");
         let machines = nodes.into_iter().map(|view| (view.node.name, (*view.node.inventory).clone())).collect();
-        Ok(Self { client, machines, from, until })
+        Ok(Self { client, machines, from, until, asked_from, now_ms })
+    }
+
+    /// Returns the measured use of the GPUs in the period, and in the baseline that these options name. Returns `None`
+    /// if that is private, or the controller is too old to record it.
+    pub(crate) fn gpu_use(&mut self, start: Option<&str>, end: Option<&str>) -> anyhow::Result<Option<GpuUseView>> {
+        let now = TimeMs(self.now_ms);
+        let from = start.map(|text| parse_moment("baseline-start", text, now.0)).transpose()?;
+        let until = end.map(|text| parse_moment("baseline-end", text, now.0)).transpose()?;
+        ensure!(
+            from.is_none_or(|from| from < until.unwrap_or(now).min(now)),
+            "the baseline is empty: --baseline-start must be in the past and before --baseline-end"
+        );
+        let request = pb::ShowGpuUseRequest {
+            from_ms: self.asked_from.0,
+            until_ms: (self.until < now).then_some(self.until.0),
+            baseline_from_ms: from.map(|time| time.0),
+            baseline_until_ms: until.map(|time| time.0),
+        };
+        match self.client.show_gpu_use(&request) {
+            Ok(reply) => Ok(reply.view.map(|bytes| decode(&bytes)).transpose()?),
+            Err(error) if error.code() == Some(Code::Unimplemented) && from.or(until).is_none() => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Calls `visit` for every attempt that a report about the period needs.
@@ -79,11 +108,14 @@ fn parse_moment(option: &str, text: &str, now_ms: u64) -> anyhow::Result<TimeMs>
     Ok(TimeMs(0).plus_s(seconds.max(0).unsigned_abs()))
 }
 
-/// Returns the time 30 days before `until`, or the start of the cluster's history if that is between the two.
-fn default_start(client: &mut BlockingClient, nodes: &[NodeView], until: TimeMs) -> anyhow::Result<TimeMs> {
-    let earliest = TimeMs(until.0.saturating_sub(DEFAULT_PERIOD_MS));
+/// Returns the start of `period`, or the start of the cluster's history if that is within the period.
+pub(crate) fn start_within(
+    client: &mut BlockingClient,
+    nodes: &[NodeView],
+    period: Range<TimeMs>,
+) -> Result<TimeMs, CallError> {
     let oldest_record = controller::show_cluster_and_history(client)?.history.oldest;
-    Ok(start_within_history(earliest..until, nodes.iter().map(|view| &view.node), oldest_record))
+    Ok(start_within_history(period, nodes.iter().map(|view| &view.node), oldest_record))
 }
 
 /// Writes the picture from `draw` to `path`, if there is one. The path `-` means standard output.

@@ -239,6 +239,9 @@ impl FiguresBuilder {
     fn add_sequel(&mut self, record: &AttemptRecord) {
         let job = &*record.view.job;
         let Some(moved) = &job.moved else { return };
+        if moved.is_sleep() && moved.course == Course::Continues {
+            return;
+        }
         let Some(attempt) = self.interrupted.get_mut(&(job.id, moved.attempt)) else { return };
         // If the job ended with the interrupted attempt itself, all of that attempt's work is lost.
         let is_lost = job.attempt == moved.attempt
@@ -311,7 +314,7 @@ impl FiguresBuilder {
     /// Returns the figures of all records that were added.
     pub fn finish(mut self) -> Figures {
         for attempt in std::mem::take(&mut self.interrupted).into_values() {
-            // A requeue that somebody asked for is not a move.
+            // Neither a requeue that somebody asked for nor a session's sleep without loss is a move.
             let Some(Sequel { course, lost_ms }) = attempt.sequel else { continue };
             self.update_lab(&attempt.lab, |row| {
                 match course {
@@ -341,12 +344,14 @@ pub fn start_within_history<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     oldest_record: Option<TimeMs>,
 ) -> TimeMs {
+    history_start(nodes, oldest_record).filter(|start| period.contains(start)).unwrap_or(period.start)
+}
+
+/// Returns the start of the cluster's history, if that is known.
+pub fn history_start<'a>(nodes: impl Iterator<Item = &'a Node>, oldest_record: Option<TimeMs>) -> Option<TimeMs> {
     // `None` sorts first, so one node without this time makes the start of the history unknown.
-    let Some(first_watched) = nodes.map(|node| node.watched_since).min().flatten() else {
-        return period.start;
-    };
-    let history_start = oldest_record.map_or(first_watched, |oldest| oldest.min(first_watched));
-    if period.contains(&history_start) { history_start } else { period.start }
+    let first_watched = nodes.map(|node| node.watched_since).min()??;
+    Some(oldest_record.map_or(first_watched, |oldest| oldest.min(first_watched)))
 }
 
 /// Returns the time in milliseconds at which one of the [`PARTS`] of a period begins.

@@ -12,6 +12,7 @@
 //! | [`scrontab`] | tables of recurring jobs |
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
 //! | [`figures`] | what labs and users have used, lent and borrowed in a period |
+//! | [`gpu_use`] | the measured use and energy of labs' GPUs in two periods |
 //! | [`rest`] | requests and answers of `slurmrestd` |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
 //! | [`cluster_keys`] | how the `gpunion.toml` of two machines differ |
@@ -39,6 +40,7 @@ pub mod cluster_keys;
 pub mod figures;
 pub mod format;
 mod former;
+pub mod gpu_use;
 pub mod names;
 pub mod operators;
 pub mod option;

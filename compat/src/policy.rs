@@ -41,6 +41,9 @@ quiet = "15m"
 # A job that is sent away has this long to be saved. Saving begins this long before the hours end. Default: 1m.
 # grace = "3m"
 
+# The cluster keeps daily totals of the GPUs' use and energy, yours included, without names or programs. To stop that:
+# record_use = false
+
 # Only root can set the rest.
 # The network of sealed jobs: "internet", "none", or IPv4 ranges to allow besides the internet.
 # network = ["10.1.0.0/16"]
@@ -77,6 +80,7 @@ struct PolicyFile {
     quiet: Option<Text>,
     promise: Option<Text>,
     grace: Option<Text>,
+    record_use: Option<bool>,
     network: Option<Spanned<StringOrList>>,
     offer: BTreeMap<String, Text>,
 }
@@ -383,6 +387,7 @@ fn read_policy(text: &str) -> Result<LendingPolicy, Mistake> {
         quiet_s: file.quiet.as_ref().map(read_duration).transpose()?.unwrap_or(DEFAULT_QUIET_S),
         promise_s: file.promise.as_ref().map(read_duration).transpose()?.unwrap_or(0),
         grace_s: file.grace.as_ref().map(read_grace).transpose()?,
+        hides_use: file.record_use == Some(false),
         opening: read_opening(file.network, &file.offer)?,
     })
 }

@@ -124,7 +124,7 @@ fn a_record_has_its_steps_and_what_they_used() {
         tasks: 2,
         memory: MemoryMib(400),
         gres: Vec::new(),
-        usage: Usage { max_rss_kib: 100, user_ms: 50, system_ms: 10, gpu: None },
+        usage: Usage { max_rss_kib: 100, user_ms: 50, system_ms: 10, gpu: None, energy_j: None },
         submit_line: Some("srun s".into()),
         limit_s: Some(120),
         cancelled_by: None,

@@ -116,7 +116,7 @@ fn job_with_step() -> AttemptRecord {
     let mut record = job_record(70658, |job, spec| {
         spec.name = "fin".into();
         spec.ntasks = Some(2);
-        let usage = Usage { max_rss_kib: 8192, user_ms: 10, system_ms: 7, gpu: None };
+        let usage = Usage { max_rss_kib: 8192, user_ms: 10, system_ms: 7, gpu: None, energy_j: None };
         job.state = JobState::Completed;
         job.run = Some(Run { usage, ..launched_run(vec![alloc(0, 2)]) });
         job.ended = Some(at(3));
@@ -133,7 +133,7 @@ fn job_with_step() -> AttemptRecord {
         tasks: 2,
         memory: MemoryMib(400),
         gres: Vec::new(),
-        usage: Usage { max_rss_kib: 100, user_ms: 2, system_ms: 1, gpu: None },
+        usage: Usage { max_rss_kib: 100, user_ms: 2, system_ms: 1, gpu: None, energy_j: None },
         submit_line: Some("srun -J s1 false".into()),
         limit_s: None,
         cancelled_by: None,
@@ -478,7 +478,8 @@ fn seff_compares_what_a_job_used_with_what_it_had() {
     let job = record.view.job.make_mut();
     job.ended = Some(at(101));
     job.spec.make_mut().memory = MemoryRequest::PerCpu(MemoryMib(200));
-    record.steps[0].usage = Usage { max_rss_kib: 50 << 10, user_ms: 140_000, system_ms: 9_900, gpu: None };
+    record.steps[0].usage =
+        Usage { max_rss_kib: 50 << 10, user_ms: 140_000, system_ms: 9_900, gpu: None, energy_j: None };
     let expected = "Job ID: 70658\nCluster: campus\nUser/Group: alice/alice\nState: COMPLETED (exit code 0)\nNodes: 1\n\
         Cores per node: 2\nCPU Utilized: 00:02:30\nCPU Efficiency: 75.00% of 00:03:20 core-walltime\n\
         Job Wall-clock time: 00:01:40\nMemory Utilized: 100.00 MB (estimated maximum)\n\
@@ -517,7 +518,8 @@ fn seff_covers_all_attempts_of_a_job() {
         let job = record.view.job.make_mut();
         job.state = state;
         job.ended = Some(at(101));
-        record.steps[0].usage = Usage { max_rss_kib: mib << 10, user_ms: 140_000, system_ms: 9_900, gpu: None };
+        record.steps[0].usage =
+            Usage { max_rss_kib: mib << 10, user_ms: 140_000, system_ms: 9_900, gpu: None, energy_j: None };
         record
     });
     let report = seff_report("70658", &attempts).unwrap();

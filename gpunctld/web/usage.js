@@ -1,11 +1,12 @@
 // What labs and users have used, lent and borrowed in a period, their budgets, and the campus page's chart.
 
 /** @import { Budget, LabUsage, Me, Node, PeriodUsage, Report, Usage, UserUsage } from "./types.d.ts" */
+/** @import { ComparedUse, GpuUseReport, MeasuredUse } from "./types.d.ts" */
 /** @import { Child } from "./dom.js" */
 /** @import { Page } from "./parts.js" */
 import { get, Unreachable } from "./api.js";
 import { timeChart } from "./chart.js";
-import { fill, h } from "./dom.js";
+import { fill, h, svg } from "./dom.js";
 import { count, duration, NONE, number } from "./format.js";
 import { badge, button, card, failure, field, form, note, table, terms } from "./parts.js";
 
@@ -90,6 +91,65 @@ function periodChoice() {
       ? `from=${midnight(first.value)}&until=${midnight(last.value, 1)}`
       : new URLSearchParams({ period: named });
   return { controls: h("div", { class: "actions periods" }, ...links, dates), path: `report?${query}` };
+}
+
+/** Reads the baseline from the address, and returns the form that chooses another and its part of the request. */
+function baselineChoice() {
+  const address = new URLSearchParams(location.hash.split("?")[1]);
+  const first = h("input", { type: "date", required: true, value: address.get("baseline_from") });
+  const last = h("input", { type: "date", required: true, value: address.get("baseline_to") });
+  first.onchange = () => last.setAttribute("min", first.value);
+  function compare() {
+    address.set("baseline_from", first.value);
+    address.set("baseline_to", last.value);
+    location.hash = `#/usage?${address}`;
+  }
+  const dates = form(compare, field("Baseline from", first), field("Baseline to", last), button("Compare", null));
+  const query = first.value && `&baseline_from=${midnight(first.value)}&baseline_until=${midnight(last.value, 1)}`;
+  return { controls: h("div", { class: "actions periods" }, dates), query };
+}
+
+/** @param {MeasuredUse} use */
+function measuredCell({ owners, guests, idle, unmeasured_hours, kwh, guests_kwh, is_kwh_partial }) {
+  const facts = [
+    kwh !== null && `${is_kwh_partial ? "At least " : ""}${hours(kwh)} kWh, ${hours(guests_kwh ?? 0)} by guests`,
+    unmeasured_hours > 0 && `${hours(unmeasured_hours)} GPU hours not measured`,
+  ];
+  const details = h("small", {}, facts.filter(Boolean).join(" · "));
+  if (owners === null || guests === null) return h("div", { class: "measured" }, "Not measured", details);
+  const bar = svg(
+    "svg",
+    { viewBox: "0 0 1 1", preserveAspectRatio: "none", "aria-hidden": "true" },
+    svg("rect", { class: "owners", width: owners, height: 1 }),
+    svg("rect", { class: "guests", x: owners, width: guests, height: 1 }),
+  );
+  const shares = h(
+    "span",
+    {},
+    h("b", { class: "owners" }, `Owners ${percent(owners)}`),
+    " · ",
+    h("b", { class: "guests" }, `Guests ${percent(guests)}`),
+    ` · Idle ${percent(idle)}`,
+  );
+  return h("div", { class: "measured" }, bar, shares, details);
+}
+
+/** @param {ComparedUse[]} labs @param {GpuUseReport} report */
+function measuredTable(labs, { period, baseline, hides_today, total }) {
+  /** @type {Record<string, (lab: ComparedUse) => Child>} */
+  const columns = {
+    Lab: (lab) => lab.name,
+    [period]: (lab) => measuredCell(lab.period),
+    [`Baseline, ${baseline}`]: (lab) => measuredCell(lab.baseline),
+  };
+  return [
+    note(
+      "This is the time in which each lab's GPUs computed, also while they were not lent. ",
+      "A lab's own jobs count for its owners. Days are in UTC.",
+      hides_today && " Only operators see a day before it is over.",
+    ),
+    ...shortTable([total, ...labs], (lab) => lab.name, columns, ""),
+  ];
 }
 
 /** @param {PeriodUsage} usage */
@@ -201,6 +261,7 @@ function budgetTable(budgets, report) {
 /** @param {Me} me @returns {Page} */
 export function usagePage(me) {
   const { controls, path } = periodChoice();
+  const baseline = baselineChoice();
   const problem = h("div", { role: "status" });
   const counts = h("div");
   const chart = timeChart();
@@ -208,19 +269,22 @@ export function usagePage(me) {
   const labs = h("div", { class: "page" });
   const users = h("div", { class: "page" });
   const budgets = h("div", { class: "page" });
+  const measured = h("div", { class: "page" });
+  const measuredCard = card("Measured use of the GPUs", measured, baseline.controls);
   const results = h(
     "div",
     { class: "page", hidden: true },
     counts,
     card("Over time", chart.element),
     field("Find a lab or user", search),
+    measuredCard,
     card("Labs", labs),
     h("div", { class: "columns" }, card("Users", users), card("Budgets", budgets)),
   );
 
   /** @param {Report} report */
   function showTables(report) {
-    const { usage } = report;
+    const { usage, gpu_use } = report;
     const wanted = search.value.trim().toLowerCase();
     /** @param {string[]} names */
     const matches = (...names) => names.some((name) => name.toLowerCase().includes(wanted));
@@ -230,6 +294,11 @@ export function usagePage(me) {
     const foundLabs = usage.labs.filter((lab) => matches(lab.name) || labsOfUsers.has(lab.name));
     foundLabs.sort((a, b) => b.used_hours + b.lent_hours - a.used_hours - a.lent_hours);
     const foundBudgets = report.budgets.filter((budget) => matches(budget.owner));
+    measuredCard.hidden = !gpu_use?.labs.length;
+    if (gpu_use) {
+      const measuredLabs = gpu_use.labs.filter((lab) => matches(lab.name) || labsOfUsers.has(lab.name));
+      fill(measured, ...measuredTable(measuredLabs, gpu_use));
+    }
     fill(labs, ...labTable(foundLabs, usage.unit));
     fill(users, ...userTable(foundUsers, usage));
     fill(budgets, ...budgetTable(foundBudgets, report));
@@ -250,7 +319,7 @@ export function usagePage(me) {
   async function refresh() {
     if (Date.now() - readAt < REPORT_MS) return;
     try {
-      showReport(await get(path));
+      showReport(await get(path + baseline.query));
     } catch (error) {
       if (error instanceof Unreachable) throw error;
       // The controls stay visible, so that another period can be chosen.

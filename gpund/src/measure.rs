@@ -9,6 +9,7 @@ use gpun_proto::pb::{StepUse, TaskUse};
 use nix::unistd::{SysconfVar, sysconf};
 
 use crate::gpu::NodeGpus;
+use crate::gpu::monitor::read_energy_j;
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::GpuKind;
 use crate::launch::spec::LaunchSpec;
@@ -80,6 +81,7 @@ pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus
     let has_sampled_gpu = spec.gpus.iter().flat_map(|given| &given.found.units).any(|unit| unit.sort != GpuKind::Amd);
     let mut steps = read_steps(cgroups, dir, spec, has_sampled_gpu.then_some(gpus), cpu_khz);
     add_samples(&mut steps, dir);
+    add_energy(&mut steps, dir);
     if let Ok(Some(running)) = dir.read_running() {
         for step in &mut steps {
             step.has_own_namespaces = step.pids.iter().any(|pid| differs_in_namespace(*pid as i32, running.init_pid));
@@ -107,6 +109,17 @@ fn to_counters(task: &TaskUse) -> TaskCounters {
         page_faults: task.page_faults,
         read_bytes: task.read_bytes,
         written_bytes: task.written_bytes,
+    }
+}
+
+/// Gives the energy of each step to its first task, since it is not measured by task.
+fn add_energy(steps: &mut [StepUse], dir: &JobDir) {
+    for step in steps {
+        let Some(task) = step.tasks.first_mut() else { continue };
+        task.energy_j = match step.step {
+            Some(number) => StepFiles::new(dir.path(), number).energy_j(),
+            None => read_energy_j(dir),
+        };
     }
 }
 

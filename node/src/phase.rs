@@ -159,6 +159,9 @@ pub struct Usage {
     /// The mean utilisation of the job's GPUs in percent, and their peak memory in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu: Option<(Option<u32>, u64)>,
+    /// The job's share of its GPUs' energy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub energy_j: Option<u64>,
 }
 
 /// The state of an attempt as read from its folder.

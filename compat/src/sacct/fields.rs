@@ -94,7 +94,12 @@ fn alloc_tres(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     tres_text(&line.allocated(shown), line, shown)
 }
 
-fn energy(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
+fn energy(line: &SacctLine<'_>, shown: &FormatContext<'_>, is_raw: bool) -> String {
+    match line.energy_j() {
+        None => return String::new(),
+        Some(0) => {}
+        Some(joules) => return crate::text::energy::show(joules, is_raw),
+    }
     // A job's energy is the sum over its steps, so a started job has a value only once one of them has.
     let batch = SacctLine { part: LinePart::Batch, ..*line };
     let has_ended_step = line.record.steps.iter().any(|step| step.ended.is_some());
@@ -266,8 +271,8 @@ pub static FIELDS: &[Field] = &[
     field("Cluster", 10, |_, s| s.cluster.to_owned()),
     field("Comment", 14, |l, _| job_only(l, |row| or_empty(row.view.job.spec.comment.as_deref()))),
     field("Constraints", 19, features),
-    field("ConsumedEnergy", 14, energy),
-    field("ConsumedEnergyRaw", 17, energy),
+    field("ConsumedEnergy", 14, |line, shown| energy(line, shown, shown.noconvert)),
+    field("ConsumedEnergyRaw", 17, |line, shown| energy(line, shown, true)),
     field("Container", 19, |l, _| job_only(l, |row| or_empty(row.view.job.spec.container_image.as_deref()))),
     field("CPUTime", 10, |l, s| time::long(cpu_seconds(l, s))),
     field("CPUTimeRAW", 10, |l, s| cpu_seconds(l, s).to_string()),

@@ -132,7 +132,12 @@ fn job_value(line: &SacctLine<'_>, steps: &[Value], shown: &FormatContext<'_>) -
         nodes => hostlist::compress(nodes),
     };
     let flags: &[&str] = if row.has_run() { &["STARTED_ON_SCHEDULE", "START_RECEIVED"] } else { &["START_RECEIVED"] };
-    let allocated = if row.has_run() { tres_value(&row.tres(shown)) } else { json!([]) };
+    let mut allocated = if row.has_run() { tres_value(&row.tres(shown)) } else { json!([]) };
+    if let Some(joules @ 1..) = line.energy_j()
+        && let Some(entries) = allocated.as_array_mut()
+    {
+        entries.push(tres_entry("energy", "", 3, joules));
+    }
     let account = or_empty(&spec.account);
     let het = job.het;
     // The object is built in parts, because `json!` recurses for each member.
@@ -257,7 +262,7 @@ fn step_value(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
         },
         "kill_request_user": killer,
         "state": [state_word(line)],
-        "statistics": {"CPU": {"actual_frequency": 0}, "energy": {"consumed": number(Some(0))}},
+        "statistics": {"CPU": {"actual_frequency": 0}, "energy": {"consumed": number(line.energy_j())}},
         "step": {"id": line.raw_id(), "name": line.name()},
         "task": {"distribution": line.layout()},
         "tres": {

@@ -6,6 +6,7 @@
 use gpun_core::{
     JobId, MemoryMib, TimeMs,
     gpu::GpuUsage,
+    gpu_use::sum_energy,
     history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ExitStatus, Job, JobState, Reason, Usage},
     run::Run,
@@ -230,8 +231,17 @@ impl<'a> SacctLine<'a> {
             max_rss_kib: by_task.resident_bytes.max.amount / 1024,
             user_ms: by_task.cpu_ms.total.saturating_sub(by_task.system_ms),
             system_ms: by_task.system_ms,
-            gpu: whole.gpu,
+            ..whole
         }
+    }
+
+    /// Returns the energy of the GPUs, which on a job's line includes the runs before a move. It is `None` if they
+    /// have reported no power, and 0 if no GPU was sampled, as in a Slurm that measures none.
+    pub(super) fn energy_j(&self) -> Option<u64> {
+        let job = &self.record.view.job;
+        let earlier_j = if self.is_job() { job.earlier_energy_j } else { None };
+        let has_gpus = job.run.iter().flat_map(Run::usage_by_node).any(|usage| usage.gpu.is_some());
+        sum_energy([earlier_j, self.usage().energy_j, (!has_gpus).then_some(0)])
     }
 
     fn job_usage(&self) -> Usage {
@@ -241,7 +251,12 @@ impl<'a> SacctLine<'a> {
         // A node's figure includes its steps. Theirs are needed while the job runs, and if a node was lost.
         let cpu_ms = |usage: Usage| usage.user_ms.saturating_add(usage.system_ms);
         let busier = if cpu_ms(steps) > cpu_ms(nodes) { steps } else { nodes };
-        Usage { max_rss_kib: nodes.max_rss_kib.max(steps.max_rss_kib), gpu: nodes.gpu, ..busier }
+        Usage {
+            max_rss_kib: nodes.max_rss_kib.max(steps.max_rss_kib),
+            gpu: nodes.gpu,
+            energy_j: nodes.energy_j,
+            ..busier
+        }
     }
 
     /// Returns the usage task by task, if all tasks of the line were measured that way.
@@ -364,6 +379,7 @@ fn add_usage(sum: Usage, more: Usage) -> Usage {
         user_ms: sum.user_ms.saturating_add(more.user_ms),
         system_ms: sum.system_ms.saturating_add(more.system_ms),
         gpu: sum.gpu.into_iter().chain(more.gpu).reduce(add_gpus),
+        energy_j: sum_energy([sum.energy_j, more.energy_j]),
     }
 }
 

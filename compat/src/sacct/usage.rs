@@ -91,7 +91,7 @@ impl<'a> StepUsage<'a> {
         })
     }
 
-    /// Formats the energy, which is not measured. As in Slurm without a plugin for it, it is 0 and belongs to no task.
+    /// Formats an energy that was not measured. As in Slurm without a plugin for it, it is 0 and belongs to no task.
     fn energy(&self, aggregate: Aggregate) -> Option<String> {
         match self.figure(Spread::default(), aggregate) {
             Figure::Amount(_) => Some("0".to_owned()),
@@ -175,10 +175,16 @@ pub(super) fn tres_usage_text(
     // GPUs are measured for each node of a job, not for its tasks. So the job's own line has them too.
     let shows_gpus = is_sum || matches!(aggregate, Aggregate::Max | Aggregate::Min);
     let gpu = if shows_gpus { line.usage().gpu } else { None };
+    let energy_in = match (line.energy_j(), aggregate) {
+        (Some(0), _) => energy.clone(),
+        (Some(joules), Aggregate::Total) => Some(joules.to_string()),
+        (Some(joules), Aggregate::Average) => Some((joules / u64::from(line.tasks().unwrap_or(1).max(1))).to_string()),
+        _ => None,
+    };
     let entries = match direction {
         Direction::In => vec![
             ("cpu", text(Metric::Cpu)),
-            ("energy", energy),
+            ("energy", energy_in),
             ("fs/disk", text(Metric::Read)),
             ("gres/gpumem", gpu.map(|gpu| format!("{}M", gpu.memory.0))),
             ("gres/gpuutil", gpu.and_then(|gpu| gpu.percent).map(|percent| percent.to_string())),

@@ -53,7 +53,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("AccountingStorageUser", NotNeeded(OWN_ACCOUNTING)),
     ("AccountingStoreFlags", NotNeeded("comment, script and environment are always kept")),
     ("AccountingStoreJobComment", NotNeeded(REMOVED)),
-    ("AcctGatherEnergyType", NotCarried("energy is not measured")),
+    ("AcctGatherEnergyType", NotCarried("the energy of GPUs is always measured, and no other")),
     ("AcctGatherFilesystemType", NotCarried("use of file systems is not measured")),
     ("AcctGatherInterconnectType", NotCarried("use of the network is not measured")),
     ("AcctGatherNodeFreq", NotNeeded("usage is measured by the kernel")),

@@ -52,6 +52,7 @@ pub struct Usage<'a> {
     /// For [`ReportKind::Sizes`]: time or number of jobs, by account and size.
     pub(super) sizes: BTreeMap<(String, u64), u64>,
     book: Book,
+    nodes_from: TimeMs,
     now: TimeMs,
 }
 
@@ -74,11 +75,17 @@ impl<'a> Usage<'a> {
             used: BTreeMap::new(),
             sizes: BTreeMap::new(),
             book: Book::from_view(accounting),
+            nodes_from: TimeMs(0),
             now,
         }
     }
 
-    /// Counts a node for the whole period, because the history of nodes is not kept.
+    /// Leaves out the nodes' time before the cluster's history began. Call this before [`Usage::add_node`].
+    pub fn count_nodes_from(&mut self, start: TimeMs) {
+        self.nodes_from = start;
+    }
+
+    /// Counts a node for the rest of the period, because the history of nodes is not kept.
     pub fn add_node(&mut self, node: &Node, reservations: &[Reservation]) {
         let mut maintenance = Vec::new();
         for reservation in reservations {
@@ -89,12 +96,12 @@ impl<'a> Usage<'a> {
         maintenance.sort_unstable();
         // Reservations may overlap, so each one counts only from where the earlier ones end.
         let mut maintenance_s = 0;
-        let mut counted_until = TimeMs(0);
+        let mut counted_until = self.nodes_from;
         for (start, end) in maintenance {
             maintenance_s += self.seconds_in_period(start.max(counted_until).as_s()..end.as_s());
             counted_until = counted_until.max(end);
         }
-        let elapsed_s = self.seconds_in_period(0..u64::MAX);
+        let elapsed_s = self.seconds_in_period(self.nodes_from.as_s()..u64::MAX);
         for (tres, capacity) in self.resources.iter().zip(&mut self.capacity) {
             let count = node_amount(node, tres);
             capacity.count = capacity.count.saturating_add(count);

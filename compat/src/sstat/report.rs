@@ -4,7 +4,7 @@ use super::options::{DEFAULT_FIELDS, Options, PIDS};
 use crate::{
     format::columns::{FieldSpec, Table, name_grid},
     sacct::usage::Aggregate,
-    text::{hostlist, time},
+    text::{energy, hostlist, time},
 };
 
 /// The usage of one task, including all processes that it started.
@@ -32,6 +32,8 @@ pub struct Task {
     pub gpu_bytes: Option<u64>,
     /// The utilisation of the GPUs.
     pub gpu_percent: u64,
+    /// The energy of the job's GPUs on this node during the step. Only one task on each node has it.
+    pub energy_j: Option<u64>,
 }
 
 /// A running step with the usage of its tasks.
@@ -61,7 +63,7 @@ const VIRTUAL: Metric = |task| task.virtual_size;
 const PAGES: Metric = |task| task.pages;
 const READ: Metric = |task| task.read;
 const WRITTEN: Metric = |task| task.written;
-const ENERGY: Metric = |_| 0;
+const ENERGY: Metric = |task| task.energy_j.unwrap_or(0);
 
 /// Formats a size in the largest unit that divides it evenly, or in bytes with `noconvert`.
 fn size(bytes: u64, noconvert: bool) -> String {
@@ -145,9 +147,16 @@ impl Line<'_> {
     fn usage_out(&self, aggregate: Aggregate) -> String {
         format!(
             "energy={},fs/disk={}",
-            self.aggregated_number(aggregate, ENERGY),
+            self.aggregated_number(aggregate, |_| 0),
             self.aggregated_size(aggregate, WRITTEN)
         )
+    }
+
+    /// Formats the energy, or nothing for GPUs that do not report their power.
+    fn energy(&self, is_raw: bool) -> String {
+        let has_gpus = self.step.tasks.iter().any(|task| task.gpu_bytes.is_some());
+        let is_known = self.step.tasks.iter().any(|task| task.energy_j.is_some());
+        if has_gpus && !is_known { String::new() } else { energy::show(self.total(ENERGY), is_raw) }
     }
 
     fn frequency(&self) -> String {
@@ -188,9 +197,8 @@ static FIELDS: &[Field] = &[
     field("AvePages", 10, |l| l.average(PAGES).to_string()),
     field("AveRSS", 10, |l| l.size(l.average(|task| task.resident))),
     field("AveVMSize", 10, |l| l.size(l.average(VIRTUAL))),
-    // Energy is not measured.
-    field("ConsumedEnergy", 14, |_| "0".to_owned()),
-    field("ConsumedEnergyRaw", 17, |_| "0".to_owned()),
+    field("ConsumedEnergy", 14, |l| l.energy(l.noconvert)),
+    field("ConsumedEnergyRaw", 17, |l| l.energy(true)),
     field("JobID", -12, |l| l.step.id.clone()),
     field("MaxDiskRead", 12, |l| l.size(l.highest(READ).map_or(0, READ))),
     field("MaxDiskReadNode", 15, |l| node_of(l.highest(READ))),

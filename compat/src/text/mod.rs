@@ -5,6 +5,7 @@ pub mod checkpoint;
 pub mod constraint;
 pub mod count;
 pub mod dependency;
+pub(crate) mod energy;
 pub mod gres;
 pub mod hostlist;
 pub mod jobid;

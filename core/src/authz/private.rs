@@ -59,6 +59,11 @@ impl<'a> Viewer<'a> {
         !self.is_barred_from(PrivateData::Nodes) || self.caller.confined_to() == Some(name)
     }
 
+    /// Returns whether the viewer may see the labs' totals of [`crate::gpu_use`].
+    pub fn sees_gpu_use(&self) -> bool {
+        !self.is_barred_from(PrivateData::Usage) && !self.is_barred_from(PrivateData::Nodes)
+    }
+
     /// Returns whether [`Self::sees_node`] can hold for any node.
     pub fn sees_any_node(&self) -> bool {
         self.sees_node(self.caller.confined_to().unwrap_or_default())

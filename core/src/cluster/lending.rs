@@ -146,6 +146,9 @@ pub struct LendingPolicy {
     /// The time within which a job that the policy sends away has to leave. `None` means the node's default.
     #[n(13)]
     pub grace_s: Option<u64>,
+    /// Whether the owner has turned off the totals of [`crate::gpu_use`].
+    #[cbor(n(20), default, skip_if = "std::ops::Not::not")]
+    pub hides_use: bool,
 }
 
 /// The parts of the lab's network and files that sealed jobs may reach. Only root may set them.

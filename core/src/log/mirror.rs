@@ -69,6 +69,8 @@ pub enum Table {
     /// The entries of [`Self::RecordByTime`] for attempts that ended more than [`crate::history::LONG_STAY_S`] after
     /// their job arrived.
     RecordLongStay = 34,
+    /// A [`crate::gpu_use::GpuUseRecord`] for each day and machine: see [`crate::gpu_use::Day::key`].
+    GpuUse = 35,
 }
 
 impl Table {

@@ -93,6 +93,7 @@ impl TaskUsage {
             user_ms: self.cpu_ms.total.saturating_sub(self.system_ms),
             system_ms: self.system_ms,
             gpu: None,
+            energy_j: None,
         }
     }
 

@@ -96,6 +96,7 @@ impl State {
             }
             // Blobs and the history stay on disk.
             Table::Blob
+            | Table::GpuUse
             | Table::StepRecord
             | Table::Record
             | Table::RecordByArray

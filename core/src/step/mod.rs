@@ -165,7 +165,7 @@ impl StepPartEnd {
     /// The end of a part whose node was lost.
     pub(crate) const LOST: Self = Self {
         exit: ExitStatus { code: 1, signal: 0 },
-        usage: Usage { max_rss_kib: 0, user_ms: 0, system_ms: 0, gpu: None },
+        usage: Usage { max_rss_kib: 0, user_ms: 0, system_ms: 0, gpu: None, energy_j: None },
         cancelled: false,
         oom: false,
         timed_out: false,
@@ -184,6 +184,7 @@ impl StepPartEnd {
                 max_rss_kib: self.usage.max_rss_kib.max(other.usage.max_rss_kib),
                 user_ms: self.usage.user_ms.saturating_add(other.usage.user_ms),
                 system_ms: self.usage.system_ms.saturating_add(other.usage.system_ms),
+                energy_j: crate::gpu_use::sum_energy([self.usage.energy_j, other.usage.energy_j]),
                 gpu: None,
             },
             cancelled: self.cancelled || other.cancelled,

@@ -38,6 +38,7 @@ fn usage_and_budgets_are_shown_to_those_who_may_see_them() {
     let usage = &report["usage"];
     let hours = usage["total"]["used_hours"].as_f64().unwrap();
     assert!(hours > 0.0, "{report}");
+    assert!(report["gpu_use"].is_object(), "{report}");
     assert_eq!(column(&usage["labs"], "name"), json!(["chemistry", "physics"]));
     assert_eq!(column(&usage["labs"], "borrowed_hours"), json!([hours, 0.0]));
     assert_eq!(column(&usage["labs"], "lent_hours"), json!([0.0, hours]));
@@ -50,6 +51,7 @@ fn usage_and_budgets_are_shown_to_those_who_may_see_them() {
     assert_safe_eq!(report["usage"]["users"], json!([]));
     assert_safe_eq!(report["usage"]["total"]["used_hours"], json!(0.0));
     assert_safe_eq!(report["budgets"], json!([]));
+    assert_safe_eq!(report["gpu_use"], Value::Null);
 
     let browser = Browser::start(9515);
     browser.open(&login_link(&alice.sh("gpun web")));

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{BufRead, BufReader},
+    io::{BufRead, BufReader, Write},
     os::unix::fs::symlink,
     process::{Child, Command, Stdio},
     thread,
@@ -126,6 +126,7 @@ fn an_idle_session_sleeps_and_the_next_connection_wakes_it_where_it_was() {
     ssh.kill().unwrap();
     ssh.wait().unwrap();
     wait_until_asleep(&cluster, alice, connected);
+    assert_contains_all(&alice.sh("gpun report"), &["Moves: 0 without loss, 0 back to a checkpoint, 0 started"]);
     alice.sh(&format!("gpun session stop {idle}"));
 }
 
@@ -312,6 +313,13 @@ fn start_app(cluster: &Cluster, alice: Account<'_>) -> u32 {
     job
 }
 
+fn make_certificate(cluster: &Cluster) {
+    cluster.sh(
+        User::Root,
+        "openssl req -x509 -newkey ed25519 -nodes -keyout key -out certificate -subj /CN=apps -addext 'subjectAltName=DNS:*.apps.localhost' 2>&1",
+    );
+}
+
 /// Starts the site's web proxy, with the files `certificate` and `key` of the work folder.
 fn start_gate(cluster: &Cluster) -> BackgroundProcess {
     // The cluster's key is hidden from the proxy, because a login node does not have it either.
@@ -343,10 +351,7 @@ fn an_app_is_open_only_to_browsers_that_had_a_link_and_follows_its_job() {
     let cluster = start_cluster("");
     let alice = Account::new(&cluster, "alice", 61001);
     let bob = Account::new(&cluster, "bob", 61002);
-    cluster.sh(
-        User::Root,
-        "openssl req -x509 -newkey ed25519 -nodes -keyout key -out certificate -subj /CN=apps -addext 'subjectAltName=DNS:*.apps.localhost' 2>&1",
-    );
+    make_certificate(&cluster);
     let first_gate = start_gate(&cluster);
     let job = start_app(&cluster, alice);
 
@@ -437,4 +442,86 @@ fn without_the_sites_proxy_a_command_serves_the_app_and_a_request_wakes_its_sess
         BackgroundProcess::start_until(alice.shell(&format!("exec gpun publish {job} 7000")), "/enter/");
     assert!(link.starts_with(&format!("http://job{job}port7000-alice.localhost:")), "{link}");
     assert_eq!(alice.sh(&format!("curl -sL -b jar {link}")), format!("{job} / None"));
+}
+
+/// Submits a job that needs both nodes whole, and runs until it is cancelled.
+fn submit_wide_job(cluster: &Cluster) -> u32 {
+    cluster.sbatch(User::Root, &["-N2", "-c2", "--mem=100", "--wrap", "sleep 1000"])
+}
+
+#[track_caller]
+fn wait_for_text(cluster: &Cluster, file: &str, text: &str) {
+    cluster.wait(text, || cluster.read(file).contains(text).then_some(()));
+}
+
+#[test]
+fn an_open_terminal_gives_way_only_whole_and_a_key_wakes_it() {
+    let cluster = start_cluster("session_yield_s = 3\n");
+    let alice = Account::new(&cluster, "alice", 61001);
+    fs::write(cluster.work().join("alice/unsavable.py"), UNSAVABLE).unwrap();
+    let job = alice.session("");
+    let line =
+        format!("exec ssh -vvv -E log -tt -o ServerAliveInterval=1 -o ServerAliveCountMax=999 gpun-{job} &> screen");
+    let mut ssh = BackgroundProcess(alice.shell(&line).stdin(Stdio::piped()).spawn().unwrap());
+    let mut keys = ssh.0.stdin.take().unwrap();
+    let mut other = alice.shell(&format!("exec ssh -N gpun-{job}")).spawn().unwrap();
+    writeln!(keys, "kept=7; python3 unsavable.py queue > ready &").unwrap();
+    wait_for_text(&cluster, "alice/ready", "\n");
+
+    // A process that cannot be saved keeps the session on its node, and survives the try.
+    let waiting = submit_wide_job(&cluster);
+    cluster.wait("the save fails", || alice.sh(&format!("gpun why {job}")).contains("cannot be saved").then_some(()));
+    assert_eq!([job, waiting].map(|id| cluster.state(id)), ["RUNNING", "PENDING"]);
+    writeln!(keys, "kill $! && echo alive$kept").unwrap();
+    wait_for_text(&cluster, "alice/screen", "alive7");
+
+    wait_for_text(&cluster, "alice/screen", "was idle while another job waited, so it was saved and sleeps");
+    cluster.wait("the job starts", || (cluster.state(waiting) == "RUNNING").then_some(()));
+
+    // Neither a client that ends nor keep-alives wake the session.
+    alice.sh(&format!("kill {}", other.id()));
+    other.wait().unwrap();
+    cluster.wait_more_lines("alice/log", 6);
+    assert_contains_all(&alice.sh("gpun session list"), &["sleeps", "idle while another job waited"]);
+
+    write!(keys, "e").unwrap();
+    wait_for_text(&cluster, "alice/screen", "is waking up");
+    writeln!(keys, "cho woken$kept").unwrap();
+    cluster.sh(User::Root, &format!("scancel {waiting}"));
+    wait_for_text(&cluster, "alice/screen", "woken7");
+
+    // It gives way again, and a new login wakes it too.
+    let waiting = submit_wide_job(&cluster);
+    wait_until_asleep(&cluster, alice, job);
+    cluster.sh(User::Root, &format!("scancel {waiting}"));
+    assert_eq!(alice.sh(&format!("gpun ssh {job} echo here")), "here\n");
+}
+
+#[test]
+fn polls_neither_keep_nor_wake_a_session_and_a_page_load_does() {
+    let cluster = start_cluster("session_yield_s = 3\n");
+    let alice = Account::new(&cluster, "alice", 61001);
+    make_certificate(&cluster);
+    let mut gate = start_gate(&cluster);
+    let job = start_app(&cluster, alice);
+    let demo = "https://demo-alice.apps.localhost";
+    curl(alice, &publish(alice, &format!("{job} 7000 --name demo")));
+
+    for restarts_proxy in [false, true] {
+        let tab = alice
+            .shell(&format!("exec curl -s --cacert ../certificate -b jar --rate 30/m '{demo}/[1-999]' > /dev/null"))
+            .spawn();
+        let _tab = BackgroundProcess(tab.unwrap());
+        let waiting = submit_wide_job(&cluster);
+        wait_until_asleep(&cluster, alice, job);
+        if restarts_proxy {
+            drop(gate);
+            gate = start_gate(&cluster);
+        }
+        cluster.sh(User::Root, &format!("scancel {waiting}"));
+        assert_contains_all(&curl(alice, demo), &["was idle while another job waited", " 423"]);
+        assert_contains_all(&alice.sh(&format!("gpun why {job}")), &["is asleep", "while another job waited"]);
+        let page = curl(alice, &format!("--retry 4 -H 'Sec-Fetch-Mode: navigate' {demo}"));
+        assert_contains_all(&page, &[&format!("{job} / None 200")]);
+    }
 }

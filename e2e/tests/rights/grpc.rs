@@ -40,6 +40,7 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ShowCluster, &["Members/ShowContact", "Lists/ShowContact"]),
     (Call::ShowRecords, &["Controller/ListRecords", "Controller/ShowAccounting", "Lists/ShowAccounting"]),
     (Call::ShowRecords, &["Controller/Why", "Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
+    (Call::ShowRecords, &["Queue/ShowGpuUse"]),
     (Call::ListShares, &["Queue/ListShares"]),
     (
         Call::ManageCluster,

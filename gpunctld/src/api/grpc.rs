@@ -346,6 +346,12 @@ impl Queue for GrpcService {
         Ok(stream_listing(service, service.shares(&caller).await?, connection_of(&request)))
     }
 
+    async fn show_gpu_use(&self, request: Request<pb::ShowGpuUseRequest>) -> GrpcResult<pb::ShowGpuUseReply> {
+        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
+        let view = service.gpu_use(&caller, *request.get_ref()).await?;
+        Ok(metered_response(pb::ShowGpuUseReply { view: view.as_ref().map(encode) }))
+    }
+
     async fn show_crontab(&self, request: Request<pb::ShowCrontabRequest>) -> GrpcResult<pb::ShowCrontabReply> {
         let (service, caller) = self.permit(&request, Call::Submit)?;
         Ok(metered_response(pb::ShowCrontabReply { text: service.crontab(&caller, request.get_ref().user).await? }))

@@ -1,4 +1,4 @@
-//! Deletes the records of jobs that ended more than `keep_days` ago.
+//! Deletes the records of jobs that ended more than `keep_days` ago, and totals of GPU use that are as old.
 //!
 //! The history is in the store only, which `apply` cannot read. So the leader searches the store, and proposes a
 //! command that names everything to delete: the records, and the blobs that no remaining record uses.
@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use gpun_core::{
     Command, Digest, TimeMs,
+    gpu_use::Day,
     history::{AttemptRecord, KEY_LEN, RecordDeletion, RecordKey},
     mirror::{Table, decode},
     view::HistoryView,
@@ -38,7 +39,30 @@ pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
     loop {
         sweeps.tick().await;
         forget_old(&store, &proposer).await;
+        if let Err(error) = forget_old_gpu_use(&store, &proposer).await {
+            tracing::warn!(%error, "cannot delete old totals of GPU use; retrying later");
+        }
     }
+}
+
+/// Deletes one batch. With a batch at each sweep, that keeps up with 70,000 machines.
+async fn forget_old_gpu_use(store: &Store<StateMachine>, proposer: &Proposer) -> Result<(), BoxError> {
+    let Some(cutoff) = store.view().view.history_cutoff() else { return Ok(()) };
+    let mirror = store.mirror();
+    let old = super::in_background(move || find_old_gpu_use(&*mirror, cutoff)).await??;
+    if !old.is_empty() {
+        proposer.propose(Command::ForgetGpuUse(old)).await?;
+    }
+    Ok(())
+}
+
+fn find_old_gpu_use(mirror: &dyn MirrorRead, cutoff: TimeMs) -> Result<Vec<(Day, String)>, BoxError> {
+    let mut old = Vec::new();
+    mirror.scan(Table::GpuUse as u8, Bound::Unbounded, Bound::Excluded(&Day::of(cutoff).key("")), &mut |key, _| {
+        old.extend(Day::from_key(key).map(|(day, machine)| (day, machine.to_owned())));
+        old.len() < FORGET_RECORDS_MAX
+    })?;
+    Ok(old)
 }
 
 async fn forget_old(store: &Store<StateMachine>, proposer: &Proposer) {
@@ -225,6 +249,19 @@ pub(crate) mod tests {
         });
         scanned.unwrap();
         rows
+    }
+
+    #[test]
+    fn a_total_of_gpu_use_is_deleted_once_all_of_its_day_is_too_old() {
+        let (mut state, mut mirror) = cluster(0);
+        let mut batch = MirrorBatch::new();
+        for day in [1, 2] {
+            batch.put(Table::GpuUse as u8, &Day(day).key("n1"), Vec::new());
+        }
+        mirror.write(&batch);
+        let old = find_old_gpu_use(&mirror, Day(2).start().plus_s(60)).unwrap();
+        apply(&mut state, &mut mirror, 2_000, vec![Command::ForgetGpuUse(old)]);
+        assert_eq!(find_old_gpu_use(&mirror, Day(9).start()).unwrap(), [(Day(2), "n1".to_owned())]);
     }
 
     #[test]

@@ -54,6 +54,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::RegisterNode { .. }
         | Command::NodeLost { .. }
         | Command::ForgetHistory(_)
+        | Command::ForgetGpuUse(_)
         | Command::EndLogin { .. }
         | Command::HoldBrokenJob { .. }
         | Command::SetUserId { .. }
@@ -61,6 +62,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::Tick => true,
         Command::Submit(_)
         | Command::CompareReplicas
+        | Command::RecordGpuUse { .. }
         | Command::Join { .. }
         | Command::UseControllerNumber { .. }
         | Command::SkipJobNumbers { .. }

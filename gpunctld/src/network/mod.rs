@@ -4,6 +4,7 @@
 
 pub mod callers;
 pub mod checkpoint_relay;
+mod gpu_use;
 pub mod http;
 pub mod join;
 pub mod listeners;

@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{join::is_admitted, relay::RelayCall};
+use super::{gpu_use::GpuUseInbox, join::is_admitted, relay::RelayCall};
 use crate::{
     api::Error,
     keys::Keys,
@@ -146,6 +146,7 @@ impl NodeSession {
         // From here on only the loop keeps the sending half alive, and drops it to end the stream.
         let weak_to_node = to_node.downgrade();
         send_event(&self.events, LoopEvent::Attached { stream, node, to_node, steps_at, greeting }).await?;
+        let mut gpu_use = GpuUseInbox::new(node);
         let result = loop {
             let received = from_node.try_next().await;
             // A machine may be dismissed while its stream is open, and its certificate stays valid.
@@ -172,6 +173,10 @@ impl NodeSession {
                 Some(from_node::Message::AskChunkNames(request)) => LoopEvent::AskChunkNames { node, request },
                 Some(from_node::Message::ChunkNames(answer)) => LoopEvent::ChunkNames { node, answer },
                 Some(from_node::Message::StoredJobs(request)) => LoopEvent::StoredJobs { node, request },
+                Some(from_node::Message::GpuUse(totals)) => {
+                    gpu_use.receive(totals, &self.store, &self.proposer);
+                    continue;
+                }
                 _ => continue,
             };
             send_event(&self.events, event).await?;

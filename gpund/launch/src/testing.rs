@@ -51,6 +51,7 @@ pub fn spec() -> LaunchSpec {
         resume_before: None,
         resume_at: None,
         moves: Default::default(),
+        is_of_lab: false,
         gpus: None,
         training: None,
     }

@@ -109,8 +109,16 @@ pub(super) fn sample(root: &Path, unit: &GpuUnit) -> GpuSample {
         is_lost: !folder.exists(),
         percent: read_number(&folder.join("device/gpu_busy_percent")).map(|percent| percent as u32),
         used_mib: read_number(&folder.join("device/mem_info_vram_used")).map(|bytes| bytes >> 20),
+        watts: read_watts(&folder.join("device/hwmon")),
         ..GpuSample::default()
     }
+}
+
+/// Reads the power, which a card reports in microwatts, either as an average or for the moment.
+fn read_watts(hwmon: &Path) -> Option<u32> {
+    let sensors = fs::read_dir(hwmon).ok()?.next()?.ok()?.path();
+    let microwatts = ["power1_average", "power1_input"].iter().find_map(|name| read_number(&sensors.join(name)))?;
+    u32::try_from(microwatts.saturating_add(500_000) / 1_000_000).ok()
 }
 
 fn read_number(file: &Path) -> Option<u64> {

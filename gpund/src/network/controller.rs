@@ -35,7 +35,7 @@ use super::leaders::{self, Leader};
 use super::relay;
 use super::save_limit::SaveLimit;
 use crate::event::{Event, LinkEvent};
-use crate::gpu::NodeGpus;
+use crate::gpu::{NodeGpus, meter};
 use crate::launch::attempts::write_dialled;
 use crate::sys::clock::boot_ms;
 use crate::sys::probe;
@@ -59,6 +59,11 @@ const BEAT_MIN_MS: u32 = 100;
 
 /// The shortest time between two registrations that only change [`Gpu::held_by_others`].
 const HELD_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The wait before a stream first carries the totals of the GPUs' use. It doubles each time.
+const GPU_USE_WAIT_MIN: Duration = Duration::from_secs(2);
+
+const GPU_USE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The reason why a stream ended.
 #[derive(Debug, Error)]
@@ -300,8 +305,10 @@ impl ControllerLink {
         self.notify(LinkEvent::Reads(version::from_announced(welcome.version)))?;
         self.notify(LinkEvent::Up(out.clone()))?;
         let beat = Duration::from_millis(welcome.beat_ms.max(BEAT_MIN_MS).into());
+        let node_dir = self.node_dir().to_owned();
         let end = tokio::select! {
             end = self.exchange_messages(address, inbound, &out, beat) => end,
+            end = send_gpu_use(&node_dir, &out) => end,
             () = wait_for_gpu_news(&mut gpus, &inventory.gpus, held_memory_due) => Err(LinkError::Changed),
             Ok(()) = seals.changed() => Err(LinkError::Changed),
             // A drained node registers again when it is resumed, and its stream may carry checkpoints until then.
@@ -403,6 +410,17 @@ async fn wait_for_gpu_news(gpus: &mut watch::Receiver<Vec<Gpu>>, registered: &[G
                 return;
             }
         }
+    }
+}
+
+async fn send_gpu_use(node_dir: &Path, out: &UnboundedSender<FromNode>) -> Result<Infallible, LinkError> {
+    let mut wait = GPU_USE_WAIT_MIN;
+    loop {
+        sleep(wait).await;
+        if let Some(totals) = meter::read_encoded(node_dir) {
+            send(out, from_node::Message::GpuUse(totals))?;
+        }
+        wait = (wait * 2).min(GPU_USE_WAIT_MAX);
     }
 }
 

@@ -9,7 +9,7 @@ use gpun_host::log::Discard as _;
 use gpun_host::mountinfo;
 use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
-use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase};
+use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase, Usage};
 use gpun_proto::pb::DepotOccasion;
 
 use super::spool_sender::SpoolSender;
@@ -162,7 +162,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         reason: Some(end.reason).filter(|reason| !reason.is_empty()),
         started_ms,
         ended_ms: sys.now_ms(),
-        usage: cgroups.usage(sys, &cgroup),
+        usage: Usage { energy_j: crate::gpu::monitor::read_energy_j(dir), ..cgroups.usage(sys, &cgroup) },
         drain: None,
         leaving,
         training: None,

@@ -342,6 +342,7 @@ fn to_report(step: u32, end: &StepEnd) -> StepEnded {
             user_ms: end.user_us / 1000,
             system_ms: end.system_us / 1000,
             gpu: None,
+            energy_j: end.energy_j,
         },
         cancelled: end.cancelled,
         oom: end.oom,

@@ -8,6 +8,7 @@
 //! | `N.ssh` | The step is an SSH connection. |
 //! | `N.left` | The step was saved with its job, and has no end on this node. |
 //! | `N.used` | The file holds the usage of the tasks that ran when the step was last saved. |
+//! | `N.energy` | The file holds the job's joules when the step began, if it had any. |
 //! | `N.killed` | The step was killed through the controller. |
 //! | `N.end` | The file holds the [`StepEnd`]. |
 
@@ -21,7 +22,8 @@ use gpun_host::log::Discard as _;
 use gpun_node::usage::TaskCounters;
 use serde::{Deserialize, Serialize};
 
-use crate::launch::folder::{read_json, write_json};
+use crate::gpu::monitor::read_energy_j;
+use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::sys::{Linux, Sys};
 
 /// How a step ended.
@@ -55,6 +57,9 @@ pub struct StepEnd {
     pub user_us: u64,
     /// The CPU time of all tasks in the kernel.
     pub system_us: u64,
+    /// The energy of the job's GPUs while the step ran.
+    #[serde(default)]
+    pub energy_j: Option<u64>,
     /// The usage of each task that has ended, by the task's number.
     #[serde(default)]
     pub tasks: BTreeMap<u32, TaskCounters>,
@@ -76,6 +81,7 @@ const TASKS: &str = "tasks";
 const SSH: &str = "ssh";
 const LEFT: &str = "left";
 const USED: &str = "used";
+const ENERGY: &str = "energy";
 const KILLED: &str = "killed";
 const END: &str = "end";
 
@@ -157,6 +163,20 @@ impl StepFiles {
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
+    fn job_energy_j(&self) -> Option<u64> {
+        read_energy_j(&JobDir::new(self.folder.parent()?))
+    }
+
+    /// Makes [`StepFiles::energy_j`] count from now.
+    pub(super) fn mark_energy(&self) -> io::Result<()> {
+        self.job_energy_j().map_or(Ok(()), |energy_j| write_json(&self.path(ENERGY), &energy_j, false))
+    }
+
+    /// Returns the energy of the job's GPUs since the step began.
+    pub(crate) fn energy_j(&self) -> Option<u64> {
+        Some(self.job_energy_j()?.saturating_sub(read_json(&self.path(ENERGY)).unwrap_or(0)))
+    }
+
     /// Marks the step as an SSH connection.
     pub fn set_connection(&self) -> io::Result<()> {
         fs::write(self.path(SSH), b"")
@@ -201,7 +221,7 @@ impl StepFiles {
 
     /// Removes the step's files.
     pub fn remove(&self) {
-        for extension in [END, SOCKET, TASKS, LEFT, USED, KILLED, SSH, LOCK] {
+        for extension in [END, SOCKET, TASKS, LEFT, USED, ENERGY, KILLED, SSH, LOCK] {
             // A file that stays is removed with the job's folder.
             fs::remove_file(self.path(extension)).log_err();
         }

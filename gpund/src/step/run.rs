@@ -111,7 +111,9 @@ pub fn again(dir: &JobDir, step: u32) -> Result<()> {
 
 fn claim(files: &StepFiles, step: u32) -> Result<File> {
     let claim = files.claim().context("cannot write to the step's folder")?;
-    claim.with_context(|| format!("step {step} has already been started"))
+    let claim = claim.with_context(|| format!("step {step} has already been started"))?;
+    files.mark_energy().log_err();
+    Ok(claim)
 }
 
 fn new_runtime() -> io::Result<Runtime> {
@@ -121,7 +123,7 @@ fn new_runtime() -> io::Result<Runtime> {
 /// Writes the step's end. A step that could not be run counts as cancelled, with exit code 1.
 fn record_end(files: &StepFiles, outcome: &Result<StepEnd>, started_ms: u64) -> Result<()> {
     let end = match outcome {
-        Ok(end) => end.clone(),
+        Ok(end) => StepEnd { energy_j: files.energy_j(), ..end.clone() },
         Err(_) => StepEnd { code: 1, cancelled: true, ..StepEnd::default() },
     };
     files.write_end(&end.at(started_ms, Linux.now_ms())).context("cannot record the step's end")

@@ -679,6 +679,7 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
             user_ms: exit.usage.user_us / 1000,
             system_ms: exit.usage.sys_us / 1000,
             gpu: exit.usage.gpu.map(|(percent, mib)| GpuUsage { percent, memory: MemoryMib(mib) }),
+            energy_j: exit.usage.energy_j,
         },
         drain: exit.drain.clone(),
         ran_ms: ran_ms(exit),

@@ -448,6 +448,10 @@ impl BlockingClient {
     }
 
     unary!(
+        /// Returns the measured use of each lab's GPUs in two periods.
+        show_gpu_use, "Queue/ShowGpuUse", ShowGpuUseRequest, ShowGpuUseReply
+    );
+    unary!(
         /// Raises a job's time limit.
         extend, "Queue/Extend", ExtendRequest, ExtendReply
     );

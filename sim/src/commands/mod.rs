@@ -30,6 +30,7 @@ use gpun_core::{
     arrival::{Arrival, ExpectedMove},
     command::Identity,
     cron::{CronUser, ZoneOffsets},
+    gpu_use::{Day, GpuUse, GpuUseByDay},
     history::{RecordDeletion, RecordKey},
     job::{Job, Owner},
     logins::{LoginId, LoginOwner},
@@ -92,6 +93,8 @@ impl Draw<'_> {
             1 EndLogin => Command::EndLogin { owner: LoginOwner::User(self.uid()), login: self.login() },
             1 ExpectJobs => Command::ExpectJobs { node: self.node(), arrivals: self.arrival().into_iter().collect() },
             1 FetchImage => Command::FetchImage { job: self.job_id(|job| job.spec.image.is_some()), node: self.node() },
+            1 RecordGpuUse => Command::RecordGpuUse { node: self.node(), days: self.gpu_use() },
+            1 ForgetGpuUse => Command::ForgetGpuUse(vec![(Day::of(self.moment()), self.name(NODES))]),
             1 CompareReplicas => Command::CompareReplicas,
             1 HoldBrokenJob => Command::HoldBrokenJob { job: self.job_id(|_| true), fault: self.text() },
             1 SetUserId => Command::SetUserId { name: self.user(), uid: self.maybe(70, || self.uid()) },
@@ -103,6 +106,12 @@ impl Draw<'_> {
     fn planned(&self, is_wanted: fn(&Command) -> bool) -> Command {
         let commands = gpun_sched::plan(self.state, self.state.now(), &PlanLimits::default()).take_commands();
         self.among(commands.iter().filter(|command| is_wanted(command))).cloned().unwrap_or(Command::Tick)
+    }
+
+    fn gpu_use(&self) -> GpuUseByDay {
+        let [measured_ms, owners_ms, guests_ms, metered_ms, energy_mj, guests_mj] = [(); 6].map(|()| self.amount());
+        let used = GpuUse { measured_ms, owners_ms, guests_ms, metered_ms, energy_mj, guests_mj };
+        [(Day::of(self.moment()), used)].into()
     }
 
     fn arrival(&self) -> Option<Arrival> {

@@ -32,6 +32,8 @@ use crate::{
 /// reach (`network`, `offer`; only root can change these). `edit` shows each key with an example. A policy takes effect
 /// at once, even without a controller; jobs that it no longer allows are saved and continue elsewhere. An invalid
 /// policy is rejected, and the old one stays in force.
+///
+/// `record_use = false` stops the daily totals of the GPUs' use and energy that `gpun report` shows.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun policy edit", "opens it in your editor"),

@@ -58,6 +58,7 @@ fn print_report(
     let (reservation_views, _) = controller::list_reservations(client)?;
     let reservations: Vec<_> = reservation_views.into_iter().map(|view| view.reservation).collect();
     let mut usage = Usage::new(options, query, &accounting, TimeMs(now_ms));
+    usage.count_nodes_from(history::start_within(client, &nodes, TimeMs(0)..TimeMs(now_ms))?);
     for view in &nodes {
         usage.add_node(&view.node, &reservations);
     }

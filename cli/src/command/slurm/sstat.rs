@@ -131,6 +131,7 @@ fn merge_nodes(job: pb::JobUse) -> Vec<(Option<String>, Step)> {
                 cpu_khz: task.cpu_khz,
                 gpu_bytes: task.gpu_bytes,
                 gpu_percent: task.gpu_percent,
+                energy_j: task.energy_j,
             }));
             step.nodes.push((node.name.clone(), part.pids));
         }

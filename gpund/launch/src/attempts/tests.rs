@@ -40,6 +40,9 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         training: None,
         leaves_s: None,
         idle_s: None,
+        yield_s: None,
+        is_unused: false,
+        gives_way: false,
         relays_departure: false,
         departs_after_s: None,
         script_limit_s: None,
@@ -52,7 +55,7 @@ fn exit(attempt: u32) -> ExitRecord {
         code: 3,
         reason: None,
         started_ms: 1_000,
-        usage: gpun_node::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999, gpu: None },
+        usage: gpun_node::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999, gpu: None, energy_j: None },
         ..ExitRecord::unstarted(key(attempt), ExitKind::Exited, String::new(), 2_000)
     }
 }
@@ -165,6 +168,7 @@ fn what_was_asked_and_done_survives_a_restart() {
         saved_ms: None,
         saves: 0,
         stays: false,
+        stays_whole: false,
         announced_s: None,
         departure_ms: None,
         warned_grace_s: None,
@@ -222,7 +226,7 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         how: EndKind::Exited,
         exit: ExitStatus { code: 3, signal: 0 },
         text: None,
-        usage: Usage { max_rss_kib: 10, user_ms: 20, system_ms: 0, gpu: None },
+        usage: Usage { max_rss_kib: 10, user_ms: 20, system_ms: 0, gpu: None, energy_j: None },
         drain: None,
         checkpoint: None,
         ran_ms: Some(1000),

@@ -163,6 +163,7 @@ impl Supervisor<'_> {
             monitor::wait_until_empty(&self.dir, gpus);
         }
         record.usage.gpu = monitor::read_usage(&self.dir).map(|used| used.figures());
+        record.usage.energy_j = monitor::read_energy_j(&self.dir);
         record.gpu_history = monitor::read_history(&self.dir).map(Box::new);
         let fault = monitor::GpuFaults::read(&gpus.node_dir).reason_to_leave(gpus);
         if fault.is_none() && !are_dead {

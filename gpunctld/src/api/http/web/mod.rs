@@ -7,6 +7,7 @@ mod cache;
 mod campus;
 mod changes;
 mod files;
+mod gpu_use;
 mod health;
 mod help;
 mod job;

@@ -19,7 +19,11 @@ use gpun_core::{
 use gpun_proto::pb;
 use serde::Serialize;
 
-use super::{Browser, Json, JsonResult, LoggedIn, cache::Cache};
+use super::{
+    Browser, Json, JsonResult, LoggedIn,
+    cache::Cache,
+    gpu_use::{self, GpuUseReport},
+};
 use crate::{
     api::{Error, blocking, read::records::Visibility},
     leader::retention,
@@ -92,10 +96,13 @@ pub struct Budget {
 }
 
 /// The answer to `GET report?period=NAME`, with day, week, month, quarter or year, or to `GET report?from=&until=`.
+/// `baseline_from` and `baseline_until` name the period with which the measured use is compared.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Report {
     pub usage: PeriodUsage,
+    /// This is null if it is private.
+    pub gpu_use: Option<GpuUseReport>,
     pub budgets: Vec<Budget>,
     pub are_budgets_enforced: bool,
 }
@@ -117,13 +124,37 @@ impl Period {
             };
             return Ok(Self::LastDays(days));
         }
-        let from = query_time(query, "from")?;
-        let until = query_time(query, "until")?.min(now);
-        if from >= until {
-            return Err(Error::Invalid("The period is empty: it must begin in the past, and before its end.".into()));
-        }
-        Ok(Self::Between(from..until))
+        Ok(Self::Between(query_range(query, "from", "until", now)?))
     }
+
+    fn gpu_use_request(&self, query: &str, now: TimeMs) -> Result<pb::ShowGpuUseRequest, Error> {
+        let mut request = pb::ShowGpuUseRequest::default();
+        match self {
+            Self::LastDays(days) => request.from_ms = days_before(now, *days).0,
+            Self::Between(period) => {
+                request.from_ms = period.start.0;
+                request.until_ms = (period.end < now).then_some(period.end.0);
+            }
+        }
+        if query_value(query, "baseline_from").is_some() {
+            let baseline = query_range(query, "baseline_from", "baseline_until", now)?;
+            request.baseline_from_ms = Some(baseline.start.0);
+            request.baseline_until_ms = Some(baseline.end.0);
+        }
+        Ok(request)
+    }
+}
+
+fn days_before(now: TimeMs, days: u64) -> TimeMs {
+    TimeMs(now.0.saturating_sub(days * 86_400_000))
+}
+
+fn query_range(query: &str, from: &str, until: &str, now: TimeMs) -> Result<Range<TimeMs>, Error> {
+    let range = query_time(query, from)?..query_time(query, until)?.min(now);
+    if range.is_empty() {
+        return Err(Error::Invalid("The period is empty: it must begin in the past, and before its end.".into()));
+    }
+    Ok(range)
 }
 
 fn query_value(query: &str, name: &str) -> Option<String> {
@@ -140,7 +171,11 @@ fn query_time(query: &str, name: &str) -> Result<TimeMs, Error> {
 pub async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let state = browser.service.view();
-    let usage = match Period::parse(query.as_deref().unwrap_or_default(), clock_now())? {
+    let query = query.as_deref().unwrap_or_default();
+    let now = clock_now();
+    let period = Period::parse(query, now)?;
+    let measured = browser.service.gpu_use(&browser.caller, period.gpu_use_request(query, now)?).await?;
+    let usage = match period {
         Period::Between(period) => add_up(&browser, period).await?,
         Period::LastDays(days) => {
             let reader = is_partial(Viewer::new(&state, &browser.caller)).then_some(browser.caller.uid());
@@ -150,6 +185,7 @@ pub async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     let book = browser.service.accounting(&browser.caller).await?;
     Ok(Json::of(&Report {
         usage,
+        gpu_use: measured.as_ref().map(gpu_use::describe),
         budgets: budget::list(&book).iter().map(describe_budget).collect(),
         are_budgets_enforced: state.settings().enforce.limits,
     }))
@@ -163,7 +199,7 @@ fn is_partial(viewer: Viewer<'_>) -> bool {
 /// Adds up the last days, or as much of them as the cluster's history covers.
 async fn add_up_last(browser: &Browser, days: u64) -> Result<PeriodUsage, Error> {
     let now = clock_now();
-    let earliest = TimeMs(now.0.saturating_sub(days * 86_400_000));
+    let earliest = days_before(now, days);
     let oldest_record = retention::history_size(&browser.service.store).map_err(Error::internal)?.oldest;
     let state = browser.service.view();
     let from = start_within_history(earliest..now, state.nodes().map(|node| &**node), oldest_record);

@@ -60,7 +60,7 @@ enum RecordLocation {
     Disk {
         key: RecordKey,
         /// The record has steps or long parts of its request, which are stored apart from it, or it names files
-        /// that may have come home since.
+        /// that may have come home since, or an energy that the answer leaves out.
         has_more: bool,
     },
 }
@@ -168,7 +168,10 @@ impl RecordListing {
             let Some(bytes) = history::read_record(&*self.mirror, key)? else { continue };
             let mut record: AttemptRecord = decode(&bytes).map_err(damaged_record)?;
             let job = &record.view.job;
-            let has_more = record.step_places > 0 || job.spec.long.is_some() || had_kept_files(job);
+            let has_more = record.step_places > 0
+                || job.spec.long.is_some()
+                || had_kept_files(job)
+                || self.hides_earlier_energy(job);
             // The filter must see the state that the answer will show.
             update_kept_files(&self.state, &*self.mirror, &mut record.view.job)?;
             if self.is_wanted(filter, &record) {
@@ -202,6 +205,11 @@ impl RecordListing {
 
     fn is_wanted(&self, filter: &RecordFilter, record: &AttemptRecord) -> bool {
         filter.matches(record) && self.visibility.includes(&self.state, record)
+    }
+
+    /// In a listing of all attempts each has only its own energy, so that their sum is the job's.
+    fn hides_earlier_energy(&self, job: &Job) -> bool {
+        self.request.duplicates && job.earlier_energy_j.is_some()
     }
 
     /// Returns the record, without steps, of a job that has not ended.
@@ -242,6 +250,9 @@ impl RecordListing {
             record.steps = steps.into_values().collect();
         }
         update_kept_files(&self.state, &*self.mirror, &mut record.view.job)?;
+        if self.hides_earlier_energy(&record.view.job) {
+            record.view.job.make_mut().earlier_energy_j = None;
+        }
         if self.request.long {
             long_parts::restore_long_parts(&*self.mirror, &mut record.view.job)?;
         }
