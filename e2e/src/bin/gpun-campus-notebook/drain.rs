@@ -7,13 +7,12 @@ use gpun_e2e::{
     browser::{Browser, ENTER},
     dashboard::ORIGIN,
     http::request,
-    program,
 };
 use serde_json::json;
 
 use crate::{
     NOTEBOOK_FILE, PERSON, ROOT_PERSON, Server, assert_notebook_is_at_home, guide, run_cell, save_notebook, sign_in,
-    start_provider, stop_notebook, write_first_cell,
+    start_provider, start_web_proxy, stop_notebook, write_first_cell,
 };
 
 const PROXY_ADDRESS: &str = "127.0.0.1:4180";
@@ -71,13 +70,6 @@ fn start_login_proxy(home: &Site, programs: &Path) -> Server {
     let mut command = home.command_of(User::Guest(PROXY_UID), &folder.join("oauth2-proxy"));
     command.arg("--config").arg(folder.join("proxy.cfg"));
     Server::start_at(&mut command, &format!("http://{PROXY_ADDRESS}/ping"))
-}
-
-fn start_web_proxy(home: &Site) -> Server {
-    let mut command = home.command_of(User::Root, &program("gpun-gate"));
-    let server = Server::start(command.args(["--url=http://*.localhost", "--listen=127.0.0.1:80"]));
-    home.wait("the web proxy listens", || home.dir().join("gate.sock").exists().then_some(()));
-    server
 }
 
 /// Checks that the provider's `root` is refused, and then logs in as a person who has no account yet.

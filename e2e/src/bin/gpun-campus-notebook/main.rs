@@ -8,6 +8,7 @@
 
 mod drain;
 mod failover;
+mod idle;
 
 use std::{
     fs,
@@ -17,9 +18,10 @@ use std::{
 };
 
 use gpun_e2e::{
+    Cluster, User,
     browser::{Browser, ENTER},
     http::request,
-    wait_until,
+    program, wait_until,
 };
 use serde_json::Value;
 
@@ -66,6 +68,13 @@ fn start_provider(programs: &Path) -> Server {
     Server::start_at(&mut command, &format!("{PROVIDER_URL}/.well-known/openid-configuration"))
 }
 
+fn start_web_proxy(cluster: &Cluster) -> Server {
+    let mut command = cluster.command_of(User::Root, &program("gpun-gate"));
+    let server = Server::start(command.args(["--url=http://*.localhost", "--listen=127.0.0.1:80"]));
+    cluster.wait("the web proxy listens", || cluster.dir().join("gate.sock").exists().then_some(()));
+    server
+}
+
 /// Goes from the proxy's page to the provider's, and logs in there.
 fn sign_in(browser: &Browser, person: &str) {
     browser.until(&["Sign in with OpenID Connect"]);
@@ -83,12 +92,16 @@ fn call_on(browser: &Browser, selector: &str, index: usize, method: &str) {
 
 /// Types a line into a cell of the open notebook, runs it, and waits for its result.
 fn run_cell(browser: &Browser, index: usize, line: &str, result: &str) {
+    start_cell(browser, index, line);
+    browser.until(&[result]);
+}
+
+fn start_cell(browser: &Browser, index: usize, line: &str) {
     call_on(browser, ".jp-Notebook .cm-content", index, "focus");
     browser.press(line);
     // JupyterLab skips a cell while its kernel starts. The status bar shows the kernel only after a key was pressed.
     browser.until(&["| Idle"]);
     browser.press_with(SHIFT, ENTER);
-    browser.until(&[result]);
 }
 
 /// Saves the open notebook, and waits until its server has a file with `result`.
@@ -137,6 +150,7 @@ fn main() {
     match std::env::args().nth(2).as_deref() {
         Some("drain") => drain::run(&programs),
         Some("failover") => failover::run(&programs),
-        other => panic!("{other:?} is neither drain nor failover"),
+        Some("idle") => idle::run(&programs),
+        other => panic!("{other:?} is not drain, failover or idle"),
     }
 }
