@@ -15,7 +15,7 @@ const REMOVED_HEADERS: [&str; 9] = [
     "x-scheme",
 ];
 
-fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(crate) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     // A value that is not text must not count as a missing header, which `is_foreign` lets pass.
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }

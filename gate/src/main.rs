@@ -18,11 +18,13 @@
 
 mod apps;
 mod headers;
+mod input;
 mod proxy;
 mod publish;
 mod site;
 mod store;
 mod tunnel;
+mod websocket;
 
 use std::convert::Infallible;
 use std::io::Read;

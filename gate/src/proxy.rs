@@ -11,22 +11,19 @@ use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderName, LOCATION, REFRESH, SET_COOKIE};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::apps::{self, Endpoint};
-use crate::headers;
 use crate::site::Site;
 use crate::store::AppStore;
-use crate::tunnel::{TunnelError, Tunnels};
+use crate::tunnel::{AppStream, TunnelError, Tunnels};
+use crate::{headers, input, websocket};
 
 /// The path of a link, before its secret.
 pub const LINK_PATH: &str = "/.gpun/enter/";
 
 /// How long a browser may take for the TLS handshake, and for the head of a request.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// How long a request is held while its job moves or wakes. An error would make JupyterLab show a dialog.
-const TUNNEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often an open connection checks that its browser is still admitted.
 const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,10 +80,15 @@ impl Gate {
             return self.redeem_link(&label, link, endpoint.is_some());
         }
         let Some(endpoint) = endpoint else { return page(StatusCode::FORBIDDEN, NOT_ADMITTED, &[]) };
-        let opened = tokio::time::timeout(TUNNEL_TIMEOUT, self.tunnels.open(&endpoint)).await;
-        let stream = match opened.unwrap_or(Err(TunnelError::Unreachable)) {
-            Ok(stream) => stream,
-            Err(error) => return self.handle_tunnel_error(error, &endpoint),
+        let is_input = input::is_input(&request);
+        // A page can say why it waits, and retry. A save cannot, so it is held until the session has woken.
+        let awaits_wake = is_input && !input::is_page_load(&request);
+        let stream = loop {
+            match self.tunnels.open(&endpoint, is_input).await {
+                Ok(stream) => break stream,
+                Err(TunnelError::GaveWay) if awaits_wake && session.endpoint().is_some() => {}
+                Err(error) => return self.handle_tunnel_error(error, &endpoint, is_input),
+            }
         };
         headers::prepare_for_app(request.headers_mut(), self.site.scheme());
         forward(request, stream, session).await.unwrap_or_else(|error| {
@@ -95,7 +97,7 @@ impl Gate {
     }
 
     /// Returns the page that explains why an app cannot be reached. If its job has ended, withdraws the job's apps.
-    fn handle_tunnel_error(&self, error: TunnelError, endpoint: &Endpoint) -> Response {
+    fn handle_tunnel_error(&self, error: TunnelError, endpoint: &Endpoint, is_input: bool) -> Response {
         let job = endpoint.job;
         let reload_soon = [(REFRESH, "5")];
         match error {
@@ -110,6 +112,15 @@ impl Gate {
                     endpoint.target
                 );
                 page(StatusCode::BAD_GATEWAY, &text, &reload_soon)
+            }
+            TunnelError::GaveWay => {
+                let cause = format!("Session {job} was idle while another job waited, so it was saved.");
+                if is_input {
+                    let text = format!("{cause} It continues where it was when a node has room. This page will retry.");
+                    return page(StatusCode::SERVICE_UNAVAILABLE, &text, &reload_soon);
+                }
+                // JupyterLab would answer a poll's 503 with a dialog that blames the network.
+                page(StatusCode::LOCKED, &format!("{cause} Run a cell or reload the page to continue."), &[])
             }
             TunnelError::Unreachable => {
                 let text = format!(
@@ -168,7 +179,7 @@ impl BrowserSession {
 /// Sends the request over `stream` and returns the app's response. An upgraded connection is carried on in a task.
 async fn forward(
     mut request: Request<Incoming>,
-    stream: DuplexStream,
+    AppStream { stream, tunnel }: AppStream,
     session: BrowserSession,
 ) -> hyper::Result<Response> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -178,11 +189,9 @@ async fn forward(
     headers::confine_cookies(response.headers_mut());
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let app = hyper::upgrade::on(&mut response);
-        // The bytes are copied without parsing frames, so the proxy never closes a WebSocket cleanly. That is intended:
-        // JupyterLab reconnects only after a broken one.
         tokio::spawn(session.while_admitted(async {
             let (browser, app) = tokio::try_join!(browser, app).map_err(std::io::Error::other)?;
-            tokio::io::copy_bidirectional(&mut TokioIo::new(browser), &mut TokioIo::new(app)).await
+            websocket::carry(TokioIo::new(browser), TokioIo::new(app), tunnel).await
         }));
     } else {
         // The app was asked to close its connection, but the browser's may stay open.

@@ -1,4 +1,13 @@
 //! Detects idle sessions. A session is idle while it has no step, uses less than 1 % of a CPU, and does no GPU work.
+//!
+//! It is *unused* while it does no work and gets no input from a person, whether or not it has steps.
+
+/// The share of a CPU from which a session works, in percent.
+const WORK_PERCENT: u64 = 1;
+
+/// The same for a session with a connection, which has to answer the polls of open tabs. JupyterLab takes about
+/// 0.35 % for each.
+const CONNECTED_WORK_PERCENT: u64 = 5;
 
 /// Counters of an attempt's work since its start. The daemon reads them every [`look_every_ms`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,12 +30,38 @@ pub struct Idleness {
     last: Option<(Work, u64)>,
     /// When the session was last seen in use.
     used_ms: u64,
+    /// Whether the session has had a step since the last reading.
+    had_step: bool,
+    /// When the session last worked or got input.
+    active_ms: u64,
+    /// The time of the last reading, if that found no work.
+    quiet_ms: Option<u64>,
+    /// Saving the session has failed, and nothing has happened in it since.
+    is_unsavable: bool,
 }
 
 impl Idleness {
-    /// Restarts the timer.
+    /// Restarts the timer, because the session has a step.
     pub fn in_use(&mut self, now_ms: u64) {
         self.used_ms = now_ms;
+        self.had_step = true;
+    }
+
+    /// Notes work, or a person's input.
+    pub(crate) fn note_activity(&mut self, now_ms: u64) {
+        self.active_ms = now_ms;
+        self.is_unsavable = false;
+    }
+
+    /// An unsavable session is not offered again before it has been used.
+    pub(crate) fn set_unsavable(&mut self, is_unsavable: bool) {
+        self.is_unsavable = is_unsavable;
+    }
+
+    /// Returns true if the readings cover `yield_s` without work or input, up to now.
+    pub(crate) fn is_unused(&self, yield_s: u64) -> bool {
+        let due_ms = self.active_ms.saturating_add(yield_s.saturating_mul(1000));
+        !self.is_unsavable && self.quiet_ms.is_some_and(|quiet_ms| quiet_ms >= due_ms)
     }
 
     /// Records a reading, and returns true once for each span of `idle_s` without use.
@@ -36,12 +71,23 @@ impl Idleness {
     pub fn is_over(&mut self, work: Work, saved_ms: Option<u64>, idle_s: u64, now_ms: u64) -> bool {
         let Some((before, at_ms)) = self.last.replace((work, now_ms)) else {
             self.used_ms = now_ms;
+            self.note_activity(now_ms);
             return false;
         };
         let was_saved = saved_ms.is_some_and(|saved_ms| saved_ms >= at_ms);
         // 1 % of a CPU is 10 microseconds in each millisecond.
-        let idle_cpu_us = now_ms.saturating_sub(at_ms).saturating_mul(10);
-        let computes = work.cpu_us.abs_diff(before.cpu_us) >= idle_cpu_us;
+        let percent_us = now_ms.saturating_sub(at_ms).saturating_mul(10);
+        let cpu_us = work.cpu_us.abs_diff(before.cpu_us);
+        let computes = cpu_us >= percent_us.saturating_mul(WORK_PERCENT);
+        let active_percent = if std::mem::take(&mut self.had_step) { CONNECTED_WORK_PERCENT } else { WORK_PERCENT };
+        if work.gpu == before.gpu && cpu_us < percent_us.saturating_mul(active_percent) {
+            self.quiet_ms = Some(now_ms);
+        } else {
+            self.quiet_ms = None;
+            if !was_saved {
+                self.note_activity(now_ms);
+            }
+        }
         if work.gpu != before.gpu || (computes && !was_saved) {
             self.used_ms = now_ms;
         }

@@ -22,6 +22,7 @@ pub mod moving;
 pub mod phase;
 pub mod policy;
 pub mod reports;
+mod sessions;
 pub mod shimlink;
 pub mod told;
 pub mod training;
@@ -37,10 +38,11 @@ use gpun_core::run::PartEnd;
 use gpun_core::{JobId, TimeMs};
 
 use crate::agent::{AgentAction, Cause, Held, Key, Sent, Stage};
-use crate::idle::{Idleness, Work};
+use crate::idle::Work;
 use crate::ledger::{Arrived, Ledger, Record, Saved};
 use crate::phase::{ExitKind, ExitRecord};
 use crate::reports::{Outbox, Said};
+use crate::sessions::Session;
 use crate::shimlink::{KnownExits, ShimCommand, Target};
 use crate::training::TrainingStatus;
 use crate::training::reporter::TrainingReporter;
@@ -142,13 +144,6 @@ struct Creation {
     is_reported: bool,
 }
 
-/// A job that is saved and ended when it has been idle for `idle_s`.
-#[derive(Debug)]
-struct Session {
-    idle_s: u64,
-    idleness: Idleness,
-}
-
 /// The state machine of one node.
 #[derive(Debug)]
 pub struct Node<L> {
@@ -200,47 +195,6 @@ impl<L> Node<L> {
     /// Returns true if the attempt's script runs.
     pub fn runs(&self, key: Key) -> bool {
         self.ledger.view.held.get(&key).is_some_and(Held::is_running)
-    }
-
-    /// Returns the running sessions, each with the interval in milliseconds at which it needs an [`Event::Worked`].
-    pub fn sessions(&self) -> impl Iterator<Item = (Key, u64)> {
-        let running = self.sessions.iter().filter(|(key, _)| self.runs(**key));
-        running.map(|(key, session)| (*key, idle::look_every_ms(session.idle_s)))
-    }
-
-    /// Counts the sessions that have a step as in use.
-    fn note_steps(&mut self, now: Now) {
-        let Some(desired) = &self.desired else { return };
-        for job in &desired.jobs {
-            if !job.steps.is_empty()
-                && let Some(session) = self.sessions.get_mut(&Key::of(job))
-            {
-                session.idleness.in_use(now.boot_ms);
-            }
-        }
-    }
-
-    /// Reports a session that has been idle for long enough, and tells its user.
-    fn on_work_reading(&mut self, key: Key, work: Work, now: Now) -> Vec<Act<L>> {
-        self.note_steps(now);
-        let saved_ms = if self.checkpoint_begun_ms.contains_key(&key) {
-            Some(now.boot_ms)
-        } else {
-            self.checkpoint_ended_ms.get(&key).copied()
-        };
-        let Some(session) = self.sessions.get_mut(&key) else { return Vec::new() };
-        let is_idle = session.idleness.is_over(work, saved_ms, session.idle_s, now.boot_ms);
-        // Only a controller can put the session to sleep. Without one, the notice would be false.
-        if !is_idle || !self.linked {
-            return Vec::new();
-        }
-        let job = key.job;
-        let minutes = session.idle_s.div_ceil(60);
-        self.queue_reports(vec![key.report(JobEvent::Idle)]);
-        let text = format!(
-            "{{time}}: session {job} has been idle for {minutes} min, and is saved to free its node. `ssh gpun-{job}` wakes it."
-        );
-        vec![Act::Order(key, ShimCommand::Notice { text })]
     }
 
     /// Handles an event, and returns the acts that follow from it directly.
@@ -377,7 +331,8 @@ impl<L> Node<L> {
     }
 
     fn on_checkpoint_result(&mut self, key: Key, mut event: JobEvent, now: Now) {
-        if self.sessions.contains_key(&key) {
+        if let Some(session) = self.sessions.get_mut(&key) {
+            session.note_save(&event);
             self.checkpoint_ended_ms.insert(key, now.boot_ms);
         }
         // A checkpoint that began before this daemon started is reported without a duration.
@@ -419,11 +374,12 @@ impl<L> Node<L> {
         }
     }
 
-    fn on_document(&mut self, desired: Desired, launches: Vec<Arrived<L>>, now: Now) -> Vec<Act<L>> {
+    fn on_document(&mut self, mut desired: Desired, launches: Vec<Arrived<L>>, now: Now) -> Vec<Act<L>> {
         // A deposed leader may still send an older document, which would kill the jobs that have started since.
         if self.desired.as_ref().is_some_and(|current| desired.as_of < current.as_of) {
             return Vec::new();
         }
+        self.keep_used_sessions(&mut desired);
         self.ledger.rewind(&desired);
         for arrived in launches {
             if desired.jobs.iter().any(|job| Key::of(job) == arrived.key) {
@@ -443,18 +399,6 @@ impl<L> Node<L> {
         self.synced = true;
         self.ledger.view.answered_ms = self.answered_ms.max(self.ledger.view.answered_ms);
         changed.into_iter().filter_map(|key| self.store_record(key)).collect()
-    }
-
-    /// Replaces the sessions with the document's. A session that stays keeps its idle time.
-    fn update_sessions(&mut self, desired: &Desired) {
-        let previous = std::mem::take(&mut self.sessions);
-        for job in &desired.jobs {
-            let Some(idle_s) = job.idle_s else { continue };
-            let key = Key::of(job);
-            let idleness = previous.get(&key).map(|session| session.idleness).unwrap_or_default();
-            self.sessions.insert(key, Session { idle_s, idleness });
-        }
-        self.checkpoint_ended_ms.retain(|key, _| self.sessions.contains_key(key));
     }
 
     fn store_record(&self, key: Key) -> Option<Act<L>> {
@@ -534,7 +478,7 @@ impl<L> Node<L> {
     /// their results to [`Node::on`], and repeats until there are no acts.
     pub fn turn(&mut self, now: Now) -> (Vec<Act<L>>, Option<u64>) {
         let step = agent::step(self.desired.as_ref(), &self.ledger.view, now.boot_ms);
-        let mut acts = Vec::new();
+        let mut acts = self.protect_yielding_sessions();
         for action in &step.acts {
             acts.extend(self.apply(action, now));
         }

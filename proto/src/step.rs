@@ -54,6 +54,13 @@ pub const GATE_SOCKET: &str = "gate.sock";
 /// The exit status of `gpun ssh --stdio` for a job that has ended, or is not the caller's.
 pub const NO_SUCH_JOB: u8 = 3;
 
+/// With this variable, `gpun ssh --stdio` does not wake a session that gives way. It exits with [`GAVE_WAY`] if it is not
+/// connected yet, and otherwise writes [`AWAY_LINE`] and later [`BACK_LINE`] to its standard error.
+pub const PASSIVE_VARIABLE: &str = "GPUN_SSH_PASSIVE";
+pub const GAVE_WAY: u8 = 4;
+pub const AWAY_LINE: &str = "gpun: away";
+pub const BACK_LINE: &str = "gpun: back";
+
 /// Most pieces that wait in a relay, in each direction.
 pub const RELAYED_MAX: usize = 4;
 

@@ -48,7 +48,7 @@ use crate::{
     eligibility,
     fair::FairTree,
     limits::{UserWork, WorkBudget},
-    preempt::Preemptions,
+    preempt::{Preemptions, promised_by_sessions},
     prefetch::Fetches,
     queue::{JobQueue, QueueEntry},
     request::ResourceRequest,
@@ -241,8 +241,9 @@ impl<'a> Planner<'a> {
     pub fn run(mut self, promised_jobs: impl Iterator<Item = JobId>) -> Plan {
         let state = self.state;
         let mut promised = Vec::new();
-        for job in promised_jobs.filter_map(|id| state.job(id)) {
-            if job.is_ready() {
+        let mut seen = BTreeSet::new();
+        for job in promised_by_sessions(state).into_iter().chain(promised_jobs).filter_map(|id| state.job(id)) {
+            if job.is_ready() && seen.insert(job.id) {
                 QueueEntry::for_job(state, &self.plan.ranking, job, |entry| promised.push(entry));
             }
         }

@@ -3,8 +3,11 @@
 //! # Method
 //!
 //! `State::preemption` says which running jobs may be preempted. These victims are sorted by how little is lost: first
-//! those that lose no work because they are suspended or saved, then by the priority of their quality of service, then
-//! by their partition's tier, then the most recently placed. The search finds the shortest prefix of that list without
+//! unused sessions, the largest first so that few are needed, then those that lose no work because they are suspended
+//! or saved, then by the priority of their quality of service, then by their partition's tier, then the most recently
+//! placed.
+//!
+//! The search finds the shortest prefix of that list without
 //! which the job fits, by growing the prefix and then bisecting. It drops the victims that are not on the picked nodes,
 //! and then each one, last first, without whose preemption the job still fits.
 //!
@@ -29,11 +32,11 @@ use std::{
 };
 
 use gpun_core::{
-    AssocId, JobId, QosId, TimeMs,
+    AssocId, JobId, QosId, State, TimeMs,
     accounting::PreemptMode,
     command::Preempt,
     job::Job,
-    preempt::{PreemptType, Preemption},
+    preempt::{PreemptType, Preemption, SAVE_S},
     version,
 };
 
@@ -44,7 +47,7 @@ use crate::{
     planner::Planner,
     request::feature_sets_of,
     table::NodeTable,
-    timeline::{ExpectedRelease, PreemptedReleases, TimeWindow, end_with},
+    timeline::{ExpectedRelease, PreemptedReleases, TimeWindow, end_with, release_time},
 };
 
 /// The most jobs in one plan that preempt others or wait for their victims to leave.
@@ -81,7 +84,13 @@ impl Victim<'_> {
             }
             _ => true,
         };
+        let mut idle_size = None;
+        if state.would_give_way(self.job) {
+            let alloc = run.and_then(|run| run.allocs.first());
+            idle_size = alloc.map(|alloc| (alloc.gres.iter().map(|gres| gres.indexes.len()).sum(), alloc.cpus.len()));
+        }
         VictimCost {
+            idle_size: Reverse(idle_size),
             loses_work,
             qos_priority: state.qos_of(self.job).map(|qos| qos.priority),
             partition_tier: run.and_then(|run| state.partition(&run.partition)).map(|partition| partition.tier()),
@@ -94,6 +103,8 @@ impl Victim<'_> {
 /// The order in which victims are chosen, least first. Fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct VictimCost {
+    /// The generic resources and the CPUs of an unused session. `None` for any other job.
+    idle_size: Reverse<Option<(u64, u64)>>,
     loses_work: bool,
     qos_priority: Option<u32>,
     partition_tier: Option<u32>,
@@ -108,6 +119,8 @@ struct PreemptorKey {
     qos: Option<QosId>,
     /// Set only if there are labs, where it decides which machines are the job's own.
     association: Option<AssocId>,
+    /// Set for a session that has given way, whose victims depend on when it slept.
+    woken: Option<JobId>,
 }
 
 /// Identifies searches that must have the same result.
@@ -147,9 +160,28 @@ pub(crate) struct Preemptions<'a> {
     preemptors: usize,
 }
 
+/// Returns the jobs that are planned like those with a promise: first the jobs for which sessions have left, so that
+/// no sleep is in vain, and then the sessions that were woken, which have had their turn already.
+pub(crate) fn promised_by_sessions(state: &State) -> Vec<JobId> {
+    let mut jobs = Vec::new();
+    let mut woken = Vec::new();
+    for session in state.yielded_sessions().filter(|session| session.gave_way()) {
+        jobs.extend(session.yielded.as_ref().and_then(|order| order.to));
+        if session.is_ready() {
+            woken.push((session.eligible, session.id));
+        }
+    }
+    woken.sort_unstable();
+    jobs.extend(woken.into_iter().map(|(_, id)| id));
+    jobs
+}
+
 impl<'a> Planner<'a> {
-    /// Returns true if the site's rules may let a job preempt others in that partition.
+    /// Returns true if the site's rules or a session's sleep may let a job preempt others in that partition.
     pub(crate) fn is_preemptor(&self, job: &Job, part: usize) -> bool {
+        if self.state.has_unused_sessions() || job.gave_way() {
+            return true;
+        }
         match self.state.settings().preempt.map(|rules| rules.by) {
             None => false,
             Some(PreemptType::Qos) => self.plan.ranking.height(job) > 0,
@@ -187,7 +219,7 @@ impl<'a> Planner<'a> {
         };
         let charge = job.charge.unwrap_or_default();
         let association = if self.state.has_labs() { charge.association } else { None };
-        let preemptor = PreemptorKey { part, qos: charge.qos, association };
+        let preemptor = PreemptorKey { part, qos: charge.qos, association, woken: job.gave_way().then_some(job.id) };
         let search = SearchKey { preemptor, shape: demand.shape, horizon: self.table.horizon(demand.until) };
         if self.preemptions.failed.contains(&search) {
             return false;
@@ -245,9 +277,11 @@ impl<'a> Planner<'a> {
             latest = latest.max(self.now.plus_s(victim.how.grace_s));
         }
         for node in &selection.nodes {
-            for release in self.table.timeline().of(node.slot) {
-                if release.is_leaving {
-                    latest = latest.max(release.end);
+            for job in self.table.node(node.slot).taken.jobs.iter().filter_map(|id| self.state.job(*id)) {
+                if job.is_giving_way() {
+                    latest = latest.max(self.now.plus_s(SAVE_S));
+                } else if job.end_order.is_some() || job.ended_by_preemption().is_some() {
+                    latest = latest.max(release_time(self.state, job, self.now));
                 }
             }
         }

@@ -162,7 +162,8 @@ impl NodeTable<'_> {
         {
             share.counts_for = PartitionCpus::of(self.state, partition);
         }
-        let is_leaving = job.end_order.is_some() || job.ended_by_preemption().is_some();
+        // A session that gives way may yet stay, so no start is reserved on its resources before its limit.
+        let is_leaving = job.end_order.is_some() || job.ended_by_preemption().is_some() || job.is_giving_way();
         ExpectedRelease { end: release_time(self.state, job, self.now), share, is_leaving }
     }
 
@@ -275,7 +276,7 @@ pub(crate) fn all_resources(node: &Node) -> FreeResources<'static> {
 }
 
 /// Returns when a job is expected to free its resources.
-fn release_time(state: &State, job: &Job, now: TimeMs) -> TimeMs {
+pub(crate) fn release_time(state: &State, job: &Job, now: TimeMs) -> TimeMs {
     let end = if let Some(order) = job.end_order {
         order.since.plus_s(state.settings().kill_wait_s)
     } else if let Some(preempted) = job.ended_by_preemption() {

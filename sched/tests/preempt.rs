@@ -14,7 +14,12 @@ use gpun_core::{
 };
 
 /// Returns a cluster of identical nodes in which the quality of service `high` preempts `low`.
-fn cluster_with_qos_preemption(node_count: u32, node: Inventory, mode: PreemptMode, grace_s: u32) -> Cluster {
+pub(crate) fn cluster_with_qos_preemption(
+    node_count: u32,
+    node: Inventory,
+    mode: PreemptMode,
+    grace_s: u32,
+) -> Cluster {
     let mut cluster = Cluster::uniform(node_count, node);
     cluster.configure(|settings| settings.preempt = Some(PreemptRules { by: PreemptType::Qos, mode, exempt_s: 0 }));
     cluster.add_qos("low", QosChange { grace_s: Some(grace_s), ..QosChange::default() });
@@ -23,7 +28,7 @@ fn cluster_with_qos_preemption(node_count: u32, node: Inventory, mode: PreemptMo
 }
 
 /// Submits and launches a job, and lets it run for ten seconds.
-fn start_job(cluster: &mut Cluster, uid: u32, spec: JobSpec) -> JobId {
+pub(crate) fn start_job(cluster: &mut Cluster, uid: u32, spec: JobSpec) -> JobId {
     let job = cluster.submit_as(uid, spec);
     cluster.run_plan();
     cluster.launch(job);
@@ -32,7 +37,7 @@ fn start_job(cluster: &mut Cluster, uid: u32, spec: JobSpec) -> JobId {
 }
 
 /// Runs a plan, and returns the jobs that it preempts.
-fn plan_victims(cluster: &mut Cluster) -> Vec<JobId> {
+pub(crate) fn plan_victims(cluster: &mut Cluster) -> Vec<JobId> {
     let plan = cluster.run_plan();
     plan.preemptions.iter().flat_map(|preemption| &preemption.victims).map(|(job, ..)| *job).collect()
 }

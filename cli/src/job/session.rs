@@ -123,6 +123,20 @@ pub fn wait_until_it_runs(id: u32) -> anyhow::Result<JobView> {
     }
 }
 
+/// Puts a sleeping session back into the queue. Waits for one that is being saved for a waiting job.
+pub(crate) fn wake(id: u32) -> anyhow::Result<()> {
+    loop {
+        let job = look_across_restarts(id)?.job;
+        if job.is_asleep() && job.hold == Hold::User {
+            return named::request_change(id, &Act::Release(reference(id)));
+        }
+        if !job.is_giving_way() {
+            return Ok(());
+        }
+        thread::sleep(MAX_POLL_INTERVAL);
+    }
+}
+
 fn is_stdout_closed() -> nix::Result<bool> {
     let stdout = io::stdout();
     // `poll` reports errors and hang-ups even if no event is requested.
@@ -131,7 +145,7 @@ fn is_stdout_closed() -> nix::Result<bool> {
 }
 
 /// Calls [`fetch_own_job`] until a controller answers. Fails if the cluster's folder has been removed.
-fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
+pub(crate) fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
     loop {
         match fetch_own_job(id) {
             Err(error) if error.downcast_ref().is_some_and(CallError::is_unreachable) && cluster::dir().exists() => {
@@ -158,6 +172,9 @@ pub fn describe_state(view: &JobView) -> String {
     let text = match (job.state, job.runs_until()) {
         (JobState::Running, Some(end)) => format!("runs on {nodes} until {}", format_time(end)),
         (JobState::Running, None) => format!("runs on {nodes}, without a time limit"),
+        (JobState::Pending, _) if job.is_asleep() && job.gave_way() => {
+            format!("sleeps{}: {}", time_left_clause(job), job.sleep_cause())
+        }
         (JobState::Pending, _) if job.is_asleep() => format!("sleeps{}", time_left_clause(job)),
         (JobState::Pending, _) => format!("waits ({}){}", reason::text(view.reason), time_left_clause(job)),
         _ => format!("is {}", job_state::of(job).long.to_lowercase()),

@@ -18,10 +18,12 @@ use gpun_proto::{
     decode, encode,
     pb::{CreateStepRequest, StepHello, StepLaunch, StepMade, StepTask, create_step_reply},
     quick::CallError,
+    step::{GAVE_WAY, PASSIVE_VARIABLE},
 };
 use nix::sys::signal::Signal;
 
 use super::{
+    follow::YieldStage,
     link::Link,
     program::{NodeFailure, connect_to_nodes},
     session::{InputSource, Session, SessionOptions},
@@ -41,9 +43,10 @@ const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects this process's standard streams to the SSH server of job `id`, and returns the exit status, 0 or 1.
 ///
-/// Waits for a job that does not run yet, and wakes one that sleeps.
+/// Waits for a job that does not run yet, and wakes one that sleeps. See [`PASSIVE_VARIABLE`] for the exception.
 pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
-    let (step, mut link) = open_step(id)?;
+    let is_passive = std::env::var_os(PASSIVE_VARIABLE).is_some();
+    let Some((step, mut link)) = open_step(id, is_passive)? else { return Ok(GAVE_WAY) };
     let first_attempt = named::fetch_job(id, &job::reference(id)).ok().map(|job| job.attempt.0);
     // The terminal belongs to ssh, and srun's lines about outages could land in the middle of an editor's screen.
     link.is_silent = true;
@@ -66,6 +69,7 @@ pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
         tasks: 1,
         quiet: true,
         carries_ssh: true,
+        is_passive,
         ..SessionOptions::default()
     };
     let status = Session::new(vec![link], session_options, None).run(vec![launch], &signals, streams, input);
@@ -76,10 +80,13 @@ pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
     Ok(status.min(1))
 }
 
-/// Creates the step as soon as the job runs, and connects to its node.
-fn open_step(id: u32) -> anyhow::Result<(StepMade, Link)> {
+/// Creates the step as soon as the job runs, and connects to its node. Returns `None` if the job may not be woken.
+fn open_step(id: u32, is_passive: bool) -> anyhow::Result<Option<(StepMade, Link)>> {
     let mut has_failed_before = false;
     loop {
+        if is_passive && YieldStage::of(&job::look_across_restarts(id)?.job).is_some() {
+            return Ok(None);
+        }
         let token: [u8; 32] = random::bytes()?;
         let Some(step) = create_step(id, &token)? else {
             job::wait_until_it_runs(id)?;
@@ -92,7 +99,7 @@ fn open_step(id: u32) -> anyhow::Result<(StepMade, Link)> {
         let hello = StepHello { job_id: id, step: step.step, token: token.to_vec(), ..StepHello::default() };
         let layout: Vec<_> = step.nodes.iter().map(|node| (node.name.clone(), vec![0])).collect();
         match connect_to_nodes(&step.nodes, &layout, &hello) {
-            Ok(links) => return Ok((step, links.into_iter().next().context("the job has no node")?)),
+            Ok(links) => return Ok(Some((step, links.into_iter().next().context("the job has no node")?))),
             // The job may have left the node at that very moment, so one failure is retried.
             Err(_) if !has_failed_before => has_failed_before = true,
             Err(NodeFailure { node, reason }) => bail!("cannot enter job {id} on {node}: {reason}"),

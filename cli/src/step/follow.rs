@@ -27,11 +27,32 @@ use crate::{cluster, controller, out::complain};
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The interval while a session sleeps, which may last for days.
+const ASLEEP_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The pause between two connection attempts to a node that is saving the job.
 const SAVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The pause between two queries while a node's report of a launch is on its way to the controller.
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How far a session is that gives way to a waiting job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum YieldStage {
+    Saving,
+    Asleep,
+    Woken,
+}
+
+impl YieldStage {
+    pub(super) fn of(job: &Job) -> Option<Self> {
+        if job.gave_way() {
+            Some(if job.is_asleep() { Self::Asleep } else { Self::Woken })
+        } else {
+            job.is_giving_way().then_some(Self::Saving)
+        }
+    }
+}
 
 /// The location of a step, according to the controller.
 enum StepLocation {
@@ -76,10 +97,9 @@ fn failed_launch_line(id: u32, cause: Option<&str>) -> String {
     }
 }
 
-/// Asks the controller for the job, and then for the step if the job has a node.
-fn locate_step(hello: &StepHello) -> Result<StepLocation, CallError> {
-    let job = fetch_job(hello.job_id)?;
-    match whereabouts(job.as_deref(), hello.step) {
+/// Asks the controller for the step, if its job has a node.
+fn locate_step(job: Option<&Job>, hello: &StepHello) -> Result<StepLocation, CallError> {
+    match whereabouts(job, hello.step) {
         Whereabouts::Waits => Ok(StepLocation::JobWaits),
         Whereabouts::Lost => Ok(StepLocation::Gone),
         Whereabouts::AsListed => fetch_step_node(hello),
@@ -113,7 +133,14 @@ pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>
     let mut seemed_gone = false;
     let mut has_left_node = false;
     loop {
-        let should_connect = match locate_step(&endpoint.hello) {
+        let job = fetch_job(endpoint.hello.job_id);
+        let stage = job.as_ref().ok().and_then(|job| YieldStage::of(job.as_deref()?));
+        if let Some(stage) = stage
+            && updates.send(SearchUpdate::Yields(stage)).is_err()
+        {
+            return;
+        }
+        let should_connect = match job.and_then(|job| locate_step(job.as_deref(), &endpoint.hello)) {
             Ok(StepLocation::Gone) if seemed_gone => return,
             // The job may have left its node between the two queries, so this answer must be confirmed.
             Ok(StepLocation::Gone) => {
@@ -141,7 +168,7 @@ pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>
             let _ = updates.send(SearchUpdate::Connected(reconnection));
             return;
         }
-        thread::sleep(interval);
+        thread::sleep(if stage == Some(YieldStage::Asleep) { ASLEEP_POLL_INTERVAL } else { interval });
         interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
     }
 }

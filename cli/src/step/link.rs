@@ -29,7 +29,10 @@ use gpun_proto::resend::{Inbox, ResendBuffer};
 use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE, frame};
 
 pub use super::wire::ConnectError;
-use super::{follow, wire::Wire};
+use super::{
+    follow::{self, YieldStage},
+    wire::Wire,
+};
 use crate::out::complain;
 
 /// How long an unreachable node is tried before it counts as lost. The node waits for its client equally long.
@@ -48,6 +51,8 @@ pub struct Link {
     pub tasks: Vec<u32>,
     /// Whether outages are hidden from the user.
     pub is_silent: bool,
+    /// Set from when the step's session gives way until the link is open again.
+    pub(super) yield_stage: Option<YieldStage>,
     wire: Wire,
     resend_buffer: ResendBuffer,
     inbox: Inbox,
@@ -77,6 +82,7 @@ pub(super) struct Reconnection {
 pub(super) enum SearchUpdate {
     /// The job waits for a node.
     JobWaits,
+    Yields(YieldStage),
     Connected(Box<Reconnection>),
 }
 
@@ -130,6 +136,7 @@ impl Link {
             node: node.name.clone(),
             tasks: tasks.to_vec(),
             is_silent: false,
+            yield_stage: None,
             wire: Wire::connect(cluster_dir, node, hello)?,
             resend_buffer: ResendBuffer::default(),
             inbox: Inbox::default(),
@@ -281,6 +288,7 @@ impl Link {
             LinkState::ClosedForSave { is_inside_job: true } => self.reconnect_after_save(),
             LinkState::ClosedForSave { is_inside_job: false } => self.start_following(),
             LinkState::Following { has_waited, updates } => match updates.try_recv() {
+                Ok(SearchUpdate::Yields(stage)) => self.yield_stage = Some(stage),
                 Ok(SearchUpdate::JobWaits) if !*has_waited => {
                     *has_waited = true;
                     return ReconnectEvent::JobWaits;
@@ -301,7 +309,7 @@ impl Link {
                     return self.resume(*reconnection, ReconnectEvent::Nothing);
                 }
                 Err(TryRecvError::Disconnected) => return ReconnectEvent::Lost,
-                Ok(SearchUpdate::JobWaits) | Err(TryRecvError::Empty) => {
+                Ok(SearchUpdate::JobWaits | SearchUpdate::Yields(_)) | Err(TryRecvError::Empty) => {
                     if !*is_reported && !self.is_silent && since.elapsed() > OUTAGE_NOTICE_DELAY {
                         *is_reported = true;
                         complain(&format!(
@@ -360,6 +368,7 @@ impl Link {
     fn resume(&mut self, reconnection: Reconnection, event: ReconnectEvent) -> ReconnectEvent {
         let Reconnection { wire, acknowledged, node } = reconnection;
         self.wire = wire;
+        self.yield_stage = None;
         self.state = LinkState::Open;
         self.node = node.name.clone();
         self.endpoint.node = node;

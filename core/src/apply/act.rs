@@ -316,7 +316,12 @@ impl Applier<'_> {
     fn release(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
         let limit = self.fault_limit();
+        let restarts_gpu_wait = self.version >= version::YIELDING_SESSIONS;
         self.change_job(id, |job| {
+            // The time asleep was no wait for the GPUs of its checkpoint.
+            if restarts_gpu_wait && job.is_asleep() {
+                job.wait_for_gpus(now, false);
+            }
             // The text explains the hold that `count_fault` or a bug has caused.
             if limit.holds(job) || job.is_held_as_broken() {
                 job.reason_text = None;

@@ -64,6 +64,9 @@ impl ClockCorrection {
             self.correct_optional(&mut suspension.since);
             self.correct(&mut suspension.changed);
         }
+        if let Some(order) = &mut job.yielded {
+            self.correct(&mut order.since);
+        }
         if let Some(preemption) = &mut job.preempted {
             self.correct(&mut preemption.since);
         }

@@ -66,6 +66,7 @@ impl Job {
     /// Notes that the job starts on `node`. A job that is back at home forgets it.
     pub(super) fn note_arrival(&mut self, node: Option<NodeId>) {
         self.returns = false;
+        self.yielded = None;
         if self.home == node {
             self.home = None;
         }

@@ -107,6 +107,7 @@ impl Job {
         self.end_order = None;
         self.checkpoint = None;
         self.sleep = None;
+        self.yielded = None;
         self.signals.clear();
         self.delivered = None;
         if let Some(run) = &mut self.run {
@@ -159,6 +160,9 @@ impl Job {
         self.sleep = if self.sleep.is_some() && self.continues() { Some(Sleep::Asleep) } else { None };
         if self.sleep.is_some() && self.hold == Hold::None {
             self.hold = Hold::User;
+        }
+        if !self.continues() || !self.moved.as_ref().is_some_and(|moved| moved.is_sleep()) {
+            self.yielded = None;
         }
         self.wait_for_gpus(now, false);
         let was_eligible = self.eligible;

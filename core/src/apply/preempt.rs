@@ -20,6 +20,10 @@ impl Applier<'_> {
             return Err(Refusal::StalePlacement { why: "a job of the preemption changed".to_owned() });
         };
         for &(id, preemption) in &victims {
+            if self.state.job(id).is_some_and(|victim| self.state.would_give_way(victim)) {
+                self.order_to_give_way(id, order.job);
+                continue;
+            }
             self.change_job(id, |victim| victim.preempted = Some(preemption));
             match preemption.mode {
                 PreemptMode::Suspend => self.suspend(id)?,
@@ -56,8 +60,9 @@ impl Applier<'_> {
                     // This is refused while other jobs have its CPUs. It is tried again after each entry.
                     let _ = self.resume(id);
                 }
-                _ if preemption.due() <= self.now => self.end_preempted(id),
-                _ => {}
+                _ if self.now < preemption.due() => {}
+                _ if preemption.may_stay => self.let_stay(id),
+                _ => self.end_preempted(id),
             }
         }
     }
@@ -67,6 +72,18 @@ impl Applier<'_> {
         let mode = self.state.job(id).and_then(|job| job.open_preemption()).map(|preemption| preemption.mode);
         if matches!(mode, Some(PreemptMode::Cancel | PreemptMode::Requeue)) {
             self.end_preempted(id);
+        }
+    }
+
+    /// Withdraws the preemption of a job that has not been saved, if it may stay.
+    pub(super) fn let_stay(&mut self, id: JobId) {
+        if self.state.job(id).and_then(|job| job.open_preemption()).is_some_and(|preemption| preemption.may_stay) {
+            self.change_job(id, |job| {
+                job.preempted = None;
+                if let Some(run) = &mut job.run {
+                    run.has_stayed = true;
+                }
+            });
         }
     }
 

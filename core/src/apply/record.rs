@@ -14,7 +14,6 @@ use crate::{
 // These texts tell a user why a job left its node. They are stored, so changing one needs a new version of entries.
 pub(super) const WHY_RETURNED: &str = "it returned to the machine from which it came";
 pub(super) const WHY_REHEARSED: &str = "gpun try has moved it";
-pub(super) const WHY_SLEPT: &str = "it was idle, and slept";
 pub(super) const WHY_TAKEN_BACK: &str = "its machine was taken back by the owner";
 pub(super) const WHY_TIME_LIMIT: &str = "it reached its time limit";
 pub(super) const WHY_HAD_TO_LEAVE: &str = "it had to leave its node";

@@ -193,6 +193,7 @@ impl Applier<'_> {
     fn apply_not_saved(&mut self, id: JobId, node: NodeId, why: &str) {
         self.set_unused(id, false);
         self.forget_yield_order(id);
+        self.let_stay(id);
         self.change_job_unindexed(id, |job| {
             job.unsaved = Some(why.chars().take(WHY_MAX).collect());
             job.sleep = None;

@@ -84,6 +84,7 @@ impl Applier<'_> {
         if job.sleep.is_some() {
             self.change_job_unindexed(new.job, |job| job.sleep = None);
         }
+        self.set_unused(new.job, false);
         let outcome = step_made(&step);
         self.touch_step_nodes(&step);
         self.put_step(new.job, step);

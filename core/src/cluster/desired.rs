@@ -64,6 +64,15 @@ pub struct DesiredJob {
     /// Set for a session that may sleep. The node reports when it has been idle for this long.
     #[n(13)]
     pub idle_s: Option<u64>,
+    /// Set for a session that may give way. The node reports when it has been unused for this long.
+    #[n(45)]
+    pub yield_s: Option<u64>,
+    /// See [`Run::is_unused`]. The node reports whenever it knows better.
+    #[cbor(n(46), default, skip_if = "is_false")]
+    pub is_unused: bool,
+    /// Whether `returns` is set for a waiting job. The session is then saved only if it is still unused, and only whole.
+    #[cbor(n(47), default, skip_if = "is_false")]
+    pub gives_way: bool,
     /// Whether the job has other parts. A node that sends it away then reports [`crate::command::JobEvent::Leaving`]
     /// first.
     #[cbor(n(14), default, skip_if = "is_false")]
@@ -210,7 +219,8 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
     let is_script_node = run.script_node() == Some(node.id);
     let limit = limit_from_launch(job, run);
     let preemption = job.ended_by_preemption();
-    let leaves_s = match preemption {
+    let may_stay = preemption.is_some_and(|preemption| preemption.may_stay);
+    let leaves_s = match preemption.filter(|_| !may_stay) {
         Some(preemption) if preemption.mode == PreemptMode::Checkpoint && job.end_order.is_none() => {
             Some(preemption.grace_s)
         }
@@ -239,8 +249,11 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         is_preempted: preemption.is_some() && end.is_some(),
         is_over_budget: job.is_stopped_for_budget(),
         is_past_deadline: job.state == JobState::Deadline,
-        returns: job.returns || job.sleep == Some(Sleep::Falling),
+        returns: job.returns || may_stay || job.sleep == Some(Sleep::Falling),
         idle_s: state.idle_s(job),
+        yield_s: state.yield_s(job),
+        is_unused: run.is_unused,
+        gives_way: job.is_giving_way(),
         relays_departure: state.relays_departure(job),
         departs_after_s: if has_nothing_to_wait_for { Some(0) } else { run.departs_after_s },
         script_limit_s: if is_script_node || !acts_before_limit { None } else { limit.seconds() },

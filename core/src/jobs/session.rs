@@ -2,6 +2,9 @@
 //!
 //! An idle session is put to sleep: it is saved, leaves its node and is held until its user returns. A session's user
 //! can also ask for more time, which [`State::against_limit`] checks.
+//!
+//! A session without work or input is *unused*, even while it has connections. It sleeps only if a waiting job can then
+//! start: it *gives way* (ADR 0052).
 
 use minicbor::{Decode, Encode};
 
@@ -9,6 +12,8 @@ use crate::{
     JobId, State, TimeLimit, TimeMs,
     accounting::ExceededLimit,
     job::{Job, JobState},
+    moves::Move,
+    preempt::{SAVE_PATIENCE_S, SAVE_S},
     reservation::ReservationFlag,
     savable::Unsavable,
     version,
@@ -16,6 +21,30 @@ use crate::{
 
 /// The default of [`crate::settings::Settings::session_idle_s`].
 pub const IDLE_S: u64 = 2 * 3600;
+
+/// The [`crate::settings::Settings::session_yield_s`] that a new cluster's settings begin with.
+pub const YIELD_S: u64 = 15 * 60;
+
+/// The [`Move::why`] of every sleep. It is stored, so a change needs a new version of entries.
+pub const WHY_SLEPT: &str = "it was idle, and slept";
+
+/// The order to an unused session to give way. It is withdrawn by resetting [`Job::sleep`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct YieldOrder {
+    /// The waiting job, until that is placed or the order is withdrawn.
+    #[n(0)]
+    pub to: Option<JobId>,
+    #[n(1)]
+    pub since: TimeMs,
+}
+
+impl Move {
+    /// Returns true if the job is a session that left its node to sleep.
+    pub fn is_sleep(&self) -> bool {
+        self.why == WHY_SLEPT
+    }
+}
 
 /// The progress of putting an idle session to sleep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -87,6 +116,35 @@ impl Job {
         self.sleep == Some(Sleep::Asleep) && self.state == JobState::Pending
     }
 
+    /// Returns true while the session is being saved for a waiting job.
+    pub fn is_giving_way(&self) -> bool {
+        self.yielded.is_some() && self.sleep == Some(Sleep::Falling) && self.state == JobState::Running
+    }
+
+    /// Returns true if the session has left its node for a waiting job, and sleeps or waits for its next node.
+    pub fn gave_way(&self) -> bool {
+        self.yielded.is_some() && self.state == JobState::Pending
+    }
+
+    /// Returns why the session sleeps, as a clause for its user.
+    pub fn sleep_cause(&self) -> &'static str {
+        if self.gave_way() { "it was idle while another job waited" } else { "it was idle" }
+    }
+
+    /// Returns true if a save that ends the run now was begun for a sleep. An order can be withdrawn too late.
+    pub(crate) fn is_saved_for_sleep(&self, now: TimeMs) -> bool {
+        let order = self.yielded.as_ref();
+        self.sleep.is_some() || order.is_some_and(|order| now < order.since.plus_s(SAVE_S + SAVE_PATIENCE_S))
+    }
+
+    pub(crate) fn is_unused(&self) -> bool {
+        self.state == JobState::Running && self.run.as_ref().is_some_and(|run| run.is_unused)
+    }
+
+    fn is_running_session(&self) -> bool {
+        self.spec.session && self.state == JobState::Running && self.end_order.is_none()
+    }
+
     /// Returns when the run reaches its limit. Unlike [`Job::limit_end`], this counts the run time before a restore.
     pub fn runs_until(&self) -> Option<TimeMs> {
         let before_s = self.run.as_ref()?.resumed_s.unwrap_or(0);
@@ -110,9 +168,35 @@ impl State {
 
     /// Returns the idle time after which a job is put to sleep, or `None` if it never is.
     pub fn idle_s(&self, job: &Job) -> Option<u64> {
-        let is_running_session = job.spec.session && job.state == JobState::Running && job.end_order.is_none();
         let idle_s = self.settings.session_idle_s.unwrap_or(IDLE_S);
-        (is_running_session && idle_s > 0 && self.may_sleep(job)).then_some(idle_s)
+        (job.is_running_session() && idle_s > 0 && self.may_sleep(job)).then_some(idle_s)
+    }
+
+    /// Returns the unused time after which a job gives way to a waiting one, or `None` if it never does.
+    pub fn yield_s(&self, job: &Job) -> Option<u64> {
+        let yield_s = self.settings.session_yield_s?;
+        (job.is_running_session() && yield_s > 0 && !job.gpu_unsavable && self.may_sleep(job)).then_some(yield_s)
+    }
+
+    /// Returns true if a preemption of this job would only put an unused session to sleep.
+    pub fn would_give_way(&self, job: &Job) -> bool {
+        job.is_unused() && job.sleep.is_none() && !job.returns && self.yield_s(job).is_some()
+    }
+
+    /// Returns true if some running session is unused. Those that are giving way count too.
+    pub fn has_unused_sessions(&self) -> bool {
+        self.settings.session_yield_s.is_some_and(|yield_s| yield_s > 0) && !self.derived.unused_sessions.is_empty()
+    }
+
+    /// Returns the sessions that have a [`YieldOrder`].
+    pub fn yielded_sessions(&self) -> impl Iterator<Item = &Job> {
+        self.derived.yielded.iter().filter_map(|(_, id)| self.job(*id)).map(|job| &**job)
+    }
+
+    /// Returns the sessions that were ordered to give way to a job that still waits.
+    pub fn sessions_yielding_to(&self, waiting: JobId) -> impl Iterator<Item = &Job> {
+        let keys = self.derived.yielded.range((Some(waiting), JobId(0))..=(Some(waiting), JobId(u32::MAX)));
+        keys.filter_map(|(_, id)| self.job(*id)).map(|job| &**job)
     }
 
     /// Returns true if it is worth trying to save an idle session.

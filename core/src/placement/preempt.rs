@@ -4,7 +4,9 @@
 //!
 //! 1. A job is not preempted if it is heterogeneous, runs in a reservation, or is already ending or preempted.
 //! 2. On a lab's machine, the lab's jobs preempt guests by checkpoint, and guests never preempt the lab's jobs.
-//! 3. The site's [`PreemptRules`] compare the jobs' qualities of service or their partitions' tiers. Without such rules, no
+//! 3. An unused session gives way to any job. Once it is woken, a batch job that has started meanwhile moves for it.
+//!    See [`crate::session`].
+//! 4. The site's [`PreemptRules`] compare the jobs' qualities of service or their partitions' tiers. Without such rules, no
 //!    other job is preempted.
 
 use std::collections::BTreeSet;
@@ -26,7 +28,7 @@ pub use crate::former::preempt::*;
 /// The time that a preempted job has to be saved, unless it has a grace time.
 pub const SAVE_S: u64 = 120;
 /// A job that is not saved this long after its time is requeued. Its node is of an earlier version, or does not answer.
-const SAVE_PATIENCE_S: u64 = 15;
+pub(crate) const SAVE_PATIENCE_S: u64 = 15;
 /// The time for which the CPUs of a suspended job are kept for the job that preempted it.
 const HANDOVER_S: u64 = 10;
 
@@ -74,12 +76,15 @@ pub struct Preemption {
     /// The time that the run has to end or to be saved.
     #[n(3)]
     pub grace_s: u64,
+    /// Whether the run continues where it is if it is not saved in that time.
+    #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
+    pub may_stay: bool,
 }
 
 impl Preemption {
     fn new(preemptor: &Job, mode: PreemptMode, grace_s: u32, now: TimeMs) -> Self {
         let grace_s = if mode == PreemptMode::Checkpoint && grace_s == 0 { SAVE_S } else { u64::from(grace_s) };
-        Self { to: preemptor.id, mode, since: now, grace_s }
+        Self { to: preemptor.id, mode, since: now, grace_s, may_stay: false }
     }
 
     /// Returns when the run is ended by force. For a suspended run, returns when it may resume if its CPUs are free.
@@ -177,6 +182,29 @@ impl State {
         now < preemption.due() && self.job(preemption.to).is_some_and(|job| job.state == JobState::Pending)
     }
 
+    /// Returns true if `victim` is a batch job that has started during the session's sleep, loses no work by a move, and
+    /// does not rank above the session. A job that starts after the wake is safe, so the two cannot take turns.
+    fn moves_for_woken(&self, (session, partition): (&Job, &Partition), (victim, node): (&Job, &Node)) -> bool {
+        let (Some(order), Some(woken), Some(run)) = (&session.yielded, session.eligible, &victim.run) else {
+            return false;
+        };
+        let Some(theirs) = self.partition(&run.partition) else { return false };
+        if theirs.tier() > partition.tier() || theirs.preempt_mode == Some(PreemptMode::Off) {
+            return false;
+        }
+        if let (Some(ours), Some(theirs)) = (self.qos_of(session), self.qos_of(victim))
+            && (theirs.priority > ours.priority || self.qos_preempts(theirs, ours))
+        {
+            return false;
+        }
+        (order.since..woken).contains(&run.placed)
+            && !run.has_stayed
+            && !victim.spec.session
+            && victim.may_requeue()
+            && victim.slow_save.is_none()
+            && self.can_move(victim, &node.inventory)
+    }
+
     /// Returns how `job`, which is to run in `partition`, would preempt `victim` on `node`, or `None` if it may not.
     pub fn preemption(
         &self,
@@ -189,7 +217,7 @@ impl State {
             return None;
         }
         let is_protected = victim.het.is_some() || victim.spec.reservation.is_some();
-        if is_protected || victim.end_order.is_some() || victim.preempted.is_some() {
+        if is_protected || victim.end_order.is_some() || victim.preempted.is_some() || victim.is_giving_way() {
             return None;
         }
         if let Some(lab) = node.inventory.lab.as_deref() {
@@ -198,6 +226,9 @@ impl State {
                 (false, true) => return None,
                 _ => {}
             }
+        }
+        if self.would_give_way(victim) || self.moves_for_woken((job, partition), (victim, node)) {
+            return Some(Preemption { may_stay: true, ..Preemption::new(job, PreemptMode::Checkpoint, 0, now) });
         }
 
         let rules = self.settings.preempt?;

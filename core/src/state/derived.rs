@@ -112,6 +112,9 @@ pub(crate) struct Derived {
     pub(crate) labs: OrdMap<String, u32>,
     /// Jobs by the time at which their preemption is due.
     pub(crate) preempted: OrdSet<(TimeMs, JobId)>,
+    pub(crate) unused_sessions: OrdSet<JobId>,
+    /// Sessions by [`crate::session::YieldOrder::to`].
+    pub(crate) yielded: OrdSet<(Option<JobId>, JobId)>,
     /// Request ids by the time at which they are forgotten.
     pub(crate) request_ends: OrdSet<(TimeMs, RequestId)>,
 }
@@ -329,6 +332,7 @@ impl Derived {
         self.update_letter_due(job, op, version);
         self.update_deadline(job, op, version);
         self.update_timers(job, op);
+        self.update_sessions(job, op);
         self.update_depot_work(job, op);
         self.update_dependencies(job, op);
         self.update_array(job, op);
@@ -343,6 +347,15 @@ impl Derived {
     fn update_deadline(&mut self, job: &Job, op: IndexOp, version: u16) {
         if let Some(due) = job.deadline_due_under(version) {
             op.on_key(&mut self.deadlines, (due, job.id));
+        }
+    }
+
+    fn update_sessions(&mut self, job: &Job, op: IndexOp) {
+        if job.is_unused() {
+            op.on_key(&mut self.unused_sessions, job.id);
+        }
+        if let Some(order) = &job.yielded {
+            op.on_key(&mut self.yielded, (order.to, job.id));
         }
     }
 

@@ -10,6 +10,9 @@ pub const PROGRAM: &str = "ssh";
 /// programs.
 pub const FOLDER: &str = "ssh.d";
 
+/// The name of a file in [`FOLDER`] whose time of modification changes with a person's input. Earlier servers have none.
+pub const INPUT: &str = "input";
+
 /// The environment variable that passes the server its host key: 32 bytes in hexadecimal.
 pub const KEY: &str = "GPUN_SSH_KEY";
 

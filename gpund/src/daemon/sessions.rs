@@ -1,8 +1,10 @@
 //! Serves jobs in which people work: tells their terminals when the job ends, and measures whether a session is idle.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::fs;
+use std::time::{Duration, SystemTime};
 
+use gpun_core::desired::DesiredJob;
 use gpun_init::ssh_files::{self, JobStay};
 use gpun_node::Now;
 use gpun_node::agent::Key;
@@ -10,7 +12,14 @@ use gpun_node::idle::Work;
 
 use super::{Daemon, NodeEvent, now};
 use crate::gpu::monitor;
+use crate::step::record::StepFiles;
 use crate::sys::Linux;
+
+/// How often an unused session is checked for input.
+const INPUT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same while it gives way. Input from just before the dump has to be seen before the session's files are removed.
+const YIELDING_INPUT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Remembers what has been done for each running job. All times are on the boot clock.
 #[derive(Default)]
@@ -18,6 +27,8 @@ pub(super) struct Sessions {
     /// The end that was last written for the job's terminals. `None` means that the job has no time limit.
     announced_end_ms: BTreeMap<Key, Option<u64>>,
     measured_ms: BTreeMap<Key, u64>,
+    /// The last time of [`ssh_files::INPUT`]. The job can set it, so only its changes count.
+    input_stamps: BTreeMap<Key, SystemTime>,
 }
 
 impl Daemon {
@@ -27,12 +38,40 @@ impl Daemon {
         self.announce_ends(now);
         let due = self.take_due_sessions(now.boot_ms);
         let wait = self.time_to_next_reading(now.boot_ms);
+        self.check_input(|job| job.is_unused || due.contains(&Key { job: job.job, attempt: job.attempt }));
         for key in due {
-            if let Some(work) = self.read_work(key) {
-                self.tell_node(NodeEvent::Worked(key, work));
+            self.report_work(key);
+        }
+        let jobs = self.node.desired().into_iter().flat_map(|desired| &desired.jobs);
+        let unused = jobs.filter(|job| job.is_unused);
+        unused.map(|job| if job.gives_way { YIELDING_INPUT_INTERVAL } else { INPUT_INTERVAL }).chain(wait).min()
+    }
+
+    /// Tells the node which of the selected sessions have had input, or may have had.
+    pub(super) fn check_input(&mut self, is_selected: impl Fn(&DesiredJob) -> bool) {
+        let stamps = &mut self.sessions.input_stamps;
+        stamps.retain(|key, _| self.node.runs(*key));
+        let Some(desired) = self.node.desired() else { return };
+        let mut used = Vec::new();
+        for job in desired.jobs.iter().filter(|job| job.yield_s.is_some() && is_selected(job)) {
+            let key = Key { job: job.job, attempt: job.attempt };
+            if !self.node.runs(key) {
+                continue;
+            }
+            let dir = self.disk.job_dir(key);
+            let file = dir.run().join(ssh_files::FOLDER).join(ssh_files::INPUT);
+            let stamp = fs::symlink_metadata(file).and_then(|metadata| metadata.modified()).ok();
+            let has_input = stamp.is_some_and(|stamp| stamps.insert(key, stamp) != Some(stamp));
+            // Nobody records the input of `srun`, nor that of an earlier version's SSH server.
+            let mut steps = job.steps.iter().map(|step| StepFiles::new(dir.path(), step.step));
+            let may_have_input = steps.any(|step| step.is_begun() && (stamp.is_none() || !step.is_connection()));
+            if has_input || (may_have_input && !job.gives_way) {
+                used.push(key);
             }
         }
-        wait
+        for key in used {
+            self.node.note_input(key, now());
+        }
     }
 
     /// Writes the [`JobStay`] of each job that has had a step, if its end has changed.
@@ -80,12 +119,17 @@ impl Daemon {
         Some(Duration::from_millis(next_ms.min()? - now_ms))
     }
 
-    /// Reads how much CPU and GPU time a job has used so far.
-    fn read_work(&self, key: Key) -> Option<Work> {
+    /// Tells the node how much CPU and GPU time a job has used so far.
+    fn report_work(&mut self, key: Key) {
         let dir = self.disk.job_dir(key);
-        let usage = self.cgroups.usage(&Linux, &dir.read_launch().ok()?.cgroup());
+        let Ok(spec) = dir.read_launch() else { return };
+        // A session that an earlier version has started must never count as unused.
+        if !spec.moves.can_stay_whole {
+            self.node.note_input(key, now());
+        }
+        let usage = self.cgroups.usage(&Linux, &spec.cgroup());
         let gpu = monitor::read_usage(&dir).map_or(0, |used| used.work());
-        Some(Work { cpu_us: usage.user_us.saturating_add(usage.sys_us), gpu })
+        self.tell_node(NodeEvent::Worked(key, Work { cpu_us: usage.user_us.saturating_add(usage.sys_us), gpu }));
     }
 }
 

@@ -22,6 +22,8 @@ use crate::terminal::Terminal;
 pub struct Connection {
     login: Arc<LoginEnvironment>,
     flow: FlowControl,
+    /// See [`gpun_ssh::PROXY_USER`].
+    is_proxy: bool,
     /// The session channels on which no program runs yet.
     pending: HashMap<ChannelId, PendingChannel>,
     /// The references are weak, so that a terminal closes with its channel's task, which sends its program SIGHUP.
@@ -39,11 +41,19 @@ impl Connection {
         Self {
             login,
             flow: FlowControl::default(),
+            is_proxy: false,
             pending: HashMap::new(),
             terminals: HashMap::new(),
             programs: HashMap::new(),
             listeners: HashMap::new(),
             agent: None,
+        }
+    }
+
+    /// Counts a login or a channel's data as input. Keep-alives are neither.
+    fn note_traffic(&self) {
+        if !self.is_proxy {
+            crate::input::record();
         }
     }
 
@@ -69,7 +79,9 @@ impl Connection {
 impl Handler for Connection {
     type Error = Error;
 
-    async fn auth_none(&mut self, _: &str) -> Result<Auth, Error> {
+    async fn auth_none(&mut self, user: &str) -> Result<Auth, Error> {
+        self.is_proxy = user == gpun_ssh::PROXY_USER;
+        self.note_traffic();
         Ok(Auth::Accept)
     }
 
@@ -86,6 +98,7 @@ impl Handler for Connection {
     }
 
     async fn data(&mut self, id: ChannelId, data: &[u8], _: &mut Session) -> Result<(), Error> {
+        self.note_traffic();
         self.flow.pace(id, data).await;
         Ok(())
     }
@@ -96,6 +109,7 @@ impl Handler for Connection {
         reply: ChannelOpenHandle,
         _: &mut Session,
     ) -> Result<(), Error> {
+        crate::input::record();
         let (reader, output) = channel.split();
         let (input, closed) = self.flow.read(output.id(), reader);
         self.pending

@@ -4,3 +4,7 @@
 
 pub mod flow;
 mod former;
+
+/// The user name with which the web proxy logs in. Its traffic is not taken for a person's input, because most of it is
+/// polls. It reports input by opening a session channel.
+pub const PROXY_USER: &str = "gpun:proxy";

@@ -17,6 +17,7 @@ mod editors;
 mod files;
 mod forward;
 mod home;
+mod input;
 mod join;
 mod news;
 mod server;

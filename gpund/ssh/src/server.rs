@@ -57,6 +57,7 @@ pub async fn serve() -> io::Result<()> {
         ..Config::default()
     });
     forward::limit_name_services();
+    crate::input::record();
     let login = Arc::new(LoginEnvironment::set_up());
     let mut announcer = news::Announcer::default();
     // These signals are ignored, because `scancel --full --signal` is meant for the job's programs.

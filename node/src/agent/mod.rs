@@ -332,6 +332,9 @@ pub struct Sent {
     /// Saving the job for its return failed, and is not tried again for the same request.
     #[serde(default)]
     pub stays: bool,
+    /// The session is saved only for a waiting job, so its dump must fail rather than end a process.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays_whole: bool,
     /// The seconds of warning in this node's [`AgentAction::Announce`], if it made one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announced_s: Option<u64>,
@@ -523,7 +526,7 @@ impl View {
 
     /// Returns the eviction that is asked of an attempt: by the owner's command, or else by the owner's policy, or else
     /// by the controller, or else by a full disk. A kill for the disk precedes them all.
-    fn eviction_of(&self, key: Key, wish: &Instructions) -> Option<Eviction> {
+    pub(crate) fn eviction_of(&self, key: Key, wish: &Instructions) -> Option<Eviction> {
         let for_disk = self.held.get(&key).and_then(|held| held.done.disk_eviction);
         if for_disk == Some(Eviction::Killed) {
             return for_disk;

@@ -109,6 +109,7 @@ fn session_json(view: &JobView) -> Value {
         "name": job.spec.name,
         "state": job_state::of(job).long,
         "asleep": job.is_asleep(),
+        "gave_way": job.gave_way(),
         "nodes": view.nodes,
         "ends_ms": job.runs_until().map(|end| end.0),
     })

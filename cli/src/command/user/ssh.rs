@@ -33,6 +33,9 @@ pub struct Options {
     /// Carry an SSH connection on the standard streams, as ssh's ProxyCommand
     #[arg(long, conflicts_with_all = ["tty", "command"])]
     stdio: bool,
+    /// Only put a sleeping session back into the queue, for the web proxy
+    #[arg(long, hide = true, conflicts_with_all = ["tty", "stdio", "command"])]
+    wake: bool,
     /// The job's number, or gpun-NUMBER
     job: String,
     /// The command to run; as with ssh, its words are joined and passed to a shell
@@ -40,9 +43,13 @@ pub struct Options {
     command: Vec<OsString>,
 }
 
-/// Runs the command. Without `--stdio`, this returns only on an error.
+/// Runs the command. Without `--stdio` or `--wake`, this returns only on an error.
 pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     let id = session::parse_job_name(&args.job)?;
+    if args.wake {
+        session::wake(id)?;
+        return Ok(0);
+    }
     if args.stdio {
         return run_as_proxy(id);
     }

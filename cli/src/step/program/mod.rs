@@ -436,6 +436,7 @@ impl Program {
             omits_repeated_exits: number_in("SLURM_SRUN_REDUCE_TASK_EXIT_MSG").is_some_and(|number| number != 0),
             cancelled_line_node: number_in("SLURM_STEP_KILLED_MSG_NODE_ID"),
             carries_ssh: false,
+            is_passive: false,
             is_in_its_job: runs_inside_job(job),
             no_kill: options.job.spec.no_kill == Some(true),
             // No single step of several may end the job, so the session does that when all have ended.

@@ -28,6 +28,7 @@
 //! Writes block. While nobody reads srun's output, the session handles no signal and no deadline. All tasks that take
 //! input receive the same bytes, so the slowest of them sets the pace.
 
+mod sleep;
 mod state;
 mod termination;
 
@@ -113,6 +114,8 @@ pub struct SessionOptions {
     /// Whether the step carries an SSH connection. The terminal then belongs to another program, and any signal ends
     /// the step.
     pub carries_ssh: bool,
+    /// See [`gpun_proto::step::PASSIVE_VARIABLE`].
+    pub is_passive: bool,
     /// Whether this process runs in a container of the step's job, and so receives SIGTERM when that job ends.
     pub is_in_its_job: bool,
 }
@@ -378,6 +381,7 @@ impl Session {
         let event = link.poll_reconnect();
         if self.options.carries_ssh && event != ReconnectEvent::Lost {
             self.report_wait_to_ssh_user(index, event, state);
+            self.watch_sleep(index, state);
             return;
         }
         let step = &self.options.step;
@@ -404,7 +408,7 @@ impl Session {
     fn report_wait_to_ssh_user(&self, index: usize, event: ReconnectEvent, state: &mut SessionState) {
         if event == ReconnectEvent::JobWaits {
             state.unreported_wait_since = Some(Instant::now());
-        } else if !self.links[index].is_following() {
+        } else if !self.links[index].is_following() || self.links[index].yield_stage.is_some() {
             state.unreported_wait_since = None;
         }
         if state.unreported_wait_since.is_some_and(|since| since.elapsed() > SSH_WAIT_NOTICE_DELAY) {
@@ -545,7 +549,7 @@ impl Session {
 
     /// Reads one piece of input and sends it, or the end of the input, to each task that takes input.
     fn forward_input(&mut self, state: &mut SessionState) {
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; PIECE_BYTES - state.sleep.held_bytes()];
         let Some(file) = &mut state.input else { return };
         let length = match file.read(&mut buffer) {
             Ok(length) => length,
@@ -557,6 +561,10 @@ impl Session {
         let is_end = length == 0;
         if is_end {
             state.input = None;
+        } else if self.options.carries_ssh && !self.options.is_passive {
+            let is_away = self.links.iter().any(|link| link.yield_stage.is_some());
+            let Some(piece) = state.sleep.hold_keep_alives(buffer, is_away) else { return };
+            buffer = piece;
         } else if self.options.pty && !state.has_read_keys {
             state.has_read_keys = true;
             // A Ctrl-D that was typed before the terminal entered raw mode arrives as a NUL byte.

@@ -8,7 +8,7 @@ use std::{
 
 use gpun_proto::step::INPUT_WINDOW;
 
-use super::{InputSource, SessionOptions};
+use super::{InputSource, SessionOptions, sleep::SleepWatch};
 use crate::step::ends::{TaskExit, TaskExits};
 
 /// Tasks that end within this time of each other are reported together.
@@ -50,6 +50,7 @@ pub(super) struct SessionState {
     pub interrupted_at: Option<Instant>,
     /// Since when the job of an SSH connection has waited for a node. It is cleared once the user has been told.
     pub unreported_wait_since: Option<Instant>,
+    pub sleep: SleepWatch,
 
     /// Whether a signal to this process or `--wait` has ended the step. A double Ctrl-C does not count.
     pub is_forced: bool,
@@ -87,6 +88,7 @@ impl SessionState {
             job_end_notice_due: None,
             interrupted_at: None,
             unreported_wait_since: None,
+            sleep: SleepWatch::default(),
             is_forced: false,
             is_revoked: false,
             is_job_end_reported: false,

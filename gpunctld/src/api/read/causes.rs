@@ -37,6 +37,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
     causes.extend(depot_wait(state, job));
     causes.extend(lasting_shortage(job));
     causes.extend(preemption(state, job));
+    causes.extend(giving_way(state, job));
     if let Some(why) = why {
         causes.extend(barred_by_terms(state, job, why));
         causes.extend(saved_training(state, job, why));
@@ -189,6 +190,20 @@ fn preemption(state: &State, job: &Job) -> Option<Cause> {
     }
     let named = if hides_jobs(state) { "other jobs".to_owned() } else { format!("job {}", ids.join(", ")) };
     Some(text_cause(format!("it preempts {named}, and will start when the resources are free")))
+}
+
+/// Says that a session gives way or would, or that one does so for a waiting job. The other job is never named.
+fn giving_way(state: &State, job: &Job) -> Option<Cause> {
+    let text = if job.is_giving_way() {
+        "it is idle while another job waits, so it is being saved and will sleep"
+    } else if state.would_give_way(job) && job.spec.reservation.is_none() {
+        "it is idle, and may be saved and put to sleep if a waiting job needs its resources"
+    } else if job.is_ready() && state.sessions_yielding_to(job.id).any(Job::is_giving_way) {
+        "an idle session is being saved to make room for it"
+    } else {
+        return None;
+    };
+    Some(text_cause(text.to_owned()))
 }
 
 /// Returns whether a text must not name other jobs, because it is made for any caller.

@@ -125,7 +125,7 @@ pub(crate) fn dump_into(
     let cgroups = Cgroups::detect(&Linux)?;
     let mut obstacles = ObstacleRemover::new(dir, &spec, &cgroups, purpose)?;
     // A job that stays neither has its steps paused nor loses an older checkpoint for a dump that is bound to fail.
-    if is_periodic && !obstacles.processes_in_other_namespaces()?.is_empty() {
+    if !obstacles.may_harm() && !obstacles.processes_in_other_namespaces()?.is_empty() {
         return Err(cannot_save(WHY_OWN_NAMESPACES));
     }
     if spec.resume.is_some() {
@@ -231,7 +231,8 @@ impl Dumper<'_> {
             } else if gpu::is_released(self.dir) {
                 self.freeze_and_dump(paused_steps)
             } else {
-                match gpu::take_off(self.dir, self.spec, self.cgroups, self.purpose, self.deadline) {
+                let purpose = if obstacles.may_harm() { DumpPurpose::Leaving } else { DumpPurpose::Periodic };
+                match gpu::take_off(self.dir, self.spec, self.cgroups, purpose, self.deadline) {
                     Ok(()) => {
                         self.reserve_for_gpu_memory()?;
                         let dumped = self.freeze_and_dump(paused_steps);

@@ -12,6 +12,7 @@ use gpun_host::log::Discard as _;
 use gpun_init::ssh_files;
 
 use crate::checkpoint::{DumpPurpose, criu};
+use crate::launch::attempts::read_record;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::record::StepFiles;
@@ -58,13 +59,18 @@ impl<'a> ObstacleRemover<'a> {
         Ok(Self { dir, spec, cgroups, purpose, suspects: Vec::new() })
     }
 
+    /// Returns false if the job may as well stay. That can change during a dump, when an owner takes the machine back.
+    pub(crate) fn may_harm(&self) -> bool {
+        self.purpose == DumpPurpose::Leaving && !read_record(self.dir).is_some_and(|record| record.done.stays_whole)
+    }
+
     fn processes(&self) -> Vec<i32> {
         self.cgroups.processes(&Linux, &self.spec.cgroup())
     }
 
     /// Ends a step that could not be paused because of `error`. Returns that error if the step may not be ended.
     pub(crate) fn end_stuck_step(&self, step: u32, files: &StepFiles, error: io::Error) -> io::Result<()> {
-        let may_end = self.purpose == DumpPurpose::Leaving && (self.spec.moves.session || files.is_connection());
+        let may_end = self.may_harm() && (self.spec.moves.session || files.is_connection());
         if !may_end {
             return Err(error);
         }
@@ -115,7 +121,7 @@ impl<'a> ObstacleRemover<'a> {
     /// nothing unless the job is a session that has to leave.
     pub(crate) fn end_processes(&self, pids: &[i32], why: &str) -> io::Result<bool> {
         let Some(running) = self.dir.read_running()? else { return Ok(false) };
-        if self.purpose != DumpPurpose::Leaving || !self.spec.moves.session {
+        if !self.may_harm() || !self.spec.moves.session {
             return Ok(false);
         }
         let mut victims: Vec<(i32, ProcessHandle)> =

@@ -39,6 +39,8 @@ impl Supervisor<'_> {
         if self.dumped_ms.is_some() || self.is_dumping_for_eviction() {
             return Ok(());
         }
+        // The failure of an earlier try, after which the job has stayed, must not be reported as that of this one.
+        self.unsaved_reason = None;
         if within_s == 0 {
             let kind = if self.spec.training.is_some() { "checkpoints of memory" } else { "checkpoints" };
             self.unsaved_reason = Some(format!("{kind} are turned off for it"));
