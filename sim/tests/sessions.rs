@@ -65,6 +65,7 @@ fn a_session_is_served_only_if_its_user_never_gives_up() {
         ("it keeps its GPU", Arm::Defaults, vec![session(0, 8), batch_job(20, 30)], [1, 0, 0, 0], vec![70, 100]),
         ("a job fills the pause", Arm::Yield, vec![session(0, 8), batch_job(20, 30)], [1, 0, 0, 1], vec![50, 70]),
         ("a session outlasts it", Arm::Yield, vec![session(0, 8), busy], [1, 0, 1, 0], vec![110]),
+        ("an unsavable job stays", Arm::Yield, vec![session(0, 8), batch_job(20, 90)], [0, 0, 1, 0], vec![110]),
         ("a job moves at the wake", Arm::Yield, vec![session(0, 8), movable], [1, 0, 0, 1], vec![70, 120]),
         ("it cannot be saved", Arm::Yield, vec![unsavable, batch_job(20, 30)], [1, 0, 0, 0], vec![70, 100]),
         ("no GPU is left", Arm::Defaults, vec![session(0, 8), session(30, 8)], [1, 1, 0, 0], vec![70]),

@@ -34,6 +34,7 @@ pub struct Trace {
     skipped: BTreeMap<SkipReason, SkippedRows>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "only one row exists at a time")]
 enum ParsedRow {
     Job(CampusJob),
     Skipped(SkipReason),
