@@ -478,7 +478,7 @@ impl<L> Node<L> {
     /// their results to [`Node::on`], and repeats until there are no acts.
     pub fn turn(&mut self, now: Now) -> (Vec<Act<L>>, Option<u64>) {
         let step = agent::step(self.desired.as_ref(), &self.ledger.view, now.boot_ms);
-        let mut acts = self.protect_yielding_sessions();
+        let mut acts = self.protect_jobs_that_may_stay();
         for action in &step.acts {
             acts.extend(self.apply(action, now));
         }

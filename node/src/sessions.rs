@@ -141,13 +141,13 @@ impl<L> Node<L> {
     }
 
     /// Updates and stores [`crate::agent::Sent::stays_whole`]. A withdrawn order leaves it set, since its dump may run on.
-    pub(crate) fn protect_yielding_sessions(&mut self) -> Vec<Act<L>> {
+    pub(crate) fn protect_jobs_that_may_stay(&mut self) -> Vec<Act<L>> {
         let view = &mut self.ledger.view;
         let mut changed = Vec::new();
         for (&key, held) in &view.held {
             let mut stays_whole = held.done.stays_whole;
             if held.wish.returns && self.desired.is_some() {
-                stays_whole = self.sessions.get(&key).is_some_and(|session| session.gives_way);
+                stays_whole = self.sessions.get(&key).is_none_or(|session| session.gives_way);
             }
             if (stays_whole && view.eviction_of(key, &held.wish).is_none()) != held.done.stays_whole {
                 changed.push(key);
@@ -173,6 +173,15 @@ mod tests {
     use crate::agent::tests::{document, job};
     use crate::ledger::{Record, Saved};
 
+    fn start_node(job: DesiredJob, now: Now) -> Node<()> {
+        let key = Key::of(&job);
+        let mut node = Node::new(1, TimeMs(0), vec![Saved { key, record: Record::default(), exit: None }], 1);
+        node.on(Event::Running { key, started: now.wall, since_ms: 1 }, now);
+        node.on(Event::Linked, now);
+        node.on(Event::Sync(document(vec![job]), Vec::new()), now);
+        node
+    }
+
     /// Plays one event in each minute: `.` nothing, `c` 2 % of a CPU, `p` the same with a connection, `g` GPU work, `i`
     /// input, `o` the order to give way, `f` a failed save, `d` a drain. Returns what the node does in each: it reports
     /// `U` unused or `u` used, saves the session `W` whole, or `H` allows harm to it.
@@ -181,11 +190,8 @@ mod tests {
         let listed = DesiredJob { yield_s: Some(120), ..job(key) };
         let ordered = DesiredJob { is_unused: true, gives_way: true, returns: true, ..listed.clone() };
         let sync = |job: &DesiredJob| Event::Sync(document(vec![job.clone()]), Vec::new());
-        let mut node = Node::<()>::new(1, TimeMs(0), vec![Saved { key, record: Record::default(), exit: None }], 1);
         let mut now = Now { boot_ms: 1, wall: TimeMs(1) };
-        for event in [Event::Running { key, started: now.wall, since_ms: 1 }, Event::Linked, sync(&listed)] {
-            node.on(event, now);
-        }
+        let mut node = start_node(listed.clone(), now);
         let mut work = Work::default();
         let mut answers = String::new();
         for letter in minutes.chars() {
@@ -223,6 +229,16 @@ mod tests {
             answers.push(answer);
         }
         answers
+    }
+
+    #[test]
+    fn a_batch_job_that_may_stay_is_saved_only_whole() {
+        let key = Key::new(7, 1);
+        let now = Now { boot_ms: 1, wall: TimeMs(1) };
+        let mut node = start_node(DesiredJob { returns: true, ..job(key) }, now);
+        node.turn(now);
+        let done = &node.ledger.view.held[&key].done;
+        assert!(done.released_ms.is_some() && done.stays_whole);
     }
 
     #[test]

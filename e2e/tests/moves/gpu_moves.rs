@@ -320,6 +320,30 @@ fn a_program_moves_between_minor_numbers_with_every_word_of_its_memory() {
     job.cancel();
 }
 
+/// A return home is ordered like a move for a woken session, and like a session's giving way.
+#[test]
+fn a_job_that_may_stay_is_not_saved_at_a_risk() {
+    let world = start_certified_world(&["n1", "n2"]);
+    for (line, reason) in [("program 1 managed", "seems to use managed memory"), ("program 1", "may share GPU memory")]
+    {
+        let script = format!("program 1 & until [ -e go$SLURM_JOB_ID ]; do sleep 0.1; done; {line} > o$SLURM_JOB_ID");
+        let job = GpuJob::start(&world, &["--gpus=1", "--prefer-home"], &script);
+        world.cluster.wait("the node reports the start", || (!job.why().contains("has not started")).then_some(()));
+        let home = world.gpun(&["squeue", "-ho%N", "-j", &job.id.to_string()]);
+        world.gpun(&["drain", "--now", "--node", home.trim()]);
+        world.cluster.touch(&format!("go{}", job.id));
+        world.cluster.wait_more_lines(&format!("o{}", job.id), 1);
+        let locks = count_calls(&world, "lock");
+
+        world.gpun(&["resume", "--node", home.trim()]);
+        job.wait_for_why(reason);
+        job.wait_for_step();
+        assert_eq!(count_calls(&world, "lock"), locks, "{line}");
+        job.assert_no_step_lost();
+        job.cancel();
+    }
+}
+
 #[test]
 fn a_checkpoint_that_could_harm_the_job_is_skipped() {
     let world = start_certified_world(&["n1"]);

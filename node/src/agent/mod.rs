@@ -332,7 +332,7 @@ pub struct Sent {
     /// Saving the job for its return failed, and is not tried again for the same request.
     #[serde(default)]
     pub stays: bool,
-    /// The session is saved only for a waiting job, so its dump must fail rather than end a process.
+    /// The job is saved only to make room or to return home, so its dump must fail rather than harm a process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_whole: bool,
     /// The seconds of warning in this node's [`AgentAction::Announce`], if it made one.

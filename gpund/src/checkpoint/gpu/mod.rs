@@ -356,6 +356,11 @@ fn check_same_gpus(record: &MoveRecord, found: &GpuSet) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns any sign that taking the job off its GPUs could kill one of its programs.
+pub(crate) fn find_risk(cgroups: &Cgroups, spec: &LaunchSpec) -> Option<&'static str> {
+    obstacle::find_risk(&find_holders(cgroups, spec, &spec.gpus.as_ref()?.found))
+}
+
 fn find_holders(cgroups: &Cgroups, spec: &LaunchSpec, found: &GpuSet) -> Vec<GpuHolder> {
     cgroups.processes(&Linux, &spec.cgroup()).into_iter().filter_map(|pid| GpuHolder::inspect(pid, found)).collect()
 }

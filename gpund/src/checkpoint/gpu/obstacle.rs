@@ -1,9 +1,12 @@
 //! Finds the processes that hold a job's GPUs, and the cases in which the driver is not even asked to save them.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
+
+use nix::unistd::{Pid, getsid};
 
 use crate::checkpoint::DumpPurpose;
 use crate::launch::gpus::{GpuSet, SavePermit};
@@ -13,6 +16,15 @@ use crate::sys::raw;
 /// How much of `/dev/nvidia-uvm` a process without managed memory is expected to map for each GPU. In published traces
 /// of earlier drivers, a context takes 2 MiB of it, and managed memory its own size.
 const UVM_BYTES_PER_GPU_MAX: u64 = 16 << 20;
+
+/// The size of a context's mapping in those traces.
+const UVM_CONTEXT_BYTES: u64 = 2 << 20;
+
+/// The driver keeps the events that programs share in such files. PyTorch shares one with each tensor.
+const IPC_FILE_PREFIX: &str = "/dev/shm/cuda.shm.";
+
+const MAY_BE_MANAGED: &str = "it seems to use managed memory, which the GPU driver cannot save";
+const MAY_BE_SHARED: &str = "its programs may share GPU memory, which the GPU driver cannot save";
 
 /// A process that has one of the job's GPU devices open or mapped, according to `/proc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,13 +38,17 @@ pub(super) struct GpuHolder {
     pub seems_managed: bool,
     /// A reason why the process cannot be saved.
     pub obstacle: Option<&'static str>,
+    /// A weaker sign that an attempt to save the process would kill it.
+    risk: Option<&'static str>,
+    /// The id of its Unix session.
+    session_id: Option<Pid>,
 }
 
 impl GpuHolder {
     /// Inspects a process. Returns `None` if it holds none of these GPUs.
     pub(super) fn inspect(pid: i32, found: &GpuSet) -> Option<Self> {
         let process = Path::new("/proc").join(pid.to_string());
-        let mut holder = Self { pid, ..Self::default() };
+        let mut holder = Self { pid, session_id: getsid(Some(Pid::from_raw(pid))).ok(), ..Self::default() };
         holder.read_descriptors(&process.join("fd"), found);
         holder.read_maps(&String::from_utf8_lossy(&fs::read(process.join("maps")).unwrap_or_default()), found);
         if is_stopped(pid) {
@@ -80,7 +96,13 @@ impl GpuHolder {
         for line in maps.lines() {
             let Some(path) = line.split_whitespace().nth(5).map(Path::new) else { continue };
             if path.ends_with("nvidia-uvm") {
-                uvm_bytes += parse_address_range(line).map_or(0, |(_, length)| length);
+                let length = parse_address_range(line).map_or(0, |(_, length)| length);
+                uvm_bytes += length;
+                if length != UVM_CONTEXT_BYTES {
+                    self.risk = Some(MAY_BE_MANAGED);
+                }
+            } else if path.to_string_lossy().starts_with(IPC_FILE_PREFIX) {
+                self.risk = Some(MAY_BE_SHARED);
             }
             let libcuda_version = path.file_name().and_then(|name| name.to_str()?.strip_prefix("libcuda.so."));
             if libcuda_version.is_some_and(|version| found.units.iter().all(|unit| unit.chip.driver != version)) {
@@ -94,6 +116,22 @@ impl GpuHolder {
         }
         self.seems_managed = uvm_bytes > UVM_BYTES_PER_GPU_MAX * found.units.len() as u64;
     }
+}
+
+/// Returns any sign that an attempt to save these processes could kill one. The driver cannot be asked beforehand.
+pub(super) fn find_risk(holders: &[GpuHolder]) -> Option<&'static str> {
+    if let Some(risk) = holders.iter().find_map(|holder| holder.risk) {
+        return Some(risk);
+    }
+    // Programs that share memory are started together, whereas each terminal and each Jupyter kernel has its own session.
+    let mut first_of_session = BTreeMap::new();
+    for holder in holders.iter().filter(|holder| !holder.descriptors.is_empty()) {
+        let first: &GpuHolder = first_of_session.entry(holder.session_id).or_insert(holder);
+        if first.pid != holder.pid && !holder.has_inherited_from(&[first]) {
+            return Some(MAY_BE_SHARED);
+        }
+    }
+    None
 }
 
 fn devices(found: &GpuSet) -> impl Iterator<Item = &Device> {
@@ -182,7 +220,7 @@ impl GpuWorkload {
             ManagedMemory::LikelyWithFallback => true,
         };
         if has_more_to_lose {
-            return Err("it seems to use managed memory, which the GPU driver cannot save".to_owned());
+            return Err(MAY_BE_MANAGED.to_owned());
         }
         if self.monitors > 0 && self.purpose == DumpPurpose::Periodic {
             return Err("one of its processes has opened the GPU without CUDA, as a monitor does, and would lose it; \
@@ -266,6 +304,31 @@ mod tests {
             holder.read_maps(&format!("{contexts}{large} {path}\n"), &found);
             assert_eq!(holder.seems_managed, is_managed, "{path}");
         }
+    }
+
+    #[test]
+    fn any_sign_of_managed_or_shared_memory_is_a_risk() {
+        let rows = [
+            ("200000-400000", "/dev/nvidia-uvm", None),
+            ("200000-300000", "/dev/nvidia-uvm", Some(MAY_BE_MANAGED)),
+            ("200000-600000", "/dev/nvidia-uvm", Some(MAY_BE_MANAGED)),
+            ("200000-400000", "/dev/shm/cuda.shm.3e8.2a.1", Some(MAY_BE_SHARED)),
+            ("200000-300000", "/dev/shm/torch_7", None),
+        ];
+        for (range, path, risk) in rows {
+            let mut holder = GpuHolder::default();
+            holder.read_maps(&format!("{range} rw-s 0 00:06 461 {path}\n"), &GpuSet::default());
+            assert_eq!(find_risk(&[holder]), risk, "{range} {path}");
+        }
+
+        let program = |pid, session_id| GpuHolder {
+            pid,
+            descriptors: vec![9],
+            session_id: Some(Pid::from_raw(session_id)),
+            ..GpuHolder::default()
+        };
+        assert_eq!(find_risk(&[program(-1, 5), program(-2, 6)]), None);
+        assert_eq!(find_risk(&[program(-1, 5), program(-2, 5)]), Some(MAY_BE_SHARED));
     }
 
     #[test]

@@ -128,6 +128,13 @@ pub(crate) fn dump_into(
     if !obstacles.may_harm() && !obstacles.processes_in_other_namespaces()?.is_empty() {
         return Err(cannot_save(WHY_OWN_NAMESPACES));
     }
+    // Unlike a periodic checkpoint, a save to make room is not the user's choice.
+    if !is_periodic
+        && !obstacles.may_harm()
+        && let Some(risk) = gpu::find_risk(&cgroups, &spec)
+    {
+        return Err(cannot_save(risk));
+    }
     if spec.resume.is_some() {
         make_init_inspectable(dir, spec.identity.uid).map_err(cannot_save)?;
     }
@@ -243,7 +250,10 @@ impl Dumper<'_> {
                     }
                     Err(error @ MoveError::MoverKilled(_)) => Err(io::Error::other(error)),
                     Err(MoveError::Failed(error)) => {
-                        self.end_gpu_users(obstacles, &error)?;
+                        let has_to_leave_now = purpose == DumpPurpose::Periodic && obstacles.may_harm();
+                        if !has_to_leave_now {
+                            self.end_gpu_users(obstacles, &error)?;
+                        }
                         tries_left = DUMP_TRIES;
                         continue;
                     }
