@@ -154,16 +154,19 @@ impl Why {
             queue.filter(|entry| entry.only.is_none_or(|only| only.name == partition.name)).collect();
         let Some(position) = entries.iter().position(|entry| entry.job.id == job.id) else { return };
         let own = &entries[position];
-        // A promise moves a job before all jobs that do not outrank it.
+        // A promise moves a job before all jobs that do not outrank it, and before later promises.
+        let mut promised = crate::preempt::promised_by_sessions(state);
+        promised.extend(plan.promises.keys());
+        let is_promised = promised.contains(&job.id);
+        let promised_before: BTreeSet<JobId> = promised.into_iter().take_while(|id| *id != job.id).collect();
         let mut ahead = Vec::new();
         for later in &entries[position + 1..] {
-            if plan.promises.contains_key(&later.job.id) && !own.outranks(later) {
+            if promised_before.contains(&later.job.id) && !own.outranks(later) {
                 ahead.push(later.job.id);
             }
         }
-        let is_promised = plan.promises.contains_key(&job.id);
         for earlier in &entries[..position] {
-            if !is_promised || earlier.outranks(own) {
+            if !is_promised || earlier.outranks(own) || promised_before.contains(&earlier.job.id) {
                 ahead.push(earlier.job.id);
             }
         }

@@ -100,6 +100,8 @@ fn the_room_goes_to_the_job_that_it_was_made_for_and_then_to_the_woken_session()
     assert_eq!(placed_jobs(&cluster.run_plan()), [array]);
     assert_eq!(plan_victims(&mut cluster), []);
     let task = JobId(array.0 + 1);
+    let plan = cluster.run_plan();
+    assert_eq!(gpun_sched::why(&cluster.state, &plan, session).unwrap().ahead, 0);
     cluster.launch(task);
     cluster.end(task);
     assert_eq!(placed_jobs(&cluster.run_plan()), [session]);
@@ -130,7 +132,7 @@ fn give_way_to(cluster: &mut Cluster, spec: JobSpec) -> (JobId, JobId) {
 }
 
 #[test]
-fn a_job_that_is_not_saved_for_a_woken_session_runs_on() {
+fn a_job_that_is_not_saved_for_a_woken_session_runs_on_and_is_tried_again() {
     let failures: [fn(&mut Cluster, JobId); 2] = [
         |cluster, job| cluster.report(job, JobEvent::NotSaved { why: "no".into() }),
         |cluster, _| cluster.advance(200),
@@ -150,6 +152,13 @@ fn a_job_that_is_not_saved_for_a_woken_session_runs_on() {
         fail(&mut cluster, taker);
         assert_eq!(plan_victims(&mut cluster), []);
         assert_eq!(order(&cluster), (false, None, None));
+        assert!(cluster.state.has_job_stayed_for(cluster.state.job(session).unwrap()));
+
+        cluster.advance(300);
+        assert_eq!(plan_victims(&mut cluster), [taker]);
+        fail(&mut cluster, taker);
+        cluster.advance(290);
+        assert_eq!(plan_victims(&mut cluster), [], "the intervals grow");
     }
 }
 

@@ -91,6 +91,7 @@ impl ClockCorrection {
             }
         }
         self.correct_optional(&mut run.launched);
+        self.correct_optional(&mut run.stayed);
         for part in &mut run.parts {
             match part {
                 PartState::Running { since } | PartState::Launching { since } => self.correct(since),

@@ -78,10 +78,11 @@ impl Applier<'_> {
     /// Withdraws the preemption of a job that has not been saved, if it may stay.
     pub(super) fn let_stay(&mut self, id: JobId) {
         if self.state.job(id).and_then(|job| job.open_preemption()).is_some_and(|preemption| preemption.may_stay) {
+            let now = self.now;
             self.change_job(id, |job| {
                 job.preempted = None;
                 if let Some(run) = &mut job.run {
-                    run.has_stayed = true;
+                    run.stayed = Some(now);
                 }
             });
         }

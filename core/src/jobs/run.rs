@@ -76,9 +76,9 @@ pub struct Run {
     /// The latest [`crate::command::JobEvent::Unused`]. A new step or a failed save resets it.
     #[cbor(n(45), default, skip_if = "std::ops::Not::not")]
     pub is_unused: bool,
-    /// Set once the run has outlasted a preemption with [`crate::preempt::Preemption::may_stay`]. It gets no second one.
-    #[cbor(n(46), default, skip_if = "std::ops::Not::not")]
-    pub has_stayed: bool,
+    /// When the run last outlasted a preemption with [`crate::preempt::Preemption::may_stay`].
+    #[n(47)]
+    pub stayed: Option<TimeMs>,
     /// Empty unless the run was placed under [`crate::settings::Settings::limit_gpu_memory`].
     #[cbor(n(60), default, skip_if = "Vec::is_empty")]
     pub slices: Vec<crate::slice::GpuSlice>,

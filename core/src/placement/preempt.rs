@@ -61,6 +61,9 @@ pub struct PreemptRules {
     pub exempt_s: u32,
 }
 
+/// The least time between two tries to save a job for a woken session.
+const RETRY_MIN_S: u64 = 30;
+
 /// The record of a run's preemption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
@@ -184,7 +187,12 @@ impl State {
 
     /// Returns true if `victim` is a batch job that has started during the session's sleep, loses no work by a move, and
     /// does not rank above the session. A job that starts after the wake is safe, so the two cannot take turns.
-    fn moves_for_woken(&self, (session, partition): (&Job, &Partition), (victim, node): (&Job, &Node)) -> bool {
+    fn moves_for_woken(
+        &self,
+        (session, partition): (&Job, &Partition),
+        (victim, node): (&Job, &Node),
+        now: TimeMs,
+    ) -> bool {
         let (Some(order), Some(woken), Some(run)) = (&session.yielded, session.eligible, &victim.run) else {
             return false;
         };
@@ -197,12 +205,23 @@ impl State {
         {
             return false;
         }
+        let is_worth_a_try = match run.stayed {
+            None => self.can_move(victim, &node.inventory),
+            // The cause may pass, as a full disk does. But each try can pause the job, so the intervals double.
+            Some(stayed) => now >= stayed.plus_s(stayed.since_s(woken).max(RETRY_MIN_S)),
+        };
         (order.since..woken).contains(&run.placed)
-            && !run.has_stayed
             && !victim.spec.session
             && victim.may_requeue()
             && victim.slow_save.is_none()
-            && self.can_move(victim, &node.inventory)
+            && is_worth_a_try
+    }
+
+    /// Returns true if a job that was to make room for this woken session could not be saved.
+    pub fn has_job_stayed_for(&self, session: &Job) -> bool {
+        let (Some(order), Some(woken)) = (&session.yielded, session.eligible) else { return false };
+        let running = self.nodes().flat_map(|node| &node.taken.jobs).filter_map(|id| self.job(*id)?.run.as_ref());
+        running.filter(|run| (order.since..woken).contains(&run.placed)).any(|run| run.stayed >= Some(woken))
     }
 
     /// Returns how `job`, which is to run in `partition`, would preempt `victim` on `node`, or `None` if it may not.
@@ -227,7 +246,7 @@ impl State {
                 _ => {}
             }
         }
-        if self.would_give_way(victim) || self.moves_for_woken((job, partition), (victim, node)) {
+        if self.would_give_way(victim) || self.moves_for_woken((job, partition), (victim, node), now) {
             return Some(Preemption { may_stay: true, ..Preemption::new(job, PreemptMode::Checkpoint, 0, now) });
         }
 

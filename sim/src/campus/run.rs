@@ -396,7 +396,7 @@ impl<'a> CampusRun<'a> {
     /// Makes a plan, applies its placements, and checks the limits and the promises.
     fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Violation> {
         if self.state.settings().session_yield_s.is_some() {
-            // Sessions that give way and wake can delay a promised start, as the manual says.
+            // A woken session is planned before the jobs with a promise, and a session's order to give way can lapse.
             self.promises.excuse();
         }
         let last = std::mem::take(&mut self.last_plan);

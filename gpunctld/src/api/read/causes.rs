@@ -200,6 +200,8 @@ fn giving_way(state: &State, job: &Job) -> Option<Cause> {
         "it is idle, and may be saved and put to sleep if a waiting job needs its resources"
     } else if job.is_ready() && state.sessions_yielding_to(job.id).any(Job::is_giving_way) {
         "an idle session is being saved to make room for it"
+    } else if job.is_ready() && state.has_job_stayed_for(job) {
+        "a job that started during its sleep could not be saved to make room; that is tried again at growing intervals"
     } else {
         return None;
     };
