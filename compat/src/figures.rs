@@ -136,7 +136,7 @@ impl Figures {
 /// An attempt that had to end before its job was done.
 struct InterruptedAttempt {
     lab: String,
-    units: u64,
+    units: f64,
     with_notice: bool,
     /// How the job continued, once a later record has said so.
     sequel: Option<Sequel>,
@@ -151,8 +151,8 @@ pub struct Sequel {
 /// Adds up records into [`Figures`]. The records of one job must be added in order.
 pub struct FiguresBuilder {
     figures: Figures,
-    /// The lab that each machine belongs to at present, by the machine's name.
-    owners: BTreeMap<String, String>,
+    /// Each machine as it is at present, by its name.
+    machines: BTreeMap<String, Inventory>,
     interrupted: BTreeMap<(JobId, Attempt), InterruptedAttempt>,
     users: BTreeMap<(String, String), UserFigures>,
 }
@@ -170,12 +170,12 @@ impl FiguresBuilder {
             parts_ms: vec![0; PARTS],
             measured_ms: (0, 0),
         };
-        let mut sum = Self { figures, owners: BTreeMap::new(), interrupted: BTreeMap::new(), users: BTreeMap::new() };
+        let mut sum = Self { figures, machines: BTreeMap::new(), interrupted: BTreeMap::new(), users: BTreeMap::new() };
         for (name, inventory) in machines {
             let lab = inventory.lab.as_deref().unwrap_or(NO_LAB);
             let units = if counts_gpus { gpu_count(inventory) } else { inventory.cpus.into() };
             sum.update_lab(lab, |row| row.owned += units);
-            sum.owners.insert(name.clone(), lab.to_owned());
+            sum.machines.insert(name.clone(), inventory.clone());
         }
         sum
     }
@@ -186,8 +186,12 @@ impl FiguresBuilder {
         update(&mut self.figures.total);
     }
 
-    fn units(&self, alloc: &NodeAlloc) -> u64 {
-        if self.figures.counts_gpus { alloc.gpus().into() } else { alloc.cpus.len() }
+    fn units(&self, alloc: &NodeAlloc, node: &str) -> f64 {
+        if !self.figures.counts_gpus {
+            return alloc.cpus.len() as f64;
+        }
+        let millionths = self.machines.get(node).map_or(0, |machine| machine.shard_millionths(&alloc.gres));
+        f64::from(alloc.gpus()) + millionths as f64 / 1e6
     }
 
     /// Adds the record of one attempt of a job.
@@ -227,7 +231,7 @@ impl FiguresBuilder {
         if job_continues || matches!(job.state, JobState::Preempted | JobState::NodeFail) {
             let attempt = InterruptedAttempt {
                 lab: lab.to_owned(),
-                units: run.allocs.iter().map(|alloc| self.units(alloc)).sum(),
+                units: run.allocs.iter().zip(&record.view.nodes).map(|(alloc, node)| self.units(alloc, node)).sum(),
                 with_notice: job.state == JobState::Preempted,
                 sequel: None,
             };
@@ -268,9 +272,10 @@ impl FiguresBuilder {
         // nodes was whose, so the present owners count for those.
         let billed_owner = if run.allocs.len() == 1 { lenders.first().map(|(lab, _)| lab) } else { None };
         for (alloc, node) in run.allocs.iter().zip(&record.view.nodes) {
-            let units = self.units(alloc);
-            let ms = units * (end - start);
-            let owner = billed_owner.or(self.owners.get(node)).map_or(NO_LAB, String::as_str).to_owned();
+            let units = self.units(alloc, node);
+            let ms = unit_ms(units, end - start);
+            let present_owner = self.machines.get(node).and_then(|machine| machine.lab.as_ref());
+            let owner = billed_owner.or(present_owner).map_or(NO_LAB, String::as_str).to_owned();
             let lent = if lenders.iter().any(|(lab, _)| *lab == owner) { ms } else { 0 };
             self.update_lab(&owner, |row| {
                 row.busy_ms += ms;
@@ -291,7 +296,7 @@ impl FiguresBuilder {
             for (part, sum) in (0..).zip(&mut self.figures.parts_ms) {
                 let overlap =
                     end.min(part_start(from, until, part + 1)).saturating_sub(start.max(part_start(from, until, part)));
-                *sum += units * overlap;
+                *sum += unit_ms(units, overlap);
             }
         }
     }
@@ -325,7 +330,7 @@ impl FiguresBuilder {
                 if attempt.with_notice {
                     row.moves.with_notice += 1;
                 }
-                row.lost_ms += lost_ms * attempt.units;
+                row.lost_ms += unit_ms(attempt.units, lost_ms);
             });
         }
         for row in self.figures.labs.values_mut() {
@@ -357,6 +362,10 @@ pub fn history_start<'a>(nodes: impl Iterator<Item = &'a Node>, oldest_record: O
 /// Returns the time in milliseconds at which one of the [`PARTS`] of a period begins.
 fn part_start(from: TimeMs, until: TimeMs, part: u64) -> u64 {
     from.0 + (until.0 - from.0) * part / PARTS as u64
+}
+
+fn unit_ms(units: f64, ms: u64) -> u64 {
+    (units * ms as f64).round() as u64
 }
 
 fn gpu_count(inventory: &Inventory) -> u64 {

@@ -418,6 +418,16 @@ mod tests {
     }
 
     #[test]
+    fn a_shard_counts_as_its_part_of_a_gpu() {
+        let offer = |name: &str, count| GresInventory { name: name.to_owned(), kind: None, count, files: Vec::new() };
+        let node = Inventory { gres: vec![offer(GPU, 2), offer(SHARD, 7)], ..Inventory::default() };
+        for (name, indexes, expected) in [(GPU, 0..2, 0), (SHARD, 0..1, 250_000), (SHARD, 2..7, 1_500_000)] {
+            let gres = crate::job::GresAlloc { name: name.to_owned(), kind: None, indexes: indexes.collect() };
+            assert_eq!(node.shard_millionths(&[gres]), expected);
+        }
+    }
+
+    #[test]
     fn what_others_hold_is_reported_in_steps_and_rounded_up() {
         let rows = [
             (None, 63, None),

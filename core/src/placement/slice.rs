@@ -146,6 +146,12 @@ impl Inventory {
         self.lots().iter().map(|lot| lot.count_in(gres)).collect()
     }
 
+    /// Returns how many millionths of a GPU the shards among `gres` amount to.
+    pub fn shard_millionths(&self, gres: &[GresAlloc]) -> u64 {
+        let shards = self.lots().into_iter().filter(|lot| lot.of.name == SHARD);
+        shards.map(|lot| u64::from(lot.count_in(gres)) * 1_000_000 / u64::from(lot.count.max(1))).sum()
+    }
+
     /// Returns the shards of each GPU that has some, as their first position and their number.
     pub(crate) fn shard_layout(&self) -> Vec<(Option<u32>, u32, u32)> {
         self.lots().iter().filter(|lot| lot.of.name == SHARD).map(|lot| (lot.gpu, lot.from, lot.count)).collect()
