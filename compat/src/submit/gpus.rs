@@ -106,10 +106,10 @@ pub(crate) fn mem_per_gpu(submission: &mut Submission, given: &GivenOption<'_>) 
 }
 
 pub(crate) fn vram(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-    let size = parse_memory(given)?;
-    if size == MemoryMib(0) {
-        return Err(ValueError::Value);
-    }
+    let Ok(size @ MemoryMib(1..)) = parse_memory(given) else {
+        let text = "Invalid --vram specification: write a whole number above 0 and M or G, as in --vram=20G";
+        return Err(ValueError::Text(text.to_owned()));
+    };
     submission.spec.vram = Some(size);
     let value = given.value;
     submission.vram_warning = (count::is_digits(value) && size.0 < SMALLEST_LIKELY_VRAM.0)
