@@ -75,7 +75,8 @@ fn a_training_survives_a_withdrawn_drain_a_preemption_and_its_time_limit() {
 
     // A second fit is in a long step. It holds up the drain while the first has saved and waits.
     cluster.touch("slow.hang");
-    let line = "{ sh fit.sh slow; echo ended >> slow.log; } & sh fit.sh low";
+    // It does not run again, because `gpun why` describes the fit that has started last.
+    let line = "{ [ -e slow.stop ] || sh fit.sh slow; echo ended >> slow.log; } & sh fit.sh low";
     let job = TrainingJob::submit(&cluster, cluster.work(), "low", &[TRAINING_ONLY, "-p", "low"], line);
     job.wait_for_steps();
     job.wait("the second fit hangs", || cluster.read("slow.log").contains("hangs").then_some(()));
