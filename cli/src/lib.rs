@@ -11,6 +11,7 @@
 mod catalog;
 pub mod cluster;
 pub mod command;
+mod confined;
 pub mod controller;
 pub mod display;
 mod former;

@@ -58,6 +58,7 @@ pub mod slurmconf;
 pub mod sprio;
 pub mod squeue;
 pub mod sreport;
+pub mod ssh_config;
 pub mod sshare;
 pub mod sstat;
 pub mod step;

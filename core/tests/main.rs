@@ -32,6 +32,7 @@ mod rules;
 mod sessions;
 mod settings;
 mod shortage;
+mod ssh_keys;
 mod steps;
 mod submit;
 mod training;

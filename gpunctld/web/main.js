@@ -15,6 +15,7 @@ import { notebookPage, notebooksPage } from "./notebook.js";
 import { clearNotices, followNotices } from "./notices.js";
 import { button, code, failure, note, outcome } from "./parts.js";
 import { reader } from "./shell.js";
+import { sshPage } from "./ssh.js";
 import { submitPage } from "./submit.js";
 import { usagePage } from "./usage.js";
 
@@ -115,6 +116,7 @@ function route(me, path) {
   if (notebook && me.user !== null) return notebookPage(notebook[1]);
   if (path === "notebooks" && me.user !== null) return notebooksPage();
   if (path === "machine" && mayOwnMachine(me)) return machinePage(me);
+  if (path === "ssh" && me.uses_ssh_keys) return sshPage();
   if (path === "health" && me.is_operator) return healthPage();
   if (path.split("?")[0] === "jobs" && me.user !== null) return jobsPage(me);
   if (path === "submit" && me.user !== null) return submitPage(me);
@@ -161,6 +163,7 @@ async function navigate() {
     me.user !== null && me.has_presets && tab("notebooks", "Notebooks"),
     me.user !== null && tab("jobs", "My jobs"),
     me.user !== null && tab("usage", "Usage"),
+    me.uses_ssh_keys && tab("ssh", "SSH keys"),
     mayOwnMachine(me) && tab("machine", "My machine"),
     me.is_operator && tab("health", "Health"),
   );

@@ -32,7 +32,11 @@ gpu_kinds: Array<string>, are_all_gpus_apart: boolean, has_presets: boolean,
 /**
  * Whether the caller's account lets her type commands.
  */
-has_shell: boolean, is_operator: boolean, };
+has_shell: boolean,
+/**
+ * Whether her account takes SSH keys from the dashboard.
+ */
+uses_ssh_keys: boolean, is_operator: boolean, };
 
 /**
  * A job, as one row of a table shows it.
@@ -148,6 +152,17 @@ export type Campus = { nodes: Array<Node>,
  * Everybody's unfinished jobs. By default, those that run come first, and then those that wait, by priority.
  */
 queue: Jobs, };
+
+/**
+ * The answer to `GET ssh-keys`.
+ */
+export type SshKeys = { keys: Array<ListedKey>, lifetime_days: number,
+/**
+ * The lines for `~/.ssh/config`.
+ */
+config: string, };
+
+export type ListedKey = { fingerprint: string, comment: string, expires: number, };
 
 /**
  * The answer to `GET notices`.

@@ -3,6 +3,7 @@
 mod as_user;
 pub mod completion;
 pub mod help;
+mod key_shell;
 pub mod man;
 mod operator;
 mod owner;
@@ -193,6 +194,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> u8 {
     let args: Vec<String> = args.collect();
     if program_name == gpun_proto::AS_USER_PROGRAM {
         return as_user::run();
+    }
+    // An interactive login puts a dash before its shell's name.
+    if program_name.trim_start_matches('-') == compat::ssh_config::KEY_SHELL {
+        return key_shell::run(&args);
     }
     if let Some(command) = slurm_command(&program_name) {
         return (command.run)(&args);

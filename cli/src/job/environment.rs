@@ -58,8 +58,8 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
         && !submission.exports_nil()
         && let Some(mut person) = login()
     {
-        if is_sealed {
-            // The job's image may not have the user's shell.
+        if is_sealed || person.shell.ends_with(gpun_compat::ssh_config::KEY_SHELL) {
+            // The job's image may not have the user's shell, and that of a key runs nothing.
             person.shell = "/bin/sh".to_owned();
         }
         add_login_defaults(&person, &mut variables);

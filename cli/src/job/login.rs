@@ -51,6 +51,7 @@ pub fn from_file(file: &str) -> io::Result<Variables> {
 ///
 /// The shell is killed after `limit`. The error is a message for the user.
 pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
+    crate::confined::check_local_program().map_err(|error| error.to_string())?;
     let shell = if person.shell.is_empty() { "/bin/sh" } else { &person.shell };
     let mut child = login_command(shell, person).spawn().map_err(|error| format!("cannot start {shell}: {error}"))?;
     let Some(stdout) = child.stdout.take() else { return Err(format!("{shell} has no output")) };

@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use gpun_compat::ssh_config::KEY_SHELL;
 use gpun_host::folders::earlier_gpun;
 
 /// The programs that `gpun up` looks for in the folder of its own program.
@@ -32,6 +33,7 @@ pub fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Ve
     let program = std::env::current_exe().context("cannot find this program's executable")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     archive_replaced_version(&program, dir)?;
+    ensure_link(&dir.join(KEY_SHELL), Path::new("gpun"))?;
     install_from(&program, dir, names, is_runnable_by_all(&program) && is_visible_in_jobs(&program))
 }
 

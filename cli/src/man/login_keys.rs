@@ -48,4 +48,10 @@ pub(super) const LOGIN: &[Key] = &[
         "none",
         "Where a browser goes after a logout to end its session at the proxy, such as /oauth2/sign_out.",
     ),
+    (
+        "ssh_address",
+        "address",
+        "the dashboard's host, and port 22",
+        "HOST or HOST:PORT at which people log in with the SSH keys that they have pasted into the dashboard.",
+    ),
 ];

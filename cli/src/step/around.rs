@@ -55,6 +55,7 @@ impl LocalHooks<'_> {
     /// Returns the hook's status as a shell reports it, or 0 if there is no hook.
     fn run(&self, context: &str, program: Option<&str>) -> io::Result<i32> {
         let Some(program) = program.filter(|program| *program != "none") else { return Ok(0) };
+        crate::confined::check_local_program()?;
         let mut hook = Command::new("/bin/sh");
         match hook_file(program) {
             Some(file) => hook.args(["-c", r#""$0" "$@""#]).arg(file),
@@ -136,11 +137,18 @@ pub fn task_argv(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
 ///
 /// `destination` is the value of `--bcast`: a path, a folder that ends with `/`, or empty for the current folder. The
 /// error is the text for standard error.
-pub fn broadcast_program(job: u32, is_quiet: bool, command: &[String], destination: &str) -> Result<String, String> {
+pub fn broadcast_program(
+    job: u32,
+    part: usize,
+    is_quiet: bool,
+    command: &[String],
+    destination: &str,
+) -> Result<String, String> {
     let program = command.first().map_or("", String::as_str);
     let fatal_line = format!("srun: fatal: Failed to broadcast '{program}'. Step launch aborted.");
+    crate::confined::check_local_program().map_err(|error| format!("srun: error: --bcast: {error}"))?;
     let Some(source) = find_in_path(program) else { return Err(fatal_line) };
-    let default_name = format!("slurm_bcast_{job}.0");
+    let default_name = format!("slurm_bcast_{job}.{part}");
     let copy = match destination {
         "" => std::env::current_dir().unwrap_or_default().join(default_name).to_string_lossy().into_owned(),
         folder if folder.ends_with('/') => format!("{folder}{default_name}"),

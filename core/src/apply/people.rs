@@ -5,7 +5,7 @@ use crate::{
     JobId, Refusal, TimeMs,
     bounds::NAME_MAX,
     command::Identity,
-    people::{Person, PersonChange, UserIdRecord},
+    people::{Person, PersonChange, SshKey, UserIdRecord},
 };
 
 /// The most jobs that one command ends, so that no entry takes long.
@@ -32,6 +32,7 @@ impl Applier<'_> {
             PersonChange::RenameTo(new_name) => self.rename(uid, name, new_name),
             PersonChange::EndJobs => self.end_jobs_of(who, uid, name),
             PersonChange::Forget => self.forget_person(uid, name),
+            PersonChange::SetSshKey(key) => self.set_ssh_key(uid, name, key),
         }
     }
 
@@ -40,7 +41,28 @@ impl Applier<'_> {
         let until = self.state.machines.make_mut().tokens_revoked_until.entry(name.to_owned()).or_default();
         // A token is dated after the last revocation, even if the clock has been set back since.
         *until = self.now.max(TimeMs(until.0.saturating_add(1)));
+        let people = self.state.machines.make_mut().user_ids.values_mut().flat_map(|record| &mut record.people);
+        for person in people.filter(|person| person.name == name) {
+            person.ssh_keys.clear();
+        }
         self.dirty.machines = true;
+        Ok(1)
+    }
+
+    fn set_ssh_key(&mut self, uid: u32, name: &str, key: &SshKey) -> Result<u32, Refusal> {
+        if key.fingerprint.len().max(key.comment.len()) > SshKey::TEXT_MAX_BYTES {
+            return Err(Refusal::TooLong { what: "the fingerprint or the comment of an SSH key".to_owned() });
+        }
+        let people = self.state.people_of(uid);
+        let Some(position) = people.iter().position(|person| person.is_called(name)) else {
+            return Err(Refusal::UnknownRecord { what: format!("user {name}") });
+        };
+        let others = people[position].ssh_keys.iter().filter(|other| other.fingerprint != key.fingerprint);
+        let keys: Vec<SshKey> = others.chain([key]).filter(|key| key.expires > self.now).cloned().collect();
+        if keys.len() > SshKey::COUNT_MAX {
+            return Err(Refusal::TooLong { what: format!("you have {} keys: remove one first", SshKey::COUNT_MAX) });
+        }
+        self.user_id_record(uid).people[position].ssh_keys = keys;
         Ok(1)
     }
 
@@ -82,6 +104,9 @@ impl Applier<'_> {
         for person in people.extract_if(.., |person| is_she(person)) {
             merged.earlier_names.extend(person.earlier_names);
             merged.earlier_names.insert(person.name);
+            if merged.ssh_keys.is_empty() {
+                merged.ssh_keys = person.ssh_keys;
+            }
         }
         people.insert(position, merged);
         self.identify(uid, new_name);

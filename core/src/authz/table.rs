@@ -141,6 +141,7 @@ rights_table! {
     BarUsers        Operator      No            No            No            No         No      "list, bar or remove users, or revoke their tokens"
     ReadLogs        Operator      No            No            No            No         No      "read the daemons' logs about a job"
     ShowHealth      No            No            Operator      No            No         No      "see controllers, depot and disks in the dashboard"
+    UseSshKeys      Yes           No            Yes           No            No         No      "see their own SSH keys, or change them in the dashboard"
 }
 
 impl Call {
@@ -170,7 +171,10 @@ impl Call {
             | Act::DeleteReservation { .. } => Self::ChangeCluster,
             Act::Account(_) => Self::ChangeAccounts,
             Act::Invite { .. } | Act::InviteMany { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,
-            Act::ChangePerson { change: PersonChange::Identify | PersonChange::RenameTo(_), .. } => Self::ActAsAnother,
+            Act::ChangePerson {
+                change: PersonChange::Identify | PersonChange::RenameTo(_) | PersonChange::SetSshKey(_),
+                ..
+            } => Self::ActAsAnother,
             Act::Bar { .. } | Act::LiftBar { .. } | Act::ChangePerson { .. } | Act::RevokeTokens { .. } => {
                 Self::BarUsers
             }

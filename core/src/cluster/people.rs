@@ -28,6 +28,29 @@ pub enum PersonChange {
     /// Completes her removal, after the depot has deleted her files.
     #[n(3)]
     Forget,
+    /// Adds a key, or replaces the one with its fingerprint. A key that has expired only removes that one.
+    #[n(4)]
+    SetSshKey(#[n(0)] SshKey),
+}
+
+/// A key with which a person without a shell logs in (ADR 0056). sshd presents the key itself, so it is not stored.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct SshKey {
+    /// As `ssh-keygen -l` prints it.
+    #[n(0)]
+    pub fingerprint: String,
+    #[n(1)]
+    pub comment: String,
+    #[n(2)]
+    pub expires: TimeMs,
+}
+
+impl SshKey {
+    /// The most keys of one person.
+    pub const COUNT_MAX: usize = 5;
+    /// The limit for the fingerprint, and for the comment.
+    pub const TEXT_MAX_BYTES: usize = 64;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
@@ -43,6 +66,8 @@ pub struct Person {
     /// Callers with her id are taken to be her.
     #[n(3)]
     pub(crate) is_present: bool,
+    #[cbor(n(4), default, skip_if = "Vec::is_empty")]
+    pub(crate) ssh_keys: Vec<SshKey>,
 }
 
 impl Person {
@@ -88,6 +113,12 @@ impl State {
 
     pub fn present_person(&self, uid: u32) -> Option<&Person> {
         self.people_of(uid).iter().find(|person| person.is_present)
+    }
+
+    /// Returns the keys of the person who has this id, without those that have expired.
+    pub fn ssh_keys(&self, uid: u32, now: TimeMs) -> impl Iterator<Item = &SshKey> {
+        let person = self.present_person(uid).filter(|person| !person.is_leaving);
+        person.into_iter().flat_map(|person| &person.ssh_keys).filter(move |key| key.expires > now)
     }
 
     /// Returns when a holder of this id was last removed.

@@ -642,7 +642,7 @@ pub enum Act {
         #[n(2)]
         change: crate::people::PersonChange,
     },
-    /// Refuses all tokens and logins that a user has got so far.
+    /// Refuses all tokens and logins that a user has got so far, and removes her SSH keys.
     #[n(78)]
     RevokeTokens {
         #[n(0)]

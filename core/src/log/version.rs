@@ -190,7 +190,7 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 /// can be barred, tokens revoked, and the user ids of names corrected. Job ids wrap, and the history has an index of
 /// long stays. Operators can announce a message.
 ///
-/// The people of each user id are recorded, and can be renamed and removed. See [`crate::people`].
+/// The people of each user id are recorded with their SSH keys, and can be renamed and removed. See [`crate::people`].
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
 /// A saved training restricts the GPUs and the size with which its job starts again. GPUs have a compute capability,

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::MetadataExt};
 
 use gpun_e2e::{
-    Account, Cluster, User, assert_safe, assert_safe_eq,
+    Account, Campus, Cluster, Laptop, User, assert_safe, assert_safe_eq,
     dashboard::{Client, ORIGIN, REST_TOML},
     http::{Answered, request},
 };
@@ -18,15 +18,19 @@ const SOCKET: &str = "/var/tmp/login/login.sock";
 const PROXY_UID: u32 = 2000;
 const CREATE: &str = concat!("create = '", env!("CARGO_MANIFEST_DIR"), "/../packaging/create-account'");
 
-/// Starts a cluster with `login_keys` added to `[login]`, and waits until the proxy's user has the socket.
-fn start_cluster(controllers: &str, login_keys: &str) -> Cluster {
+/// Prepares the folder, and returns the table `[login]` with `login_keys` added.
+fn login_table(login_keys: &str) -> String {
     fs::create_dir(FOLDER).unwrap();
     fs::write("/etc/default/useradd", format!("HOME={FOLDER}\nCREATE_MAIL_SPOOL=no\n")).unwrap();
-    let toml = format!(
-        "{REST_TOML}rest_slurm_user = 'portal'\n\
-         [login]\nsocket = '{SOCKET}'\nproxy_user = '{PROXY_UID}'\nheader = 'X-Forwarded-Email'\n\
+    format!(
+        "[login]\nsocket = '{SOCKET}'\nproxy_user = '{PROXY_UID}'\nheader = 'X-Forwarded-Email'\n\
          domain = 'example.edu'\nlogout_url = '/oauth2/sign_out'\n{login_keys}\n"
-    );
+    )
+}
+
+/// Starts a cluster with `login_keys` added to `[login]`, and waits until the proxy's user has the socket.
+fn start_cluster(controllers: &str, login_keys: &str) -> Cluster {
+    let toml = format!("{REST_TOML}rest_slurm_user = 'portal'\n{}", login_table(login_keys));
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000", "--controllers", controllers], &toml);
     cluster.wait("the proxy has its socket", || fs::metadata(SOCKET).ok().filter(|file| file.uid() == PROXY_UID));
     cluster
@@ -185,4 +189,42 @@ fn a_first_login_creates_an_account_without_a_shell_whichever_controller_leads()
     cluster.kill("ctl.pid");
     cluster.wait("the login continues", || (get_through_proxy(&client, "New.Comer", "me").status == 200).then_some(()));
     cluster.start();
+}
+
+#[test]
+fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
+    let campus = Campus::empty();
+    let [head, lab, ..] = &campus.0;
+    let login = login_table(&format!("{CREATE}\nssh_address = '{}'", head.machine.address()));
+    head.begin_with(&login, REST_TOML.trim_start_matches("[controller]\n"));
+    lab.join(head, "--apart");
+    let root = |line: &str| drop(head.sh(User::Root, line));
+    let laptop = Laptop::new(head);
+    let answer = head.wait("she logs in", || Some(ask_through_proxy("carol")).filter(|got| got.status == 200));
+    let client = Client::of_answer(ORIGIN, &answer);
+    let proxied = ["--unix-socket", SOCKET, "--header", &header_of("carol")];
+    let key = json!({"key": laptop.public_key()});
+    assert_eq!(client.send("POST", "ssh-keys", &proxied, Some(&key)).status, 200);
+    laptop.configure(get_through_proxy(&client, "carol", "ssh-keys").json["config"].as_str().unwrap());
+
+    laptop.run_project(&lab.name);
+    laptop.assert_all_else_is_refused();
+
+    // A link, which her job can get, renews no key.
+    let link = laptop.user.sh(&format!("ssh gpunion srun -w {} --mem=100 gpun web", head.name));
+    assert_safe_eq!(head.machine.within(|| Client::log_in(&link).post("ssh-keys", &key)).status, 403);
+
+    let shell = format!("/usr/sbin/usermod -s {}/bin/gpun-shell carol", head.dir().display());
+    let promote = "sacctmgr -i add account staff; sacctmgr -i add user carol account=staff adminlevel=operator";
+    for (change, undo) in [
+        ("/usr/sbin/usermod -s /bin/bash carol", shell.as_str()),
+        (promote, "sacctmgr -i modify user carol set adminlevel=none"),
+    ] {
+        root(change);
+        laptop.assert_refused(change, "ssh gpunion sinfo", "Permission denied (publickey)");
+        root(undo);
+    }
+    laptop.assert_shut_out_by("a barred person", || root("gpun bar carol"));
+    root("gpun bar --lift carol");
+    laptop.assert_shut_out_by("a revoked key", || root("gpun people revoke carol"));
 }

@@ -51,6 +51,7 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::MakeToken, &["Web/MakeToken", "Web/RevokeToken"]),
     (Call::BarUsers, &["Web/ListBarred", "Web/ListPeople"]),
     (Call::ReadLogs, &["Members/ShowJobLog", "Members/CompareSettings"]),
+    (Call::UseSshKeys, &["Web/ListSshKeys"]),
     (Call::MakeLoginLink, &["Web/MakeLink"]),
 ];
 

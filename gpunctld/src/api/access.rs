@@ -99,6 +99,10 @@ impl Login {
         Identity { uid: self.uid, gid: self.gid }
     }
 
+    pub(super) fn is_campus_login(&self) -> bool {
+        self.person.is_some()
+    }
+
     pub fn caller(&self) -> Caller {
         Caller::DashboardLogin { user: self.identity(), lent_machine: self.lent.clone() }
     }

@@ -391,6 +391,11 @@ impl Web for GrpcService {
         Ok(Response::new(service.people(request.into_inner().name).await?))
     }
 
+    async fn list_ssh_keys(&self, request: Request<pb::ListSshKeysRequest>) -> GrpcResult<pb::ListSshKeysReply> {
+        let (service, caller) = self.permit(&request, Call::UseSshKeys)?;
+        Ok(Response::new(pb::ListSshKeysReply { fingerprints: service.valid_ssh_keys(&caller).await? }))
+    }
+
     async fn list_barred(&self, request: Request<pb::ListBarredRequest>) -> GrpcResult<pb::ListBarredReply> {
         let (service, _) = self.permit(&request, Call::BarUsers)?;
         let users = service.fresh_view().await?.barred_users().map(str::to_owned).collect();

@@ -28,6 +28,7 @@ mod queue;
 pub mod read;
 mod resume;
 pub mod service;
+mod ssh_keys;
 mod step;
 mod submission;
 mod web_proxies;

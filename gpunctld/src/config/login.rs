@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use axum::http::HeaderName;
+use axum::http::{HeaderName, uri::Authority};
 use serde::Deserialize;
 
 /// The table `[login]`.
@@ -27,6 +27,8 @@ pub struct LoginSettings {
     pub uids: Vec<(u32, u32)>,
     /// The address at which a browser ends its session at the proxy.
     pub logout_url: Option<String>,
+    /// `HOST` or `HOST:PORT` of the sshd that takes people's keys. `None` means the dashboard's host.
+    pub ssh_address: Option<String>,
 }
 
 /// Returns all uids except those that distributions and systemd keep for services, such as Debian's 64030 for `slurm`.
@@ -40,7 +42,10 @@ impl LoginSettings {
         for path in self.socket.iter().chain(&self.create) {
             ensure!(path.is_absolute(), "{} in [login] is not an absolute path", path.display());
         }
-        let has_options = self.domain.is_some() || self.logout_url.is_some() || self.uids != uids_of_people();
+        let has_options = self.domain.is_some()
+            || self.logout_url.is_some()
+            || self.ssh_address.is_some()
+            || self.uids != uids_of_people();
         if self.proxy_user.is_empty() && self.header.is_empty() && !has_options {
             return Ok(None);
         }
@@ -65,6 +70,13 @@ impl LoginSettings {
                 "login.logout_url {url:?} is neither a path such as /oauth2/sign_out nor an HTTP address"
             );
         }
+        if let Some(text) = &self.ssh_address {
+            let is_valid = |address: Authority| address.port().is_some() || address.host() == text;
+            ensure!(
+                !text.contains('@') && text.parse().is_ok_and(is_valid),
+                "login.ssh_address {text:?} is neither HOST nor HOST:PORT"
+            );
+        }
         Ok(Some(self))
     }
 }
@@ -84,6 +96,8 @@ mod tests {
             (NEEDED.replace("Email", "Email:"), "login.header"),
             (format!("{NEEDED}create = 'useradd'"), "absolute"),
             (format!("{NEEDED}domain = '@example.edu'"), "login.domain"),
+            (format!("{NEEDED}ssh_address = 'ssh://login'"), "login.ssh_address"),
+            (format!("{NEEDED}ssh_address = 'login:ssh'"), "login.ssh_address"),
             (format!("{NEEDED}uids = [[2000, 1000]]"), "login.uids"),
             (format!("{NEEDED}logout_url = 'javascript:void(0)'"), "login.logout_url"),
         ];

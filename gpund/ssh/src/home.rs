@@ -107,7 +107,7 @@ fn choose_shell(from_variable: Option<PathBuf>) -> PathBuf {
 fn shell_of(accounts: &str, uid: u32) -> Option<PathBuf> {
     let account = accounts.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(uid)))?;
     let shell = account.split(':').nth(6)?;
-    if shell.ends_with("nologin") || shell.ends_with("false") {
+    if ["nologin", "false", "gpun-shell"].iter().any(|name| shell.ends_with(name)) {
         return None;
     }
     Some(shell.into())

@@ -481,6 +481,10 @@ impl BlockingClient {
         list_people, "Web/ListPeople", ListPeopleRequest, ListPeopleReply
     );
     unary!(
+        /// Returns the SSH keys with which the caller may log in now.
+        list_ssh_keys, "Web/ListSshKeys", ListSshKeysRequest, ListSshKeysReply
+    );
+    unary!(
         /// Returns the key that signs tokens.
         show_token_key, "Web/ShowTokenKey", ShowTokenKeyRequest, ShowTokenKeyReply
     );

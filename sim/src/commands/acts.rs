@@ -6,7 +6,7 @@ use gpun_core::{
     handover::HandoverStep,
     job::{Hold, Job, JobState, SignalScope},
     machine::Role,
-    people::PersonChange,
+    people::{PersonChange, SshKey},
 };
 
 use super::{Draw, NODES, PARTITIONS, RESERVATIONS};
@@ -75,6 +75,11 @@ impl Draw<'_> {
             0 => PersonChange::RenameTo(self.user()),
             1 => PersonChange::EndJobs,
             2 => PersonChange::Forget,
+            3 => PersonChange::SetSshKey(SshKey {
+                fingerprint: self.text(),
+                comment: self.text(),
+                expires: self.login().expires,
+            }),
             _ => PersonChange::Identify,
         }
     }

@@ -48,6 +48,7 @@ const FILES: &[(&str, &str, u32)] = &[
     ("packaging/create-account", "usr/lib/gpunion/create-account", 0o755),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
     ("packaging/slurm-names", "usr/lib/gpunion/slurm-names", 0o755),
+    ("packaging/sshd.conf", "usr/lib/gpunion/sshd.conf", 0o644),
     ("packaging/triggers", "DEBIAN/triggers", 0o644),
     ("packaging/postinst", "DEBIAN/postinst", 0o755),
     ("packaging/preinst", "DEBIAN/preinst", 0o755),

@@ -74,6 +74,7 @@ const TEST_PACKAGES: &[Package] = &[
         purpose: "the tests fetch images from it",
     },
     Package { name: "openssh-client", presence: Presence::Program("ssh"), purpose: "`gpun ssh` runs it" },
+    Package { name: "openssh-server", presence: Presence::Program("sshd"), purpose: "the tests log in with a key" },
     Package { name: "git", presence: Presence::Program("git"), purpose: "tells `sbatch` which files it tracks" },
     Package { name: "curl", presence: Presence::Program("curl"), purpose: "the tests send HTTP requests with it" },
     Package { name: "rsync", presence: Presence::Program("rsync"), purpose: "a workspace's speed is compared with it" },
@@ -186,6 +187,11 @@ pub fn install_real_programs() -> Result<()> {
         Package { name: "r-base-core", presence: Presence::Program("Rscript"), purpose },
         Package { name: "openmpi-bin", presence: Presence::Program("mpirun.openmpi"), purpose },
     ])
+}
+
+/// Installs pdsh for `cargo xtask survive`.
+pub fn install_pdsh() -> Result<()> {
+    install_missing(&[Package { name: "pdsh", presence: Presence::Program("pdsh"), purpose: "DeepSpeed calls it" }])
 }
 
 /// Installs Podman for `cargo xtask survive`.

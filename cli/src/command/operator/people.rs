@@ -63,7 +63,7 @@ enum Verb {
         /// The name that the account has now
         new: String,
     },
-    /// End all of a person's tokens and her logins to the dashboard; she can get new ones
+    /// End all of a person's tokens, SSH keys and logins to the dashboard; she can get new ones
     Revoke {
         /// Her user name
         name: String,
@@ -84,7 +84,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         Some(Verb::Revoke { name }) => {
             named(name)?;
             act(&Act::RevokeTokens { name: name.clone() })?;
-            out.line(&format!("All tokens and dashboard logins of {name} are revoked."));
+            out.line(&format!("All tokens, SSH keys and dashboard logins of {name} are revoked."));
         }
         // The name only keeps the controller from looking everybody up in the directory.
         Some(Verb::Ids { name: None }) => print_ids(list("root")?.used_uids, out),

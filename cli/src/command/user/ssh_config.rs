@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use gpun_compat::ssh_config::job_hosts;
 
-use crate::{catalog::examples, cluster, controller, job::ssh, out::Out, people::People};
+use crate::{catalog::examples, cluster, controller, out::Out, people::People};
 
 /// Print the lines for ~/.ssh/config that make `ssh gpun-7` connect to job 7.
 ///
@@ -87,15 +88,7 @@ fn format_config(cluster: &str, user: &str, login: Option<&LoginNode>, gpun: &Pa
     };
     check_word(user)?;
     check_word(gpun)?;
-    // The name goes into `HostKeyAlias`. All jobs of a user in one cluster share a host key, so one entry in
-    // `known_hosts` serves every `gpun-N`.
-    let cluster = cluster.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    // The text begins with a line feed, because the file to which it is appended may not end with one.
-    Ok(format!(
-        "\nHost gpun-*\n  User {user}\n  ProxyCommand {prefix}{gpun} ssh --stdio %n\n  HostKeyAlias gpun-{cluster}-{user}\n  \
-         StrictHostKeyChecking accept-new\n  ServerAliveInterval 0\n  {}\n",
-        ssh::CIPHERS.replace('=', " ")
-    ))
+    Ok(job_hosts(cluster, user, &format!("{prefix}{gpun}")))
 }
 
 /// Refuses a word of the ProxyCommand that would need quoting or that looks like an option. The command has to be free

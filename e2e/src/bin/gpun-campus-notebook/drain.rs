@@ -15,24 +15,24 @@ use crate::{
     start_provider, start_web_proxy, stop_notebook, write_first_cell,
 };
 
-const PROXY_ADDRESS: &str = "127.0.0.1:4180";
+pub const PROXY_ADDRESS: &str = "127.0.0.1:4180";
 const PROXY_UID: u32 = 2000;
 /// Holds the socket, the image, the proxy's files and the new home. The sandbox has a `/var/tmp` of its own.
 const FOLDER: &str = "/var/tmp/login";
 /// Starts a cluster on the first machine, and joins the next two as apart.
-fn start_campus(programs: &Path) -> Campus {
+pub fn start_campus() -> Campus {
     fs::create_dir(FOLDER).unwrap();
     fs::write("/etc/default/useradd", format!("HOME={FOLDER}\n")).unwrap();
-    fs::copy(programs.join("jupyterlab.tar"), format!("{FOLDER}/jupyterlab.tar")).unwrap();
     let campus = Campus::empty();
     let home = &campus.0[0];
     let create = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/create-account");
     let toml = format!(
         "[cluster]\nname = 'campus'\nsession_idle_s = 20\n\
          [login]\nsocket = '{FOLDER}/login.sock'\nproxy_user = '{PROXY_UID}'\nheader = 'X-Forwarded-Email'\n\
-         domain = 'example.edu'\ncreate = '{create}'\nlogout_url = '/oauth2/sign_out'\n\
+         domain = 'example.edu'\ncreate = '{create}'\nlogout_url = '/oauth2/sign_out'\nssh_address = '{}'\n\
          [[preset]]\nname = 'JupyterLab'\nimage = '{FOLDER}/jupyterlab.tar'\nmem = 1500\ntime = '1:00:00'\n\
          options = ['--exclude={}']\n",
+        home.machine.address(),
         home.name
     );
     let rest_address = ORIGIN.trim_start_matches("http://");
@@ -61,7 +61,7 @@ fn proxy_config() -> String {
         .replace("/var/lib/gpunion", FOLDER)
 }
 
-fn start_login_proxy(home: &Site, programs: &Path) -> Server {
+pub fn start_login_proxy(home: &Site, programs: &Path) -> Server {
     let folder = Path::new(FOLDER);
     // The proxy's user runs a copy, because the target folder may be closed to it.
     fs::copy(programs.join("proxy/bin/oauth2-proxy"), folder.join("oauth2-proxy")).unwrap();
@@ -140,7 +140,8 @@ fn submit_job_to_a_lab(home: &Site, browser: &Browser) {
 }
 
 pub fn run(programs: &Path) {
-    let campus = start_campus(programs);
+    let campus = start_campus();
+    fs::copy(programs.join("jupyterlab.tar"), format!("{FOLDER}/jupyterlab.tar")).unwrap();
     let home = &campus.0[0];
     let labs = &campus.0[1..=2];
     let _servers = [start_provider(programs), start_login_proxy(home, programs), start_web_proxy(home)];

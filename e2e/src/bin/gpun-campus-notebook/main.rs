@@ -9,6 +9,7 @@
 mod drain;
 mod failover;
 mod idle;
+mod key;
 
 use std::{
     fs,
@@ -151,6 +152,7 @@ fn main() {
         Some("drain") => drain::run(&programs),
         Some("failover") => failover::run(&programs),
         Some("idle") => idle::run(&programs),
-        other => panic!("{other:?} is not drain, failover or idle"),
+        Some("key") => key::run(&programs),
+        other => panic!("{other:?} is not drain, failover, idle or key"),
     }
 }

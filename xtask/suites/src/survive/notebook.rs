@@ -15,13 +15,16 @@ use super::{install_from_conda_forge, make_python_image};
 /// The program's argument and a description.
 type Row = (&'static str, &'static str);
 
-const ROWS: [Row; 3] = [
+const ROWS: [Row; 4] = [
     ("drain", "a notebook in a browser, behind oauth2-proxy"),
     ("failover", "notebooks on three controllers, whose leader restarts and is lost"),
     IDLE_ROW,
+    KEY_ROW,
 ];
 /// The only row without a campus login.
 const IDLE_ROW: Row = ("idle", "idle notebooks give their GPUs to a waiting job");
+/// The only row without JupyterLab.
+const KEY_ROW: Row = ("key", "a pasted key instead of a shell account");
 
 const PROXY_PACKAGE: &str = "oauth2-proxy=7.15.1";
 /// Later versions of the provider need a newer Python than Debian 12 has, and this one fails with a later Authlib.
@@ -41,7 +44,9 @@ pub(super) fn run(context: &Context, gpun: &Path, rows: &[Row]) -> Result<()> {
         install_from_conda_forge(&folder.join("proxy"), &[PROXY_PACKAGE])?;
         install_provider(&folder.join("provider"))?;
     }
-    make_image(context, &folder.join("jupyterlab.tar"))?;
+    if rows != [KEY_ROW] {
+        make_image(context, &folder.join("jupyterlab.tar"))?;
+    }
 
     for (name, description) in rows {
         println!("\n==> {description}");

@@ -7,6 +7,7 @@ use std::{
 
 use axum::{extract::RawQuery, http::header, response::IntoResponse};
 use bytes::Bytes;
+use gpun_compat::ssh_config::KEY_SHELL;
 use gpun_compat::{names::node_state, why::FAR_S};
 use gpun_core::{
     State, TimeMs,
@@ -42,7 +43,8 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         None => Some(service.owner(caller.identity().clone()).await?),
     };
     let uid = caller.uid();
-    let has_shell = owner.is_none() || blocking(move || has_shell(uid)).await?;
+    let account = if owner.is_some() { blocking(move || User::from_uid(Uid::from_raw(uid))).await? } else { Ok(None) };
+    let shell_is = |name| matches!(&account, Ok(Some(user)) if user.shell.ends_with(name));
     let mut partitions: Vec<_> = state.partitions().filter(|partition| !partition.hidden).collect();
     if Viewer::new(&state, &caller).is_barred_from(PrivateData::Partitions) {
         partitions.clear();
@@ -58,14 +60,10 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         gpu_kinds: gres.filter_map(|gres| gres.kind.as_ref()).collect(),
         are_all_gpus_apart: are_all_gpus_apart(&state),
         has_presets: !Preset::all(state.settings()).is_empty(),
-        has_shell,
+        has_shell: !["nologin", "false", KEY_SHELL].into_iter().any(shell_is),
+        uses_ssh_keys: shell_is(KEY_SHELL),
         is_operator: authorize(&state, &caller, Call::ShowHealth, Subject::Any).is_ok(),
     }))
-}
-
-fn has_shell(uid: u32) -> bool {
-    let account = User::from_uid(Uid::from_raw(uid));
-    !matches!(account, Ok(Some(user)) if user.shell.ends_with("nologin") || user.shell.ends_with("false"))
 }
 
 /// Returns whether there are GPUs, and only sealed jobs can get them.

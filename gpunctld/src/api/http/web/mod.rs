@@ -22,6 +22,7 @@ mod notebook_link;
 mod notices;
 mod report;
 mod slow_work;
+mod ssh_keys;
 mod submit;
 mod submit_error;
 mod types;
@@ -84,6 +85,8 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/jobs/{id}/cancel", post(jobs::cancel))
         .route("/jobs/{id}/extend", post(jobs::extend))
         .route("/jobs/{id}/notebook", post(notebook_link::open))
+        .route("/ssh-keys", get(ssh_keys::list).post(ssh_keys::add))
+        .route("/ssh-keys/remove", post(ssh_keys::remove))
         .route("/presets", get(notebook::presets))
         .route("/notebooks", get(notebook::list).post(notebook::start))
         .route("/notebooks/{id}", get(notebook::show))

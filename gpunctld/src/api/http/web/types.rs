@@ -34,6 +34,8 @@ pub struct Me<'a> {
     pub has_presets: bool,
     /// Whether the caller's account lets her type commands.
     pub has_shell: bool,
+    /// Whether her account takes SSH keys from the dashboard.
+    pub uses_ssh_keys: bool,
     pub is_operator: bool,
 }
 
@@ -347,6 +349,8 @@ mod tests {
             declaration::<Gpu>(),
             declaration::<Node>(),
             declaration::<Campus>(),
+            declaration::<super::super::ssh_keys::SshKeys>(),
+            declaration::<super::super::ssh_keys::ListedKey>(),
             declaration::<super::super::notices::Notices>(),
             declaration::<super::super::notices::Reservation>(),
             declaration::<super::super::health::Health>(),

@@ -1,0 +1,155 @@
+//! The laptop of the student `carol`, who has a key instead of a shell account, and the system's sshd on a controller's
+//! machine. A test and a row of `cargo xtask survive` take the same steps with them.
+
+use std::{
+    fs,
+    net::TcpStream,
+    process::{Child, Stdio},
+};
+
+use crate::{Account, Site, User, assert_safe};
+
+pub struct Laptop<'a> {
+    /// Her account on the laptop, which is in the test's own network.
+    pub user: Account<'a>,
+    head: &'a Site,
+    sshd: Child,
+}
+
+impl<'a> Laptop<'a> {
+    /// Sets `head` up as the operators' manual says, and makes her key. This comes before her first login.
+    pub fn new(head: &'a Site) -> Self {
+        // sshd runs no program below a folder that all can write, as a test's cluster is.
+        let settings = include_str!("../../packaging/sshd.conf")
+            .replace("/var/lib/gpunion", &format!("/usr/bin/env {}", head.dir().display()));
+        fs::write("/etc/ssh/sshd_config.d/gpunion.conf", settings).expect("the sandbox has its own /etc");
+        head.sh(
+            User::Root,
+            "/usr/sbin/groupadd --gid 61000 gpunion-keys && mkdir -p /run/sshd && \
+             rm -f /etc/ssh/ssh_host_* && ssh-keygen -qt ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key",
+        );
+        let mut sshd = head.machine.command();
+        // The last setting stands for the systems whose PAM reads variables from a home.
+        sshd.args(["/usr/sbin/sshd", "-De", "-oPidFile=none", "-oLogLevel=ERROR", "-oPermitUserEnvironment=yes"]);
+        let sshd = sshd.stdin(Stdio::null()).spawn().expect("sshd starts");
+        let laptop = Self { user: Account::new(head, "laptop", 61_050), head, sshd };
+        head.wait("sshd listens", || TcpStream::connect((head.machine.address(), 22)).ok());
+        laptop.user.sh("ssh-keygen -qt ed25519 -N '' -C thinkpad -f .ssh/id_ed25519");
+        laptop
+    }
+
+    pub fn public_key(&self) -> String {
+        self.user.sh("cat .ssh/id_ed25519.pub")
+    }
+
+    /// Writes the dashboard's lines into `~/.ssh/config`, and accepts the host's key.
+    pub fn configure(&self, lines: &str) {
+        let address = self.head.machine.address();
+        self.user.sh(&format!("echo '{lines}' > .ssh/config && ssh-keyscan -t ed25519 {address} > .ssh/known_hosts"));
+    }
+
+    /// Copies a project, runs it as a sealed job on the node `lab`, enters the job, and fetches its result.
+    pub fn run_project(&self, lab: &str) {
+        let layer = "mkdir bin; cp /bin/busybox bin; for name in sh sleep hostname; do ln -s busybox bin/$name; done";
+        let image = self.head.build_image("small", "{}", &[layer.to_owned()]);
+        let sh = |line: &str| self.user.sh(line);
+        sh(&format!(
+            "mkdir thesis && cp {image} . && cd thesis && echo 42 > input && git init -q && git add input && \
+             echo input > .gitignore && \
+             printf '#!/bin/sh\\nuntil [ -e /tmp/go ]; do sleep 1; done; read n < input; echo $n > result' > train.sh"
+        ));
+        sh("rsync -a thesis/ 'gpunion:~/my thesis/' && scp small.tar gpunion:");
+        let options = format!("--parsable --workspace=sync --container-image=../small.tar -w {lab} --mem=200");
+        let job = sh(&format!("ssh gpunion \"cd 'my thesis' && sbatch {options} train.sh\""));
+        let job = job.trim();
+        assert_eq!(sh(&format!("ssh gpun-{job} 'echo $SLURM_JOB_ID $SLURMD_NODENAME'")), format!("{job} {lab}\n"));
+        assert_eq!(sh("ssh gpunion squeue --me -ho %u,%t"), "carol,R\n");
+        // The job may end before the connection does.
+        self.user.run(&format!("ssh gpun-{job} ': > /tmp/go'"));
+        self.head.wait("her job ends", || self.head.sh(User::Root, "squeue -hu carol").is_empty().then_some(()));
+        assert_eq!(sh("rsync -a 'gpunion:my thesis/res*' . && cat result"), "42\n");
+        assert_eq!(sh("scp -O result gpunion:a && echo 'get a b' | sftp -b - gpunion >&2 && cat b"), "42\n");
+    }
+
+    /// Checks that a line fails with these words, and prints it as a row of a table.
+    #[track_caller]
+    pub fn assert_refused(&self, what: &str, line: &str, words: &str) {
+        let ran = self.user.run(line);
+        assert_safe!(ran.code != 0 && ran.err.contains(words), "{what}: {line}: {ran:?}");
+        println!("refused: {what:<32} {line:<76} {words}");
+    }
+
+    /// Tries what a key must not allow, after a job of hers has prepared her home for it.
+    pub fn assert_all_else_is_refused(&self) {
+        let srun = format!("srun -w {} --mem=100", self.head.name);
+        let root = |line: &str| self.head.sh(User::Root, line);
+        root("mkdir -m 777 /var/tmp/open && echo '#!/bin/sh' > /var/tmp/open/file");
+        let other = root(&format!("sbatch --parsable -w {} --mem=100 --wrap 'sleep 9999'", self.head.name));
+        let other = other.trim();
+        let prepare = "mkdir .ssh bin; cat > .ssh/authorized_keys; ln -s /var/tmp/open link; \
+                       echo echo ran \\>\\> $HOME/ran | tee .ssh/rc .bashrc .profile bin/rsync > hook; chmod +x hook bin/*; \
+                       (echo HOME=/var/tmp/open; echo PATH=$HOME/bin; echo GPUN_DIR=/var) > .ssh/environment";
+        self.user.sh(&format!(
+            "ssh-keygen -qt ed25519 -N '' -f own && ssh gpunion '{srun} sh -c '\\''{prepare}'\\' < own.pub"
+        ));
+        root("mount --bind ~carol/bin ~carol/bin");
+        let started = self.user.sh(&format!("ssh gpunion gpun session start -w {} --mem=200", self.head.name));
+        let own = started.split(' ').nth(1).expect(&started);
+        assert_eq!(self.user.sh(&format!("ssh gpun-{own} 'echo $SHELL; rm -f ~/ran'")), "/bin/bash\n");
+
+        let (no_shell, no_file, no_channel) = ("has no shell", "No such file", "administratively prohibited");
+        let rows = [
+            ("a shell", "ssh -T gpunion", no_shell),
+            ("a program of hers", "ssh gpunion ./hook", no_shell),
+            ("a second command", "ssh gpunion 'sinfo; ./hook'", "needs a shell"),
+            ("salloc's command", "ssh gpunion salloc ./hook", no_shell),
+            ("an editor", "ssh gpunion scrontab -e", no_shell),
+            ("srun's prolog", &format!("ssh gpunion {srun} --prolog=/usr/bin/git true"), "starts no programs"),
+            ("a web proxy of her own", &format!("ssh gpunion gpun publish --local {own} 80"), "starts no programs"),
+            ("a program on a mount in her home", "ssh gpunion scp -S bin/rsync hook localhost:", "Permission denied"),
+            ("scp's helper", "ssh gpunion scp -S ./hook hook localhost:", "Permission denied"),
+            ("forwarding to a port", "ssh -W localhost:22 gpunion", no_channel),
+            ("forwarding from a port", "ssh -o ExitOnForwardFailure=yes -R 9000:localhost:9 gpunion sinfo", "failed"),
+            ("a key in her home", "ssh -o IdentitiesOnly=yes -i own gpunion sinfo", "Permission denied"),
+            ("entering another's job", &format!("ssh gpun-{other} true"), "another user"),
+            ("holding another's job", &format!("ssh gpunion scontrol hold {other}"), "Invalid user id"),
+            ("reading outside her home", "rsync gpunion:/var/tmp/open/file .", no_file),
+            ("the same by ..", "scp gpunion:../../open/file .", no_file),
+            ("the same by a link", "rsync -L gpunion:link/file .", no_file),
+            ("the same by sbatch", "ssh gpunion sbatch /var/tmp/open/file", "Unable to open"),
+            ("writing outside her home", "scp own.pub gpunion:link/new", no_file),
+            ("writing beside her home", "rsync own.pub gpunion:../new", "Read-only"),
+        ];
+        for (what, line, words) in rows {
+            self.assert_refused(what, line, words);
+        }
+        self.user.sh(&format!("ssh gpunion {srun} --epilog=./hook true"));
+        assert!(self.user.sh(&format!("ssh -tt gpunion {srun} --pty tty")).contains("/dev/pts/"));
+        for command in ["sacct", "sshare", "sprio", "gpun devices", "gpun session list", &format!("gpun why {own}")] {
+            self.user.sh(&format!("ssh gpunion {command}"));
+        }
+        self.user.sh("ssh gpunion sbatch -H --export=NONE --wrap true");
+        assert_safe!(self.user.sh("scp gpunion:/etc/passwd . && cut -d: -f1 passwd") == "carol\n");
+        // The hook has not run so far, but does in a job.
+        assert_safe!(self.user.sh(&format!("ssh gpunion \"{srun} sh -c './hook; cat ran'\"")) == "ran\n");
+        root(&format!("scancel {other}; scancel -u carol; umount ~carol/bin"));
+    }
+
+    /// Checks that `withdraw` ends an open transfer, and that she cannot log in afterwards.
+    pub fn assert_shut_out_by(&self, what: &str, withdraw: impl FnOnce()) {
+        self.user.sh(": > listed");
+        let mut sftp = self.user.shell("(echo pwd; while sleep 0.2; do echo ls; done) | sftp -b - gpunion > listed");
+        let mut sftp = sftp.spawn().expect("the shell starts");
+        self.head.wait("sftp is connected", || self.user.sh("cat listed").contains("Remote working").then_some(()));
+        withdraw();
+        self.head.wait("her session ends", || sftp.try_wait().expect("it is a child"));
+        self.assert_refused(what, "ssh gpunion sinfo", "Permission denied (publickey)");
+    }
+}
+
+impl Drop for Laptop<'_> {
+    fn drop(&mut self) {
+        let _ = self.sshd.kill();
+        let _ = self.sshd.wait();
+    }
+}
