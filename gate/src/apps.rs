@@ -1,4 +1,4 @@
-//! Records which apps are published, and which browsers may see them.
+//! Records which apps are published, and which browsers and programs may see them.
 //!
 //! An app is known by its *label*, the first part of its host name. Publishing adds a link, and redeeming the link adds
 //! a cookie. Only the digests of their secrets are kept.
@@ -8,11 +8,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use crate::keys::{AppKeys, StoredKey};
+
 /// How long a link works, in seconds.
 const LINK_LIFETIME_S: u64 = 60;
 
-/// Most apps of a user, and most links and most browsers of an app. Beyond that, the oldest is removed.
-const ENTRIES_MAX: usize = 64;
+/// Most apps of a user, and most links, browsers and keys of an app.
+pub(crate) const ENTRIES_MAX: usize = 64;
 
 /// The longest name of an app, and of a user in a host name. Together they must fit into one label of the DNS.
 const NAME_MAX: usize = 31;
@@ -34,13 +36,15 @@ pub struct Endpoint {
 struct App {
     #[serde(rename = "place")]
     endpoint: Endpoint,
-    /// When a link was last made.
+    /// When the app was last published, or called with a key.
     since_s: u64,
     /// The unused links, oldest first.
     #[serde(skip)]
     links: VecDeque<Link>,
     /// The digests of the admitted browsers' cookies, oldest first.
     cookies: VecDeque<String>,
+    #[serde(default)]
+    keys: AppKeys,
 }
 
 #[derive(Debug)]
@@ -58,7 +62,7 @@ pub fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-fn digest(secret: &str) -> String {
+pub(crate) fn digest(secret: &str) -> String {
     blake3::hash(secret.as_bytes()).to_string()
 }
 
@@ -92,9 +96,20 @@ fn is_valid_name(name: &str, extra: &str) -> bool {
 }
 
 impl Apps {
-    /// Publishes an app if it is new, and adds a link to it. If the label stood for another endpoint, the browsers that
-    /// were admitted there are shut out.
+    /// Publishes an app if it is new, and adds a link to it.
     pub fn publish(&mut self, label: &str, endpoint: Endpoint, link: &str, now_s: u64) -> Result<(), String> {
+        let app = self.assign(label, endpoint, now_s)?;
+        push_bounded(&mut app.links, Link { digest: digest(link), until_s: now_s + LINK_LIFETIME_S });
+        Ok(())
+    }
+
+    /// Publishes an app if it is new, and adds a key to it.
+    pub fn add_key(&mut self, label: &str, endpoint: Endpoint, key: StoredKey, now_s: u64) -> Result<(), String> {
+        self.assign(label, endpoint, now_s)?.keys.add(key, now_s)
+    }
+
+    /// Lets a label stand for an endpoint. If it stood for another, all who were admitted there are shut out.
+    fn assign(&mut self, label: &str, endpoint: Endpoint, now_s: u64) -> Result<&mut App, String> {
         let is_socket = endpoint.target.starts_with('/') && endpoint.target.len() <= TARGET_MAX;
         if !is_socket && endpoint.target.parse::<u16>().is_err() {
             return Err(format!("an app needs a port, or an absolute path of at most {TARGET_MAX} bytes"));
@@ -102,16 +117,20 @@ impl Apps {
         let uid = endpoint.uid;
         let mut app = match self.0.remove(label) {
             Some(app) if app.endpoint == endpoint => app,
-            _ => App { endpoint, since_s: now_s, links: VecDeque::new(), cookies: VecDeque::new() },
+            _ => App {
+                endpoint,
+                since_s: now_s,
+                links: VecDeque::new(),
+                cookies: VecDeque::new(),
+                keys: AppKeys::default(),
+            },
         };
         app.since_s = now_s;
-        push_bounded(&mut app.links, Link { digest: digest(link), until_s: now_s + LINK_LIFETIME_S });
         self.make_room_for(uid);
-        self.0.insert(label.to_owned(), app);
-        Ok(())
+        Ok(self.0.entry(label.to_owned()).or_insert(app))
     }
 
-    /// Removes the app that a user has published least recently, if the user is at the limit.
+    /// Removes the user's app with the oldest `since_s`, if the user is at the limit.
     fn make_room_for(&mut self, uid: u32) {
         let own = self.0.iter().filter(|(_, app)| app.endpoint.uid == uid);
         if own.clone().count() < ENTRIES_MAX {
@@ -124,6 +143,22 @@ impl Apps {
 
     pub fn endpoint(&self, label: &str) -> Option<Endpoint> {
         self.0.get(label).map(|app| app.endpoint.clone())
+    }
+
+    pub fn first_label(&self) -> Option<String> {
+        self.0.keys().next().cloned()
+    }
+
+    pub fn keys(&mut self, label: &str) -> Option<&mut AppKeys> {
+        self.0.get_mut(label).map(|app| &mut app.keys)
+    }
+
+    /// Returns the app's endpoint if the key is valid there. Records the use, so that newer apps do not displace a
+    /// server that is still called.
+    pub fn use_key(&mut self, label: &str, key: &str, now_s: u64) -> Option<Endpoint> {
+        let app = self.0.get_mut(label).filter(|app| app.keys.admits(key, now_s))?;
+        app.since_s = now_s;
+        Some(app.endpoint.clone())
     }
 
     /// Removes an app. Returns `false` if no app has this label.
@@ -198,6 +233,35 @@ mod tests {
         assert!(apps.endpoint_for("a", "c").is_some(), "the same app");
         apps.publish("a", endpoint(1, 8), "moved", 200).unwrap();
         assert!(apps.endpoint_for("a", "c").is_none(), "another one under its name");
+    }
+
+    #[test]
+    fn a_key_opens_one_app_until_it_expires_or_is_revoked() {
+        let without_keys = r#"{"b":{"place":{"uid":1,"gid":1,"job":7,"target":"80"},"since_s":0,"cookies":[]}}"#;
+        let mut apps: Apps = serde_json::from_str(without_keys).unwrap();
+        let [(id, kept), (revoked_id, revoked)] = [(); 2].map(|()| {
+            let (key, text) = StoredKey::generate(1000, 0).unwrap();
+            let id = key.id.clone();
+            apps.add_key("a", endpoint(1, 7), key, 0).unwrap();
+            (id, text)
+        });
+        assert_eq!(["b", "a", "a"].map(|label| apps.keys(label).unwrap().revoke(&revoked_id)), [false, true, false]);
+        let stored = serde_json::to_string(&apps).unwrap();
+        assert!(stored.contains(&id) && !stored.contains(kept.rsplit('_').next().unwrap()));
+        let mut apps: Apps = serde_json::from_str(&stored).unwrap();
+        let tries = [("a", &kept, 999), ("a", &kept, 1000), ("b", &kept, 0), ("a", &revoked, 0), ("a", &id, 0)];
+        assert_eq!(
+            tries.map(|(label, key, now_s)| apps.use_key(label, key, now_s).is_some()),
+            [true, false, false, false, false]
+        );
+        for now_s in 0..200 {
+            apps.publish(&now_s.to_string(), endpoint(1, 9), "link", now_s).unwrap();
+            assert!(apps.use_key("a", &kept, now_s).is_some(), "an app in use is not displaced");
+        }
+        for (job, is_valid) in [(7, true), (8, false)] {
+            apps.publish("a", endpoint(1, job), "link", 200).unwrap();
+            assert_eq!(apps.use_key("a", &kept, 200).is_some(), is_valid);
+        }
     }
 
     #[test]

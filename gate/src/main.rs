@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `site` | the wildcard address, and each app's host name in it |
 //! | `apps` | what is published, and which browsers may see it; no I/O |
+//! | `keys` | the keys that programs show instead of a cookie; no I/O |
 //! | `store` | keeps the apps in memory and in a file |
 //! | `headers` | which requests may pass, and what is changed in them; no I/O |
 //! | `publish` | the socket on which users publish |
@@ -19,6 +20,7 @@
 mod apps;
 mod headers;
 mod input;
+mod keys;
 mod proxy;
 mod publish;
 mod site;
@@ -115,7 +117,7 @@ async fn serve(options: Options) -> anyhow::Result<Infallible> {
             (PublishSocket::bind(&options.dir, 0o666)?, AppStore::load(&options.dir)?)
         }
     };
-    let gate = Arc::new(Gate { site, apps, tunnels: Tunnels::new(options.dir) });
+    let gate = Arc::new(Gate { site, apps, tunnels: Tunnels::new(options.dir), is_private: options.private.is_some() });
     tokio::spawn(socket.serve(gate.clone()));
     println!("gpun-gate is listening on {address}");
     accept_browsers(listener, tls, gate).await

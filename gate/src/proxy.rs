@@ -1,4 +1,4 @@
-//! Forwards a browser's request to an app in a job. The browser's admission is checked before a byte reaches the app.
+//! Forwards a browser's or a program's request to an app in a job. Admission is checked before a byte reaches the app.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,7 +8,10 @@ use bytes::Bytes;
 use gpun_host::log::Discard as _;
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
-use hyper::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderName, LOCATION, REFRESH, SET_COOKIE};
+use hyper::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderName, LOCATION, REFRESH, RETRY_AFTER, SET_COOKIE,
+    WWW_AUTHENTICATE,
+};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -17,7 +20,7 @@ use crate::apps::{self, Endpoint};
 use crate::site::Site;
 use crate::store::AppStore;
 use crate::tunnel::{AppStream, TunnelError, Tunnels};
-use crate::{headers, input, websocket};
+use crate::{headers, input, keys, websocket};
 
 /// The path of a link, before its secret.
 pub const LINK_PATH: &str = "/.gpun/enter/";
@@ -25,14 +28,21 @@ pub const LINK_PATH: &str = "/.gpun/enter/";
 /// How long a browser may take for the TLS handshake, and for the head of a request.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How often an open connection checks that its browser is still admitted.
+/// How often an open connection checks that its caller is still admitted.
 const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest time for which browsers keep a cookie, in seconds. The cookie is valid only as long as the job lives.
 const COOKIE_LIFETIME_S: u64 = 400 * 86_400;
 
 const NOT_ADMITTED: &str = "This browser is not authorised, or the app has ended. A link works once, within a minute. \
-    Open a notebook again in the dashboard, or get a new link in the same way as the last.";
+    Open a notebook again in the dashboard, or get a new link in the same way as the last. A program needs a key from \
+    `gpun publish --key`.";
+
+const INVALID_KEY: &str = "This key is not valid at this address. It may have expired or been revoked, or its job may \
+    have ended. The job's user makes a new one with `gpun publish --key`.";
+
+/// The seconds after which a page or a program should try again.
+const RETRY_AFTER_S: &str = "5";
 
 type Response = hyper::Response<Either<Incoming, Full<Bytes>>>;
 
@@ -41,6 +51,8 @@ pub struct Gate {
     pub site: Site,
     pub apps: AppStore,
     pub tunnels: Tunnels,
+    /// Whether the proxy serves the one app of a `gpun publish --local`.
+    pub is_private: bool,
 }
 
 /// Returns a plain-text response from the proxy itself.
@@ -67,44 +79,84 @@ impl Gate {
     }
 
     async fn answer(self: &Arc<Self>, mut request: Request<Incoming>) -> Response {
-        let label = request.headers().get(HOST).and_then(|host| self.site.label(host.to_str().ok()?));
-        let Some(label) = label else { return page(StatusCode::NOT_FOUND, "No app has this host name.", &[]) };
-        let is_get = request.method() == Method::GET;
+        let mut label = request.headers().get(HOST).and_then(|host| self.site.label(host.to_str().ok()?));
         let cookies = headers::take_cookie(request.headers_mut(), self.site.cookie_name());
-        let session = BrowserSession { gate: self.clone(), label: label.clone(), cookies };
-        let endpoint = session.endpoint();
-        if headers::is_foreign(request.headers(), is_get, &self.site.origin(&label)) {
+        let key = keys::take_key(request.headers_mut());
+        // Browsers resolve the names under `localhost` by themselves, but many programs cannot.
+        if self.is_private && key.is_some() {
+            label = self.apps.lock().first_label();
+        }
+        let Some(label) = label else { return page(StatusCode::NOT_FOUND, "No app has this host name.", &[]) };
+        let credential = key.map_or(Credential::Cookies(cookies), Credential::Key);
+        let caller = Caller { gate: self.clone(), label, credential };
+        match caller.credential {
+            Credential::Key(_) => self.answer_program(request, caller).await,
+            Credential::Cookies(_) => self.answer_browser(request, caller).await,
+        }
+    }
+
+    /// Answers a request with a key, which always counts as input. Its origin does not matter, because no browser adds
+    /// a key by itself. `Retry-After` is sent only while the app has seen nothing of the request.
+    async fn answer_program(&self, request: Request<Incoming>, caller: Caller) -> Response {
+        let Some(endpoint) = caller.endpoint() else { return caller.refusal() };
+        let job = endpoint.job;
+        let obstacle = match self.tunnels.open(&endpoint, true).await {
+            Ok(stream) => return self.pass_on(request, stream, caller, job).await,
+            Err(TunnelError::NoSuchJob) => return self.withdraw_ended_job(&endpoint),
+            Err(TunnelError::NotListening) => {
+                format!("Nothing is listening at {} in job {job}. Its server may still be starting.", endpoint.target)
+            }
+            Err(TunnelError::GaveWay) => format!("Session {job} was saved, and continues when a node has room."),
+            Err(TunnelError::Unreachable) => format!("Job {job} is moving, waits for a node, or cannot be reached."),
+        };
+        page(StatusCode::SERVICE_UNAVAILABLE, &format!("{obstacle} Try again."), &[(RETRY_AFTER, RETRY_AFTER_S)])
+    }
+
+    async fn answer_browser(&self, request: Request<Incoming>, caller: Caller) -> Response {
+        let is_get = request.method() == Method::GET;
+        let endpoint = caller.endpoint();
+        if headers::is_foreign(request.headers(), is_get, &self.site.origin(&caller.label)) {
             return page(StatusCode::FORBIDDEN, "Another page may not send requests to this app.", &[]);
         }
         if is_get && let Some(link) = request.uri().path().strip_prefix(LINK_PATH) {
-            return self.redeem_link(&label, link, endpoint.is_some());
+            return self.redeem_link(&caller.label, link, endpoint.is_some());
         }
-        let Some(endpoint) = endpoint else { return page(StatusCode::FORBIDDEN, NOT_ADMITTED, &[]) };
+        let Some(endpoint) = endpoint else { return caller.refusal() };
         let is_input = input::is_input(&request);
         // A page can say why it waits, and retry. A save cannot, so it is held until the session has woken.
         let awaits_wake = is_input && !input::is_page_load(&request);
         let stream = loop {
             match self.tunnels.open(&endpoint, is_input).await {
                 Ok(stream) => break stream,
-                Err(TunnelError::GaveWay) if awaits_wake && session.endpoint().is_some() => {}
+                Err(TunnelError::GaveWay) if awaits_wake && caller.endpoint().is_some() => {}
                 Err(error) => return self.handle_tunnel_error(error, &endpoint, is_input),
             }
         };
+        self.pass_on(request, stream, caller, endpoint.job).await
+    }
+
+    async fn pass_on(&self, mut request: Request<Incoming>, stream: AppStream, caller: Caller, job: u32) -> Response {
         headers::prepare_for_app(request.headers_mut(), self.site.scheme());
-        forward(request, stream, session).await.unwrap_or_else(|error| {
-            page(StatusCode::BAD_GATEWAY, &format!("The app in job {} did not respond: {error}.", endpoint.job), &[])
-        })
+        match forward(request, stream, caller.clone()).await {
+            Ok(response) => response,
+            Err(_) if caller.endpoint().is_none() => caller.refusal(),
+            Err(error) => {
+                page(StatusCode::BAD_GATEWAY, &format!("The app in job {job} did not respond: {error}."), &[])
+            }
+        }
+    }
+
+    fn withdraw_ended_job(&self, endpoint: &Endpoint) -> Response {
+        self.apps.change(|apps| apps.withdraw_job(endpoint.uid, endpoint.job));
+        page(StatusCode::GONE, &format!("Job {} has ended.", endpoint.job), &[])
     }
 
     /// Returns the page that explains why an app cannot be reached. If its job has ended, withdraws the job's apps.
     fn handle_tunnel_error(&self, error: TunnelError, endpoint: &Endpoint, is_input: bool) -> Response {
         let job = endpoint.job;
-        let reload_soon = [(REFRESH, "5")];
+        let reload_soon = [(REFRESH, RETRY_AFTER_S)];
         match error {
-            TunnelError::NoSuchJob => {
-                self.apps.change(|apps| apps.withdraw_job(endpoint.uid, job));
-                page(StatusCode::GONE, &format!("Job {job} has ended."), &[])
-            }
+            TunnelError::NoSuchJob => self.withdraw_ended_job(endpoint),
             TunnelError::NotListening => {
                 let text = format!(
                     "Nothing is listening at {} in job {job}. If the job has started again, open its notebook \
@@ -150,22 +202,42 @@ impl Gate {
     }
 }
 
-/// The cookies that a browser has shown for an app. A WebSocket or a long response lasts only while one of them is
-/// valid.
 #[derive(Clone)]
-struct BrowserSession {
-    gate: Arc<Gate>,
-    label: String,
-    cookies: Vec<String>,
+enum Credential {
+    Cookies(Vec<String>),
+    Key(String),
 }
 
-impl BrowserSession {
-    /// Returns the app's endpoint if the browser is admitted.
+/// A browser or a program that calls an app. A WebSocket or a long response lasts only while its credential is valid.
+#[derive(Clone)]
+struct Caller {
+    gate: Arc<Gate>,
+    label: String,
+    credential: Credential,
+}
+
+impl Caller {
+    /// Returns the app's endpoint if the caller is admitted.
     fn endpoint(&self) -> Option<Endpoint> {
-        self.cookies.iter().find_map(|cookie| self.gate.apps.lock().endpoint_for(&self.label, cookie).cloned())
+        let mut apps = self.gate.apps.lock();
+        match &self.credential {
+            Credential::Cookies(cookies) => {
+                cookies.iter().find_map(|cookie| apps.endpoint_for(&self.label, cookie).cloned())
+            }
+            Credential::Key(key) => apps.use_key(&self.label, key, apps::now_s()),
+        }
     }
 
-    /// Runs a transfer until it ends or the browser is shut out.
+    fn refusal(&self) -> Response {
+        match self.credential {
+            Credential::Cookies(_) => page(StatusCode::FORBIDDEN, NOT_ADMITTED, &[]),
+            Credential::Key(_) => {
+                page(StatusCode::UNAUTHORIZED, INVALID_KEY, &[(WWW_AUTHENTICATE, "Bearer error=\"invalid_token\"")])
+            }
+        }
+    }
+
+    /// Runs a transfer until it ends or the caller is shut out.
     async fn while_admitted(self, transfer: impl Future) {
         let mut transfer = std::pin::pin!(transfer);
         while self.endpoint().is_some() {
@@ -180,16 +252,16 @@ impl BrowserSession {
 async fn forward(
     mut request: Request<Incoming>,
     AppStream { stream, tunnel }: AppStream,
-    session: BrowserSession,
+    caller: Caller,
 ) -> hyper::Result<Response> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(session.clone().while_admitted(connection.with_upgrades()));
+    tokio::spawn(caller.clone().while_admitted(connection.with_upgrades()));
     let browser = hyper::upgrade::on(&mut request);
     let mut response = sender.send_request(request).await?;
     headers::confine_cookies(response.headers_mut());
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let app = hyper::upgrade::on(&mut response);
-        tokio::spawn(session.while_admitted(async {
+        tokio::spawn(caller.while_admitted(async {
             let (browser, app) = tokio::try_join!(browser, app).map_err(std::io::Error::other)?;
             websocket::carry(TokioIo::new(browser), TokioIo::new(app), tunnel).await
         }));

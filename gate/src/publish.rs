@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gpun_host::log::Discard as _;
-use gpun_proto::pb::{Publish, PublishAgain, Published};
+use gpun_proto::pb::{AppKey, Publish, PublishAgain, Published, app_key_request::Change};
 use gpun_proto::step::{FrameReader, GATE_SOCKET, frame, with_short_path};
 use nix::unistd::{Uid, User};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,6 +21,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::ACCEPT_RETRY_INTERVAL;
 use crate::apps::{self, Endpoint};
+use crate::keys::StoredKey;
 use crate::proxy::{Gate, LINK_PATH};
 
 /// How long a connection may last.
@@ -62,7 +63,7 @@ async fn serve_connection(mut stream: UnixStream, gate: Arc<Gate>) -> io::Result
     // Looking up the user's name and saving the apps both block.
     let result = tokio::task::spawn_blocking(move || answer(&gate, caller, request)).await?;
     let reply = result.unwrap_or_else(|refusal| Published { refusal, ..Published::default() });
-    stream.write_all(&frame(&reply)).await
+    stream.write_all(&frame(&Published { knows_keys: true, ..reply })).await
 }
 
 /// Returns `None` if the connection ends before the request does, or if the request is too long.
@@ -100,12 +101,51 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
         }
         return look_up(gate, &request, again);
     }
+    let endpoint = Endpoint { uid: caller.uid(), gid: caller.gid(), job: request.job_id, target: request.target };
+    if let Some(keys) = request.keys {
+        return answer_about_keys(gate, &label_of(&keys.name, caller.uid())?, endpoint, keys.change);
+    }
     let label = label_of(&request.name, caller.uid())?;
-    if request.target.is_empty() {
+    if endpoint.target.is_empty() {
         return withdraw(gate, &label);
     }
-    let endpoint = Endpoint { uid: caller.uid(), gid: caller.gid(), job: request.job_id, target: request.target };
     publish(gate, &label, endpoint)
+}
+
+fn answer_about_keys(
+    gate: &Gate,
+    label: &str,
+    endpoint: Endpoint,
+    change: Option<Change>,
+) -> Result<Published, String> {
+    let address = gate.site.origin(label);
+    let now_s = apps::now_s();
+    let keys = match change {
+        Some(Change::AddForS(lifetime_s)) => {
+            let (key, text) = StoredKey::generate(lifetime_s, now_s)?;
+            let added = AppKey { text, ..describe_key(&key) };
+            gate.apps.change_durably(|apps| apps.add_key(label, endpoint, key, now_s))?;
+            vec![added]
+        }
+        Some(Change::RevokeId(id)) => {
+            gate.apps.change_durably(|apps| {
+                if !apps.keys(label).ok_or_else(|| not_published(&address))?.revoke(&id) {
+                    return Err(format!("{address} has no key with this id: list them with --keys"));
+                }
+                Ok(())
+            })?;
+            Vec::new()
+        }
+        None => {
+            let mut apps = gate.apps.lock();
+            apps.keys(label).ok_or_else(|| not_published(&address))?.valid(now_s).map(describe_key).collect()
+        }
+    };
+    Ok(Published { address, keys, ..Published::default() })
+}
+
+fn describe_key(key: &StoredKey) -> AppKey {
+    AppKey { id: key.id.clone(), expires_s: key.expires_s, text: String::new() }
 }
 
 /// Finds an app that a user has published, for the dashboard, and makes a new link to it if one is wanted.
@@ -128,14 +168,12 @@ fn publish(gate: &Gate, label: &str, endpoint: Endpoint) -> Result<Published, St
     });
     result?;
     let address = gate.site.origin(label);
-    Ok(Published { link: format!("{address}{LINK_PATH}{secret}"), address, refusal: String::new() })
+    Ok(Published { link: format!("{address}{LINK_PATH}{secret}"), address, ..Published::default() })
 }
 
 fn withdraw(gate: &Gate, label: &str) -> Result<Published, String> {
     let address = gate.site.origin(label);
-    if !gate.apps.change(|apps| apps.withdraw(label)) {
-        return Err(not_published(&address));
-    }
+    gate.apps.change_durably(|apps| if apps.withdraw(label) { Ok(()) } else { Err(not_published(&address)) })?;
     Ok(Published { address, ..Published::default() })
 }
 

@@ -33,7 +33,7 @@ impl AppStore {
         Ok(Self { apps: Mutex::new(apps), file: Some(file) })
     }
 
-    /// Locks the apps for reading. To change them, use [`AppStore::change`].
+    /// Locks the apps. For a change that must outlive a restart, use [`AppStore::change`].
     pub fn lock(&self) -> MutexGuard<'_, Apps> {
         self.apps.lock()
     }
@@ -46,6 +46,18 @@ impl AppStore {
             tracing::error!(%error, "cannot write gate.json; this change will be lost at a restart");
         }
         is_changed
+    }
+
+    /// Calls `edit`, and saves the apps unless it refuses. Fails if they cannot be saved, since a restart would then
+    /// bring a revoked key back.
+    pub fn change_durably(&self, edit: impl FnOnce(&mut Apps) -> Result<(), String>) -> Result<(), String> {
+        let mut apps = self.lock();
+        edit(&mut apps)?;
+        self.save(&apps).map_err(|error| {
+            format!(
+                "the web proxy cannot write {APPS_FILE}, so its restart may undo this change: {error}; tell an operator"
+            )
+        })
     }
 
     fn save(&self, apps: &Apps) -> io::Result<()> {

@@ -20,7 +20,7 @@ use russh::client::{self, Handle, Session};
 use russh::keys::PublicKeyOrCertificate;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, DuplexStream};
 use tokio::process::{Child, ChildStderr, Command};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::apps::Endpoint;
 
@@ -29,6 +29,9 @@ const LINGER: Duration = Duration::from_secs(30);
 
 /// How long a request is held while its job moves or wakes. An error would make JupyterLab show a dialog.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Most channels of a tunnel that the job has not confirmed yet. It bounds what callers leave behind who give up.
+const OPENINGS_MAX: usize = 64;
 
 const WAKE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,6 +74,7 @@ pub struct Tunnel {
     /// Whether the session has given way.
     away: watch::Receiver<bool>,
     is_reporting: AtomicBool,
+    openings: Arc<Semaphore>,
     cluster: PathBuf,
     endpoint: Endpoint,
     /// The `gpun ssh` process, which is killed when the tunnel is dropped.
@@ -90,6 +94,35 @@ impl Tunnel {
             Ok(_) = away.wait_for(|is_away| *is_away) => None,
             answer = answer => Some(answer),
         }
+    }
+
+    /// Connects to a port or socket in the job.
+    ///
+    /// A task does the work, because a job that has moved also opens the channels of requests that were given up
+    /// meanwhile. Unless those are closed, each keeps one of the server's workers waiting.
+    async fn open_stream(self: Arc<Self>, target: String) -> Result<DuplexStream, TunnelError> {
+        let permit = self.openings.clone().acquire_owned().await.map_err(|_| TunnelError::Unreachable)?;
+        let (sender, opened) = oneshot::channel();
+        tokio::spawn(async move {
+            let channel = match target.parse::<u16>() {
+                Ok(port) => self.ssh.channel_open_direct_tcpip("localhost", port.into(), "127.0.0.1", 0).await,
+                Err(_) => self.ssh.channel_open_direct_streamlocal(&target).await,
+            };
+            drop(permit);
+            match channel {
+                Ok(channel) => {
+                    let (ours, theirs) = tokio::io::duplex(flow::READ_BYTES);
+                    drop(sender.send(Ok(theirs)));
+                    self.flow.clone().carry(channel, ours).await;
+                }
+                Err(russh::Error::ChannelOpenFailure(_)) => drop(sender.send(Err(TunnelError::NotListening))),
+                Err(error) => return tracing::debug!(%error, "tunnel broke while a channel was being opened"),
+            }
+            // The next request can then reuse the tunnel. Each new one is a step, which costs two entries in the log.
+            tokio::time::sleep(LINGER).await;
+            drop(self);
+        });
+        opened.await.unwrap_or(Err(TunnelError::Unreachable))
     }
 
     /// Tells the job that a person has acted. Either its SSH server confirms that, or the session is woken.
@@ -203,25 +236,10 @@ impl Tunnels {
             if is_input {
                 tunnel.report_input();
             }
-            match endpoint.target.parse::<u16>() {
-                Ok(port) => tunnel.ssh.channel_open_direct_tcpip("localhost", port.into(), "127.0.0.1", 0).await,
-                Err(_) => tunnel.ssh.channel_open_direct_streamlocal(&endpoint.target).await,
-            }
+            tunnel.clone().open_stream(endpoint.target.clone()).await
         };
-        let channel = tunnel.unless_away(opening).await.ok_or(TunnelError::GaveWay)?;
-        let channel = channel.map_err(|error| match error {
-            russh::Error::ChannelOpenFailure(_) => TunnelError::NotListening,
-            _ => TunnelError::Unreachable,
-        })?;
-        let (ours, theirs) = tokio::io::duplex(flow::READ_BYTES);
-        let stream = AppStream { stream: theirs, tunnel: tunnel.clone() };
-        tokio::spawn(async move {
-            tunnel.flow.clone().carry(channel, ours).await;
-            // The next request can then reuse the tunnel. Each new one is a step, which costs two entries in the log.
-            tokio::time::sleep(LINGER).await;
-            drop(tunnel);
-        });
-        Ok(stream)
+        let stream = tunnel.unless_away(opening).await.ok_or(TunnelError::GaveWay)??;
+        Ok(AppStream { stream, tunnel })
     }
 
     /// Returns the open tunnel to the endpoint's job, or opens one.
@@ -276,6 +294,7 @@ impl Tunnels {
                 flow,
                 away,
                 is_reporting: AtomicBool::new(false),
+                openings: Arc::new(Semaphore::new(OPENINGS_MAX)),
                 cluster: self.cluster.clone(),
                 endpoint: endpoint.clone(),
                 _carrier: carrier,

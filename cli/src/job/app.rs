@@ -49,7 +49,7 @@ pub(crate) fn start(
         JobHome::Private => "private",
         JobHome::Shared => "shared",
     };
-    let mut command = ssh::command(job_id, &[&["-T"], ssh_options].concat())?;
+    let mut command = ssh::command(job_id, None, &[&["-T"], ssh_options].concat())?;
     command.args(["/bin/sh", "-s", app, home]);
     run_script(command, job_id, patience)
 }
@@ -91,7 +91,7 @@ fn run_script(mut command: Command, job_id: u32, patience: Duration) -> anyhow::
     Ok(match String::from_utf8_lossy(&output).lines().last() {
         Some(socket) if status.success() => {
             let name = gate::notebook_name(job_id);
-            AppStart::Listening(Publish { name, job_id, target: socket.to_owned(), again: None })
+            AppStart::Listening(Publish { name, job_id, target: socket.to_owned(), ..Publish::default() })
         }
         _ => AppStart::Failed,
     })

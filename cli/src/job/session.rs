@@ -156,13 +156,18 @@ pub(crate) fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
     }
 }
 
-/// Formats a time in the local zone, such as `17:12`. The day is added unless it is today.
+/// Formats a time in the local zone, such as `17:12`. The day and the year are added if they are not today's.
 pub fn format_time(at: TimeMs) -> String {
     let zone = crate::zone::local();
     let timestamp = Timestamp::from_millisecond(at.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX);
     let local = zone.to_datetime(timestamp);
-    let is_today = local.date() == zone.to_datetime(Timestamp::now()).date();
-    local.strftime(if is_today { "%H:%M" } else { "%a %d %b %H:%M" }).to_string()
+    let today = zone.to_datetime(Timestamp::now()).date();
+    let format = match local.date() {
+        date if date == today => "%H:%M",
+        date if date.year() == today.year() => "%a %d %b %H:%M",
+        _ => "%a %d %b %Y %H:%M",
+    };
+    local.strftime(format).to_string()
 }
 
 /// Describes a job's state as the rest of a sentence, such as `runs on n1 until 17:12`.

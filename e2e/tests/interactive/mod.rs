@@ -1,5 +1,6 @@
 //! Sessions, the dashboard and the REST interface.
 
+mod app_keys;
 mod campus_login;
 mod dashboard;
 mod dashboard_form;
@@ -12,3 +13,4 @@ mod notebooks;
 mod rest;
 mod sessions;
 mod ssh;
+mod ssh_between_nodes;

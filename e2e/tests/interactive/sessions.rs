@@ -11,12 +11,12 @@ use std::{
 use gpun_e2e::{Account, COUNT, Cluster, User, assert_counted, assert_safe, assert_safe_eq, program};
 
 /// Starts a cluster of two nodes. `toml` continues the table `[cluster]`.
-fn start_cluster(toml: &str) -> Cluster {
+pub(super) fn start_cluster(toml: &str) -> Cluster {
     Cluster::up(&["--nodes", "2", "--cpus", "2", "--mem", "4000"], &format!("[cluster]\nkill_wait_s = 2\n{toml}"))
 }
 
 #[track_caller]
-fn assert_contains_all(text: &str, parts: &[&str]) {
+pub(super) fn assert_contains_all(text: &str, parts: &[&str]) {
     assert_safe!(parts.iter().all(|part| text.contains(part)), "expected all of {parts:?} in: {text}");
 }
 
@@ -73,7 +73,7 @@ fn a_session_gets_the_time_that_costs_nobody_anything() {
 
 /// Waits until `gpun why` says that a session sleeps.
 #[track_caller]
-fn wait_until_asleep(cluster: &Cluster, account: Account<'_>, job: u32) {
+pub(super) fn wait_until_asleep(cluster: &Cluster, account: Account<'_>, job: u32) {
     cluster.wait(&format!("session {job} sleeps"), || {
         account.sh(&format!("gpun why {job}")).contains(" is asleep: it was saved").then_some(())
     });
@@ -281,11 +281,11 @@ http.server.ThreadingHTTPServer(("127.0.0.1", 7000), App).serve_forever()
 "#;
 
 /// A process that is killed on drop.
-struct BackgroundProcess(Child);
+pub(super) struct BackgroundProcess(Child);
 
 impl BackgroundProcess {
     /// Starts a command, and waits until it prints a line that contains `text`. Returns that line too.
-    fn start_until(mut command: Command, text: &str) -> (Self, String) {
+    pub(super) fn start_until(mut command: Command, text: &str) -> (Self, String) {
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
         let line = lines.find(|line| line.contains(text)).expect(text);
@@ -313,7 +313,7 @@ fn start_app(cluster: &Cluster, alice: Account<'_>) -> u32 {
     job
 }
 
-fn make_certificate(cluster: &Cluster) {
+pub(super) fn make_certificate(cluster: &Cluster) {
     cluster.sh(
         User::Root,
         "openssl req -x509 -newkey ed25519 -nodes -keyout key -out certificate -subj /CN=apps -addext 'subjectAltName=DNS:*.apps.localhost' 2>&1",
@@ -321,7 +321,7 @@ fn make_certificate(cluster: &Cluster) {
 }
 
 /// Starts the site's web proxy, with the files `certificate` and `key` of the work folder.
-fn start_gate(cluster: &Cluster) -> BackgroundProcess {
+pub(super) fn start_gate(cluster: &Cluster) -> BackgroundProcess {
     // The cluster's key is hidden from the proxy, because a login node does not have it either.
     let mut gate = cluster.command_of(User::Root, "unshare".as_ref());
     gate.args(["--mount", "sh", "-c", "mount --bind /dev/null $GPUN_DIR/cluster.key && exec \"$0\" \"$@\""]);
@@ -334,6 +334,13 @@ fn start_gate(cluster: &Cluster) -> BackgroundProcess {
     BackgroundProcess::start_until(gate, "is listening").0
 }
 
+/// Copies the proxy to the cluster's programs, because the target folder may be closed to ordinary users.
+pub(super) fn install_private_gate(cluster: &Cluster) {
+    let gate = cluster.dir().join("bin/gpun-gate");
+    let _ = fs::remove_file(&gate);
+    fs::copy(program("gpun-gate"), gate).unwrap();
+}
+
 /// Runs `gpun publish`, and returns the one-time link that it prints.
 #[track_caller]
 fn publish(account: Account<'_>, args: &str) -> String {
@@ -342,7 +349,7 @@ fn publish(account: Account<'_>, args: &str) -> String {
 
 /// Sends a request as a user's browser would, with its cookies in the file `jar`. Returns the body and the status code.
 #[track_caller]
-fn curl(account: Account<'_>, args: &str) -> String {
+pub(super) fn curl(account: Account<'_>, args: &str) -> String {
     account.sh(&format!("curl -sL --cacert ../certificate -b jar -c jar -w ' %{{http_code}}' {args}"))
 }
 
@@ -430,10 +437,7 @@ fn an_app_is_open_only_to_browsers_that_had_a_link_and_follows_its_job() {
 fn without_the_sites_proxy_a_command_serves_the_app_and_a_request_wakes_its_session() {
     let cluster = start_cluster("session_idle_s = 2\n");
     let alice = Account::new(&cluster, "alice", 61001);
-    // The proxy is copied, because the target folder may be closed to ordinary users.
-    let gate = cluster.dir().join("bin/gpun-gate");
-    let _ = fs::remove_file(&gate);
-    fs::copy(program("gpun-gate"), gate).unwrap();
+    install_private_gate(&cluster);
     let job = start_app(&cluster, alice);
     assert_contains_all(&alice.run("gpun notebook").err, &["has no jupyter-lab in its PATH"]);
 
@@ -445,7 +449,7 @@ fn without_the_sites_proxy_a_command_serves_the_app_and_a_request_wakes_its_sess
 }
 
 /// Submits a job that needs both nodes whole, and runs until it is cancelled.
-fn submit_wide_job(cluster: &Cluster) -> u32 {
+pub(super) fn submit_wide_job(cluster: &Cluster) -> u32 {
     cluster.sbatch(User::Root, &["-N2", "-c2", "--mem=100", "--wrap", "sleep 1000"])
 }
 

@@ -46,7 +46,7 @@ pub(super) async fn choose_proxy(service: &Service) -> Result<ProxyHost, Error> 
 
 fn about_notebook(job: &Job, again: pb::PublishAgain) -> pb::Publish {
     let again = Some(pb::PublishAgain { uid: job.owner.uid, ..again });
-    pb::Publish { name: gate::notebook_name(job.id.0), job_id: job.id.0, again, target: String::new() }
+    pb::Publish { name: gate::notebook_name(job.id.0), job_id: job.id.0, again, ..Default::default() }
 }
 
 impl Browser {
