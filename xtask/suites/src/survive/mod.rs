@@ -8,11 +8,13 @@
 mod bench;
 mod chain;
 mod containers;
+mod front_ends;
 mod gpu_cluster;
 mod lab_training;
 mod linked_cluster;
 mod machine;
 mod main_job;
+mod model_server;
 mod notebook;
 mod pages_job;
 mod project;
@@ -47,7 +49,8 @@ pub struct Options {
     /// moves of a job that checks its memory, `fault` for moves during which something fails, `notebook` for JupyterLab
     /// behind a campus login, `main job` for students' programs that are drained and pass their time limit,
     /// `between machines` for programs that notice a move, `two labs` for sharded trainings, `large state` for the
-    /// cost of saving a training of 2 GB, or of `--mib`
+    /// cost of saving a training of 2 GB, or of `--mib`,
+    /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -194,9 +197,16 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let uses_cluster = has_programs || has_training;
     let trials = proof::select(filter);
     let servers = servers::select(filter);
+    let front_ends = front_ends::select(filter);
     let lab_rows = lab_training::select(filter);
     let has_labs = !lab_rows.is_empty();
-    let uses_links = has_bench || has_labs || !trials.is_empty() || !servers.is_empty();
+    let has_model_server = model_server::DESCRIPTION.contains(filter);
+    let uses_links = !front_ends.is_empty()
+        || has_model_server
+        || has_bench
+        || has_labs
+        || !trials.is_empty()
+        || !servers.is_empty();
     let students = main_job::select(filter);
     let has_main_job = !students.is_empty();
     let has_scenario = has_chain || has_main_job || has_project || has_notebook;
@@ -219,7 +229,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         models: dir.join("models"),
         work: dir.join("work"),
     };
-    if uses_cluster || has_chain || has_main_job || has_labs {
+    if uses_cluster || has_chain || has_main_job || has_labs || has_model_server {
         site.install_packages(&programs)?;
     }
 
@@ -247,8 +257,15 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         if has_bench {
             result = result.and(bench::run(&move_site, &options.bench));
         }
+        result = result.and(front_ends::run(&move_site, &front_ends, &programs, &dir.join("front-ends")));
         result = result.and(proof::run(&move_site, &trials));
         result = result.and(servers::run(&move_site, &servers, &programs, &dir.join("caddy")));
+        if has_model_server {
+            if options.programs.is_none() {
+                build::everything(context, &options.profile)?;
+            }
+            result = result.and(model_server::run(&site, &move_site, &programs));
+        }
         if has_labs {
             let labs = lab_training::LabSite { site: &site, moves: &move_site, repository: &context.root };
             result = result.and(labs.run(&lab_rows, &options.bench));
