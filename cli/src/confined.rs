@@ -12,3 +12,17 @@ pub(crate) fn check_local_program() -> io::Result<()> {
     }
     Ok(())
 }
+
+/// Refuses a sealed job whose results would be written outside of the home. The first path is the job's folder.
+///
+/// This is no barrier: the sync agent runs outside of the sandbox, and follows links that are made later.
+pub(crate) fn check_delivery(paths: &[String]) -> anyhow::Result<()> {
+    let Some(home) = std::env::var_os("HOME").filter(|_| Path::new(MARKER_FILE).exists()) else { return Ok(()) };
+    for path in paths.iter().map(|path| Path::new(&paths[0]).join(path)) {
+        // The last parts need not exist yet, unless they lead upwards.
+        let existing = path.ancestors().find(|above| above.ends_with("..") || above.symlink_metadata().is_ok());
+        let is_in_home = existing.is_some_and(|above| above.canonicalize().is_ok_and(|real| real.starts_with(&home)));
+        anyhow::ensure!(is_in_home, "{} is outside of your home: choose a path in {}", path.display(), home.display());
+    }
+    Ok(())
+}

@@ -98,6 +98,7 @@ impl<'a> Laptop<'a> {
         assert_eq!(self.user.sh(&format!("ssh gpun-{own} 'echo $SHELL; rm -f ~/ran'")), "/bin/bash\n");
 
         let (no_shell, no_file, no_channel) = ("has no shell", "No such file", "administratively prohibited");
+        let sealed = "ssh gpunion sbatch --workspace=sync --wrap true";
         let rows = [
             ("a shell", "ssh -T gpunion", no_shell),
             ("a program of hers", "ssh gpunion ./hook", no_shell),
@@ -118,6 +119,8 @@ impl<'a> Laptop<'a> {
             ("the same by a link", "rsync -L gpunion:link/file .", no_file),
             ("the same by sbatch", "ssh gpunion sbatch /var/tmp/open/file", "Unable to open"),
             ("writing outside her home", "scp own.pub gpunion:link/new", no_file),
+            ("the same by a sealed job", &format!("{sealed} -D bin -o ../link/new"), "outside of your home"),
+            ("a workspace outside her home", &format!("{sealed} -D /etc"), "outside of your home"),
             ("writing beside her home", "rsync own.pub gpunion:../new", "Read-only"),
         ];
         for (what, line, words) in rows {

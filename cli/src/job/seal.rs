@@ -74,6 +74,8 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
 
     let spec = &mut submission.spec;
     spec.work_dir = folder.to_string_lossy().into_owned();
+    let delivery_paths = spec.delivery_paths(&People::default().name(getuid().as_raw()));
+    crate::confined::check_delivery(&delivery_paths)?;
     // A sealed job runs on one node, so several tasks must not spread it over more.
     spec.nodes_max.get_or_insert(1);
     if spec.container_image.is_none() {
@@ -88,7 +90,7 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         environment: project.environment()?,
         every_s: submission.project.every_s,
         // Without it the job still runs, and `gpun why` explains the consequence if this machine is lost.
-        location: location::identify(&spec.delivery_paths(&People::default().name(getuid().as_raw()))).ok(),
+        location: location::identify(&delivery_paths).ok(),
     };
 
     let local_image = depot::list_local_image(spec);
