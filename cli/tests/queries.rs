@@ -57,6 +57,7 @@ fn listings_of_jobs() {
         ("squeue -h --name=held --format=%k,%A", "https://ci/x?id=1,17\n".to_owned()),
         ("squeue -h -j 17 -O jobid:|,name:3|,state", "17|hel|PENDING             \n".to_owned()),
         ("squeue --only-job-state -h -j 17", "                17 PD\n".to_owned()),
+        ("squeue --only-job-state -h -j 99999", String::new()),
         ("gpun squeue -h -j 17", held.to_owned()),
     ];
     for (line, expected) in rows {

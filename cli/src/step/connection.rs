@@ -4,9 +4,6 @@
 //! `srun`, and follows the job when it moves.
 
 use std::{
-    fs::File,
-    io,
-    os::fd::AsFd,
     thread,
     time::{Duration, Instant},
 };
@@ -25,7 +22,7 @@ use nix::sys::signal::Signal;
 use super::{
     follow::YieldStage,
     link::Link,
-    program::{NodeFailure, connect_to_nodes},
+    program::{NodeFailure, connect_to_nodes, runs_inside_job},
     session::{InputSource, Session, SessionOptions},
     signals,
     streams::{FileNameValues, OutputStream, StreamMode, Streams},
@@ -44,9 +41,9 @@ const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connects this process's standard streams to the SSH server of job `id`, and returns the exit status, 0 or 1.
 ///
 /// Waits for a job that does not run yet, and wakes one that sleeps. See [`PASSIVE_VARIABLE`] for the exception.
-pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
+pub fn connect_stdio(id: u32, node: Option<&str>) -> anyhow::Result<u8> {
     let is_passive = std::env::var_os(PASSIVE_VARIABLE).is_some();
-    let Some((step, mut link)) = open_step(id, is_passive)? else { return Ok(GAVE_WAY) };
+    let Some((step, mut link)) = open_step(id, node, is_passive)? else { return Ok(GAVE_WAY) };
     let first_attempt = named::fetch_job(id, &job::reference(id)).ok().map(|job| job.attempt.0);
     // The terminal belongs to ssh, and srun's lines about outages could land in the middle of an editor's screen.
     link.is_silent = true;
@@ -54,7 +51,7 @@ pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
     let names = FileNameValues { job: id, array: None, step: step.step, name: "", user: "", nodes: &layout };
     let modes = [(OutputStream::Output, &StreamMode::Ours), (OutputStream::Error, &StreamMode::Ours)];
     let streams = Streams::open(modes, 1, &names, false, false).map_err(|(_, error)| error)?;
-    let input = InputSource::From(File::from(io::stdin().as_fd().try_clone_to_owned()?), vec![0]);
+    let input = vec![InputSource::stdin(vec![0])?];
     let signals = signals::watch_only(&[Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM])?;
     let launch = StepLaunch {
         // Only a node that is too old for SSH runs this command. Newer nodes start the SSH server instead.
@@ -73,22 +70,28 @@ pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
         ..SessionOptions::default()
     };
     let status = Session::new(vec![link], session_options, None).run(vec![launch], &signals, streams, input);
-    if status != 0 && status != crate::out::BROKEN_PIPE_STATUS {
+    if status != 0 && status != crate::out::BROKEN_PIPE_STATUS && !ends_with_attempt(id, node) {
         // ssh may have put the terminal into raw mode, in which a line feed alone does not return to the margin.
         eprint!("\r\ngpun: {}\r\n", printable(&explain_disconnect(id, first_attempt)));
     }
     Ok(status.min(1))
 }
 
+/// Returns true if the connection has no use for the job's next attempt. It then does not wait for a job that is
+/// ending, which may itself be waiting for this process: DeepSpeed's launcher answers SIGTERM with `ssh`.
+fn ends_with_attempt(id: u32, node: Option<&str>) -> bool {
+    node.is_some() || runs_inside_job(id)
+}
+
 /// Creates the step as soon as the job runs, and connects to its node. Returns `None` if the job may not be woken.
-fn open_step(id: u32, is_passive: bool) -> anyhow::Result<Option<(StepMade, Link)>> {
+fn open_step(id: u32, node: Option<&str>, is_passive: bool) -> anyhow::Result<Option<(StepMade, Link)>> {
     let mut has_failed_before = false;
     loop {
         if is_passive && YieldStage::of(&job::look_across_restarts(id)?.job).is_some() {
             return Ok(None);
         }
         let token: [u8; 32] = random::bytes()?;
-        let Some(step) = create_step(id, &token)? else {
+        let Some(step) = create_step(id, node, &token)? else {
             job::wait_until_it_runs(id)?;
             thread::sleep(RETRY_INTERVAL);
             continue;
@@ -107,13 +110,14 @@ fn open_step(id: u32, is_passive: bool) -> anyhow::Result<Option<(StepMade, Link
     }
 }
 
-/// Asks the controller for a step on the job's first node. Returns `None` if the job accepts no step at the moment.
-fn create_step(id: u32, token: &[u8]) -> anyhow::Result<Option<StepMade>> {
+/// Asks the controller for a step on `node`, or else on the first. Returns `None` if the job accepts none now.
+fn create_step(id: u32, node: Option<&str>, token: &[u8]) -> anyhow::Result<Option<StepMade>> {
     let spec = StepSpec {
         name: "ssh".to_owned(),
         ntasks: Some(1),
         nodes: Some(1),
-        relative: Some(0),
+        relative: node.is_none().then_some(0),
+        node_list: node.map(str::to_owned).into_iter().collect(),
         // A connection must not wait for the job's other steps to release their CPUs.
         overlap: true,
         // An allocation that `srun` made would otherwise end with this step if it happens to be step 0.
@@ -135,6 +139,9 @@ fn create_step(id: u32, token: &[u8]) -> anyhow::Result<Option<StepMade>> {
     match reply.result.context("the controller gave no answer")? {
         create_step_reply::Result::Made(step) => Ok(Some(step)),
         create_step_reply::Result::Refusal(refusal) => match decode(&refusal)? {
+            Refusal::AlreadyDone if ends_with_attempt(id, node) => {
+                bail!("job {id} accepts no more connections; see `gpun why {id}`")
+            }
             // The caller then waits for the job, which also reports one that has ended or is unknown.
             Refusal::JobPending | Refusal::AlreadyDone | Refusal::StepBusy | Refusal::UnknownJob => Ok(None),
             Refusal::AccessDenied => Err(job::NoSuchJob(format!("job {id} belongs to another user")).into()),

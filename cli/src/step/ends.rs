@@ -60,10 +60,6 @@ impl TaskExits {
         self.by_task.contains_key(&task)
     }
 
-    pub fn any_failed(&self) -> bool {
-        self.by_task.values().any(|exit| exit.status() != 0)
-    }
-
     /// Returns whether SIGKILL or SIGTERM has ended a task.
     pub fn any_killed(&self) -> bool {
         self.by_task.values().any(|exit| exit.was_killed())

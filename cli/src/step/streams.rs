@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fs::{File, OpenOptions},
     io::{self, Write},
+    ops::Range,
     path::Path,
 };
 
@@ -87,12 +88,13 @@ enum Sink {
 }
 
 /// The destinations of all output of a step.
+#[derive(Default)]
 pub struct Streams {
     sinks: BTreeMap<(u32, OutputStream), Sink>,
     /// The open files and their paths. Streams that name the same path share one file.
     files: Vec<(String, File)>,
-    /// The width of the rank that is put before each line. `None` means that lines have no labels.
-    label_width: Option<usize>,
+    /// The text that is put before each line, for the tasks that have `--label`.
+    labels: BTreeMap<u32, String>,
     /// Labelled output that is held back until its line is complete.
     partial_lines: BTreeMap<(u32, OutputStream), Vec<u8>>,
 }
@@ -106,26 +108,41 @@ impl Streams {
         append: bool,
         label: bool,
     ) -> Result<Self, (String, io::Error)> {
-        let rank_width = task_count.saturating_sub(1).to_string().len();
-        let mut streams = Self {
-            sinks: BTreeMap::new(),
-            files: Vec::new(),
-            label_width: label.then_some(rank_width),
-            partial_lines: BTreeMap::new(),
-        };
+        let mut streams = Self::default();
+        streams.add(modes, 0..task_count, names, append)?;
+        if label {
+            streams.label(0..task_count, task_count);
+        }
+        Ok(streams)
+    }
+
+    /// Begins each line of these tasks with the rank, which is as wide as the last of `task_count`.
+    pub fn label(&mut self, ranks: Range<u32>, task_count: u32) {
+        let width = task_count.saturating_sub(1).to_string().len();
+        self.labels.extend(ranks.map(|rank| (rank, format!("{rank:>width$}: "))));
+    }
+
+    /// Opens the output files of further tasks.
+    pub fn add(
+        &mut self,
+        modes: [(OutputStream, &StreamMode); 2],
+        ranks: Range<u32>,
+        names: &FileNameValues<'_>,
+        append: bool,
+    ) -> Result<(), (String, io::Error)> {
         for (stream, mode) in modes {
-            for task in 0..task_count {
+            for task in ranks.clone() {
                 let own_stream = if stream == OutputStream::Output { Sink::Stdout } else { Sink::Stderr };
                 let sink = match mode {
                     StreamMode::Ours => own_stream,
                     StreamMode::OnlyOf(chosen) if *chosen == task => own_stream,
                     StreamMode::OnlyOf(_) | StreamMode::None => Sink::Discard,
-                    StreamMode::File(pattern) => streams.file_sink(names.expand(pattern, task), append)?,
+                    StreamMode::File(pattern) => self.file_sink(names.expand(pattern, task), append)?,
                 };
-                streams.sinks.insert((task, stream), sink);
+                self.sinks.insert((task, stream), sink);
             }
         }
-        Ok(streams)
+        Ok(())
     }
 
     /// Returns the sink for `path`, and opens the file unless another stream has done so.
@@ -142,14 +159,13 @@ impl Streams {
 
     /// Writes a piece of a task's output. With labels, an incomplete last line is held back.
     pub fn write(&mut self, task: u32, stream: OutputStream, bytes: &[u8]) -> io::Result<()> {
-        let Some(width) = self.label_width else { return self.write_to_sink(task, stream, bytes) };
+        let Some(label) = self.labels.get(&task) else { return self.write_to_sink(task, stream, bytes) };
         let mut pending = self.partial_lines.remove(&(task, stream)).unwrap_or_default();
         pending.extend_from_slice(bytes);
         let complete_length = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
         let mut labelled = Vec::with_capacity(complete_length + 16);
         for line in pending[..complete_length].split_inclusive(|byte| *byte == b'\n') {
-            #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
-            let _ = write!(labelled, "{task:>width$}: ");
+            labelled.extend_from_slice(label.as_bytes());
             labelled.extend_from_slice(line);
         }
         let partial_line = pending.split_off(complete_length);
@@ -161,12 +177,8 @@ impl Streams {
 
     /// Writes the lines that were held back, each with a label and a newline.
     pub fn finish(&mut self) -> io::Result<()> {
-        let width = self.label_width.unwrap_or(0);
-        for ((task, stream), partial_line) in std::mem::take(&mut self.partial_lines) {
-            let mut line = format!("{task:>width$}: ").into_bytes();
-            line.extend_from_slice(&partial_line);
-            line.push(b'\n');
-            self.write_to_sink(task, stream, &line)?;
+        while let Some(&(task, stream)) = self.partial_lines.keys().next() {
+            self.write(task, stream, b"\n")?;
         }
         Ok(())
     }

@@ -2,7 +2,11 @@
 //!
 //! Source: srun(1), OUTPUT ENVIRONMENT VARIABLES, and what `srun env` of Slurm 24.11 prints.
 
-use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+use std::{
+    ffi::OsStr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    os::unix::ffi::OsStrExt,
+};
 
 use gpun_compat::{
     step::{
@@ -151,9 +155,10 @@ fn set_step_variables(environment: &mut Environment, step: &StepMade, umask: u32
     let node_count = step.nodes.len().to_string();
     let step_id = step.step.to_string();
     let umask = format!("{umask:04o}");
+    let address = launch_address(&step.nodes, own_address_towards).to_string();
     let variables: [(&str, &str); 17] = [
-        ("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1"),
-        ("SLURM_SRUN_COMM_HOST", "127.0.0.1"),
+        ("SLURM_LAUNCH_NODE_IPADDR", &address),
+        ("SLURM_SRUN_COMM_HOST", &address),
         // srun listens on no port, because it keeps a connection to each node.
         ("SLURM_SRUN_COMM_PORT", "0"),
         ("SLURM_STEP_LAUNCHER_PORT", "0"),
@@ -174,6 +179,21 @@ fn set_step_variables(environment: &mut Environment, step: &StepMade, umask: u32
     for (name, value) in variables {
         environment.set(name, value);
     }
+}
+
+/// Returns this machine's address as the step's nodes know it. All tasks get the same one, because scripts use it as
+/// their meeting point. So it is on the loopback only if no node is reached in another way.
+fn launch_address(nodes: &[StepNode], own_address_towards: impl Fn(SocketAddr) -> Option<IpAddr>) -> IpAddr {
+    let mut addresses = nodes.iter().filter_map(|node| own_address_towards(node.address.parse().ok()?));
+    addresses.find(|address| !address.is_loopback()).unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Asks the kernel's routing table. Connecting a UDP socket sends nothing.
+fn own_address_towards(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip().to_canonical())
 }
 
 /// Sets the variables that depend on options.
@@ -218,6 +238,9 @@ fn set_option_variables(environment: &mut Environment, step: &StepMade, options:
     }
     if let Distribution::Plane(size) = options.distribution {
         environment.set("SLURM_DIST_PLANESIZE", size.to_string());
+    }
+    if options.has_roots_home() {
+        environment.set("HOME", "/root");
     }
     if options.label {
         environment.set("SLURM_LABELIO", "1");
@@ -463,6 +486,19 @@ mod tests {
         options.job.spec.ntasks_per_node = Some(1);
         let all = for_all_tasks(Vec::new(), &step, &options, 0, false);
         assert!(all.contains(&b"SLURM_NTASKS_PER_NODE=1".to_vec()));
+    }
+
+    #[test]
+    fn the_launch_address_is_one_that_other_machines_reach() {
+        let route = |peer: SocketAddr| Some(if peer.ip().is_loopback() { peer.ip() } else { [10, 0, 0, 1].into() });
+        for (addresses, expected) in [
+            (["127.0.0.1:7", "10.0.0.3:7"], "10.0.0.1"),
+            (["", "10.0.0.3:7"], "10.0.0.1"),
+            (["[::1]:7", ""], "127.0.0.1"),
+        ] {
+            let nodes = addresses.map(|address| StepNode { address: address.to_owned(), ..StepNode::default() });
+            assert_eq!(launch_address(&nodes, route).to_string(), expected);
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 pub mod bind;
 mod gpus;
 pub mod multi_prog;
+pub mod parts;
 pub mod sattach;
 pub mod sbcast;
 mod size;

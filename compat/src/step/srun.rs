@@ -162,6 +162,8 @@ pub struct Options {
     kill_said: bool,
     /// Whether the command line or the environment decides `wait_s`.
     wait_said: bool,
+    /// Whether the command line has `--no-container-mount-home`.
+    declines_home: bool,
 }
 
 impl Options {
@@ -172,6 +174,12 @@ impl Options {
 
     pub fn kill_on_bad_exit_or(&self, default: bool) -> bool {
         if self.kill_said { self.kill_on_bad_exit } else { default }
+    }
+
+    /// Returns whether the tasks have root's home in the image instead of the caller's, even if that is mounted.
+    pub fn has_roots_home(&self) -> bool {
+        let Container { remap_root, mount_home, environment, .. } = &self.container;
+        *remap_root && self.declines_home && !mount_home && !environment.iter().any(|name| name == "HOME")
     }
 
     pub fn wait_s_or(&self, default_s: u64) -> u64 {
@@ -459,7 +467,8 @@ pub static ROWS: &[Row<Options>] = &[
     common!(entrypoint_log),
     row("container-env", None, Value("names"), &[], Done, container_env, "variables of the image that are replaced by the caller's, comma separated"),
     refused("container-id", None, Value("id"), &["SRUN_CONTAINER_ID", "SLURM_CONTAINER_ID"], "id of the container", NO_EQUIVALENT),
-    row("container-image", None, Value("image"), &["SLURM_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "image to run in: its name in a registry, a .sqsh or SIF file, an OCI layout or archive, or the output of docker save"),
+    // SkyPilot uses images only if `--help` has the mark of Pyxis.
+    row("container-image", None, Value("image"), &["SLURM_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "[pyxis] image to run in: its name in a registry, a .sqsh or SIF file, an OCI layout or archive, or the output of docker save"),
     row("container-mount-home", None, Nothing, &[], Done, on!(container.mount_home), "mount the user's home in the container"),
     row("container-mounts", None, Value("list"), &["SLURM_CONTAINER_MOUNTS"], Done, of_job!(set::container_mounts), "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
     row("container-name", None, Value("name"), &[], Done, container_name, "keep the container for later steps of the job, or run in the one that was kept"),
@@ -527,7 +536,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("nice", None, Optional("value"), &[], Done, of_job!(set::nice), "lower the priority by this (default 100)"),
     refused("no-allocate", Some('Z'), Nothing, &["SLURM_NO_ALLOCATE"], "run without a job", NO_EQUIVALENT),
     common!(no_entrypoint),
-    row("no-container-mount-home", None, Nothing, &[], Done, |o, _| { o.container.mount_home = false; Ok(()) }, "do not mount the user's home in the container, as without it"),
+    row("no-container-mount-home", None, Nothing, &[], Done, |o, _| { o.container.mount_home = false; o.declines_home = true; Ok(()) }, "do not mount the user's home in the container; with --container-remap-root, HOME is /root"),
     row("no-container-remap-root", None, Nothing, &[], Done, |o, _| { o.container.remap_root = false; Ok(()) }, "be yourself in the container, as without it"),
     row("no-kill", Some('k'), Optional("off"), &["SLURM_NO_KILL"], Done, of_job!(layout::no_kill), "keep running if a node other than the first is lost"),
     row("nodefile", Some('F'), Value("file"), &[], Done, of_job!(set::nodefile), "nodes to use, from a file"),

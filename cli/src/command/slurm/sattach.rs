@@ -1,6 +1,6 @@
 //! `sattach`: shows the output of a running step, and with `--pty` connects to its terminal.
 
-use std::{fs::File, io::IsTerminal, os::fd::AsFd, time::Duration};
+use std::{io::IsTerminal, time::Duration};
 
 use gpun_compat::{
     names::error,
@@ -93,10 +93,7 @@ fn attach(options: &Options) -> Result<u8, String> {
     let streams = Streams::open(modes, rank_count.min(task_count.max(RANKS_MAX)), &names, false, options.label)
         .map_err(|(path, error)| format!("{path}: {error}"))?;
     let has_terminal = options.pty && std::io::stdin().is_terminal();
-    let input = match std::io::stdin().as_fd().try_clone_to_owned() {
-        Ok(stdin) if has_terminal => InputSource::From(File::from(stdin), vec![0]),
-        _ => InputSource::None,
-    };
+    let input = if has_terminal { Vec::from_iter(InputSource::stdin(vec![0]).ok()) } else { Vec::new() };
     // Without a terminal no signal is caught, so Ctrl-C ends this process and the step continues.
     let signals = if has_terminal { signals::watch() } else { signals::watch_only(&[]) };
     let signals = signals.map_err(|error| format!("cannot watch signals: {error}"))?;

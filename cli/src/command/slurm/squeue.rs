@@ -163,7 +163,7 @@ fn print_jobs(
         complain(&format!("squeue: error: Invalid user: {name}\n"));
     }
     // An unknown id is only an error if it is the only one that was named.
-    if job_count == 0 && options.jobs.as_ref().is_some_and(|jobs| jobs.len() == 1) {
+    if job_count == 0 && !options.only_job_state && options.jobs.as_ref().is_some_and(|jobs| jobs.len() == 1) {
         complain("slurm_load_jobs error: Invalid job id specified");
         return Ok(1);
     }

@@ -1,29 +1,17 @@
-//! Prepares the launch of a step: opens its streams, and builds the request that tells each node what to start.
+//! Builds the request that tells each node of a step what to start.
 
-use std::{
-    fs::File,
-    os::{fd::AsFd, unix::ffi::OsStringExt},
-};
+use std::os::unix::ffi::OsStringExt;
 
 use gpun_compat::{step::srun::Container, text::mount::Mount};
-use gpun_proto::{
-    core::spec::OpenMode,
-    pb::{
-        StepBind, StepContainer, StepCpus, StepImageSettings, StepLaunch, StepLimit, StepMade, StepMount, StepMpi,
-        StepTask, WindowSize,
-    },
+use gpun_proto::pb::{
+    StepBind, StepContainer, StepCpus, StepImageSettings, StepLaunch, StepLimit, StepMade, StepMount, StepMpi,
+    StepTask, WindowSize,
 };
 
 use super::{CreatedStep, parse::ProgramPart};
 use crate::{
     job::{allocation, request},
-    slurm,
-    step::{
-        NodeTasks, around, mpi,
-        session::InputSource,
-        streams::{FileNameValues, OutputStream, StreamMode, Streams},
-        terminal, variables,
-    },
+    step::{around, mpi, terminal, variables},
 };
 
 /// The size of a task's terminal if srun's own terminal reports none.
@@ -35,68 +23,23 @@ pub(super) struct LaunchContext<'a> {
     pub merged_step: &'a StepMade,
     pub mpi: Option<&'a StepMpi>,
     pub tasks_with_input: &'a [u32],
-    /// The path to which `--bcast` has copied the program.
-    pub program_copy: Option<&'a str>,
     /// Whether srun itself runs in a container of the job.
     pub is_inside_job: bool,
 }
 
 impl ProgramPart {
-    /// Opens the destinations of the tasks' output and the source of their input.
-    pub(super) fn open_streams(
-        &self,
-        job: u32,
-        step: u32,
-        layout: &[NodeTasks],
-        task_count: u32,
-    ) -> Result<(Streams, InputSource), String> {
-        let spec = &self.options.job.spec;
-        let user = slurm::variable("USER").unwrap_or_default();
-        let array = numeric_variable("SLURM_ARRAY_JOB_ID").zip(numeric_variable("SLURM_ARRAY_TASK_ID"));
-        let names = FileNameValues { job, array, step, name: &self.name, user: &user, nodes: layout };
-        let output_mode = StreamMode::parse(spec.std_out.as_deref());
-        let error_mode = match (&spec.std_err, &output_mode) {
-            // Without `--error`, standard error follows standard output into its file.
-            (None, StreamMode::File(_)) => output_mode.clone(),
-            (text, _) => StreamMode::parse(text.as_deref()),
-        };
-        let append = spec.open_mode == Some(OpenMode::Append);
-        let modes = [(OutputStream::Output, &output_mode), (OutputStream::Error, &error_mode)];
-        let streams = Streams::open(modes, task_count, &names, append, self.options.label)
-            .map_err(|(path, error)| format!("srun: error: Could not open stdout/stderr file {path}: {error}"))?;
-        Ok((streams, self.open_input(&names, task_count)?))
-    }
-
-    fn open_input(&self, names: &FileNameValues<'_>, task_count: u32) -> Result<InputSource, String> {
-        if self.options.pty {
-            return Ok(stdin_for(vec![0]));
-        }
-        let all_tasks = (0..task_count).collect();
-        match StreamMode::parse(self.options.job.spec.std_in.as_deref()) {
-            StreamMode::None => Ok(InputSource::None),
-            StreamMode::Ours => Ok(stdin_for(all_tasks)),
-            StreamMode::OnlyOf(task) => Ok(stdin_for(vec![task])),
-            StreamMode::File(pattern) => {
-                let path = names.expand(&pattern, 0);
-                match File::open(&path) {
-                    Ok(file) => Ok(InputSource::From(file, all_tasks)),
-                    Err(error) => Err(format!("srun: error: Could not open stdin file {path}: {error}")),
-                }
-            }
-        }
-    }
-
     /// Returns the launch request for each node of this part's step.
     ///
     /// `first_node_id` is the position of the step's first node among the nodes of the whole program.
+    /// `program_copy` is the path to which `--bcast` has copied the program.
     pub(super) fn launches(
         &self,
         context: &LaunchContext<'_>,
         step: &CreatedStep,
         first_node_id: usize,
+        program_copy: Option<&str>,
     ) -> Vec<StepLaunch> {
-        let template = self.launch_template(context);
-        let first_rank = step.layout.iter().flat_map(|(_, ranks)| ranks).min().copied().unwrap_or(0);
+        let template = self.launch_template(context, program_copy);
         let mut launches = Vec::new();
         for (index, (node, (_, ranks))) in step.reply.nodes.iter().zip(&step.layout).enumerate() {
             let node_id = first_node_id + index;
@@ -110,7 +53,7 @@ impl ProgramPart {
                 launch.tasks.push(StepTask {
                     task: rank,
                     environment,
-                    argv: self.multi_prog_argv(rank - first_rank),
+                    argv: self.multi_prog_argv(rank - step.ranks.start),
                     input: context.tasks_with_input.contains(&rank),
                 });
             }
@@ -120,10 +63,10 @@ impl ProgramPart {
     }
 
     /// Returns a launch without tasks, which has the fields that are the same on all nodes.
-    fn launch_template(&self, context: &LaunchContext<'_>) -> StepLaunch {
+    fn launch_template(&self, context: &LaunchContext<'_>, program_copy: Option<&str>) -> StepLaunch {
         let options = &self.options;
         let mut command = self.argv.clone();
-        if let Some(copy) = context.program_copy {
+        if let Some(copy) = program_copy {
             command[0] = copy.to_owned();
         }
         let own_environment = std::env::vars_os().map(|(name, value)| (name.into_vec(), value.into_vec()));
@@ -205,18 +148,6 @@ impl ProgramPart {
             environment: environment.clone(),
         })
     }
-}
-
-/// Directs this process's standard input to `tasks`. If it cannot be duplicated, the tasks get no input.
-fn stdin_for(tasks: Vec<u32>) -> InputSource {
-    match std::io::stdin().as_fd().try_clone_to_owned() {
-        Ok(stdin) => InputSource::From(File::from(stdin), tasks),
-        Err(_) => InputSource::None,
-    }
-}
-
-fn numeric_variable(name: &str) -> Option<u32> {
-    slurm::variable(name)?.parse().ok()
 }
 
 fn parse_mount(text: &str) -> StepMount {

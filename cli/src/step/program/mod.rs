@@ -4,7 +4,7 @@
 //! 2. If the line names no job, this module allocates one and waits for its nodes.
 //! 3. [`create`] asks the controller for one step for each part.
 //! 4. [`connect`] opens a link to each node of those steps.
-//! 5. [`launch`] opens the streams and builds the request that tells each node what to start.
+//! 5. [`stdio`] opens the streams, and [`launch`] builds the request that tells each node what to start.
 //!
 //! A [`Session`] then sends the requests and runs the step. No task starts before all nodes have accepted their
 //! connections, so steps 3 to 5 can be repeated when they fail because the job is moving.
@@ -13,9 +13,10 @@ mod connect;
 mod create;
 mod launch;
 mod parse;
+mod stdio;
 mod verbose;
 
-use std::{io, path::Path, time::Duration};
+use std::{io, ops::Range, path::Path, time::Duration};
 
 use gpun_compat::step::srun::COMMAND;
 use gpun_proto::{
@@ -34,7 +35,7 @@ use super::{
     follow::{StartRetry, explain_failed_launch},
     link::Link,
     mpi,
-    session::{InputSource, Session, SessionOptions},
+    session::{ExitRule, InputSource, Session, SessionOptions},
     signals,
     streams::Streams,
     x11::X11Forwarding,
@@ -82,7 +83,7 @@ pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str])
         Ok(signals) => signals,
         Err(error) => return fail(&format!("{command}: error: cannot watch signals: {error}"), 1),
     };
-    match program.start(job, None, None, &signals) {
+    match program.start(job, None, &[], &signals) {
         Ok(Some(mut step)) => {
             step.session_options.reports_failed_tasks = false;
             step.run(None, &signals)
@@ -123,6 +124,7 @@ struct CreatedStep {
     hello: StepHello,
     /// The tasks on each of `reply.nodes`. The ranks continue those of the previous part.
     layout: Vec<NodeTasks>,
+    ranks: Range<u32>,
 }
 
 /// A step whose nodes have all accepted a connection, and whose tasks have yet to be launched.
@@ -131,21 +133,25 @@ struct ConnectedStep {
     links: Vec<Link>,
     launches: Vec<StepLaunch>,
     streams: Streams,
-    input: InputSource,
+    inputs: Vec<InputSource>,
     x11: Option<X11Forwarding>,
 }
 
 impl ConnectedStep {
     fn run(self, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
         let session = Session::new(self.links, self.session_options, allocation).with_x11(self.x11);
-        session.run(self.launches, signals, self.streams, self.input)
+        session.run(self.launches, signals, self.streams, self.inputs)
     }
 }
 
 impl Program {
-    /// Returns the first part, whose options apply to the program as a whole.
     fn first(&self) -> &ProgramPart {
         &self.parts[0]
+    }
+
+    /// Returns the last part. It has inherited the options that apply to the program as a whole from all others.
+    fn last(&self) -> &ProgramPart {
+        &self.parts[self.parts.len() - 1]
     }
 
     /// Runs the prolog, the tasks and the epilog, and returns the exit status.
@@ -200,7 +206,7 @@ impl Program {
 
     /// Runs the step between its prolog and its epilog. `allocation` is present if the job was allocated for this step.
     fn run_in_job(&self, job: u32, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
-        let ProgramPart { options, argv, .. } = self.first();
+        let ProgramPart { options, argv, .. } = self.last();
         let job_environment = allocation.as_ref().map(|held| held.environment().to_vec()).unwrap_or_default();
         let hooks = LocalHooks { job, job_environment, command: argv };
         let started = match hooks.run_prolog(options.prolog.as_deref()) {
@@ -225,10 +231,10 @@ impl Program {
 
     /// Submits a job for the step and waits until it has nodes. Returns `None` with `--test-only`.
     fn allocate(&self) -> Result<Option<(Allocation, SignalFd)>, StartError> {
-        let ProgramPart { options, args, name, .. } = self.first();
+        let ProgramPart { options, args, .. } = self.last();
         let mut specs: Vec<JobSpec> = self.parts.iter().map(|part| part.options.job.spec.clone()).collect();
-        for spec in &mut specs {
-            spec.name.clone_from(name);
+        for (spec, part) in specs.iter_mut().zip(&self.parts) {
+            spec.name.clone_from(part.options.name.as_ref().unwrap_or(&self.first().name));
             // The files belong to the step, not to the job.
             spec.std_in = None;
             spec.std_out = None;
@@ -266,16 +272,22 @@ impl Program {
         allocation: Option<&Allocation>,
         signals: &SignalFd,
     ) -> Result<Option<ConnectedStep>, StartError> {
-        let ProgramPart { options, argv, .. } = self.first();
-        let program_copy = match &options.bcast {
-            Some(destination) if !options.job.test_only => {
-                Some(around::broadcast_program(job, options.job.quiet, argv, destination)?)
-            }
-            _ => None,
-        };
+        let options = &self.last().options;
+        // A wrong `--het-group` would name another job.
+        self.component_count(allocation.is_some())?;
+        let mut program_copies = Vec::new();
+        for (index, part) in self.parts.iter().enumerate() {
+            program_copies.push(match &part.options.bcast {
+                Some(destination) if !options.job.test_only => {
+                    let component = job.saturating_add(part.component);
+                    Some(around::broadcast_program(component, index, options.job.quiet, &part.argv, destination)?)
+                }
+                _ => None,
+            });
+        }
         let mut retry = StartRetry::new(job, signals, options.job.quiet);
         loop {
-            let mut error = match self.start(job, allocation, program_copy.as_deref(), signals) {
+            let mut error = match self.start(job, allocation, &program_copies, signals) {
                 Ok(step) => return Ok(step),
                 Err(error) => error,
             };
@@ -293,12 +305,12 @@ impl Program {
 
     /// Creates the steps and connects to their nodes. Returns `None` with `--test-only`.
     ///
-    /// `program_copy` is the path to which `--bcast` has copied the program.
+    /// `program_copies` has the path to which `--bcast` has copied each part's program.
     fn start(
         &self,
         job: u32,
         allocation: Option<&Allocation>,
-        program_copy: Option<&str>,
+        program_copies: &[Option<String>],
         signals: &SignalFd,
     ) -> Result<Option<ConnectedStep>, StartError> {
         let is_own_job = allocation.is_some();
@@ -309,16 +321,16 @@ impl Program {
         let task_count = steps.iter().flat_map(|step| &step.reply.nodes).map(|node| node.tasks).sum();
         let step_id = format!("{job}.{}", merged.step);
 
-        let options = &self.first().options;
+        let options = &self.last().options;
         // The parser has checked the options, but the controller may have created more tasks than they state.
-        if options.pty && task_count > 1 {
+        if self.parts.iter().any(|part| part.options.pty) && task_count > 1 {
             return Err(format!("srun: error: {PTY_NEEDS_ONE_TASK}").into());
         }
         if options.job.verbose > 0 && !options.job.quiet {
             complain(&verbose::describe_launch(job, &merged, &layout));
         }
-        let (streams, input) = self.first().open_streams(job, merged.step, &layout, task_count)?;
-        let session_options = self.session_options(job, &merged, task_count, is_own_job);
+        let (streams, inputs) = stdio::open(&self.parts, &steps, task_count)?;
+        let session_options = self.session_options(job, &steps, task_count, is_own_job);
 
         let mut links = Vec::new();
         for step in &steps {
@@ -335,29 +347,27 @@ impl Program {
             let secret = format!("{:032x}", rand::random::<u128>());
             mpi::describe_program(kind, &step_id, &secret, &layout)
         });
-        let tasks_with_input: &[u32] = match &input {
-            InputSource::From(_, tasks) => tasks,
-            InputSource::None => &[],
-        };
+        let tasks_with_input: Vec<u32> = inputs.iter().flat_map(|input| &input.tasks).copied().collect();
         let context = LaunchContext {
             merged_step: &merged,
             mpi: mpi.as_ref(),
-            tasks_with_input,
-            program_copy,
+            tasks_with_input: &tasks_with_input,
             is_inside_job: runs_inside_job(job),
         };
         let mut launches = Vec::new();
-        for (part, step) in self.parts.iter().zip(&steps) {
+        for (index, (part, step)) in self.parts.iter().zip(&steps).enumerate() {
             // There is one launch for each node, so their number is the id of the next node.
             let first_node_id = launches.len();
-            launches.extend(part.launches(&context, step, first_node_id));
+            let program_copy = program_copies.get(index).and_then(Option::as_deref);
+            launches.extend(part.launches(&context, step, first_node_id, program_copy));
         }
-        if options.x11.is_some() && merged.sealed {
+        let x11_nodes = self.parts.iter().find_map(|part| part.options.x11);
+        if x11_nodes.is_some() && merged.sealed {
             return Err(format!("srun: error: {SEALED_HAS_NO_X11}").into());
         }
-        let x11 = options.x11.map(|nodes| X11Forwarding::start(nodes, job, &links, &mut launches)).transpose();
+        let x11 = x11_nodes.map(|nodes| X11Forwarding::start(nodes, job, &links, &mut launches)).transpose();
         let x11 = x11.map_err(|error| format!("srun: error: {error}"))?;
-        Ok(Some(ConnectedStep { session_options, links, launches, streams, input, x11 }))
+        Ok(Some(ConnectedStep { session_options, links, launches, streams, inputs, x11 }))
     }
 
     /// Returns how many components the job has. Fails if a part names a component beyond them.
@@ -403,31 +413,40 @@ impl Program {
             for (node, ranks) in reply.nodes.iter().zip(part.ranks(&reply.nodes)?) {
                 layout.push((node.name.clone(), ranks.into_iter().map(|rank| first_rank + rank).collect()));
             }
-            first_rank += task_counts.iter().sum::<u32>();
+            let ranks = first_rank..first_rank + task_counts.iter().sum::<u32>();
+            first_rank = ranks.end;
             let hello = StepHello {
                 job_id: request.job,
                 step: reply.step,
                 token: request.token.to_vec(),
                 ..StepHello::default()
             };
-            steps.push(CreatedStep { reply, hello, layout });
+            steps.push(CreatedStep { reply, hello, layout, ranks });
         }
         Ok(Some(steps))
     }
 
-    fn session_options(&self, job: u32, step: &StepMade, task_count: u32, is_own_job: bool) -> SessionOptions {
-        let options = &self.first().options;
-        let time_limit = match options.job.spec.time_limit {
+    fn session_options(&self, job: u32, steps: &[CreatedStep], task_count: u32, is_own_job: bool) -> SessionOptions {
+        let options = &self.last().options;
+        let step = &steps[0].reply;
+        let time_limits = self.parts.iter().filter_map(|part| match part.options.job.spec.time_limit {
             // For a job that was allocated for the step, the controller enforces the limit.
             Some(TimeLimit::Seconds(seconds)) if !is_own_job => Some(Duration::from_secs(seconds)),
             _ => None,
-        };
-        let wait_s = options.wait_s_or(step.wait_default_s);
+        });
+        let mut exit_rules = Vec::new();
+        for (part, created) in self.parts.iter().zip(steps) {
+            let wait_s = part.options.wait_s_or(step.wait_default_s);
+            exit_rules.push(ExitRule {
+                ranks: created.ranks.clone(),
+                kill_on_bad_exit: part.options.kill_on_bad_exit_or(step.kill_on_bad_exit_default),
+                wait: (wait_s > 0).then(|| Duration::from_secs(wait_s)),
+            });
+        }
         SessionOptions {
             step: format!("StepId={job}.{}", step.step),
             tasks: task_count,
-            kill_on_bad_exit: options.kill_on_bad_exit_or(step.kill_on_bad_exit_default),
-            wait: (wait_s > 0).then(|| Duration::from_secs(wait_s)),
+            exit_rules,
             forwards_interrupts: options.disable_status || options.pty,
             quit_on_interrupt: options.quit_on_interrupt,
             pty: options.pty,
@@ -442,7 +461,7 @@ impl Program {
             // No single step of several may end the job, so the session does that when all have ended.
             releases_allocation: is_own_job && self.parts.len() > 1,
             kill_wait: Duration::from_secs(step.kill_wait_s),
-            time_limit,
+            time_limit: time_limits.min(),
         }
     }
 }
@@ -494,7 +513,7 @@ fn abandon_allocation(allocation: &Allocation, outcome: &WaitOutcome, immediate_
 
 /// Returns whether this process runs in a container of the job. The variable alone does not tell, because the shell of
 /// `salloc` has it too and runs outside.
-fn runs_inside_job(job: u32) -> bool {
+pub(super) fn runs_inside_job(job: u32) -> bool {
     std::env::var("SLURM_JOB_ID").is_ok_and(|id| id == job.to_string()) && Path::new("/.gpun/task").exists()
 }
 

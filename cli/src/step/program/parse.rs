@@ -5,7 +5,7 @@ use std::{io::IsTerminal, path::Path};
 use gpun_compat::{
     option::{OptionError, VariableLookup},
     step::{
-        multi_prog,
+        multi_prog, parts,
         srun::{self, COMMAND, Options, StepScope},
     },
 };
@@ -54,7 +54,7 @@ enum ParsedPart {
 pub fn prepare(args: &[String], variable: VariableLookup<'_>) -> Result<Prepared, OptionError> {
     let mut parts = Vec::new();
     let mut names_components = false;
-    let args_by_part = COMMAND.components(args, true)?;
+    let args_by_part = parts::split(args)?;
     let has_components = variable("SLURM_HET_SIZE").is_some();
     let scope = if args_by_part.len() > 1 && !has_components { StepScope::PartOfJob } else { StepScope::WholeJob };
     for (part_args, position) in args_by_part.iter().zip(0..) {
@@ -65,6 +65,14 @@ pub fn prepare(args: &[String], variable: VariableLookup<'_>) -> Result<Prepared
                 ParsedPart::Part(part) => parts.push(*part),
                 ParsedPart::Shown(status) => return Ok(Prepared::Show(status)),
             }
+        }
+    }
+    if parts.iter().any(|part| part.options.mpi != parts[0].options.mpi) {
+        return Err(option_error("--mpi is only supported in the first heterogeneous component"));
+    }
+    if parts.iter().any(|part| part.options.job.test_only) {
+        for part in &mut parts {
+            part.options.job.test_only = true;
         }
     }
     // Several parts in a job without components each get nodes of their own.

@@ -25,16 +25,18 @@
 //!
 //! # Limits
 //!
-//! Writes block. While nobody reads srun's output, the session handles no signal and no deadline. All tasks that take
-//! input receive the same bytes, so the slowest of them sets the pace.
+//! Writes block. While nobody reads srun's output, the session handles no signal and no deadline. Of the tasks that
+//! share a source of input, the slowest sets the pace.
 
 mod sleep;
 mod state;
 mod termination;
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::{self, Read},
+    ops::Range,
     os::fd::{AsFd, BorrowedFd},
     time::{Duration, Instant},
 };
@@ -85,10 +87,7 @@ pub struct SessionOptions {
     pub step: String,
     /// The number of tasks on all nodes together.
     pub tasks: u32,
-    /// Whether the step is terminated as soon as a task fails.
-    pub kill_on_bad_exit: bool,
-    /// How long the other tasks may run after the first has ended. `None` means unlimited.
-    pub wait: Option<Duration>,
+    pub exit_rules: Vec<ExitRule>,
     /// Whether the first Ctrl-C is forwarded to the tasks, instead of printing their states.
     pub forwards_interrupts: bool,
     /// Whether the first Ctrl-C kills the step.
@@ -120,11 +119,27 @@ pub struct SessionOptions {
     pub is_in_its_job: bool,
 }
 
-/// The source of the tasks' standard input.
-pub enum InputSource {
-    None,
-    /// Each of the tasks with these ranks receives a copy of what is read from the file.
-    From(File, Vec<u32>),
+/// The effect of some tasks' exits on the whole step. Each part of `srun A : B` has its own.
+#[derive(Debug, Clone)]
+pub struct ExitRule {
+    pub ranks: Range<u32>,
+    /// Whether the step is terminated as soon as one of these tasks fails.
+    pub kill_on_bad_exit: bool,
+    /// How long the step may run after one of these tasks has ended. `None` means unlimited.
+    pub wait: Option<Duration>,
+}
+
+/// A source of standard input. No task has more than one.
+pub struct InputSource {
+    pub file: File,
+    /// Each of these tasks receives a copy of what is read.
+    pub tasks: Vec<u32>,
+}
+
+impl InputSource {
+    pub fn stdin(tasks: Vec<u32>) -> io::Result<Self> {
+        Ok(Self { file: io::stdin().as_fd().try_clone_to_owned()?.into(), tasks })
+    }
 }
 
 /// The conversation with all nodes of a step.
@@ -161,7 +176,8 @@ fn release(mut allocation: Allocation, state: &SessionState, status: u8) {
 struct Readable {
     signals: bool,
     allocation: bool,
-    input: bool,
+    /// Indices into [`SessionState::inputs`], in ascending order.
+    inputs: Vec<usize>,
     /// Indices into [`Session::links`].
     links: Vec<usize>,
 }
@@ -183,7 +199,7 @@ impl Session {
         launches: Vec<StepLaunch>,
         signals: &SignalFd,
         mut streams: Streams,
-        input: InputSource,
+        inputs: Vec<InputSource>,
     ) -> u8 {
         for (link, launch) in self.links.iter_mut().zip(launches) {
             if let Err(error) = link.send(ToNode::Launch(Box::new(launch))) {
@@ -192,7 +208,7 @@ impl Session {
             }
         }
         self.enter_raw_mode();
-        let mut state = SessionState::new(input, self.links.len());
+        let mut state = SessionState::new(inputs, self.links.len());
         state.exits.omits_repeats = self.options.omits_repeated_exits;
         let result = self.run_event_loop(&mut state, signals, &mut streams);
         if result.is_ok() {
@@ -304,8 +320,9 @@ impl Session {
             if readable.allocation {
                 self.handle_allocation_update(state);
             }
-            if readable.input {
-                self.forward_input(state);
+            // A source is removed at its end, which changes the indices of the later ones.
+            for index in readable.inputs.into_iter().rev() {
+                self.forward_input(index, state);
             }
             for index in readable.links {
                 if !self.links[index].read()? {
@@ -346,10 +363,12 @@ impl Session {
             Some(allocation) if !state.is_revoked => Some(add_to_poll(&mut fds, allocation.as_fd())),
             _ => None,
         };
-        let input_slot = match &state.input {
-            Some(file) if state.may_send_input() => Some(add_to_poll(&mut fds, file.as_fd())),
-            _ => None,
-        };
+        let mut input_slots = Vec::new();
+        for (index, input) in state.inputs.iter().enumerate() {
+            if state.may_send(input) {
+                input_slots.push((index, add_to_poll(&mut fds, input.file.as_fd())));
+            }
+        }
 
         let deadline = [state.next_deadline(&self.options, now), reconnect_check].into_iter().flatten().min();
         match poll(&mut fds, poll_timeout(deadline, now)) {
@@ -362,7 +381,7 @@ impl Session {
         Ok(Readable {
             signals: is_ready[signals_slot],
             allocation: allocation_slot.is_some_and(|slot| is_ready[slot]),
-            input: input_slot.is_some_and(|slot| is_ready[slot]),
+            inputs: input_slots.into_iter().filter(|(_, slot)| is_ready[*slot]).map(|(index, _)| index).collect(),
             links: link_slots.into_iter().filter(|(_, slot)| is_ready[*slot]).map(|(index, _)| index).collect(),
         })
     }
@@ -490,7 +509,7 @@ impl Session {
                     out_of_memory: ended.out_of_memory,
                 };
                 self.report_job_end_of_task(state, &ended);
-                state.record_exit(ended.task, exit);
+                state.record_exit(ended.task, exit, &self.options.exit_rules);
                 state.is_evicted |= ended.sent_away;
                 state.is_job_timed_out |= ended.job_timed_out;
                 self.check_fence(state);
@@ -547,11 +566,11 @@ impl Session {
         self.send_to_all(&ToNode::Signal(StepSignal { signal, ..StepSignal::default() }));
     }
 
-    /// Reads one piece of input and sends it, or the end of the input, to each task that takes input.
-    fn forward_input(&mut self, state: &mut SessionState) {
+    /// Reads one piece of input and sends it, or the end of the input, to each task of that source.
+    fn forward_input(&mut self, index: usize, state: &mut SessionState) {
         let mut buffer = vec![0; PIECE_BYTES - state.sleep.held_bytes()];
-        let Some(file) = &mut state.input else { return };
-        let length = match file.read(&mut buffer) {
+        let tasks: BTreeSet<u32> = state.inputs[index].tasks.iter().copied().collect();
+        let length = match state.inputs[index].file.read(&mut buffer) {
             Ok(length) => length,
             Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => return,
             // Other errors end the input. For example, a background process may not read its terminal.
@@ -560,7 +579,7 @@ impl Session {
         buffer.truncate(length);
         let is_end = length == 0;
         if is_end {
-            state.input = None;
+            state.inputs.remove(index);
         } else if self.options.carries_ssh && !self.options.is_passive {
             let is_away = self.links.iter().any(|link| link.yield_stage.is_some());
             let Some(piece) = state.sleep.hold_keep_alives(buffer, is_away) else { return };
@@ -574,7 +593,7 @@ impl Session {
             }
         }
         for link in &mut self.links {
-            for task in link.tasks.clone() {
+            for task in link.tasks.clone().into_iter().filter(|task| tasks.contains(task)) {
                 let Some(credit) = state.input_credit.get_mut(&task) else { continue };
                 *credit = credit.saturating_sub(1);
                 let message = if is_end {

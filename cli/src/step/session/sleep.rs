@@ -64,7 +64,7 @@ impl Session {
             state.sleep.wake_at = None;
             return;
         }
-        if state.input.is_none() {
+        if state.inputs.is_empty() {
             // The client has exited, so nobody waits for the session any more.
             state.is_forced = true;
             return;

@@ -2,13 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
     time::{Duration, Instant},
 };
 
 use gpun_proto::step::INPUT_WINDOW;
 
-use super::{InputSource, SessionOptions, sleep::SleepWatch};
+use super::{ExitRule, InputSource, SessionOptions, sleep::SleepWatch};
 use crate::step::ends::{TaskExit, TaskExits};
 
 /// Tasks that end within this time of each other are reported together.
@@ -31,15 +30,18 @@ pub(super) struct SessionState {
     /// The data that each node has sent for the current fence of an MPI program, in the order of the links.
     pub fence_data: Vec<Option<Vec<u8>>>,
 
-    /// The source of the tasks' input, until its end has been read.
-    pub input: Option<File>,
+    /// The sources of input whose end has not been read.
+    pub inputs: Vec<InputSource>,
     /// How many more pieces of input may be sent to each running task that takes input.
     pub input_credit: BTreeMap<u32, u32>,
     /// Whether anything has been read for a task that has a terminal.
     pub has_read_keys: bool,
 
     started_at: Instant,
-    first_exit_at: Option<Instant>,
+    /// When `--wait` ends the step, and the value of that option.
+    pub wait: Option<(Instant, Duration)>,
+    /// Whether a task has failed under `--kill-on-bad-exit`.
+    pub has_bad_exit: bool,
     /// When the earliest task ended that may not have been reported yet.
     pub unreported_exit_at: Option<Instant>,
     /// When the tasks were asked to exit, or when they last got SIGKILL because they had not.
@@ -69,20 +71,17 @@ pub(super) struct SessionState {
 }
 
 impl SessionState {
-    pub fn new(input: InputSource, link_count: usize) -> Self {
-        let (input, input_tasks) = match input {
-            InputSource::None => (None, Vec::new()),
-            InputSource::From(file, tasks) => (Some(file), tasks),
-        };
+    pub fn new(inputs: Vec<InputSource>, link_count: usize) -> Self {
         Self {
             exits: TaskExits::default(),
             link_ends: vec![None; link_count],
             fence_data: vec![None; link_count],
-            input,
-            input_credit: input_tasks.into_iter().map(|task| (task, INPUT_WINDOW)).collect(),
+            input_credit: inputs.iter().flat_map(|input| &input.tasks).map(|task| (*task, INPUT_WINDOW)).collect(),
+            inputs,
             has_read_keys: false,
             started_at: Instant::now(),
-            first_exit_at: None,
+            wait: None,
+            has_bad_exit: false,
             unreported_exit_at: None,
             terminated_at: None,
             job_end_notice_due: None,
@@ -99,20 +98,23 @@ impl SessionState {
         }
     }
 
-    pub fn record_exit(&mut self, task: u32, exit: TaskExit) {
+    pub fn record_exit(&mut self, task: u32, exit: TaskExit, rules: &[ExitRule]) {
         self.exits.add(task, exit);
         self.input_credit.remove(&task);
         self.unreported_exit_at.get_or_insert_with(Instant::now);
-        self.first_exit_at.get_or_insert_with(Instant::now);
+        let Some(rule) = rules.iter().find(|rule| rule.ranks.contains(&task)) else { return };
+        self.has_bad_exit |= rule.kill_on_bad_exit && exit.status() != 0;
+        let wait = rule.wait.and_then(|wait| Some((Instant::now().checked_add(wait)?, wait)));
+        self.wait = self.wait.into_iter().chain(wait).min();
     }
 
     pub fn has_lost_node(&self) -> bool {
         self.link_ends.contains(&Some(LinkEnd::Lost))
     }
 
-    /// Returns whether some task takes input, and all that do have room for another piece.
-    pub fn may_send_input(&self) -> bool {
-        !self.input_credit.is_empty() && self.input_credit.values().all(|credit| *credit > 0)
+    /// Returns whether some task of `input` still runs, and all that do have room for another piece.
+    pub fn may_send(&self, input: &InputSource) -> bool {
+        input.tasks.iter().filter_map(|task| self.input_credit.get(task)).min().is_some_and(|credit| *credit > 0)
     }
 
     /// Returns when the tasks that have ended must be reported.
@@ -121,11 +123,11 @@ impl SessionState {
     }
 
     /// Returns when `--wait` terminates the step, unless it is being terminated already.
-    pub fn wait_deadline(&self, options: &SessionOptions) -> Option<Instant> {
+    pub fn wait_deadline(&self) -> Option<Instant> {
         if self.terminated_at.is_some() {
             return None;
         }
-        Some(self.first_exit_at? + options.wait?)
+        self.wait.map(|(deadline, _)| deadline)
     }
 
     /// Returns when the time limit terminates the step, unless it is being terminated already.
@@ -145,7 +147,7 @@ impl SessionState {
     pub fn next_deadline(&self, options: &SessionOptions, now: Instant) -> Option<Instant> {
         let deadlines = [
             self.report_deadline(),
-            self.wait_deadline(options),
+            self.wait_deadline(),
             self.kill_deadline(options),
             self.time_limit_deadline(options),
             self.job_end_notice_due,

@@ -51,17 +51,13 @@ impl Session {
             state.unreported_exit_at = None;
             self.report_failed_tasks(state);
         }
-        if self.options.kill_on_bad_exit
-            && has_running_tasks
-            && state.exits.any_failed()
-            && state.terminated_at.is_none()
-        {
+        if state.has_bad_exit && has_running_tasks && state.terminated_at.is_none() {
             self.report_failed_tasks(state);
             self.terminate(state, now);
         }
-        if let Some(wait) = self.options.wait
+        if let Some((_, wait)) = state.wait
             && has_running_tasks
-            && has_passed(state.wait_deadline(&self.options), now)
+            && has_passed(state.wait_deadline(), now)
         {
             complain(&format!("srun: First task exited {}s ago", wait.as_secs()));
             self.print_task_states(state);
