@@ -3,9 +3,11 @@
 use crate::build::*;
 use gpun_core::{
     Command, JobId, Outcome, Refusal, RequestId,
+    authz::{Call, Caller, Subject, authorize},
     command::{Act, EndKind, JobChange, JobEvent, JobRef, NodeChange},
     desired::desired,
     job::{Hold, JobState, Reason},
+    machine::Role,
     spec::JobSpec,
     step::{NewStep, StepSpec},
 };
@@ -59,6 +61,21 @@ fn components_have_numbers_one_behind_the_other() {
     assert_eq!(submit_components(&mut world, &[tasks(1), array(0, 3, None)]), Err(Refusal::Array));
     assert_eq!(submit_components(&mut world, &[tasks(1), tasks(1000)]), Err(Refusal::NodeConfigUnavailable));
     assert_eq!(world.submit(tasks(1)), JobId(4), "a refused submission uses no job id");
+}
+
+#[test]
+fn the_script_on_a_lent_machine_enters_all_components_and_no_other_job() {
+    let mut world = world_with_pending_job();
+    assert_eq!(world.act(&ROOT, Act::Admit { name: "lab".into(), role: Role::Provider, key: digest(5) }), Ok(1));
+    world.register("lab", cpus(4));
+    let placements = vec![world.placement(LEADER, None, &["lab"]), world.placement(OTHER, None, &["n2"])];
+    world.apply_ok(Command::PlaceTogether(placements));
+    let unrelated = world.submit(tasks(1));
+    world.place(unrelated, &["n2"]);
+
+    let caller = Caller::LentMachine { user: ALICE, machine: "lab".into() };
+    let may_enter = |job| authorize(&world.state, &caller, Call::EnterJob, Subject::Job(world.job(job))).is_ok();
+    assert_eq!([LEADER, OTHER, unrelated].map(may_enter), [true, true, false]);
 }
 
 #[test]

@@ -182,11 +182,12 @@ fn node_of<'a>(state: &'a State, caller: &Caller) -> Option<&'a Node> {
     state.node_named(caller.machine()?).map(|node| &**node)
 }
 
+/// The components of a plain heterogeneous job count as one job, because its script starts steps in all of them.
 fn runs_here(state: &State, caller: &Caller, job: &Job) -> bool {
-    match (node_of(state, caller), &job.run) {
-        (Some(node), Some(run)) => run.holds(node.id),
-        _ => false,
-    }
+    let Some(node) = node_of(state, caller) else { return false };
+    let mut components = state.components_or_self(job.id);
+    components.retain(|component| !component.spec.is_sealed() && !job.spec.is_sealed());
+    components.into_iter().chain([job]).any(|part| part.run.as_ref().is_some_and(|run| run.holds(node.id)))
 }
 
 fn was_saved_here(state: &State, caller: &Caller, job: &Job) -> bool {
