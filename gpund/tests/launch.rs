@@ -150,7 +150,7 @@ fn what_cannot_be_executed_is_said_as_slurm_says_it() {
     let rows = [
         ("#!/no/such/interp\n", 2, "execve(): bad interpreter(/no/such/interp): No such file or directory"),
         ("#!/bin/sh\r\necho hi\r\n", 2, "execve(): bad interpreter(/bin/sh\r): No such file or directory"),
-        ("#!/etc/passwd\n", 13, "execve(): /.gpun/slurmd_script: Permission denied"),
+        ("#!/etc/passwd\n", 13, "execve(): /.gpun/slurmd/slurmd_script: Permission denied"),
     ];
     for (script, code, message) in rows {
         let spec = node.spec();

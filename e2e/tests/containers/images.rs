@@ -38,6 +38,14 @@ fn check_homes_and_owners(cluster: &Cluster) {
         ("root", "/home/guest", "--container-mounts=$PWD:/home/guest/p", "ls -A ~", ".cache\np\n"),
         ("jovyan", "/home/guest", "", "echo $HOME; stat -c %u /opt/conda /bin", "/home/jovyan\n61047\n0\n"),
         ("root", "/", "--workspace=sync", "/root/python", "python\n"),
+        ("root", "/", "--workspace=sync", "sed -i 1ia:x:9:9::/: /etc/passwd; id -u a", "9\n"),
+        (
+            "root",
+            "/",
+            "--container-remap-root",
+            "cd /etc; sed -i d passwd group hosts && chown 9:9 . && echo ok",
+            "ok\n",
+        ),
         ("jovyan", "/home/guest", "--workspace=sync", "echo $HOME", "/var/tmp/home\n"),
         ("jovyan", "/", "--workspace=sync --container-remap-root", "id -u; stat -c %u /bin", "0\n0\n"),
         ("root", "/", "--container-remap-root", "id -u; /root/python", "0\npython\n"),
@@ -69,6 +77,14 @@ fn check_steps(cluster: &Cluster) {
         (format!("srun -Q {image} python"), "python\n"),
         (format!("srun -Q {image} {show}"), "image srun /workspace\n"),
         (format!("srun -Q {image} --container-env=A --container-workdir=/opt {show}"), "srun srun /opt\n"),
+        (format!("srun -Q {image} --container-remap-root --no-container-mount-home sh -c 'echo ~'"), "/root\n"),
+        (
+            format!(
+                "salloc -Q sh -c \"srun mkdir /tmp/job-own; \
+                 srun {image} --container-mounts=/tmp/job-own:/mnt sh -c 'touch /mnt/a'; srun ls /tmp/job-own\""
+            ),
+            "a\n",
+        ),
         (format!("salloc -Q {image} srun -Q --chdir=/opt {show}"), "image srun /opt\n"),
         (format!("srun -Q {image} --container-readonly sh -c 'touch /new 2> /dev/null || echo no'"), "no\n"),
     ];
@@ -83,9 +99,9 @@ fn check_move_with_many_layers(cluster: &Cluster) {
     layers.extend((2..125).map(|number| format!("echo {number} > top")));
     let image = format!("--container-image={}", cluster.build_image("many", "{}", &layers));
     let mount = format!("--container-mounts={}:/work", cluster.work().display());
-    let script = "for file in /tmp/f ~/f /opt/conda/f /top; do echo kept >> $file; done; rm /root/python; echo ready\n\
+    let script = "for file in /tmp/f ~/f /opt/conda/f /top /etc/group; do echo kept >> $file; done; rm /root/python; echo ready\n\
                   until [ -e /work/stop ]; do sleep 0.02; done\n\
-                  echo moved > /root/new; cat /tmp/f ~/f /opt/conda/f /top /root/*";
+                  sed -i s/kept/moved/ /etc/group; tail -n1 /etc/group > /root/new; cat /tmp/f ~/f /opt/conda/f /top /root/*";
     let job = cluster.sbatch(GUEST, &["-o", "moves", &image, &mount, "--wrap", script]);
     cluster.wait("the job has written", || cluster.read_if("moves").filter(|out| out.contains("ready")));
 

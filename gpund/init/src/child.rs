@@ -123,7 +123,8 @@ fn become_namespace_root() -> io::Result<()> {
     // The kernel allows a map of groups only after this.
     std::fs::write("/proc/self/setgroups", "deny")?;
     std::fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
-    std::fs::write("/proc/self/gid_map", format!("0 {gid} 1"))
+    std::fs::write("/proc/self/gid_map", format!("0 {gid} 1"))?;
+    crate::single_user::ignore_changes_of_ids()
 }
 
 /// Returns the message for a failed `execve`. The kernel also reports `ENOENT` for a script whose interpreter is

@@ -11,6 +11,7 @@ mod child;
 mod hooks;
 mod lost_files;
 mod raw;
+mod single_user;
 mod step;
 mod supervisor;
 

@@ -174,6 +174,14 @@ pub fn set_dumpable(is_dumpable: bool) {
     unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_ulong::from(is_dumpable), 0, 0, 0) };
 }
 
+/// Adds a seccomp filter to those of this process and its descendants.
+pub fn add_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
+    let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_ptr().cast_mut() };
+    let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+    // SAFETY: the kernel only reads the program, which lives through the call.
+    check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) }).map(drop)
+}
+
 /// Lets the other processes of the container trace this one, where Yama would allow that only to its ancestors. The
 /// permission lasts through `exec`, but children do not inherit it. Without Yama the call fails, and is not needed.
 pub fn allow_debuggers() {

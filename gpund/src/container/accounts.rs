@@ -1,7 +1,8 @@
 //! Checks that the job's uid belongs to the same person on this machine, and names the user in the container.
 //!
 //! A container cannot ask the machine's directory (LDAP, Active Directory), because it lacks the sockets of sssd, nslcd
-//! and winbind. So it gets copies of `/etc/passwd` and `/etc/group` with the lines for the job's user added.
+//! and winbind. So it gets copies of `/etc/passwd` and `/etc/group` with the lines for the job's user added. In an
+//! image they are ordinary files of the job's writable layer, so that it can add users of its own.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,6 +12,7 @@ use gpun_proto::known::local_name;
 
 use super::home::account_home;
 use super::hostroot::Bind;
+use super::image_files;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -52,7 +54,7 @@ pub fn for_host(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bi
     // user has a range, and work with the user's own id if not.
     for file in SUBORDINATE_IDS {
         if sys.read(Path::new(file)).is_ok_and(|text| has_range_for(&text, user)) {
-            binds.push(bind_extended_copy(sys, dir, file, Vec::new(), &[])?);
+            binds.push(bind_copy(sys, dir, file, &[])?);
         }
     }
     Ok(binds)
@@ -84,7 +86,7 @@ fn extend_host_file(
     if lines.is_empty() && spec.resume.is_none() {
         return Ok(None);
     }
-    bind_extended_copy(sys, dir, file, text, &lines).map(Some)
+    bind_copy(sys, dir, file, &with_lines(text, &lines)).map(Some)
 }
 
 /// Returns false if the cluster knows the user only by number.
@@ -124,30 +126,26 @@ fn account_lines(user: &Identity) -> [AccountLine; 2] {
     ]
 }
 
-/// Returns the binds that name the user and the primary group in an image, as `ssh` and `whoami` demand. A name that
-/// the image has for the number stays.
-pub fn for_image(sys: &dyn Sys, dir: &JobDir, user: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
+/// Names the user and the primary group in an image, as `ssh` and `whoami` demand, and returns the binds that this
+/// needs. If the image has a name for the number, a plain job keeps that. In a sealed job the user's line comes first.
+pub fn for_image(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
+    let (uid, gid) = spec.user();
+    let user = Identity { uid, gid, ..spec.identity.clone() };
     let mut binds = Vec::new();
-    for AccountLine { file, id, line } in account_lines(user) {
+    for AccountLine { file, id, line } in account_lines(&user) {
         let text = sys.read_in_root(rootfs, Path::new(file)).unwrap_or_default();
-        if !has_line_for(&text, id) {
-            binds.push(bind_extended_copy(sys, dir, file, text, &[line])?);
+        let text = match spec.sealed {
+            Some(_) if id == 0 && uid == 0 => continue,
+            Some(_) => with_lines([line.as_bytes(), b"\n", &text].concat(), &[]),
+            None if has_line_for(&text, id) => continue,
+            None => with_lines(text, &[line]),
+        };
+        if spec.resume.is_some() {
+            // A job that an earlier version has started needs this mount. For any other, the restore ignores it.
+            binds.push(bind_copy(sys, dir, file, &text)?);
+        } else {
+            image_files::add_file(spec, rootfs, file, &text)?;
         }
-    }
-    Ok(binds)
-}
-
-/// Returns the binds that name the user and the primary group in a sealed job. Their lines come first, so the user
-/// keeps the name even if the image has another for that number.
-pub fn for_sealed(sys: &dyn Sys, dir: &JobDir, user: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
-    let mut binds = Vec::new();
-    for AccountLine { file, id, line } in account_lines(user) {
-        let text = sys.read_in_root(rootfs, Path::new(file)).unwrap_or_default();
-        // Root's job may add users, so it keeps the image's writable file.
-        if id == 0 && user.uid == 0 {
-            continue;
-        }
-        binds.push(bind_extended_copy(sys, dir, file, [line.as_bytes(), b"\n", &text].concat(), &[])?);
     }
     Ok(binds)
 }
@@ -205,14 +203,7 @@ fn has_line_for(text: &[u8], id: u32) -> bool {
     String::from_utf8_lossy(text).lines().any(|line| line.split(':').nth(2) == Some(&id))
 }
 
-/// Writes `text` and `lines` into the bundle, and returns a read-only bind of that copy at `file`.
-fn bind_extended_copy(
-    sys: &dyn Sys,
-    dir: &JobDir,
-    file: &str,
-    mut text: Vec<u8>,
-    lines: &[String],
-) -> Result<Bind, PrepareError> {
+fn with_lines(mut text: Vec<u8>, lines: &[String]) -> Vec<u8> {
     if !text.is_empty() && !text.ends_with(b"\n") {
         text.push(b'\n');
     }
@@ -220,8 +211,13 @@ fn bind_extended_copy(
         text.extend(line.replace(char::is_control, "").bytes());
         text.push(b'\n');
     }
+    text
+}
+
+/// Writes `text` into the bundle, and returns a read-only bind of that copy at `file`.
+fn bind_copy(sys: &dyn Sys, dir: &JobDir, file: &str, text: &[u8]) -> Result<Bind, PrepareError> {
     let copy = dir.bundle().join(file.trim_start_matches("/etc/"));
-    sys.create(&copy, &text, 0o644, None).map_err(on_node("cannot write", &copy))?;
+    sys.create(&copy, text, 0o644, None).map_err(on_node("cannot write", &copy))?;
     Ok(Bind::plain(&copy, Path::new(file), true))
 }
 

@@ -16,7 +16,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{FileKind, Sys, behind_links};
 
-const HOSTS: &str = "/etc/hosts";
+pub(super) const HOSTS: &str = "/etc/hosts";
 
 pub const RESOLVER: &str = "/etc/resolv.conf";
 
@@ -50,11 +50,14 @@ fn first_hidden_resolver_path(sys: &dyn Sys) -> Option<PathBuf> {
 
 /// Writes the container's `/etc/hosts` into the bundle and returns its bind.
 pub fn bind(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Bind, PrepareError> {
-    let node_file = sys.read(Path::new(HOSTS)).unwrap_or_default();
     let copy = dir.bundle().join("hosts");
-    let text = with_nodes(&String::from_utf8_lossy(&node_file), spec);
-    sys.create(&copy, text.as_bytes(), 0o644, None).map_err(on_node("cannot write", &copy))?;
+    sys.create(&copy, text(sys, spec).as_bytes(), 0o644, None).map_err(on_node("cannot write", &copy))?;
     Ok(Bind::plain(&copy, Path::new(HOSTS), true))
+}
+
+/// Returns the text of the container's `/etc/hosts`.
+pub(super) fn text(sys: &dyn Sys, spec: &LaunchSpec) -> String {
+    with_nodes(&String::from_utf8_lossy(&sys.read(Path::new(HOSTS)).unwrap_or_default()), spec)
 }
 
 /// Returns the node's hosts file with the job's nodes added. The administrator's lines take precedence.

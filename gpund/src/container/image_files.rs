@@ -5,10 +5,19 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{PermissionsExt, fchown, lchown, symlink};
+use std::os::unix::fs::{PermissionsExt, chown, fchown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use crate::launch::error::{PrepareError, on_node};
+use crate::launch::spec::LaunchSpec;
 use crate::sys::{ignore_not_found, raw};
+
+/// Writes a file of the job's user into the image that is mounted at `rootfs`.
+pub(super) fn add_file(spec: &LaunchSpec, rootfs: &Path, path: &str, content: &[u8]) -> Result<(), PrepareError> {
+    ImageFiles::open(rootfs, (spec.identity.uid, spec.identity.gid))
+        .and_then(|files| files.put_file(Path::new(path), content))
+        .map_err(on_node("cannot write in", rootfs))
+}
 
 /// A mounted image. All paths are those that the job sees.
 pub(super) struct ImageFiles {
@@ -55,6 +64,12 @@ impl ImageFiles {
             };
         }
         Ok(folder)
+    }
+
+    /// Gives a folder to the job's user, if the image has it.
+    pub fn hand_over(&self, path: &Path) -> io::Result<()> {
+        let Ok(folder) = self.open_folder(path) else { return Ok(()) };
+        chown(raw::descriptor_path(&folder), Some(self.owner.0), Some(self.owner.1))
     }
 
     /// Makes a symbolic link at `path`, in place of any file of the image.

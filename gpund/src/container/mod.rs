@@ -27,6 +27,7 @@ pub mod hostroot;
 pub(crate) mod hosts;
 pub mod image;
 mod image_files;
+mod job_tmp;
 mod linker_cache;
 pub mod network;
 mod other_folders;
@@ -40,6 +41,7 @@ pub(crate) mod scratch_folder;
 pub(crate) mod sealed;
 pub(crate) mod search_paths;
 pub(crate) mod spool;
+pub(crate) mod ssh_client;
 pub mod target;
 pub(crate) mod training;
 mod training_state;
@@ -59,6 +61,7 @@ use crate::sys::text::RawText;
 use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, ignore_not_found, slot};
 use bundle::BundleParts;
 use hostroot::Bind;
+use job_tmp::JobTmp;
 use pin::StagingArea;
 use restrict::Restrictions;
 pub(crate) use restrict::answering_folders;
@@ -112,7 +115,7 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     fill_run_folder(sys, dir, spec, &root)?;
 
     let staging = StagingArea::open(sys, spec)?;
-    staging.pin_user_sources(&mut root.binds)?;
+    staging.pin_user_sources(&mut root.binds, &JobTmp::of(dir, spec))?;
     if spec.sealed.is_some() {
         root.rootfs = staging.stage_sealed(dir, &root.rootfs, &mut root.binds)?;
     } else {
@@ -149,7 +152,7 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
 fn prepare_root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<PreparedRoot, PrepareError> {
     let restrictions = Restrictions::of(sys, dir, spec);
     // The sources of a sealed job's mounts are in its workspace; `sealed::binds` checks them.
-    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, spec, &restrictions)? };
+    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, dir, spec, &restrictions)? };
     let driver = gpus::bind_driver(spec).map_err(driver_error)?;
     mounts.extend(driver.clone());
     mounts.extend(training::provide(sys, dir, spec)?);
@@ -239,6 +242,9 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
 /// It is a copy of [`JobDir::script`]. Earlier daemons write that name, and a checkpoint may hold no link in `/.gpun`.
 const RUNNING_SCRIPT: &str = "slurmd_script";
 
+/// The subfolder of the run folder from which a script runs, since some look only at the folder in `$0`.
+const SCRIPT_FOLDER: &str = "slurmd";
+
 /// Fills the folder that the job sees as `/.gpun`. The folder belongs to root, so the job cannot exchange the files in
 /// it. The job may write to `exit`.
 fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &PreparedRoot) -> Result<(), PrepareError> {
@@ -254,9 +260,7 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
         other => other?,
     }
     sys.own(&dir.script(), 0o500, owner)?;
-    if !spec.hold {
-        sys.create(&run.join(RUNNING_SCRIPT), &sys.read(&dir.script())?, 0o500, Some(owner))?;
-    }
+    let script = if spec.hold { None } else { Some(copy_script(sys, dir, owner)?) };
     // The file gets its full size now, so that a full disk cannot lose the exit record.
     sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner))?;
     let mut notice =
@@ -267,11 +271,29 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
         sys.create(&dir.notice(), notice.as_bytes(), 0o644, None)?;
     }
     data::environment::write_activation_script(sys, dir, spec)?;
+    ssh_client::write_rules(sys, dir, spec)?;
     let own_tmp = dir.path().join("tmp");
     if root.binds.iter().any(|bind| bind.target == Path::new("/tmp") && bind.source != own_tmp) {
         sys.create(&run.join(gpun_init::KEPT_TMP_FILE), &[], 0o644, None)?;
     }
-    sys.create(&run.join("task"), &script_task(spec, root).encode(), 0o400, Some(owner))
+    sys.create(&run.join("task"), &script_task(spec, root, script.as_deref()).encode(), 0o400, Some(owner))
+}
+
+/// Makes the copy of the script that runs, and returns its path in the container.
+///
+/// A Python script stays outside [`SCRIPT_FOLDER`], because the saves of its trainings are found by its path. The
+/// Python package reads every script there too.
+fn copy_script(sys: &dyn Sys, dir: &JobDir, owner: (u32, u32)) -> io::Result<PathBuf> {
+    let script = sys.read(&dir.script())?;
+    let mut copy = PathBuf::from(RUNNING_SCRIPT);
+    sys.create(&dir.run().join(&copy), &script, 0o500, Some(owner))?;
+    let interpreter = script.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if !String::from_utf8_lossy(interpreter).contains("python") {
+        ensure_dir(sys, &dir.run().join(SCRIPT_FOLDER), 0o755, None)?;
+        copy = Path::new(SCRIPT_FOLDER).join(copy);
+        sys.create(&dir.run().join(&copy), &script, 0o500, Some(owner))?;
+    }
+    Ok(Path::new(gpun_init::RUN_DIR).join(copy))
 }
 
 /// Puts `gpun-init` at `path`: a hard link, or for a sealed job a copy that belongs to the job's root.
@@ -284,11 +306,11 @@ fn provide_init(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> io::Result<()>
 }
 
 /// Returns the task that tells process 1 how to run the job's script.
-fn script_task(spec: &LaunchSpec, root: &PreparedRoot) -> Task {
+fn script_task(spec: &LaunchSpec, root: &PreparedRoot, script: Option<&Path>) -> Task {
     let mut argv = Vec::new();
-    if !spec.hold {
+    if let Some(script) = script {
         argv.clone_from(&root.entrypoint);
-        argv.push(format!("{}/{RUNNING_SCRIPT}", gpun_init::RUN_DIR).into());
+        argv.push(script.into());
         argv.extend(spec.args.iter().cloned());
     }
     Task {
@@ -333,7 +355,12 @@ fn check_target(target: &Path) -> Result<(), &'static str> {
 
 /// Returns the binds for the launch's own mounts. Checks that each source exists, that the user can reach those that
 /// the user names and that they are not hidden, and that no target is reserved.
-fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec, restrictions: &Restrictions<'_>) -> Result<Vec<Bind>, PrepareError> {
+fn check_mounts(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    restrictions: &Restrictions<'_>,
+) -> Result<Vec<Bind>, PrepareError> {
     let mut binds = Vec::new();
     for mount in &spec.mounts {
         let source = mount.source.as_path();
@@ -341,7 +368,9 @@ fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec, restrictions: &Restrictions<'_
         check_path(source).map_err(|why| mount_refused(mount, why))?;
         check_target(target).map_err(|why| mount_refused(mount, why))?;
         let bind = if mount.by_user {
-            sys.reach(source, &spec.identity).map(|real| Bind::of_user(&real, target, mount.read_only))
+            sys.reach(source, &spec.identity)
+                .or_else(|error| JobTmp::of(dir, spec).find(source).ok_or(error))
+                .map(|real| Bind::of_user(&real, target, mount.read_only))
         } else {
             sys.kind(source).map(|_| Bind::plain(source, target, mount.read_only))
         };
@@ -427,7 +456,7 @@ pub(crate) mod tests {
         let files = sys.files.borrow();
         let read = |name: &str| files[Path::new("/node/jobs/job_7.2").join(name).as_path()].clone().unwrap();
         let task = Task::decode(&read("run/task")).unwrap();
-        assert_eq!(task.argv, [b"/.gpun/slurmd_script".to_vec(), b"x".to_vec()]);
+        assert_eq!(task.argv, [b"/.gpun/slurmd/slurmd_script".to_vec(), b"x".to_vec()]);
         assert_eq!((task.append, task.umask, task.rlimits), (true, 0o027, vec![(libc::RLIMIT_NOFILE, 9)]));
         let config = String::from_utf8(read("bundle/config.json")).unwrap();
         assert!(config.contains("\"oomScoreAdj\":1000"), "jobs are killed before the machine's own programs");

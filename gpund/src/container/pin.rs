@@ -17,13 +17,14 @@ use std::path::{Path, PathBuf};
 
 use super::data::mounts::is_data;
 use super::hostroot::{Bind, automounts, mount_points, read_mountinfo};
+use super::job_tmp::JobTmp;
 use super::target::MountPlacement;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::device::{Device, LINKS};
 use crate::sys::identity::Identity;
-use crate::sys::{FileKind, Sys, ensure_dirs};
+use crate::sys::{FileKind, Sys, ensure_dirs, raw};
 
 /// The staging area of one launch.
 pub struct StagingArea<'a> {
@@ -108,9 +109,17 @@ impl<'a> StagingArea<'a> {
     }
 
     /// Opens the source of each bind that has [`Bind::pin`] as the user, and replaces it by its staged path.
-    pub fn pin_user_sources(&self, binds: &mut [Bind]) -> Result<(), PrepareError> {
+    pub(super) fn pin_user_sources(&self, binds: &mut [Bind], job_tmp: &JobTmp) -> Result<(), PrepareError> {
         let user = &self.spec.identity;
         for bind in binds.iter_mut().filter(|bind| bind.pin) {
+            if let Some(opened) = job_tmp.open(&bind.source) {
+                let file = opened.map_err(|error| source_refused(bind, &error))?;
+                let source = raw::descriptor_path(&file);
+                let staged = self.new_mount_point(Section::User, source.is_dir())?;
+                self.sys.bind(&source, &staged).map_err(|error| source_refused(bind, &error))?;
+                bind.source = staged;
+                continue;
+            }
             let kind = self.sys.kind_as(&bind.source, user).map_err(|error| source_refused(bind, &error))?;
             let staged = self.new_mount_point(Section::User, kind == FileKind::Dir)?;
             self.sys.pin(&bind.source, user, &staged, bind.recursive).map_err(|error| source_refused(bind, &error))?;
@@ -310,7 +319,7 @@ mod tests {
         let recursive = Bind { recursive: true, ..Bind::of_user(data, Path::new("/work"), false) };
         let mut binds = [Bind::plain(usr, usr, true), recursive, Bind::of_user(out, out, false)];
         let spec = spec();
-        StagingArea::open(&sys, &spec).unwrap().pin_user_sources(&mut binds).unwrap();
+        StagingArea::open(&sys, &spec).unwrap().pin_user_sources(&mut binds, &JobTmp::default()).unwrap();
         let sources = binds.each_ref().map(|b| b.source.to_string_lossy().into_owned());
         assert_eq!(sources, ["/usr", "/node/share/places/named/folder0", "/node/share/places/named/file1"]);
         let acts = sys.acts.borrow();
@@ -331,10 +340,12 @@ mod tests {
         *sys.fail.borrow_mut() = Some(("pin ".into(), libc::EACCES));
         let spec = spec();
         let staging = StagingArea::open(&sys, &spec).unwrap();
-        let error = staging.pin_user_sources(&mut [Bind::of_user(data, data, false)]).unwrap_err();
+        let error = staging.pin_user_sources(&mut [Bind::of_user(data, data, false)], &JobTmp::default()).unwrap_err();
         assert_eq!(error.kind, gpun_node::phase::ExitKind::LaunchFailed);
         assert!(error.reason.starts_with("cannot mount /data/p: Permission denied"), "{error}");
-        let error = staging.pin_user_sources(&mut [Bind::of_user(Path::new("/none"), data, false)]).unwrap_err();
+        let error = staging
+            .pin_user_sources(&mut [Bind::of_user(Path::new("/none"), data, false)], &JobTmp::default())
+            .unwrap_err();
         assert!(error.reason.starts_with("cannot mount /none: "), "{error}");
     }
 
@@ -374,7 +385,7 @@ mod tests {
         let run = Path::new("/projects/lab/run1");
         let spec = spec();
         let mut binds = [Bind::of_user(run, run, false)];
-        StagingArea::open(&sys, &spec).unwrap().pin_user_sources(&mut binds).unwrap();
+        StagingArea::open(&sys, &spec).unwrap().pin_user_sources(&mut binds, &JobTmp::default()).unwrap();
         assert_eq!(binds[0].source, Path::new("/node/share/places/named/folder0"));
     }
 

@@ -16,7 +16,6 @@ use super::{accounts, check_target, data, mount_refused, network};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Mount, Sealed};
-use crate::sys::identity::Identity;
 use crate::sys::text::RawText;
 use crate::sys::{Sys, ensure_dir, ensure_dirs, ignore_not_found};
 
@@ -56,8 +55,7 @@ pub fn binds(
         binds.push(Bind::plain(folder.as_ref(), &Path::new("/offers").join(name), true));
     }
     binds.extend(bind_network_files(sys, dir, spec).map_err(on_node("cannot fill", dir.path()))?);
-    let user = Identity { uid: sealed.slot.uid, gid: sealed.slot.gid, ..spec.identity.clone() };
-    binds.extend(accounts::for_sealed(sys, dir, &user, rootfs)?);
+    binds.extend(accounts::for_image(sys, dir, spec, rootfs)?);
     for stream in &dir.streams() {
         if sys.kind(stream).is_err() {
             sys.create(stream, b"", 0o600, Some(owner)).map_err(on_node("cannot fill", dir.path()))?;

@@ -23,7 +23,7 @@ pub(crate) use self::first_image::may_outlive_its_path;
 use self::manifest::Image;
 use super::home::SPARE_HOME;
 use super::hostroot::Bind;
-use super::{accounts, data, gpus, hosts, sealed};
+use super::{accounts, data, hosts, image_files, sealed};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::GpuKind;
@@ -132,6 +132,9 @@ pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) 
     if wanted.entrypoint {
         mounted.entrypoint = image.entrypoint.iter().map(|argument| argument.as_str().into()).collect();
     }
+    if remaps_root(spec) {
+        let_apt_stay_root(spec, &mounted.rootfs).map_err(on_node("cannot write in", &mounted.rootfs))?;
+    }
     if let Some(sealed) = &spec.sealed {
         sealed::add_commands_to_path(&mut mounted.env);
         data::environment::activate(spec, &mut mounted.env);
@@ -148,8 +151,14 @@ pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) 
     {
         mounted.binds.push(Bind::of_user(&home, user.home.as_path(), false));
     }
-    bind_network_files(sys, dir, spec, &mut mounted.binds)?;
-    mounted.binds.extend(accounts::for_image(sys, dir, user, &mounted.rootfs)?);
+    mounted.binds.extend(bind_resolver(sys));
+    if wanted.remap_root {
+        // Such a job never moves, so no later node has to replace the file.
+        image_files::add_file(spec, &mounted.rootfs, hosts::HOSTS, hosts::text(sys, spec).as_bytes())?;
+    } else {
+        mounted.binds.push(hosts::bind(sys, dir, spec)?);
+    }
+    mounted.binds.extend(accounts::for_image(sys, dir, spec, &mounted.rootfs)?);
     bind_streams(sys, dir, user, &mut mounted.stdio, &mut mounted.binds)?;
     Ok(mounted)
 }
@@ -172,9 +181,6 @@ pub(crate) fn step_environment(
     if spec.sealed.is_some() {
         sealed::add_commands_to_path(&mut env);
         data::environment::activate(spec, &mut env);
-    }
-    if spec.equipped().is_some() {
-        gpus::add_to_search_paths(Path::new(gpus::DRIVER_IN_IMAGE), &mut env);
     }
     Some(env)
 }
@@ -328,20 +334,24 @@ fn topmost_first(layers: impl DoubleEndedIterator<Item = String>) -> Vec<String>
     layers.rev().filter(|name| seen.insert(name.clone())).collect()
 }
 
-/// Adds the binds with which host names resolve as on the node, including the names of the job's nodes.
-fn bind_network_files(
-    sys: &dyn Sys,
-    dir: &JobDir,
-    spec: &LaunchSpec,
-    binds: &mut Vec<Bind>,
-) -> Result<(), PrepareError> {
+/// Returns the bind with which the job uses the node's name servers.
+fn bind_resolver(sys: &dyn Sys) -> Option<Bind> {
     // resolv.conf is often a link, so its destination is bound.
     let resolver = Path::new(hosts::RESOLVER);
     let real = behind_links(sys, resolver);
-    if matches!(sys.kind(&real), Ok(FileKind::File)) {
-        binds.push(Bind::plain(&real, resolver, true));
+    matches!(sys.kind(&real), Ok(FileKind::File)).then(|| Bind::plain(&real, resolver, true))
+}
+
+/// Keeps the image's apt from changing to a user of its own for downloads. It would notice that it is still root.
+fn let_apt_stay_root(spec: &LaunchSpec, rootfs: &Path) -> io::Result<()> {
+    let files = image_files::ImageFiles::open(rootfs, (spec.identity.uid, spec.identity.gid))?;
+    for downloads in ["/var/lib/apt/lists/partial", "/var/cache/apt/archives/partial"] {
+        files.hand_over(Path::new(downloads))?;
     }
-    binds.push(hosts::bind(sys, dir, spec)?);
+    let settings = Path::new("/etc/apt/apt.conf.d");
+    if files.has_folder(settings) {
+        files.put_file(&settings.join("99gpunion"), b"APT::Sandbox::User \"root\";\n")?;
+    }
     Ok(())
 }
 
