@@ -23,8 +23,8 @@ use crate::launch::folder::STREAMS;
 use crate::launch::node_folders::NodeFolders;
 use crate::launch::project::Project;
 use crate::launch::spec::{
-    CheckpointTools, CpuLimit, DepotImage, Hooks, ImageRoot, LaunchSpec, Limits, Mount, MoveFacts, OpenMode, Rlimit,
-    Root, Sealed, Stdio, VaultLocation,
+    CheckpointTools, CpuLimit, DepotImage, Hooks, ImageRoot, JobNode, LaunchSpec, Limits, Mount, MoveFacts, OpenMode,
+    Rlimit, Root, Sealed, Stdio, VaultLocation,
 };
 use crate::launch::training::TrainingSpec;
 use crate::sys::identity::Identity;
@@ -230,7 +230,13 @@ impl NodeSettings {
             pace: self.means.vault.pace.clone(),
             ..VaultLocation::default()
         };
-        Ok(LaunchSpec { resume_at: None, hosts: Vec::new(), folders: NodeFolders::default(), ..spec })
+        Ok(LaunchSpec {
+            resume_at: None,
+            hosts: Vec::new(),
+            job_nodes: Vec::new(),
+            folders: NodeFolders::default(),
+            ..spec
+        })
     }
 
     /// Assigns the user ids of `slot` to a sealed job. The node uses them for everything that it does as the job's
@@ -317,6 +323,12 @@ impl NodeSettings {
                 can_stay_whole: true,
                 cuts_memory: launch.cuts_memory,
             },
+            job_nodes: launch
+                .job_nodes
+                .iter()
+                .cloned()
+                .map(|pb::JobNode { name, job_id, aliases }| JobNode { name, job_id, aliases })
+                .collect(),
             hosts: launch
                 .hosts
                 .iter()

@@ -3,18 +3,25 @@
 use std::process::Command;
 
 use anyhow::Context;
+pub use gpun_compat::ssh_config::CIPHERS;
 
 use crate::cluster;
 
 /// Returns an `ssh` command for job `id`. `options` are put before the host name, which is the last argument.
-pub fn command(id: u32, options: &[&str]) -> anyhow::Result<Command> {
+pub fn command(id: u32, node: Option<&str>, options: &[&str]) -> anyhow::Result<Command> {
     let gpun = std::env::current_exe().context("cannot find this program's executable")?;
     let mut ssh = Command::new("ssh");
     // The path is passed in a variable, because ssh expands `%` in the proxy command and then hands it to a shell.
     // That is the shell in `SHELL`, so it is set to one that understands the quoting below.
     ssh.env("GPUN_PROGRAM", gpun).env(cluster::DIR_VARIABLE, cluster::dir()).env("SHELL", "/bin/sh");
+    let mut target = id.to_string();
+    if let Some(node) = node {
+        // A shared connection could lead to another node.
+        ssh.env("GPUN_SSH_NODE", node).args(["-o", "ControlPath=none"]);
+        target.insert_str(0, "--node=\"$GPUN_SSH_NODE\" ");
+    }
     let settings = [
-        &format!("ProxyCommand=\"$GPUN_PROGRAM\" ssh --stdio {id}"),
+        &format!("ProxyCommand=\"$GPUN_PROGRAM\" ssh --stdio {target}"),
         // The step has already authenticated the other end.
         "StrictHostKeyChecking=no",
         "UserKnownHostsFile=/dev/null",
@@ -29,9 +36,6 @@ pub fn command(id: u32, options: &[&str]) -> anyhow::Result<Command> {
     ssh.args(options).arg(format!("gpun-{id}"));
     Ok(ssh)
 }
-
-/// This setting prefers AES, which processors have instructions for, to OpenSSH's default cipher.
-pub const CIPHERS: &str = "Ciphers=aes256-gcm@openssh.com,chacha20-poly1305@openssh.com";
 
 /// The error message for an `ssh` that cannot be started.
 pub const MISSING_SSH_MESSAGE: &str = "cannot run `ssh`: install the package openssh-client";

@@ -83,8 +83,13 @@ const SUBMITTER_OVERRIDES: &[&str] = &["HOME", "LOGNAME", "USER", "TMPDIR", "SLU
 /// Returns the script's environment as `NAME=value` entries, the submitter's first. `user` holds the submitter's
 /// entries, separated by NUL bytes.
 pub fn environment(facts: &AllocationFacts<'_>, user: &[u8]) -> Vec<Vec<u8>> {
+    environment_on_node(facts, 0, user)
+}
+
+/// Returns the [`environment`] that the script would have on the node at `position` in `facts.places`.
+pub fn environment_on_node(facts: &AllocationFacts<'_>, position: usize, user: &[u8]) -> Vec<Vec<u8>> {
     let mut generated: Vec<(String, String)> =
-        slurm_variables(facts).into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        slurm_variables(facts, position).into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     generated.extend(component_variables(facts.components));
     generated.retain(|(name, _)| !(SUBMITTER_OVERRIDES.contains(&name.as_str()) && contains_variable(user, name)));
     if let Some((_, value)) = generated.iter_mut().find(|(name, _)| name == "SLURM_JOB_DEPENDENCY")
@@ -113,7 +118,7 @@ pub fn environment(facts: &AllocationFacts<'_>, user: &[u8]) -> Vec<Vec<u8>> {
 pub fn hook_variables(facts: &AllocationFacts<'_>, (node, alloc): AllocatedNode<'_>) -> Vec<String> {
     let job = facts.job;
     let spec = &job.spec;
-    let mut variables = basic_variables(facts);
+    let mut variables = basic_variables(facts, 0);
     variables.extend(optional_variables(facts));
     variables
         .retain(|(name, _)| name.starts_with("SLURM_JOB_") || matches!(*name, "SLURM_CLUSTER_NAME" | "SLURM_NODELIST"));
@@ -209,7 +214,7 @@ fn component_variables(components: &[AllocationFacts<'_>]) -> Vec<(String, Strin
     let size = components.len().to_string();
     let mut variables = vec![("SLURM_HET_SIZE".to_owned(), size.clone()), ("SLURM_PACK_SIZE".to_owned(), size)];
     for (index, component) in components.iter().enumerate() {
-        for (name, value) in slurm_variables(component) {
+        for (name, value) in slurm_variables(component, 0) {
             if COMPONENT_VARIABLES.contains(&name) {
                 variables.push((format!("{name}_HET_GROUP_{index}"), value.clone()));
                 variables.push((format!("{name}_PACK_GROUP_{index}"), value));
@@ -219,13 +224,13 @@ fn component_variables(components: &[AllocationFacts<'_>]) -> Vec<(String, Strin
     variables
 }
 
-/// Returns all variables that describe one allocation.
-fn slurm_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
-    let mut variables = basic_variables(facts);
+/// Returns all variables that describe one allocation, and its node at `position`.
+fn slurm_variables(facts: &AllocationFacts<'_>, position: usize) -> Vec<(&'static str, String)> {
+    let mut variables = basic_variables(facts, position);
     variables.extend(optional_variables(facts));
     variables.extend(memory_variable(facts));
     variables.extend(array_variables(facts.job));
-    variables.extend(gpu_variables(facts.places));
+    variables.extend(gpu_variables(facts.places, position));
     variables
 }
 
@@ -251,27 +256,27 @@ pub fn topology_variables(switches: &[String], node: &str) -> [(&'static str, St
 }
 
 /// Returns the variables that every job has.
-fn basic_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
+fn basic_variables(facts: &AllocationFacts<'_>, position: usize) -> Vec<(&'static str, String)> {
     let AllocationFacts { job, run, places, settings, .. } = facts;
     let spec = &job.spec;
     let names: Vec<&str> = places.iter().map(|(node, _)| node.name.as_str()).collect();
-    let first_node = names.first().copied().unwrap_or_default();
+    let own_node = names.get(position).copied().unwrap_or_default();
     let node_list = compress(names.iter().copied());
     let cpus: Vec<u32> = places.iter().map(|(_, alloc)| alloc.cpus.len() as u32).collect();
     let tasks: Vec<u32> = places.iter().map(|(_, alloc)| tasks_on_node(spec, alloc)).collect();
     let id = job.id.to_string();
-    let [address, address_pattern] = topology_variables(&switches_above(&settings.switches, first_node), first_node);
+    let [address, address_pattern] = topology_variables(&switches_above(&settings.switches, own_node), own_node);
     vec![
         ("ENVIRONMENT", "BATCH".into()),
         ("HOME", job.owner.home.clone()),
-        ("HOSTNAME", first_node.into()),
+        ("HOSTNAME", own_node.into()),
         ("LOGNAME", job.owner.user.clone()),
         ("USER", job.owner.user.clone()),
         ("TMPDIR", "/tmp".into()),
-        ("SLURMD_NODENAME", first_node.into()),
+        ("SLURMD_NODENAME", own_node.into()),
         ("SLURM_CLUSTER_NAME", settings.cluster_name.clone()),
         ("SLURM_CONF", format!("{}/slurm.conf", facts.cluster_dir)),
-        ("SLURM_CPUS_ON_NODE", cpus.first().copied().unwrap_or(0).to_string()),
+        ("SLURM_CPUS_ON_NODE", cpus.get(position).copied().unwrap_or(0).to_string()),
         ("SLURM_GTIDS", "0".into()),
         ("SLURM_JOBID", id.clone()),
         ("SLURM_JOB_CPUS_PER_NODE", condensed(&cpus)),
@@ -286,7 +291,7 @@ fn basic_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
         ("SLURM_JOB_USER", job.owner.user.clone()),
         ("SLURM_LOCALID", "0".into()),
         ("SLURM_NNODES", places.len().to_string()),
-        ("SLURM_NODEID", "0".into()),
+        ("SLURM_NODEID", position.to_string()),
         ("SLURM_NODELIST", node_list),
         ("SLURM_OOM_KILL_STEP", "0".into()),
         ("SLURM_PRIO_PROCESS", "0".into()),
@@ -361,11 +366,11 @@ fn array_variables(job: &Job) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Returns the variables for the GPUs of the first node.
+/// Returns the variables for the GPUs of the node at `position`.
 ///
 /// Programs see only the job's own devices, numbered from 0. `SLURM_JOB_GPUS` has their numbers on the node.
-fn gpu_variables(places: &[AllocatedNode<'_>]) -> Vec<(&'static str, String)> {
-    let Some((node, alloc)) = places.first() else { return Vec::new() };
+fn gpu_variables(places: &[AllocatedNode<'_>], position: usize) -> Vec<(&'static str, String)> {
+    let Some((node, alloc)) = places.get(position) else { return Vec::new() };
     let (positions, gpus) = gpus_of(node, alloc);
     let all_visible: Vec<u32> = (0..gpus.len() as u32).collect();
     let mut variables = masks::variables(&masks::of_job(&gpus), &all_visible);

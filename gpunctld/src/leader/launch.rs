@@ -2,10 +2,10 @@
 //!
 //! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
-use std::cell::OnceCell;
+use std::{cell::OnceCell, net::SocketAddr};
 
 use gpun_compat::{
-    submit::environment::{AllocatedNode, AllocationFacts, environment, hook_variables},
+    submit::environment::{AllocatedNode, AllocationFacts, environment_on_node, hook_variables},
     submit::streams::{NULL_DEVICE, StreamPaths, appends_output, stream_paths},
     text::{array, hostlist, jobid::shown_id, mount::Mount},
     why::training::{how_to_continue, protection_line},
@@ -96,6 +96,7 @@ pub fn assemble(
 
     let mut container = container_launch(state, job, node, alloc, mounts);
     let places = places_of(state, run);
+    let position = places.iter().position(|(other, _)| other.id == node.id).unwrap_or(0);
     container.hook_variables = hook_variables(&facts(state, job, run, &places, &[], cluster_dir), (node, alloc));
     if job.has_batch_script() {
         let streams = [("STDIN", &paths.std_in), ("STDOUT", &paths.std_out), ("STDERR", &paths.std_err)];
@@ -109,7 +110,15 @@ pub fn assemble(
         if container.training.is_some() && job.has_batch_script() {
             container.script = read_blob(blobs, id, job.script)?;
         }
-        // The job's output files belong to the script, and steps bring an environment of their own.
+        // Steps bring an environment of their own. This one is for the programs that `ssh` starts.
+        let leader = state.job(job.leader_id()).unwrap_or(job);
+        if leader.has_batch_script() {
+            let submitted = read_blob(blobs, id, leader.environment)?;
+            container.environment = script_environment(state, job, run, position, &submitted, cluster_dir);
+        } else if !is_first_node {
+            container.environment = script_environment(state, job, run, position, b"", cluster_dir);
+        }
+        // The job's output files belong to the script.
         return Ok(pb::Launch {
             hold: true,
             std_in: NULL_DEVICE.into(),
@@ -121,7 +130,14 @@ pub fn assemble(
     let course = protection_notice(state, job, node).unwrap_or_else(|| course_line(job, node, &places, &paths));
     Ok(pb::Launch {
         args: args.iter().map(|arg| arg.clone().into_bytes()).collect(),
-        environment: script_environment(state, job, run, &read_blob(blobs, id, job.environment)?, cluster_dir),
+        environment: script_environment(
+            state,
+            job,
+            run,
+            position,
+            &read_blob(blobs, id, job.environment)?,
+            cluster_dir,
+        ),
         std_in: paths.std_in.into_bytes(),
         std_out: paths.std_out.into_bytes(),
         std_err: paths.std_err.into_bytes(),
@@ -131,6 +147,25 @@ pub fn assemble(
         notices: Some(notices(job, node)),
         ..container
     })
+}
+
+/// Returns the nodes of all of a job's components, with the other names by which its `ssh` may call them.
+pub(super) fn job_nodes(
+    state: &State,
+    id: JobId,
+    address_of: impl Fn(NodeId) -> Option<SocketAddr>,
+) -> Vec<pb::JobNode> {
+    let Some(job) = state.job(id) else { return Vec::new() };
+    let others = state.components_of(job.leader_id()).filter(|other| other.id != id);
+    let mut nodes = Vec::new();
+    for component in std::iter::once(job).chain(others) {
+        for (node, _) in component.run.iter().flat_map(|run| places_of(state, run)) {
+            let mut aliases = vec![node.inventory.host_name.clone()];
+            aliases.extend(address_of(node.id).map(|address| address.ip().to_canonical().to_string()));
+            nodes.push(pb::JobNode { name: node.name.clone(), job_id: component.id.0, aliases });
+        }
+    }
+    nodes
 }
 
 /// Returns a node and the run's allocation on it.
@@ -283,7 +318,14 @@ fn cause_of(moved: &Move) -> String {
 }
 
 /// Returns the environment of a job's script: the `submitted` variables and those that describe the job.
-fn script_environment(state: &State, job: &Job, run: &Run, submitted: &[u8], cluster_dir: &str) -> Vec<Vec<u8>> {
+fn script_environment(
+    state: &State,
+    job: &Job,
+    run: &Run,
+    node_position: usize,
+    submitted: &[u8],
+    cluster_dir: &str,
+) -> Vec<Vec<u8>> {
     let cluster_dir = if job.spec.is_sealed() { gpun_proto::SEALED_DIR } else { cluster_dir };
     // Every component gets the variables of all components, because any of them may run a step.
     let mut components = Vec::new();
@@ -295,14 +337,14 @@ fn script_environment(state: &State, job: &Job, run: &Run, submitted: &[u8], clu
     let component_facts: Vec<AllocationFacts<'_>> =
         components.iter().map(|(job, run, places)| facts(state, job, run, places, &[], cluster_dir)).collect();
     let places = places_of(state, run);
-    environment(&facts(state, job, run, &places, &component_facts, cluster_dir), submitted)
+    environment_on_node(&facts(state, job, run, &places, &component_facts, cluster_dir), node_position, submitted)
 }
 
 /// Returns the variables that describe a job, as its script has them, without those that were submitted with it.
 pub fn job_environment(state: &State, id: JobId, cluster_dir: &str) -> Vec<Vec<u8>> {
     let Some(job) = state.job(id) else { return Vec::new() };
     let Some(run) = &job.run else { return Vec::new() };
-    let mut variables = script_environment(state, job, run, b"", cluster_dir);
+    let mut variables = script_environment(state, job, run, 0, b"", cluster_dir);
     if !job.owner.group.is_empty() {
         variables.push(format!("SLURM_JOB_GROUP={}", job.owner.group).into_bytes());
     }

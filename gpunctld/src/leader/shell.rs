@@ -576,6 +576,7 @@ impl Shell {
         match launch::assemble(round, job, node, &*self.store.mirror(), &self.cluster_dir) {
             Ok(launch) => Some(pb::Launch {
                 hosts: self.hosts_of(state, job),
+                job_nodes: launch::job_nodes(state, job, |node| self.volatile.health_of(node).steps_at),
                 resume_at: self.checkpoint_source(state, job, node).map(|at| at.to_string()).unwrap_or_default(),
                 ..launch
             }),

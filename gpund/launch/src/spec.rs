@@ -87,6 +87,9 @@ pub struct LaunchSpec {
     /// Names and addresses of the job's nodes.
     #[serde(default)]
     pub hosts: Vec<(String, IpAddr)>,
+    /// Empty if the job is sealed, or if the controller is of an earlier version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub job_nodes: Vec<JobNode>,
     #[serde(default)]
     pub hooks: Hooks,
     #[serde(default)]
@@ -175,6 +178,16 @@ pub struct MoveFacts {
     pub can_stay_whole: bool,
     /// At the launch, all nodes could read a checkpoint whose memory is cut by address.
     pub cuts_memory: bool,
+}
+
+/// A node on which the job's `ssh` enters the job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JobNode {
+    pub name: String,
+    /// In a heterogeneous job, this is the component that has the node.
+    pub job_id: u32,
+    /// The machine's host name and address, unchecked.
+    pub aliases: Vec<String>,
 }
 
 /// The script's standard streams. They are opened inside the container, as the user.

@@ -46,6 +46,7 @@ pub fn spec() -> LaunchSpec {
         hooks: Default::default(),
         folders: Default::default(),
         hosts: Vec::new(),
+        job_nodes: Vec::new(),
         means: Default::default(),
         resume: None,
         resume_before: None,

@@ -13,7 +13,7 @@ use super::restrict::{Restrictions, is_empty_cover};
 use super::target::{ContainerView, MountPlacement};
 use super::{
     RESERVED_FOLDERS, accounts, data, driver_error, editors, fetched_folder, gpus, hosts, image, other_folders,
-    runtime_folder, scratch_folder, search_paths,
+    runtime_folder, scratch_folder, search_paths, ssh_client,
 };
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
@@ -106,6 +106,7 @@ pub(super) fn from_image(
         let folders = UserFolders { spec, image, files: &files, view: &view, binds: &binds };
         folders.provide_home(&mut mounted.env);
         data::environment::add_to_profile(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
+        ssh_client::add_to_image(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
         // A folder that the user has named is not made. If it is misspelt, the job's results would vanish with it.
         if image.work_dir.is_none() {
             folders.provide(mounted.work_dir.as_path());
@@ -176,6 +177,7 @@ pub(super) fn from_host(
     }
     hosts::link_resolver(sys, dir, &mut plan)?;
     wanted.extend(accounts::for_host(sys, dir, spec)?);
+    wanted.extend(ssh_client::for_host(sys, dir, spec, &restrictions)?);
     wanted.extend(bind_cluster_commands(sys, dir, spec));
     wanted.extend(mounts);
     wanted.extend(editors::binds(sys, dir, spec)?);

@@ -38,6 +38,7 @@ use super::record::{StepEnd, StepFiles};
 use super::ssh;
 use super::talk::{DRAIN_WAIT, flush};
 use crate::container::search_paths;
+use crate::launch::attempts;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
@@ -186,6 +187,10 @@ async fn serve_new(dir: &JobDir, step: u32, grant: StepGrant, files: &StepFiles,
         launch.rlimits.retain(|limit| spec.hooks.propagates(limit.resource));
     }
     if !launch.ssh_key.is_empty() {
+        // A server that started after SIGTERM would keep the job on this node until SIGKILL.
+        if attempts::is_ending(dir) {
+            return refuse(&mut link, &spec, &io::Error::other("the job is ending")).await;
+        }
         files.set_connection()?;
         ssh::rewrite_launch(&mut launch);
     }

@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
@@ -18,7 +19,7 @@ use tokio::sync::oneshot;
 
 use crate::home::LoginEnvironment;
 use crate::terminal::{self, Terminal};
-use crate::{news, node_file, signals};
+use crate::{last_output, news, node_file, signals};
 
 /// The most reads from a terminal after its program has exited. Another process may write to it for ever.
 const READS_AFTER_EXIT_MAX: usize = 64;
@@ -73,7 +74,15 @@ impl PendingChannel {
         let pid = Arc::new(Pid::from_raw(child.id() as i32));
         let while_running = Arc::downgrade(&pid);
         let is_login_shell = matches!(request, ProgramRequest::Shell);
-        tokio::spawn(self.serve(child, pid, connection, is_login_shell));
+        let outputs = [child.stdout.as_ref().map(AsFd::as_fd), child.stderr.as_ref().map(AsFd::as_fd)];
+        // Without a spare descriptor the command runs all the same.
+        let kept: Vec<_> = outputs.into_iter().flatten().flat_map(last_output::keep).collect();
+        tokio::spawn(async move {
+            let served = self.serve(child, pid, connection, is_login_shell).await;
+            tokio::time::sleep(last_output::LINGER).await;
+            drop(kept);
+            served
+        });
         Ok(while_running)
     }
 

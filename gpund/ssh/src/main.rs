@@ -19,6 +19,7 @@ mod forward;
 mod home;
 mod input;
 mod join;
+mod last_output;
 mod news;
 mod server;
 mod signals;
@@ -32,7 +33,7 @@ fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
     let result = match args.next().as_ref().and_then(|role| role.to_str()) {
         Some("start") => server::start(),
-        Some("serve") => block_on(server::serve()),
+        Some("serve") => block_on(server::serve()).and_then(|outputs| block_on(last_output::discard(outputs))),
         Some("join") => join::join(),
         Some("run") => Err(command::exec_in_new_session(args)),
         Some("sftp") => block_on(files::serve()),
@@ -48,7 +49,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs `work` on a single thread, and does not wait for the tasks that it leaves behind.
-fn block_on(work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+fn block_on<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(work);
     runtime.shutdown_background();

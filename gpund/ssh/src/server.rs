@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::connection::Connection;
 use crate::home::LoginEnvironment;
-use crate::{forward, join, news, node_file};
+use crate::{forward, join, last_output, news, node_file};
 
 /// The role `start`: starts the server unless it is running. The server gets a process group of its own, because
 /// process 1 takes this process for a task and signals its group.
@@ -44,7 +44,9 @@ pub fn start() -> io::Result<()> {
 }
 
 /// The role `serve`: accepts the steps of connections on the socket that is its standard input.
-pub async fn serve() -> io::Result<()> {
+///
+/// Ends at SIGTERM, and returns the outputs to which commands may still write.
+pub async fn serve() -> io::Result<Vec<Arc<OwnedFd>>> {
     let listener = std::os::unix::net::UnixListener::from(rustix::io::fcntl_dupfd_cloexec(io::stdin(), 0)?);
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
@@ -64,6 +66,7 @@ pub async fn serve() -> io::Result<()> {
     let signals =
         [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::user_defined1(), SignalKind::user_defined2()];
     let _ignored = signals.map(signal);
+    let mut termination = signal(SignalKind::terminate())?;
     let mut polls = tokio::time::interval(news::POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -72,6 +75,11 @@ pub async fn serve() -> io::Result<()> {
                 tokio::spawn(serve_connection(step, config.clone(), login.clone()));
             }
             _ = polls.tick() => announcer.poll(),
+            _ = termination.recv() => {
+                // Standard input still listens. If only this process was signalled, the next `start` must not find it.
+                fs::remove_file(join::server_socket())?;
+                return Ok(last_output::readers());
+            }
         }
     }
 }

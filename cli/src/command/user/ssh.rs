@@ -4,7 +4,7 @@
 
 use std::{ffi::OsString, os::unix::process::CommandExt};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use gpun_proto::step::NO_SUCH_JOB;
 
@@ -30,6 +30,9 @@ pub struct Options {
     /// Give the command a terminal
     #[arg(short, long)]
     tty: bool,
+    /// Enter the job on this one of its nodes (default: the first)
+    #[arg(short = 'w', long, value_name = "NAME")]
+    node: Option<String>,
     /// Carry an SSH connection on the standard streams, as ssh's ProxyCommand
     #[arg(long, conflicts_with_all = ["tty", "command"])]
     stdio: bool,
@@ -50,21 +53,25 @@ pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
         session::wake(id)?;
         return Ok(0);
     }
+    let node = args.node.as_deref();
     if args.stdio {
-        return run_as_proxy(id);
+        return run_as_proxy(id, node);
     }
     // Waiting here reports a job that cannot be entered before ssh can add its own errors to the message.
-    session::wait_until_it_runs(id)?;
+    let nodes = session::wait_until_it_runs(id)?.nodes;
+    if let Some(node) = &args.node {
+        ensure!(nodes.contains(node), "job {id} does not run on {node}; choose one of {}", nodes.join(","));
+    }
     let options: &[&str] = if args.tty { &["-t", "--"] } else { &["--"] };
-    let exec_error = ssh::command(id, options)?.args(&args.command).exec();
+    let exec_error = ssh::command(id, node, options)?.args(&args.command).exec();
     Err(exec_error).context(ssh::MISSING_SSH_MESSAGE)
 }
 
 /// Carries an SSH connection on the standard streams. A job that cannot be entered has an exit status of its own.
 ///
 /// The web proxy runs this command, and tells by that status a job that has ended from one that is out of reach.
-fn run_as_proxy(id: u32) -> anyhow::Result<u8> {
-    match connection::connect_stdio(id) {
+fn run_as_proxy(id: u32, node: Option<&str>) -> anyhow::Result<u8> {
+    match connection::connect_stdio(id, node) {
         Ok(status) => Ok(status),
         Err(error) => {
             let no_such_job = error.downcast::<session::NoSuchJob>()?;

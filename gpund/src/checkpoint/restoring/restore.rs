@@ -30,7 +30,7 @@ use crate::checkpoint::{
     saving::retention,
 };
 use crate::container::hosts::RESOLVER_COPY;
-use crate::container::{fetched_folder, scratch_folder};
+use crate::container::{fetched_folder, scratch_folder, ssh_client};
 use crate::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
 use crate::launch::folder::{JobDir, NOTICE, STREAMS};
 use crate::launch::shim_mode::ShimMode;
@@ -45,7 +45,8 @@ pub const EXIT_NOT_ON_THIS_NODE: i32 = 66;
 pub const EXIT_OUTDATED: i32 = 67;
 
 /// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
-const NOT_RESTORED: [&str; 4] = [RESOLVER_COPY, NOTICE, ssh_files::STAY, gpun_init::KEPT_TMP_FILE];
+const NOT_RESTORED: [&str; 5] =
+    [RESOLVER_COPY, ssh_client::RULES_FILE, NOTICE, ssh_files::STAY, gpun_init::KEPT_TMP_FILE];
 
 /// The file in the checkpoint's folder by which [`fetch`] asks for [`replicate`].
 const REPLICA_MARK: &str = "needs-replica";

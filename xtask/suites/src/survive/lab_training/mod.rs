@@ -4,6 +4,7 @@
 mod drains;
 mod job;
 mod large;
+mod launcher;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -26,15 +27,17 @@ const LINK_BYTES_PER_S: u64 = 125_000_000;
 pub(super) enum LabTest {
     Drained(Training),
     Large(JobKind),
+    Launcher,
 }
 
-const ROWS: [(&str, LabTest); 8] = [
+const ROWS: [(&str, LabTest); 9] = [
     ("training in two labs: Trainer with DDP", LabTest::Drained(Training::TwoRanks("sharded_trainer_job.py ddp"))),
     ("training in two labs: Trainer with FSDP2", LabTest::Drained(Training::TwoRanks("sharded_trainer_job.py fsdp2"))),
     ("training in two labs: Trainer with ZeRO-3", LabTest::Drained(Training::TwoRanks("sharded_trainer_job.py zero3"))),
     ("training in two labs: Lightning with FSDP2", LabTest::Drained(Training::TwoRanks("sharded_lightning_job.py"))),
     ("training in two labs: `trl sft` with LoRA", LabTest::Drained(Training::Lora)),
     ("training in two labs: from two ranks to one and back", LabTest::Drained(Training::RangeOfNodes)),
+    ("training in two labs: DeepSpeed's launcher, through pdsh and ssh", LabTest::Launcher),
     ("training with a large state: plain", LabTest::Large(JobKind::Plain)),
     ("training with a large state: sealed", LabTest::Large(JobKind::Sealed)),
 ];
@@ -57,6 +60,7 @@ impl LabSite<'_> {
         fs::create_dir_all(&self.site.models)?;
         print_table(rows.iter().copied(), &self.moves.dir, |test| match test {
             LabTest::Drained(training) => self.with_cluster(JobKind::Plain, |cluster| training.check(self, cluster)),
+            LabTest::Launcher => self.with_cluster(JobKind::Plain, |cluster| launcher::check(self, cluster)),
             LabTest::Large(kind) => large::measure(self, kind, selection),
         })
     }
