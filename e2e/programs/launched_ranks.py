@@ -1,11 +1,12 @@
 """A rank for DeepSpeed's launcher. It prints the hosts of all ranks, and with `--stay` runs until it is ended."""
 
+import importlib
 import os
 import signal
 import socket
 import sys
 
-import torch.distributed as dist
+dist = importlib.import_module("torch.distributed")
 
 dist.init_process_group("gloo")
 hosts = [""] * dist.get_world_size()
