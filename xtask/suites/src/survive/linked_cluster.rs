@@ -137,7 +137,7 @@ pub(super) struct LinkedCluster<'a> {
 }
 
 impl LinkedCluster<'_> {
-    fn machines(&self) -> [&Machine; 3] {
+    pub fn machines(&self) -> [&Machine; 3] {
         [&self.network.labs[0], &self.network.labs[1], &self.network.home]
     }
 
