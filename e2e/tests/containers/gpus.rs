@@ -218,6 +218,10 @@ fn a_job_has_its_own_gpus_and_the_driver_in_any_image() {
         format!("0 step 1 {}\n1 step 1 {}\n", uuid(7), uuid(4))
     );
 
+    // So that `srun` works from a login shell, a step finds the driver without the script's environment.
+    let step = format!("env -u LD_LIBRARY_PATH srun sh -c '{program} 1 | head -1'");
+    assert_eq!(run_script(&world, &["--gpus=2"], &step), step_on_both);
+
     // A program in an image finds the driver.
     let ([image, mounts], loader) = world.image();
     let inside = format!("echo $LD_LIBRARY_PATH; {loader} {program} 1 | (read -r line; echo $line)");

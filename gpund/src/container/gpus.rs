@@ -15,7 +15,7 @@ use crate::sys::text::RawText;
 use crate::sys::{Linux, Sys};
 
 /// The folder in which NVIDIA's images expect the driver.
-pub(super) const DRIVER_IN_IMAGE: &str = "/usr/local/nvidia";
+const DRIVER_IN_IMAGE: &str = "/usr/local/nvidia";
 
 /// The folder in which a job without an image finds a driver that is not installed under the machine's own `/`.
 const DRIVER_WITHOUT_IMAGE: &str = "/run/gpunion-driver";
@@ -28,13 +28,19 @@ fn copies_folder(spec: &LaunchSpec) -> PathBuf {
 pub(crate) fn bind_driver(spec: &LaunchSpec) -> io::Result<Option<Bind>> {
     let Some(gpus) = spec.equipped() else { return Ok(None) };
     let copy = driver_copy::ensure(&gpus.found, &copies_folder(spec));
-    let target = match spec.root {
-        Root::Image(_) => DRIVER_IN_IMAGE,
-        // Such a job can run without the copy, which is only for `kept_libraries`.
-        Root::Host { .. } if gpus.found.root == Path::new("/") => return Ok(None),
-        Root::Host { .. } => DRIVER_WITHOUT_IMAGE,
-    };
-    Ok(Some(Bind::plain(&copy?, Path::new(target), true)))
+    // A job that sees the driver can run without the copy, which is only for `kept_libraries`.
+    let Some(target) = driver_folder(spec) else { return Ok(None) };
+    Ok(Some(Bind::plain(&copy?, target, true)))
+}
+
+/// Returns where [`bind_driver`] provides the driver.
+pub(crate) fn driver_folder(spec: &LaunchSpec) -> Option<&'static Path> {
+    let is_visible = spec.equipped()?.found.root == Path::new("/");
+    match spec.root {
+        Root::Image(_) => Some(Path::new(DRIVER_IN_IMAGE)),
+        Root::Host { .. } if is_visible => None,
+        Root::Host { .. } => Some(Path::new(DRIVER_WITHOUT_IMAGE)),
+    }
 }
 
 /// Returns a folder with the libraries of the driver version that the job has started with. It keeps them when the
@@ -44,12 +50,13 @@ pub(crate) fn kept_libraries(spec: &LaunchSpec) -> Option<PathBuf> {
 }
 
 /// Adds the driver that [`bind_driver`] provides at `driver` to the search paths in the job's environment.
-pub(super) fn add_to_search_paths(driver: &Path, env: &mut Vec<RawText>) {
+pub(crate) fn add_to_search_paths(driver: &Path, env: &mut Vec<RawText>) {
     for (prefix, folder) in [("LD_LIBRARY_PATH=", LIBRARY_FOLDER), ("PATH=", PROGRAM_FOLDER)] {
         let folder = driver.join(folder).display().to_string();
         match env.iter_mut().find(|entry| entry.0.starts_with(prefix.as_bytes())) {
             // A leading colon would add the working directory to the search path.
             Some(entry) if entry.0.len() == prefix.len() => entry.0.extend(folder.bytes()),
+            Some(entry) if entry.lossy()[prefix.len()..].split(':').any(|listed| listed == folder) => {}
             Some(entry) => entry.0.extend(format!(":{folder}").bytes()),
             // A shell uses its default `PATH` only if the variable is unset.
             None if prefix == "PATH=" => {}

@@ -18,7 +18,7 @@ use tokio::net::unix::pipe;
 
 use super::status::StatusSocket;
 use super::terminal::Terminal;
-use crate::container::image;
+use crate::container::{gpus, image};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
 use crate::sys::{ignore_not_found, raw};
@@ -219,6 +219,9 @@ pub fn prepare(
 fn task_environment(spec: &LaunchSpec, launch: &StepLaunch, request: &StepTask) -> Vec<Vec<u8>> {
     let merged = merge_environments(&launch.environment, &request.environment);
     let mut env: Vec<RawText> = merged.into_iter().map(RawText).collect();
+    if let Some(driver) = gpus::driver_folder(spec) {
+        gpus::add_to_search_paths(driver, &mut env);
+    }
     spec.add_training_variables(&mut env);
     spec.add_slice_variables(&mut env);
     env.into_iter().map(|entry| entry.0).collect()
