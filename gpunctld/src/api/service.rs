@@ -267,8 +267,12 @@ impl Service {
         let state = self.fresh_view().await?;
         let volatile = self.volatile.clone();
         let caller = caller.clone();
+        let is_disk_full = self.store.is_disk_full();
         blocking(move || {
             let mut answers = views::why(&state, &volatile.plan.load(), Viewer::new(&state, &caller), &wanted);
+            if is_disk_full {
+                views::explain_full_disk(&mut answers);
+            }
             cluster::redact_explanations(&state, &caller, &mut answers);
             answers
         })

@@ -209,6 +209,14 @@ pub fn why(state: &State, plan: &Plan, viewer: Viewer<'_>, wanted: &JobRef) -> V
     answers
 }
 
+/// Adds the controller's full disk to the causes of the jobs that could start.
+pub(crate) fn explain_full_disk(answers: &mut [WhyView]) {
+    let what = "the controller's disk is full, so no job starts until an operator frees some space";
+    for answer in answers.iter_mut().filter(|answer| answer.job.job.is_ready()) {
+        answer.causes.insert(0, Cause::Limit { what: what.to_owned() });
+    }
+}
+
 fn why_job(state: &State, plan: &Plan, viewer: Viewer<'_>, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
     let why = gpun_sched::why(state, plan, job.id);
