@@ -55,6 +55,9 @@ pub const CREDENTIAL_FILE: &str = "badge";
 /// In a node's folder: the results of `gpun doctor --gpu`.
 pub const GPU_PROOF_FILE: &str = "gpu-proof.json";
 
+/// A copy of `gpun` in a cluster's `bin`, if `gpun` itself is a link there. In an image, that link leads nowhere.
+pub const GPUN_COPY: &str = ".gpun-copy";
+
 /// Returns where an upgrade keeps the replaced `gpun` program of this size. Saved jobs that run it as `srun` need it to
 /// be restored. `packaging/preinst` writes there too.
 pub fn earlier_gpun(cluster: &Path, size: u64) -> PathBuf {

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use gpun_compat::ssh_config::KEY_SHELL;
-use gpun_host::folders::earlier_gpun;
+use gpun_host::folders::{GPUN_COPY, earlier_gpun};
 
 /// The programs that `gpun up` looks for in the folder of its own program.
 const DAEMONS: [&str; 4] = ["gpunctld", "gpund", "gpund-shim", "gpun-gate"];
@@ -34,7 +34,12 @@ pub fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Ve
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     archive_replaced_version(&program, dir)?;
     ensure_link(&dir.join(KEY_SHELL), Path::new("gpun"))?;
-    install_from(&program, dir, names, is_runnable_by_all(&program) && is_visible_in_jobs(&program))
+    let is_reachable = is_runnable_by_all(&program) && is_visible_in_jobs(&program);
+    // A machine whose disk is full must still start.
+    if is_reachable && let Err(error) = copy_program(&program, &dir.join(GPUN_COPY)) {
+        crate::out::complain(&format!("gpun: warning: `ssh` between a job's nodes may fail in images: {error:#}"));
+    }
+    install_from(&program, dir, names, is_reachable)
 }
 
 /// Keeps the `gpun` in `bin` if it is a copy of another version, which is about to be replaced. Versions are told apart
