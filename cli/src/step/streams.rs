@@ -5,6 +5,7 @@ use std::{
     fs::{File, OpenOptions},
     io::{self, Write},
     ops::Range,
+    os::unix::fs::MetadataExt,
     path::Path,
 };
 
@@ -91,8 +92,9 @@ enum Sink {
 #[derive(Default)]
 pub struct Streams {
     sinks: BTreeMap<(u32, OutputStream), Sink>,
-    /// The open files and their paths. Streams that name the same path share one file.
-    files: Vec<(String, File)>,
+    files: Vec<File>,
+    /// The index in `files` for each device and inode. Streams that name the same file must share its position.
+    file_indices: BTreeMap<(u64, u64), usize>,
     /// The text that is put before each line, for the tasks that have `--label`.
     labels: BTreeMap<u32, String>,
     /// Labelled output that is held back until its line is complete.
@@ -147,14 +149,13 @@ impl Streams {
 
     /// Returns the sink for `path`, and opens the file unless another stream has done so.
     fn file_sink(&mut self, path: String, append: bool) -> Result<Sink, (String, io::Error)> {
-        if let Some(index) = self.files.iter().position(|(open_path, _)| *open_path == path) {
-            return Ok(Sink::File(index));
+        let opened = create_output_file(&path, append).and_then(|file| Ok((file.metadata()?, file)));
+        let (metadata, file) = opened.map_err(|error| (path, error))?;
+        let index = *self.file_indices.entry((metadata.dev(), metadata.ino())).or_insert(self.files.len());
+        if index == self.files.len() {
+            self.files.push(file);
         }
-        match create_output_file(&path, append) {
-            Ok(file) => self.files.push((path, file)),
-            Err(error) => return Err((path, error)),
-        }
-        Ok(Sink::File(self.files.len() - 1))
+        Ok(Sink::File(index))
     }
 
     /// Writes a piece of a task's output. With labels, an incomplete last line is held back.
@@ -193,7 +194,7 @@ impl Streams {
             }
             Some(Sink::Stderr) => io::stderr().lock().write_all(bytes),
             Some(Sink::File(index)) => {
-                let (_, file) = &mut self.files[*index];
+                let file = &mut self.files[*index];
                 file.write_all(bytes)
             }
             Some(Sink::Discard) | None => Ok(()),

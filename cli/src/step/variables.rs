@@ -114,6 +114,14 @@ pub fn for_all_tasks(
     inherited.map(|(name, value)| [name.as_slice(), b"=", value].concat()).collect()
 }
 
+/// Gives the step that all parts of `srun A : B` see the memory variables of one part.
+pub fn with_memory_of(part: &StepMade, mut merged: StepMade) -> StepMade {
+    let is_memory = |entry: &[u8]| split_entry(entry).is_some_and(|(name, _)| is_listed(&MEMORY_VARIABLES, name));
+    merged.environment.retain(|entry| !is_memory(entry));
+    merged.environment.extend(part.environment.iter().filter(|entry| is_memory(entry)).cloned());
+    merged
+}
+
 /// Sets the variables that the controller has sent for the job.
 fn set_job_variables(environment: &mut Environment, step: &StepMade, options: &Options, is_own_job: bool) {
     let mut kept = KEPT_FROM_CALLER.to_vec();
@@ -486,6 +494,13 @@ mod tests {
         options.job.spec.ntasks_per_node = Some(1);
         let all = for_all_tasks(Vec::new(), &step, &options, 0, false);
         assert!(all.contains(&b"SLURM_NTASKS_PER_NODE=1".to_vec()));
+    }
+
+    #[test]
+    fn each_part_sees_its_own_memory() {
+        let step = |entries: [&str; 2]| StepMade { environment: entries.map(Vec::from).into(), ..StepMade::default() };
+        let seen = with_memory_of(&step(["A=2", "SLURM_MEM_PER_CPU=1"]), step(["A=1", "SLURM_MEM_PER_NODE=5"]));
+        assert_eq!(seen, step(["A=1", "SLURM_MEM_PER_CPU=1"]));
     }
 
     #[test]

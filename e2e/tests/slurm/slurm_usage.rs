@@ -105,6 +105,7 @@ fn srun_runs_the_steps_that_slurm_runs() {
         ("-N2", "srun -l -N1 echo a : -N1 printenv SLURMD_NODENAME | sort", "0: a\n1: n2\n".to_owned()),
         ("-N2", "srun -l -n1 echo a : -n1 echo b | sort", "0: a\n1: b\n".to_owned()),
         ("-N2", "srun -n1 -o a.out echo a : -n1 -l -o b.out echo b; grep . [ab].out", "a.out:a\nb.out:1: b\n".to_owned()),
+        ("-N2", "srun -n1 -o same seq 2 : -n1 -o ./same echo 3; sort same", "1\n2\n3\n".to_owned()),
         ("-N2", "srun -n1 -e a.err : -n1 -e b.err sh -c 'echo e >&2'; grep . [ab].err", "a.err:e\nb.err:e\n".to_owned()),
         ("-N3", "echo b >in1; echo c >in2; echo a | srun -ln1 : -n2 -N2 -i in%t cat | sort", "0: a\n1: b\n2: c\n".to_owned()),
         ("-N2", "srun -n1 -D /usr --export=ALL,X=x true : -n1 sh -c 'echo $X $PWD'", "x /usr\n".to_owned()),

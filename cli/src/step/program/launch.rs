@@ -39,7 +39,7 @@ impl ProgramPart {
         first_node_id: usize,
         program_copy: Option<&str>,
     ) -> Vec<StepLaunch> {
-        let template = self.launch_template(context, program_copy);
+        let template = self.launch_template(context, &step.reply, program_copy);
         let mut launches = Vec::new();
         for (index, (node, (_, ranks))) in step.reply.nodes.iter().zip(&step.layout).enumerate() {
             let node_id = first_node_id + index;
@@ -63,7 +63,7 @@ impl ProgramPart {
     }
 
     /// Returns a launch without tasks, which has the fields that are the same on all nodes.
-    fn launch_template(&self, context: &LaunchContext<'_>, program_copy: Option<&str>) -> StepLaunch {
+    fn launch_template(&self, context: &LaunchContext<'_>, own: &StepMade, program_copy: Option<&str>) -> StepLaunch {
         let options = &self.options;
         let mut command = self.argv.clone();
         if let Some(copy) = program_copy {
@@ -72,6 +72,7 @@ impl ProgramPart {
         let own_environment = std::env::vars_os().map(|(name, value)| (name.into_vec(), value.into_vec()));
         let exported = options.job.export.apply(own_environment);
         let umask = request::umask_variable().unwrap_or_else(request::umask);
+        let step = variables::with_memory_of(own, context.merged_step.clone());
         let is_own_job = options.job_id.is_none();
         let rlimits = if options.own_limits {
             Vec::new()
@@ -81,7 +82,7 @@ impl ProgramPart {
         };
         StepLaunch {
             argv: around::task_argv(options, command),
-            environment: variables::for_all_tasks(exported, context.merged_step, options, umask, is_own_job),
+            environment: variables::for_all_tasks(exported, &step, options, umask, is_own_job),
             work_dir: allocation::work_dir(&options.job.spec.work_dir).into_os_string().into_vec(),
             umask,
             tasks: Vec::new(),
