@@ -5,9 +5,13 @@ use std::{io, path::Path};
 /// Exists only in the sandbox. A variable would be passed on to jobs.
 pub(crate) const MARKER_FILE: &str = "/.gpun-shell";
 
+pub(crate) fn is_confined() -> bool {
+    Path::new(MARKER_FILE).exists()
+}
+
 /// Call this before starting a program for an option. The start would fail anyway, but without saying why.
 pub(crate) fn check_local_program() -> io::Result<()> {
-    if Path::new(MARKER_FILE).exists() {
+    if is_confined() {
         return Err(io::Error::other("this account starts no programs outside of its jobs"));
     }
     Ok(())
@@ -17,7 +21,7 @@ pub(crate) fn check_local_program() -> io::Result<()> {
 ///
 /// This is no barrier: the sync agent runs outside of the sandbox, and follows links that are made later.
 pub(crate) fn check_delivery(paths: &[String]) -> anyhow::Result<()> {
-    let Some(home) = std::env::var_os("HOME").filter(|_| Path::new(MARKER_FILE).exists()) else { return Ok(()) };
+    let Some(home) = std::env::var_os("HOME").filter(|_| is_confined()) else { return Ok(()) };
     for path in paths.iter().map(|path| Path::new(&paths[0]).join(path)) {
         // The last parts need not exist yet, unless they lead upwards.
         let existing = path.ancestors().find(|above| above.ends_with("..") || above.symlink_metadata().is_ok());

@@ -210,6 +210,12 @@ fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
     laptop.run_project(&lab.name);
     laptop.assert_all_else_is_refused();
 
+    // An `srun` ends with its connection.
+    let listed = "ssh gpunion squeue -h -t R -n left | grep -q .";
+    let srun = format!("ssh gpunion srun -w {} --mem=100 -J left sleep inf", head.name);
+    laptop.user.sh(&format!("{srun} & until {listed}; do sleep 0.1; done; kill $!"));
+    head.wait("her job ends", || head.sh(User::Root, "squeue -h -n left").is_empty().then_some(()));
+
     // A link, which her job can get, renews no key.
     let link = laptop.user.sh(&format!("ssh gpunion srun -w {} --mem=100 gpun web", head.name));
     assert_safe_eq!(head.machine.within(|| Client::log_in(&link).post("ssh-keys", &key)).status, 403);

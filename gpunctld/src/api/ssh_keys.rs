@@ -44,7 +44,12 @@ pub(super) fn parse(text: &str, now: TimeMs) -> Result<SshKey, &'static str> {
     const MALFORMED: &str = "This is not a public key. Paste the one line of a file such as id_ed25519.pub.";
     // Editors on Windows may begin a file with a byte order mark.
     let text = text.trim_start_matches('\u{feff}').trim();
-    if text.contains("PRIVATE KEY") {
+    if text.contains("SSH2 PUBLIC KEY") {
+        return Err(
+            "This key is in PuTTY's format. Paste the line that PuTTYgen shows, or `ssh-keygen -if FILE` prints.",
+        );
+    }
+    if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key-File") {
         return Err("This is a private key, which must stay on your computer. Paste the file that ends in .pub.");
     }
     if text.contains(char::is_control) {
@@ -93,6 +98,7 @@ mod tests {
         let rows = [
             (private, "private key"),
             (weak, "too weak"),
+            ("---- BEGIN SSH2 PUBLIC KEY ----\r\nAAAA".to_owned(), "PuTTY's format"),
             (format!("command=\"sh\" {public}"), "not a public key"),
             (public.repeat(2), "not a public key"),
             (public.replace("ssh-ed25519", "ssh-rsa"), "not a public key"),

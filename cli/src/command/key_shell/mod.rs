@@ -30,7 +30,7 @@ use gpun_proto::{
 };
 use nix::{
     sys::signal::{SigSet, Signal, killpg},
-    unistd::{getpid, getuid},
+    unistd::{getpid, getppid, getuid},
 };
 
 use self::request::Request;
@@ -106,6 +106,7 @@ impl Account {
 
 fn watch(account: &Account, fingerprint: &str, line: &str) -> anyhow::Result<u8> {
     const INVALID: &str = "this key is not valid any more: see \"SSH keys\" in the dashboard";
+    let sshd = getppid();
     // sshd checks the key only once for a connection, which can carry new sessions for days.
     ensure!(account.has_key(fingerprint).context("cannot check your key")?, INVALID);
     let mut child = next_stage(&["--confine", line]).spawn()?;
@@ -120,6 +121,10 @@ fn watch(account: &Account, fingerprint: &str, line: &str) -> anyhow::Result<u8>
                 let status = status??;
                 return Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u8);
             }
+        }
+        // Without a terminal, sshd does not signal the end of a connection, and an `srun` would keep its allocation.
+        if getppid() != sshd {
+            killpg(getpid(), Signal::SIGHUP)?;
         }
         // A session outlasts an outage of the controllers, as jobs do.
         if let Ok(false) = account.has_key(fingerprint) {

@@ -85,6 +85,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             named(name)?;
             act(&Act::RevokeTokens { name: name.clone() })?;
             out.line(&format!("All tokens, SSH keys and dashboard logins of {name} are revoked."));
+            out.line(&format!(
+                "Keys of `gpun publish --key` last until their jobs end: `scancel -u {name}` ends those."
+            ));
         }
         // The name only keeps the controller from looking everybody up in the directory.
         Some(Verb::Ids { name: None }) => print_ids(list("root")?.used_uids, out),

@@ -95,8 +95,12 @@ fn print_instructions(view: &JobView, out: &mut Out) {
     let id = view.job.id;
     let folder = percent_encode(&view.job.spec.work_dir);
     out.line(&format!("Session {id} {}.", session::describe_state(view)));
-    out.line(&format!("  shell     gpun ssh {id}      or, after `gpun ssh-config`: ssh gpun-{id}"));
-    out.line(&format!("  notebook  gpun notebook {id}"));
+    if crate::confined::is_confined() {
+        out.line(&format!("  shell     ssh gpun-{id}"));
+    } else {
+        out.line(&format!("  shell     gpun ssh {id}      or, after `gpun ssh-config`: ssh gpun-{id}"));
+        out.line(&format!("  notebook  gpun notebook {id}"));
+    }
     out.line(&format!("  VS Code   vscode://vscode-remote/ssh-remote+gpun-{id}{folder}"));
     out.line(&format!("  Cursor    cursor://vscode-remote/ssh-remote+gpun-{id}{folder}"));
     out.line(&format!("  more time: gpun extend {id} 2h      end it: gpun session stop {id}"));
