@@ -237,9 +237,12 @@ fn install(missing: &[&Package]) -> Result<()> {
     eprintln!("setup: {command}");
     shell::run(&mut apt(&["update", "--quiet"]))?;
     shell::run(apt(&["install", "--yes", "--no-install-recommends", "--quiet"]).args(&names))?;
-    // Debian starts a registry that listens on the whole network. The tests do not need it: they start their own.
-    if names.contains(&"docker-registry") && Path::new("/run/systemd/system").exists() {
-        shell::run(Command::new("systemctl").args(["disable", "--now", "--quiet", "docker-registry"]))?;
+    // Debian starts servers that listen on the whole network. The tests do not need them: they start their own.
+    for (package, units) in [("docker-registry", &["docker-registry"][..]), ("openssh-server", &["ssh", "ssh.socket"])]
+    {
+        if names.contains(&package) && Path::new("/run/systemd/system").exists() {
+            shell::run(Command::new("systemctl").args(["disable", "--now", "--quiet"]).args(units))?;
+        }
     }
     let absent = missing.iter().filter(|package| !package.presence.is_installed());
     let absent: Vec<&str> = absent.map(|package| package.name).collect();
