@@ -21,7 +21,7 @@ export function sshPage() {
 
   const add = adding.action(async () => {
     // A private key must not leave her computer, so the controller gets only the words by which it refuses one.
-    await post("ssh-keys", { key: input.value.match(/PRIVATE KEY/)?.[0] ?? input.value });
+    await post("ssh-keys", { key: input.value.match(/PRIVATE KEY|PuTTY-User-Key-File/)?.[0] ?? input.value });
     input.value = "";
     return "The key is added.";
   });
