@@ -1,8 +1,9 @@
 // The job that `cargo xtask survive` moves. It knows what each page of its memory must hold.
 //
-//   pages hold MIB PERCENT    holds memory, and rewrites this share of it at each SIGUSR1
-//   pages files COUNT BYTES   holds files in /tmp
-//   pages churn MIB           checks every page at each step, while it forks, remaps and frees memory
+//   pages hold MIB PERCENT [SHM]  holds memory, SHM percent of it in /dev/shm, and rewrites PERCENT at each SIGUSR1
+//   pages files COUNT BYTES       holds files in /tmp
+//   pages churn MIB               checks every page at each step, while it forks, remaps and frees memory, and changes
+//                                 mapped files in /dev/shm and /tmp
 //
 // Each step prints `step NUMBER TIME PAUSE REWRITES START`. PAUSE is the longest standstill since the previous step, and
 // START the time at which the program began. All times are in seconds by the date, because the other clocks stand still
@@ -10,6 +11,7 @@
 // line that begins with `wrong`, and ends the program.
 
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -36,7 +38,8 @@ struct region {
     uint64_t *seeds;
 };
 
-enum { PRIVATE, MOVING, HUGE, SHARED, LOW, REGION_COUNT };
+// The regions from SHARED on are shared with a child.
+enum { PRIVATE, MOVING, HUGE, LOW, SHARED, SHM_NAMED, SHM_DELETED, TMP_FILE, REGION_COUNT };
 
 static struct region regions[REGION_COUNT];
 static size_t page_bytes;
@@ -110,9 +113,24 @@ static void check_all(void) {
 // Fills the mapping at `start`. The seeds of a shared mapping are shared too.
 static void adopt(int index, const char *name, void *start, size_t bytes) {
     size_t pages = bytes / page_bytes;
-    uint64_t *seeds = map(NULL, pages * sizeof *seeds, index == SHARED ? MAP_SHARED : MAP_PRIVATE);
+    uint64_t *seeds = map(NULL, pages * sizeof *seeds, index >= SHARED ? MAP_SHARED : MAP_PRIVATE);
     regions[index] = (struct region){name, start, pages, seeds};
     rewrite(&regions[index], 0, pages);
+}
+
+static void adopt_file(int index, const char *path, size_t bytes) {
+    int file = open(path, O_RDWR | O_CREAT | O_EXCL, 0600);
+    require(file >= 0 && ftruncate(file, (off_t)bytes) == 0, "cannot create a file");
+    void *mapped = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    require(mapped != MAP_FAILED && close(file) == 0, "cannot map a file");
+    adopt(index, path, mapped, bytes);
+}
+
+// Puts half into a file that keeps its name, and half into one that is deleted, as the batches of PyTorch's loaders are.
+static void adopt_shm(size_t bytes) {
+    adopt_file(SHM_NAMED, "/dev/shm/named", bytes / 2);
+    adopt_file(SHM_DELETED, "/dev/shm/deleted", bytes / 2);
+    require(unlink("/dev/shm/deleted") == 0, "cannot delete a file");
 }
 
 // Maps one more page below the program's other memory. This shifts all later pages in CRIU's images.
@@ -182,14 +200,20 @@ static void take_step(void) {
     printf("step %lu %.3f %.3f %lu %.3f\n", steps++, last, longest, rewrites, start_time);
 }
 
-static void hold(size_t bytes, size_t percent) {
-    struct region *held = &regions[PRIVATE];
-    adopt(PRIVATE, "private", map(NULL, bytes, MAP_PRIVATE), bytes);
-    size_t count = held->pages * percent / 100;
+static void hold(size_t bytes, size_t percent, size_t shm_percent) {
+    size_t shm_bytes = bytes * shm_percent / 100;
+    adopt(PRIVATE, "private", map(NULL, bytes - shm_bytes, MAP_PRIVATE), bytes - shm_bytes);
+    if (shm_bytes > 0) {
+        adopt_shm(shm_bytes);
+    }
     while (!has_to_end) {
         if (rewrites < (unsigned long)rewrites_requested) {
             add_low_page();
-            rewrite(held, random_below(held->pages - count + 1), count);
+            for (int index = 0; index < REGION_COUNT; index++) {
+                struct region *held = &regions[index];
+                size_t count = held->pages * percent / 100;
+                rewrite(held, random_below(held->pages - count + 1), count);
+            }
             rewrites++;
         }
         take_step();
@@ -222,7 +246,9 @@ static void run_child(int parent) {
     char byte;
     require(read(parent, &byte, 1) == 0, "cannot wait for the parent");
     check_all();
-    rewrite_some(&regions[SHARED]);
+    for (int index = SHARED; index < REGION_COUNT; index++) {
+        rewrite_some(&regions[index]);
+    }
     exit(0);
 }
 
@@ -232,17 +258,21 @@ static void change_memory(size_t moving_pages_max) {
     remap(&regions[MOVING], moving_pages_max);
     rewrite_some(&regions[MOVING]);
     rewrite_some(&regions[HUGE]);
-    rewrite_some(&regions[SHARED]);
-    free_some(&regions[SHARED], MADV_REMOVE);
+    for (int index = SHARED; index < REGION_COUNT; index++) {
+        rewrite_some(&regions[index]);
+        free_some(&regions[index], MADV_REMOVE);
+    }
     add_low_page();
 }
 
 static void churn(size_t bytes) {
     size_t eighth = (bytes / 8 + HUGE_PAGE_BYTES - 1) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
-    adopt(PRIVATE, "private", map(NULL, 5 * eighth, MAP_PRIVATE), 5 * eighth);
+    adopt(PRIVATE, "private", map(NULL, 4 * eighth, MAP_PRIVATE), 4 * eighth);
     adopt(MOVING, "moving", map(NULL, eighth, MAP_PRIVATE), eighth);
     adopt(HUGE, "huge", map_huge(eighth), eighth);
     adopt(SHARED, "shared", map(NULL, eighth, MAP_SHARED), eighth);
+    adopt_shm(eighth);
+    adopt_file(TMP_FILE, "/tmp/mapped", 2 * eighth);
     while (!has_to_end) {
         int ends[2];
         require(pipe(ends) == 0, "cannot make a pipe");
@@ -284,14 +314,15 @@ int main(int count, char **arguments) {
     sigaction(SIGUSR1, &action, NULL);
     sigaction(SIGUSR2, &action, NULL);
 
-    if (count == 4 && strcmp(arguments[1], "hold") == 0) {
-        hold(strtoul(arguments[2], NULL, 10) * MIB, strtoul(arguments[3], NULL, 10));
+    if ((count == 4 || count == 5) && strcmp(arguments[1], "hold") == 0) {
+        size_t shm_percent = count == 5 ? strtoul(arguments[4], NULL, 10) : 0;
+        hold(strtoul(arguments[2], NULL, 10) * MIB, strtoul(arguments[3], NULL, 10), shm_percent);
     } else if (count == 4 && strcmp(arguments[1], "files") == 0) {
         hold_files(strtoul(arguments[2], NULL, 10), strtoul(arguments[3], NULL, 10));
     } else if (count == 3 && strcmp(arguments[1], "churn") == 0) {
         churn(strtoul(arguments[2], NULL, 10) * MIB);
     } else {
-        fputs("usage: pages hold MIB PERCENT | files COUNT BYTES | churn MIB\n", stderr);
+        fputs("usage: pages hold MIB PERCENT [SHM] | files COUNT BYTES | churn MIB\n", stderr);
         return 2;
     }
     check_all();

@@ -1,7 +1,8 @@
 //! Runs one load through gpunion and through Slurm, in turns.
 //!
 //! The rows that start jobs are also measured on gpunion with `direct_start`, and on Slurm with a container for each
-//! job if a bundle is given. With `--filter`, gpunion is compared with itself instead.
+//! job if a bundle is given. Their rates are compared with that of bare runc too, and with `--no-slurm` only with
+//! that. With `--filter`, gpunion is compared with itself instead.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,6 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
+use crate::bare_runc;
 use crate::cluster::{MeasuredCluster, output};
 use crate::report::{self, Contender, Measured};
 use crate::rows::{CLIENTS, Row, TASKS};
@@ -50,7 +52,25 @@ pub struct Options {
     /// Compare gpunion with itself instead, which needs no Slurm: sbatch with and without bench/job_submit.lua. Fails if the filter leaves less than 80 % of the rate
     #[arg(long, conflicts_with = "plot")]
     filter: bool,
+    /// Measure only the jobs and the array, beside bare `runc run`
+    #[arg(long, conflicts_with_all = ["plot", "filter"])]
+    no_slurm: bool,
+    /// The build of runc for gpunion's jobs and for bare `runc run` [default: the one that gpund chooses]
+    #[arg(long, value_name = "PROGRAM", conflicts_with = "filter")]
+    runc: Option<PathBuf>,
 }
+
+impl Options {
+    /// Returns the `gpund.toml` of the cluster that uses runc.
+    fn machine_settings(&self) -> Result<String> {
+        let Some(runc) = &self.runc else { return Ok(String::new()) };
+        let runc = runc.canonicalize().with_context(|| format!("--runc: cannot find {}", runc.display()))?;
+        Ok(format!("runc = {}\n", serde_json::to_string(&runc)?))
+    }
+}
+
+/// The options of `gpun up` where no Slurm gives the cluster's size.
+const DEFAULT_SIZES: [&str; 6] = ["--nodes", "4", "--cpus", "64", "--mem", "64000"];
 
 /// The share of its rate that `sbatch` must keep with the filter.
 const FILTERED_RATE_MIN: f64 = 0.8;
@@ -63,14 +83,22 @@ struct Side<'a> {
     root: &'a Path,
     bin: PathBuf,
     user: &'a str,
-    gpun_dir: Option<&'a Path>,
+    cluster: Option<&'a MeasuredCluster>,
     container: Option<&'a Path>,
 }
 
 impl<'a> Side<'a> {
     fn of_gpunion(contender: Contender, cluster: &'a MeasuredCluster, user: &'a str) -> Self {
         let bin = cluster.dir().join("bin");
-        Self { contender, root: Path::new("/"), bin, user, gpun_dir: Some(cluster.dir()), container: None }
+        Self { contender, root: Path::new("/"), bin, user, cluster: Some(cluster), container: None }
+    }
+
+    /// Returns the seconds that a row takes.
+    fn time(&self, row: Row, count: usize) -> Result<f64> {
+        match (self.contender, self.cluster) {
+            (Contender::BareRunc, Some(cluster)) => bare_runc::time(cluster, self.user, count),
+            _ => Ok(self.run(row, count)?.trim().parse()?),
+        }
     }
 
     /// Runs one row in a child process, which changes its root and user, and returns what it printed.
@@ -83,8 +111,8 @@ impl<'a> Side<'a> {
             command.arg("--container").arg(bundle);
         }
         command.env_clear().env("PATH", "/usr/bin:/bin");
-        if let Some(dir) = self.gpun_dir {
-            command.env("GPUN_DIR", dir);
+        if let Some(cluster) = self.cluster {
+            command.env("GPUN_DIR", cluster.dir());
         }
         if let Some(conf) = std::env::var_os("SLURM_CONF") {
             command.env("SLURM_CONF", conf);
@@ -97,23 +125,28 @@ pub fn run(options: &Options) -> Result<()> {
     if options.filter {
         return compare_filter(options);
     }
+    if options.no_slurm {
+        return compare_runc(options);
+    }
     let slurm = Side {
         contender: Contender::Slurm,
         root: &options.slurm_root,
         bin: options.slurm_bin.clone(),
         user: options.slurm_user.as_ref().unwrap_or(&options.user),
-        gpun_dir: None,
+        cluster: None,
         container: None,
     };
-    let description =
-        slurm.run(Row::Describe, 0).context("Slurm is not ready; see --slurm-bin, --slurm-root and --slurm-user")?;
+    let description = slurm
+        .run(Row::Describe, 0)
+        .context("Slurm is not ready; see --slurm-bin, --slurm-root, --slurm-user and --no-slurm")?;
     let [version, age, nodes, cpus, memory] = description.split_whitespace().collect::<Vec<_>>()[..] else {
         bail!("Slurm's answers cannot be read: {description}");
     };
 
     let settings = format!("min_job_age_s = {age}\nmax_job_count = 1000000\n");
     let sizes = ["--nodes", nodes, "--cpus", cpus, "--mem", memory];
-    let cluster = MeasuredCluster::up(&settings, &sizes)?;
+    let cluster = MeasuredCluster::up_with_machine(&settings, &options.machine_settings()?, &sizes)?;
+    let runc = bare_runc::describe(&cluster, &options.user)?;
     let direct_cluster = MeasuredCluster::up_with_machine(&settings, "direct_start = true\n", &sizes)?;
     let gpunion = Side::of_gpunion(Contender::Gpunion, &cluster, &options.user);
     let direct = Side::of_gpunion(Contender::DirectStart, &direct_cluster, &options.user);
@@ -127,7 +160,7 @@ pub fn run(options: &Options) -> Result<()> {
         });
     }
     let main_sides = [gpunion, slurm];
-    let measured = measure_all(options, &starting_sides, &main_sides);
+    let measured = measure_all(options, &cluster, &starting_sides, &main_sides);
     // Slurm's queue is emptied also after a failure.
     run_on_each(&main_sides, Row::Cancel, 0)?;
     let measured = measured?;
@@ -138,18 +171,40 @@ pub fn run(options: &Options) -> Result<()> {
         options.rounds
     );
     print!("{}", report::table(&measured));
+    print!("\nThe runtime is {runc}.\n\n{}", report::runc_table(&measured));
     if let Some(file) = &options.plot {
         std::fs::write(file, report::plot(&measured))?;
     }
     Ok(())
 }
 
+fn compare_runc(options: &Options) -> Result<()> {
+    let settings = "min_job_age_s = 10\nmax_job_count = 1000000\n";
+    let cluster = MeasuredCluster::up_with_machine(settings, &options.machine_settings()?, &DEFAULT_SIZES)?;
+    let runc = bare_runc::describe(&cluster, &options.user)?;
+    let measured = measure_starts(options, &cluster, &[Side::of_gpunion(Contender::Gpunion, &cluster, &options.user)])?;
+    let cores = std::thread::available_parallelism()?;
+    println!("The runtime is {runc}, on {cores} real cores; {} rounds.\n", options.rounds);
+    print!("{}", report::runc_table(&measured));
+    Ok(())
+}
+
+/// Measures the rates of jobs on `sides`, in turns with bare runc on a bundle of `cluster`.
+fn measure_starts(options: &Options, cluster: &MeasuredCluster, sides: &[Side<'_>]) -> Result<[Measured; 2]> {
+    let sides = [sides, &[Side::of_gpunion(Contender::BareRunc, cluster, &options.user)]].concat();
+    let jobs = options.jobs;
+    Ok([
+        measure(options, &sides, Row::Jobs, format!("{jobs} jobs, until the last has ended"))?,
+        measure(options, &sides, Row::Array, format!("an array of {jobs}, until its last task has ended"))?,
+    ])
+}
+
 /// Measures `sbatch` on two clusters that differ only in the filter.
 fn compare_filter(options: &Options) -> Result<()> {
-    let sizes = ["--nodes", "4", "--cpus", "64", "--mem", "64000"];
     let settings = "max_job_count = 1000000\n";
-    let plain_cluster = MeasuredCluster::up(settings, &sizes)?;
-    let filtered_cluster = MeasuredCluster::up(&format!("{settings}job_submit = \"job_submit.lua\"\n"), &sizes)?;
+    let plain_cluster = MeasuredCluster::up(settings, &DEFAULT_SIZES)?;
+    let filtered_cluster =
+        MeasuredCluster::up(&format!("{settings}job_submit = \"job_submit.lua\"\n"), &DEFAULT_SIZES)?;
     std::fs::write(filtered_cluster.dir().join("job_submit.lua"), include_str!("../../../job_submit.lua"))?;
     let sides = [
         Side::of_gpunion(Contender::Gpunion, &plain_cluster, &options.user),
@@ -175,19 +230,15 @@ fn measure_submissions(options: &Options, sides: &[Side<'_>]) -> Result<[Measure
 }
 
 /// Measures the rows that start jobs on `starting_sides`, and the others on `main_sides`.
-fn measure_all(options: &Options, starting_sides: &[Side<'_>], main_sides: &[Side<'_>]) -> Result<Vec<Measured>> {
-    let jobs = usize::from(options.jobs);
+fn measure_all(
+    options: &Options,
+    cluster: &MeasuredCluster,
+    starting_sides: &[Side<'_>],
+    main_sides: &[Side<'_>],
+) -> Result<Vec<Measured>> {
     let pending = options.pending;
-    let mut measured = Vec::new();
-
-    let starting_rows = [
-        (Row::Srun, "`srun -n1 true`".to_owned()),
-        (Row::Jobs, format!("{jobs} jobs, until the last has ended")),
-        (Row::Array, format!("an array of {jobs}, until its last task has ended")),
-    ];
-    for (row, name) in starting_rows {
-        measured.push(measure(options, starting_sides, row, name)?);
-    }
+    let mut measured = vec![measure(options, starting_sides, Row::Srun, "`srun -n1 true`".to_owned())?];
+    measured.extend(measure_starts(options, cluster, starting_sides)?);
 
     eprintln!("waiting until ended jobs are forgotten (MinJobAge)");
     run_on_each(main_sides, Row::Settle, 0)?;
@@ -216,7 +267,7 @@ fn measure(options: &Options, sides: &[Side<'_>], row: Row, name: String) -> Res
     for round in 0..usize::from(options.rounds) {
         // Each round begins with another side, so that none is always the first.
         for side in sides.iter().cycle().skip(round).take(sides.len()) {
-            let took = side.run(row, jobs.unwrap_or(options.calls.into()))?.trim().parse()?;
+            let took = side.time(row, jobs.unwrap_or(options.calls.into()))?;
             seconds.entry(side.contender).or_default().push(took);
         }
     }

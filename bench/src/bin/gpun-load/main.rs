@@ -2,6 +2,7 @@
 //!
 //! Results go to standard output as Markdown, and progress goes to standard error.
 
+mod bare_runc;
 mod cluster;
 mod compare;
 mod data;

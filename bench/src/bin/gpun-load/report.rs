@@ -13,7 +13,12 @@ pub enum Contender {
     SlurmWithContainers,
     /// gpunion with a `job_submit.lua`.
     Filtered,
+    /// `runc run` alone, with the bundle of one of gpunion's jobs.
+    BareRunc,
 }
+
+/// The share of bare runc's rate that gpunion should reach.
+const RUNC_RATE_TARGET: f64 = 0.8;
 
 /// The results of one row.
 pub struct Measured {
@@ -25,7 +30,7 @@ pub struct Measured {
     pub seconds: BTreeMap<Contender, Vec<f64>>,
 }
 
-/// How many times as fast as Slurm a contender was, over the rounds.
+/// How many times as fast as another a contender was, over the rounds.
 struct Speedup {
     lowest: f64,
     median: f64,
@@ -69,7 +74,11 @@ impl Measured {
     }
 
     fn speedup(&self, contender: Contender) -> Speedup {
-        let ratios = self.ratios(Contender::Slurm, contender);
+        self.speedup_over(Contender::Slurm, contender)
+    }
+
+    fn speedup_over(&self, baseline: Contender, contender: Contender) -> Speedup {
+        let ratios = self.ratios(baseline, contender);
         Speedup {
             lowest: ratios.iter().copied().fold(f64::INFINITY, f64::min),
             median: median(&ratios),
@@ -111,6 +120,21 @@ pub fn table(rows: &[Measured]) -> String {
             row.figure_with_speedup(Contender::SlurmWithContainers),
         ];
         table += &format!("| {} |\n", cells.join(" | "));
+    }
+    table
+}
+
+/// Returns the rows that were also measured with bare runc as a Markdown table.
+pub fn runc_table(rows: &[Measured]) -> String {
+    let mut table = "| what | gpunion | bare `runc run` | times as fast | range of the rounds | target |\n\
+                     | --- | --- | --- | --- | --- | --- |\n"
+        .to_owned();
+    for row in rows.iter().filter(|row| !row.rounds(Contender::BareRunc).is_empty()) {
+        let Speedup { lowest, median, highest } = row.speedup_over(Contender::BareRunc, Contender::Gpunion);
+        let figures = [Contender::Gpunion, Contender::BareRunc].map(|contender| row.figure(contender)).join(" | ");
+        let verdict = if median >= RUNC_RATE_TARGET { "met" } else { "**missed**" };
+        let ratios = format!("{median:.2} | {lowest:.2} to {highest:.2}");
+        table += &format!("| {} | {figures} | {ratios} | {RUNC_RATE_TARGET}: {verdict} |\n", row.name);
     }
     table
 }
@@ -162,6 +186,7 @@ mod tests {
             (Contender::Slurm, vec![4.0, 8.0, 3.0]),
             (Contender::DirectStart, vec![1.0, 1.0, 1.0]),
             (Contender::SlurmWithContainers, vec![8.0, 8.0, 8.0]),
+            (Contender::BareRunc, vec![0.5, 3.0, 2.0]),
         ];
         let time = [(Contender::Gpunion, vec![0.002, 0.004]), (Contender::Slurm, vec![0.002, 0.012])];
         let rows = [
@@ -172,6 +197,7 @@ mod tests {
         let lines: Vec<&str> = table.lines().skip(2).collect();
         assert_eq!(lines[0], "| `a` | 200/s | 100/s | 2.0 | 1.5 to 4.0 | 400/s (4.0) | 50/s (0.5) |");
         assert_eq!(lines[1..], ["| b | 3.0 ms | 7.0 ms | 2.0 | 1.0 to 3.0 | – | – |"]);
+        assert!(runc_table(&rows).ends_with("- |\n| `a` | 200/s | 200/s | 0.75 | 0.50 to 1.00 | 0.8: **missed** |\n"));
         assert!(plot(&rows).contains("M330 23H540") && plot(&rows).contains("M488 23H750"));
     }
 }

@@ -61,7 +61,7 @@ pub const CLIENTS: usize = 8;
 /// The number of tasks in each array of [`Row::SubmitArray`].
 pub const TASKS: usize = 1000;
 /// The resources that each job asks for. They are explicit because the defaults of gpunion and Slurm differ.
-const REQUEST: [&str; 2] = ["-n1", "--mem=100"];
+pub const REQUEST: [&str; 2] = ["-n1", "--mem=100"];
 
 /// Runs a row and prints its time in seconds: the total for all its jobs, or the median of its calls.
 /// [`Row::Describe`] prints its description instead.

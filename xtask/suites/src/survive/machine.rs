@@ -19,6 +19,8 @@ pub(super) enum LinkSpeed {
     Unshaped,
     /// 1 Gbit/s
     Gigabit,
+    /// 10 Gbit/s
+    TenGigabit,
 }
 
 impl LinkSpeed {
@@ -26,6 +28,15 @@ impl LinkSpeed {
         match self {
             Self::Unshaped => "unshaped",
             Self::Gigabit => "1 Gbit/s",
+            Self::TenGigabit => "10 Gbit/s",
+        }
+    }
+
+    pub fn gbit_per_s(self) -> Option<u32> {
+        match self {
+            Self::Unshaped => None,
+            Self::Gigabit => Some(1),
+            Self::TenGigabit => Some(10),
         }
     }
 }
@@ -97,10 +108,10 @@ impl Network {
             lab.run_script(&format!(
                 "ip address add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {gateway}"
             ))?;
-            if speed == LinkSpeed::Gigabit {
+            if let Some(rate) = speed.gbit_per_s() {
+                let shape = format!("tbf rate {rate}gbit burst {rate}mb latency 20ms");
                 for (machine, device) in [(&home, *name), (lab, "eth0")] {
-                    machine
-                        .run_script(&format!("tc qdisc add dev {device} root tbf rate 1gbit burst 1mb latency 20ms"))?;
+                    machine.run_script(&format!("tc qdisc add dev {device} root {shape}"))?;
                 }
             }
         }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use xtask::clients::PYTHON;
 use xtask::commands::setup::{CRIU, RUNC_FOLDER};
 
-use super::sync_disks;
+use super::{processor, sync_disks};
 use crate::survive::linked_cluster::MoveSite;
 use crate::survive::machine::{LinkSpeed, Network};
 
@@ -22,6 +22,8 @@ pub(super) struct BareRound {
     pub sync_s: f64,
     pub copy_s: f64,
     pub restore_s: f64,
+    /// The processor time of all four steps.
+    pub processor_s: f64,
 }
 
 impl BareRound {
@@ -48,20 +50,21 @@ fn move_container(site: &MoveSite, bundle: &Path, container: &str, link: LinkSpe
     wait_until("the bare container takes steps", || {
         Ok(fs::read(bundle.join("work/out")).ok().filter(|output| !output.is_empty()))
     })?;
+    let network = Network::create(link)?;
     sync_disks()?;
+    let processor_before = processor::seconds()?;
     let checkpoint_s = run_runc(bundle, &["checkpoint", "--image-path=dumped", "--work-path=logs", container])?;
     let started = Instant::now();
     sync_disks()?;
     let sync_s = started.elapsed().as_secs_f64();
-    let copy_s = copy_over_link(site, link, &bundle.join("dumped"), &bundle.join("copied"))?;
+    let copy_s = copy_over_link(site, &network, &bundle.join("dumped"), &bundle.join("copied"))?;
     fs::remove_dir_all(bundle.join("dumped"))?;
     let restore_s = run_runc(bundle, &["restore", "--detach", "--image-path=copied", "--work-path=logs", container])?;
-    Ok(BareRound { checkpoint_s, sync_s, copy_s, restore_s })
+    Ok(BareRound { checkpoint_s, sync_s, copy_s, restore_s, processor_s: processor::seconds()? - processor_before })
 }
 
 /// Copies a folder from one lab's machine to the other's, and returns the seconds that it took.
-fn copy_over_link(site: &MoveSite, link: LinkSpeed, from: &Path, to: &Path) -> Result<f64> {
-    let network = Network::create(link)?;
+fn copy_over_link(site: &MoveSite, network: &Network, from: &Path, to: &Path) -> Result<f64> {
     let [source, destination] = &network.labs;
     let mut receive = destination.command(PYTHON);
     receive.arg(&site.copy_script).args(["receive", destination.address]).arg(to);

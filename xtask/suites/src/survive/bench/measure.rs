@@ -14,7 +14,7 @@ use gpun_testkit::processes::memory_bytes;
 use serde_json::Value;
 
 use super::plan::Case;
-use super::sync_disks;
+use super::{processor, sync_disks};
 use crate::survive::linked_cluster::{ClusterPlan, JobKind, LinkedCluster, MoveSite, Storage};
 use crate::survive::machine::{LinkSpeed, Machine};
 use crate::survive::pages_job::{PagesJob, now};
@@ -32,6 +32,8 @@ pub(super) struct MoveRound {
     pub free_s: f64,
     /// Seconds for which the job stood still at the drain.
     pub pause_s: f64,
+    /// The processor time of all machines, from the drain until its last stage has ended.
+    pub processor_s: f64,
     /// The bytes that the source sent from the drain until the job ran again.
     pub sent_bytes: u64,
     pub peak: MemoryPeak,
@@ -70,7 +72,8 @@ pub(super) struct StageRecord {
 
 pub(super) fn move_job(site: &MoveSite, case: Case) -> Result<MoveRound> {
     site.with_cluster(ClusterPlan { kind: case.kind, link: case.link, storage: Storage::HostDisk }, |cluster| {
-        let job = PagesJob::start(cluster, &format!("hold {} {}", case.mib, case.rewritten_percent), case.mib)?;
+        let arguments = format!("hold {} {} {}", case.mib, case.rewritten_percent, case.shm_percent);
+        let job = PagesJob::start(cluster, &arguments, case.mib)?;
         let source = job.lab()?;
         let destination = cluster.other_lab(source);
         let mut periodic = None;
@@ -86,6 +89,7 @@ pub(super) fn move_job(site: &MoveSite, case: Case) -> Result<MoveRound> {
         let shared_before = memory_bytes("/proc/meminfo", "Shmem");
         let jobs_folder = cluster.node_folder(destination).join("jobs");
         let mut peak = MemoryPeak::default();
+        let processor_before = processor::seconds()?;
         let drained_at = now();
         let (pause_s, drain) = sample_during(
             SAMPLE_INTERVAL,
@@ -96,10 +100,11 @@ pub(super) fn move_job(site: &MoveSite, case: Case) -> Result<MoveRound> {
         job.check_continued(source)?;
 
         let stages = wait_for_stages(cluster, drained_at, Duration::from_secs_f64(10.0 + 5.0 * pause_s));
+        let processor_s = processor::seconds()? - processor_before;
         let peaks = cluster.daemons().into_iter().map(|pid| memory_bytes(&format!("/proc/{pid}/status"), "VmHWM"));
         let daemon_bytes = peaks.sum();
         job.finish()?;
-        Ok(MoveRound { periodic, free_s: drain.free_s, pause_s, sent_bytes, peak, daemon_bytes, stages })
+        Ok(MoveRound { periodic, free_s: drain.free_s, pause_s, processor_s, sent_bytes, peak, daemon_bytes, stages })
     })
 }
 

@@ -11,7 +11,9 @@ use crate::survive::machine::LinkSpeed;
 const LARGE_MIB: u64 = 8192;
 const DEFAULT_MIB: [u64; 2] = [1024, LARGE_MIB];
 const DEFAULT_PERCENTS: [u64; 3] = [0, 10, 100];
+const DEFAULT_SHM_PERCENT: u64 = 25;
 const SMALL_ROUNDS: u32 = 5;
+const LARGE_ROUNDS: u32 = 3;
 
 #[derive(Args, Default, PartialEq)]
 #[command(next_help_heading = "Cases of `bench`")]
@@ -22,13 +24,16 @@ pub struct Selection {
     /// The shares of it that are rewritten between checkpoints [default: 0,10,100]
     #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = value_parser!(u64).range(0..=100))]
     rewritten: Vec<u64>,
-    /// Only this link
+    /// The shares of it that are in /dev/shm [default: 0; on a shaped link also 25, unless nothing is rewritten]
+    #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = value_parser!(u64).range(0..100))]
+    shm: Vec<u64>,
+    /// Only this link [default: all, but ten-gigabit only if a plain copy fills it]
     #[arg(long)]
-    link: Option<LinkSpeed>,
+    pub(super) link: Option<LinkSpeed>,
     /// Only this kind of job
     #[arg(long)]
     job: Option<JobKind>,
-    /// The rounds of each case [default: 5; from 8192 MiB, 3 unshaped and 1 shaped]
+    /// The rounds of each case [default: 5; from 8192 MiB, 3]
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     pub(crate) rounds: Option<u32>,
 }
@@ -39,6 +44,7 @@ pub(super) struct Case {
     pub link: LinkSpeed,
     pub kind: JobKind,
     pub rewritten_percent: u64,
+    pub shm_percent: u64,
 }
 
 impl Case {
@@ -55,8 +61,12 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { mib, link, kind, rewritten_percent } = self;
-        write!(formatter, "{mib} MiB, {}, {}, {rewritten_percent} % rewritten", link.label(), kind.label())
+        let Self { mib, link, kind, rewritten_percent, shm_percent } = self;
+        write!(formatter, "{mib} MiB, {}, {}, {rewritten_percent} % rewritten", link.label(), kind.label())?;
+        if *shm_percent > 0 {
+            write!(formatter, ", {shm_percent} % in `/dev/shm`")?;
+        }
+        Ok(())
     }
 }
 
@@ -75,11 +85,7 @@ impl Selection {
         for &mib in sizes {
             for &link in LinkSpeed::value_variants() {
                 let cases = self.cases(mib, link);
-                let rounds = match link {
-                    _ if mib < LARGE_MIB => SMALL_ROUNDS,
-                    LinkSpeed::Unshaped => 3,
-                    LinkSpeed::Gigabit => 1,
-                };
+                let rounds = if mib < LARGE_MIB { SMALL_ROUNDS } else { LARGE_ROUNDS };
                 if !cases.is_empty() {
                     series.push(Series { mib, link, rounds: self.rounds.unwrap_or(rounds), cases });
                 }
@@ -92,10 +98,21 @@ impl Selection {
         let percents = if self.rewritten.is_empty() { &DEFAULT_PERCENTS[..] } else { &self.rewritten };
         let mut cases = Vec::new();
         for &kind in JobKind::value_variants() {
-            cases.extend(percents.iter().map(|&rewritten_percent| Case { mib, link, kind, rewritten_percent }));
+            for &rewritten_percent in percents {
+                for &shm_percent in self.shm_percents(link, rewritten_percent) {
+                    cases.push(Case { mib, link, kind, rewritten_percent, shm_percent });
+                }
+            }
         }
         cases.retain(|case| self.includes(*case));
         cases
+    }
+
+    fn shm_percents(&self, link: LinkSpeed, rewritten_percent: u64) -> &[u64] {
+        if !self.shm.is_empty() {
+            return &self.shm;
+        }
+        if link == LinkSpeed::Unshaped || rewritten_percent == 0 { &[0] } else { &[0, DEFAULT_SHM_PERCENT] }
     }
 
     fn includes(&self, case: Case) -> bool {
@@ -105,10 +122,9 @@ impl Selection {
         if case.mib < LARGE_MIB || (self.link.is_some() && self.job.is_some()) {
             return true;
         }
-        match (case.link, case.kind) {
-            (LinkSpeed::Unshaped, JobKind::Plain) => true,
-            (LinkSpeed::Gigabit, JobKind::Sealed) => case.rewritten_percent == 100 || !self.rewritten.is_empty(),
-            _ => false,
+        match case.link {
+            LinkSpeed::Unshaped => case.kind == JobKind::Plain,
+            LinkSpeed::Gigabit | LinkSpeed::TenGigabit => case.rewritten_percent == 100 || !self.rewritten.is_empty(),
         }
     }
 
@@ -134,9 +150,11 @@ mod tests {
     fn large_jobs_get_fewer_cases_and_rounds() {
         let expected = [
             (1024, LinkSpeed::Unshaped, 5, 6),
-            (1024, LinkSpeed::Gigabit, 5, 6),
+            (1024, LinkSpeed::Gigabit, 5, 10),
+            (1024, LinkSpeed::TenGigabit, 5, 10),
             (8192, LinkSpeed::Unshaped, 3, 3),
-            (8192, LinkSpeed::Gigabit, 1, 1),
+            (8192, LinkSpeed::Gigabit, 3, 4),
+            (8192, LinkSpeed::TenGigabit, 3, 4),
         ];
         assert_eq!(outline(&Selection::default()), expected);
         assert!(Selection::default().includes_files());
@@ -145,8 +163,14 @@ mod tests {
     #[test]
     fn any_single_case_can_be_chosen() {
         let link = Some(LinkSpeed::Gigabit);
-        let selection =
-            Selection { mib: vec![8192], rewritten: vec![10], link, job: Some(JobKind::Plain), rounds: Some(2) };
+        let selection = Selection {
+            mib: vec![8192],
+            rewritten: vec![10],
+            shm: vec![25],
+            link,
+            job: Some(JobKind::Plain),
+            rounds: Some(2),
+        };
         assert_eq!(outline(&selection), [(8192, LinkSpeed::Gigabit, 2, 1)]);
         assert!(!selection.includes_files());
     }

@@ -3,6 +3,7 @@
 use super::bare::BareRound;
 use super::measure::{MoveRound, StageRecord};
 use super::plan::Case;
+use crate::survive::linked_cluster::JobKind;
 use crate::survive::machine::LinkSpeed;
 
 const MIB: f64 = (1 << 20) as f64;
@@ -153,19 +154,43 @@ fn stage_rows(results: &CaseResults) -> Vec<String> {
     rows
 }
 
+/// Faster links have no target, because their pause depends on the cores that all machines share.
+fn pause_target(case: Case) -> Option<f64> {
+    let target = if case.rewritten_percent == 100 && case.shm_percent == 0 { 1.15 } else { 1.2 };
+    (case.link == LinkSpeed::Gigabit).then_some(target)
+}
+
+fn processor_row(results: &CaseResults, bare: &[BareRound]) -> String {
+    let gib = results.case.mib as f64 / 1024.0;
+    let bare_s = median(bare.iter().map(|round| round.processor_s)) / gib;
+    let own_s = results.median(|round| round.processor_s) / gib;
+    let target = match results.case.kind {
+        JobKind::Plain => 1.5,
+        JobKind::Sealed => 2.0,
+    };
+    let baseline = Baseline::new("bare dump, copy and restore", bare_s, Unit::Seconds);
+    baseline.compare(&results.case.to_string(), "processor time for each GiB", own_s, Some(target))
+}
+
 fn time_rows(results: &CaseResults, bare: &[BareRound]) -> Vec<String> {
     let case = results.case.to_string();
     let dump = Baseline::new("bare dump", median(bare.iter().map(BareRound::dump_s)), Unit::Seconds);
     let restore_s = median(bare.iter().map(|round| round.restore_s));
     let bare_move = match results.case.link {
         LinkSpeed::Unshaped => Baseline::new("bare dump and restore", dump.value + restore_s, Unit::Seconds),
-        LinkSpeed::Gigabit => {
+        LinkSpeed::Gigabit | LinkSpeed::TenGigabit => {
             let copy_s = median(bare.iter().map(|round| round.copy_s));
             Baseline::new("plain copy and restore", copy_s + restore_s, Unit::Seconds)
         }
     };
     let mut rows = vec![
-        bare_move.compare(&case, "the pause at a drain", results.median(|round| round.pause_s), Some(1.2)),
+        bare_move.compare(
+            &case,
+            "the pause at a drain",
+            results.median(|round| round.pause_s),
+            pause_target(results.case),
+        ),
+        processor_row(results, bare),
         dump.compare(&case, "until the machine is free", results.median(|round| round.free_s), Some(1.1)),
     ];
     if results.case.has_earlier_checkpoints() {
@@ -219,13 +244,13 @@ fn growth_rows(large: &CaseResults, all: &[&CaseResults]) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::survive::bench::measure::MemoryPeak;
-    use crate::survive::linked_cluster::JobKind;
 
     fn round_with_pause(pause_s: f64) -> MoveRound {
         MoveRound {
             periodic: None,
             free_s: 3.0,
             pause_s,
+            processor_s: 8.0,
             sent_bytes: 0,
             peak: MemoryPeak::default(),
             daemon_bytes: 1,
@@ -234,8 +259,8 @@ mod tests {
     }
 
     fn series(mib: u64, link: LinkSpeed, pauses: &[f64]) -> SeriesResults {
-        let case = Case { mib, link, kind: JobKind::Plain, rewritten_percent: 100 };
-        let bare = vec![BareRound { checkpoint_s: 1.0, sync_s: 2.0, copy_s: 9.0, restore_s: 1.0 }];
+        let case = Case { mib, link, kind: JobKind::Plain, rewritten_percent: 100, shm_percent: 0 };
+        let bare = vec![BareRound { checkpoint_s: 1.0, sync_s: 2.0, copy_s: 9.0, restore_s: 1.0, processor_s: 4.0 }];
         SeriesResults {
             mib,
             link,
@@ -252,8 +277,9 @@ mod tests {
             series(8192, LinkSpeed::Unshaped, &[48.0]),
         ]);
         for row in [
-            "| 6.00 s | bare dump and restore: 4.00 s | 1.50 | 1.20: **missed** |",
-            "| 11.00 s | plain copy and restore: 10.00 s | 1.10 | 1.20: met |",
+            "| 6.00 s | bare dump and restore: 4.00 s | 1.50 | – |",
+            "| 1.00 s | bare dump, copy and restore: 0.50 s | 2.00 | 1.50: **missed** |",
+            "| 11.00 s | plain copy and restore: 10.00 s | 1.10 | 1.15: met |",
             "| 3.00 s | bare dump: 3.00 s | 1.00 | 1.10: met |",
             "| 48.00 s | 1024 MiB: 6.00 s | 8.00 | 9.00: met |",
         ] {
