@@ -275,6 +275,11 @@ impl Depot {
             if is_idle {
                 continue;
             }
+            if is_watch_due {
+                // The reports do not wait for this, because a checkpoint may have very many files.
+                let depot = self.clone();
+                spawn_blocking(move || depot.store.remove_discarded());
+            }
             let depot = self.clone();
             let checked = spawn_blocking(move || {
                 depot.tell_leader(&state);

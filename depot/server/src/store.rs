@@ -10,7 +10,7 @@
 //! | `users/UID/jobs/JOB-TIME/` | see [`super::jobs`] |
 //! | `users/mark` | see [`super::copy`] |
 //! | `images/` | see [`super::images`] |
-//! | `new/` | files that are being written |
+//! | `new/` | files that are being written, or have been discarded |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -59,6 +59,12 @@ const FLUSHED_APART_MAX: usize = 16_384;
 
 /// Files that are flushed at the same time share a commit of the journal and a flush of the disk's cache.
 const FLUSHES_AT_ONCE: usize = 32;
+
+/// The extension of the files that wait for [`BlobStore::remove_discarded`].
+const DISCARDED: &str = "discarded";
+
+/// On a disk with less room than this, a discarded file is removed at once.
+const DISCARD_ROOM_MIN: u64 = 8 << 30;
 
 /// Stores files under the hashes of their contents, separately for each user.
 pub struct BlobStore {
@@ -149,13 +155,19 @@ pub fn copy_and_hash(
     bytes: u64,
     hasher: &mut blake3::Hasher,
 ) -> io::Result<()> {
+    read_in_pieces(from, bytes, |piece| {
+        hasher.update(piece);
+        to.write_all(piece)
+    })
+}
+
+fn read_in_pieces(from: &mut impl Read, bytes: u64, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let mut buffer = vec![0; bytes.min(BUFFER as u64) as usize];
     let mut left = bytes;
     while left > 0 {
         let piece = &mut buffer[..left.min(BUFFER as u64) as usize];
         from.read_exact(piece)?;
-        hasher.update(piece);
-        to.write_all(piece)?;
+        take(piece)?;
         left -= piece.len() as u64;
     }
     Ok(())
@@ -281,8 +293,12 @@ impl BlobStore {
         self.create()
     }
 
+    fn new_path(&self) -> PathBuf {
+        self.unfinished().join(format!("{:x}", rand::random::<u128>()))
+    }
+
     fn create(&self) -> io::Result<NewFile> {
-        let path = self.unfinished().join(format!("{:x}", rand::random::<u128>()));
+        let path = self.new_path();
         Ok(NewFile { file: in_folder(&path, || File::create_new(&path))?, path })
     }
 
@@ -293,6 +309,28 @@ impl BlobStore {
         let mut hasher = blake3::Hasher::new();
         copy_and_hash(from, &mut new.file, bytes, &mut hasher)?;
         Ok((new, Digest(hasher.finalize().into())))
+    }
+
+    /// Works like [`BlobStore::receive`] for an object of a checkpoint, whose name does not depend on these bytes.
+    pub(super) fn receive_object(&self, from: &mut impl Read, bytes: u64) -> io::Result<NewFile> {
+        let mut new = self.create()?;
+        read_in_pieces(from, bytes, |piece| new.file.write_all(piece))?;
+        Ok(new)
+    }
+
+    /// Removes a file's name now, and frees its blocks later, which takes much longer. A paused job may be waiting.
+    pub(super) fn discard(&self, path: &Path) -> io::Result<()> {
+        let has_room = self.disk.balance().is_ok_and(|balance| balance.room() >= DISCARD_ROOM_MIN);
+        if has_room && fs::rename(path, self.new_path().with_extension(DISCARDED)).is_ok() {
+            return Ok(());
+        }
+        ignore_not_found(fs::remove_file(path))
+    }
+
+    pub(super) fn remove_discarded(&self) {
+        for path in entries(&self.unfinished()).filter(|path| path.extension().is_some_and(|end| end == DISCARDED)) {
+            ignore_not_found(fs::remove_file(path)).warn_err("cannot remove a discarded file from the depot");
+        }
     }
 
     /// Returns once these files, and their names, would outlast a power cut.

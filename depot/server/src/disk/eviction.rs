@@ -80,6 +80,7 @@ impl Depot {
             return Ok(true);
         }
         let _evicting = disk.eviction.lock();
+        self.store.remove_discarded();
         let before = disk.balance()?;
         if disk.shortage.lock().is_some_and(|shortage| shortage.rules_out(demand)) {
             return Ok(before.shortfall(demand.bytes()) == 0);
@@ -113,6 +114,7 @@ impl Depot {
     pub(crate) fn remove_caches(&self, only_uid: Option<u32>) {
         let _evicting = self.store.disk.eviction.lock();
         let mut contents = DepotContents { depot: self, only_uid };
+        self.store.remove_discarded();
         contents.remove_garbage();
         let caches = contents.holdings().into_iter().filter(|holding| holding.worth == Worth::Cache);
         contents.remove(caches.map(|holding| holding.id).collect());

@@ -18,7 +18,7 @@ use crate::{
     disk::{Reservation, account::Demand},
     jobs::JobKey,
     quota::BLOCK_BYTES,
-    store::BlobStore,
+    store::{BlobStore, NewFile},
 };
 
 /// By how many bytes the lists of snapshots may exceed a user's quota.
@@ -63,19 +63,17 @@ impl Upload {
         uid: u32,
         folder: &Path,
     ) -> Result<Option<StoredFile>, DepotError> {
-        if let Self::Resumable(content) = &self {
-            return store.receive_content(uid, content, body).map(|()| None);
-        }
-        let (new, name) = store.receive(body, size)?;
-        let path = if let Self::Object(path) = self {
-            new.start_writeback();
-            path
-        } else {
-            folder.join(format!("files/{name}"))
+        let (new, path, name) = match self {
+            Self::Resumable(content) => return store.receive_content(uid, &content, body).map(|()| None),
+            Self::Object(path) => (store.receive_object(body, size).inspect(NewFile::start_writeback)?, path, None),
+            Self::File | Self::List => {
+                let (new, name) = store.receive(body, size)?;
+                (new, folder.join(format!("files/{name}")), Some(name))
+            }
         };
         new.keep(&path)?;
         store.note_write(&path);
-        Ok(Some(StoredFile { name, path }))
+        Ok(name.map(|name| StoredFile { name, path }))
     }
 }
 

@@ -10,7 +10,6 @@ use std::{
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{attempt::PINS, client::name, error::DepotError};
-use gpun_host::file::ignore_not_found;
 use gpun_proto::{
     pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},
     vault::{CHUNKS, LISTS},
@@ -96,7 +95,7 @@ impl Session<'_> {
         let (key, _) = self.kind_folder(object)?;
         let path = self.object_path(object)?;
         let bytes = bytes_below(&path);
-        ignore_not_found(fs::remove_file(path))?;
+        self.depot.store.discard(&path)?;
         self.depot.store.quota.release(key.uid, bytes);
         if object.kind == PINS {
             self.with_job(&self.depot.cluster.state(), key, |files, context| files.collect_after_pin(context))?;

@@ -66,3 +66,16 @@ fn a_full_disk_takes_of_the_older_checkpoint_what_no_later_one_needs() {
     assert_eq!([1, 2].map(|number| has(LISTS, list_name(number))), [false, true]);
     assert_eq!([10, 11, 12, 20].map(|chunk| has(CHUNKS, [chunk; 32])), [true, true, false, true]);
 }
+
+#[test]
+fn a_deleted_chunk_is_gone_at_once_and_its_blocks_give_way() {
+    let (_temp, world) = World::create();
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    store(&world, &attempt, 1, &[10, 11]);
+    assert!(ask(&world, &attempt, Act::Delete, CHUNKS, [10; 32], &[]));
+    assert_eq!([10, 11].map(|chunk| ask(&world, &attempt, Act::Head, CHUNKS, [chunk; 32], &[])), [false, true]);
+    let depot = world.open_depot();
+    depot.make_disk_room(Demand::Parts(u64::MAX)).unwrap();
+    assert_eq!(entries(&depot.store.unfinished()).count(), 0);
+}
