@@ -7,6 +7,9 @@ pub const LISTS: &str = "lists";
 /// The kind of the objects that hold the bytes of checkpoints.
 pub const CHUNKS: &str = "chunks";
 
+/// The size of one record in [`crate::pb::ChunkPlaces`].
+pub const PLACE_BYTES: usize = 48;
+
 /// The most jobs in one [`crate::pb::StoredJobs`].
 pub const STORED_JOBS_MAX: usize = 1024;
 

@@ -296,6 +296,37 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     assert_eq!(home.read("p/starts"), "start\n");
 }
 
+#[test]
+fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored() {
+    let campus = start_campus(2);
+    let [home, first, second, _] = &campus.0;
+    let settings = first.dir().join("gpund.toml");
+    fs::write(&settings, format!("vault_mib_s = 2\n{}", fs::read_to_string(&settings).unwrap())).unwrap();
+    first.gpun("down --keep-jobs");
+    first.gpun("up");
+    second.gpun("drain");
+
+    // `dd` holds the bytes in its memory until they are read.
+    let script = format!(
+        "echo start >> starts; mkfifo /tmp/copy; md5sum < /tmp/copy > before &\n\
+         head -c 20000000 /dev/urandom | tee /tmp/copy | dd bs=20000000 iflag=fullblock 2> /dev/null | \
+         (until [ -s before ]; do sleep 0.02; done; ({COUNT}) < /dev/null; md5sum > after)"
+    );
+    let job = submit(home, ALICE, "", &script);
+    wait_until_counting_on(first, home, job);
+    second.gpun("resume");
+    std::thread::scope(|scope| {
+        scope.spawn(|| first.gpun("drain --now"));
+        let find_drafts = format!("ls {}/nodes/*/arrivals/{job} 2> /dev/null || true", second.dir().display());
+        home.wait("the next node has a draft", || second.sh(User::Root, &find_drafts).contains("draft-").then_some(()));
+    });
+    wait_until_counting_on(second, home, job);
+
+    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
+    assert_eq!(home.wait_over(job), "COMPLETED");
+    assert_eq!([home.read("p/starts"), home.read("p/after")], ["start\n".to_owned(), home.read("p/before")]);
+}
+
 /// Returns `/proc/PID/cgroup` of the first process whose command line contains `arguments`.
 fn cgroups_of(arguments: &[&str]) -> Option<String> {
     let pid = *processes(arguments).first()?;

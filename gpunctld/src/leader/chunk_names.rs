@@ -9,6 +9,7 @@ use super::volatile::VolatileState;
 
 /// The most bytes of names in one message.
 const NAMES_BYTES_MAX: usize = 128 << 10;
+const PLACES_BYTES_MAX: usize = 4096 * gpun_proto::vault::PLACE_BYTES;
 
 /// Returns the source that gets a request of `asker`, and the message for it. `None` means that `asker` has no order.
 pub(super) fn route_request(state: &State, asker: NodeId, request: pb::AskChunkNames) -> Option<(NodeId, Message)> {
@@ -28,7 +29,8 @@ pub(super) fn route_answer(
 ) -> Option<(NodeId, Message)> {
     let next = NodeId(answer.next_node);
     let arrival = state.open_arrival(next, JobId(answer.job_id))?;
-    if arrival.source != source || answer.names.len() > NAMES_BYTES_MAX {
+    let places_bytes = answer.places.as_ref().map_or(0, |places| places.records.len());
+    if arrival.source != source || answer.names.len() > NAMES_BYTES_MAX || places_bytes > PLACES_BYTES_MAX {
         return None;
     }
     // The source must not choose the address to which another node connects.

@@ -6,9 +6,11 @@
 //! keeps that identity towards the server.
 //!
 //! The library also gives restored pipes to the job's user ([`pipe`]), and keeps CRIU's links out of users' folders
-//! ([`linkat`]).
+//! ([`linkat`]). It has `/dev/shm` saved without compression, and sent to the dumper (`file_images`).
 
 #![allow(unsafe_code)] // The library replaces functions of the C library.
+
+mod file_images;
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_void};
 use std::ptr;
@@ -110,6 +112,10 @@ fn set_groups(groups: &[u32]) -> bool {
 /// As for the C function. Its mode is a variadic argument, which Linux passes like a fixed one.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn openat64(folder: c_int, path: *const c_char, flags: c_int, mode: libc::mode_t) -> c_int {
+    // SAFETY: `path` is a C string.
+    if let Some(connection) = file_images::divert(folder, unsafe { CStr::from_ptr(path) }, flags) {
+        return connection;
+    }
     // SAFETY: the caller's arguments are passed on.
     retry_as_user(|| unsafe { libc::syscall(libc::SYS_openat, folder, path, flags, mode) })
 }

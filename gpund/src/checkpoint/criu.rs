@@ -20,17 +20,10 @@ pub const RESTORE_LOG: &str = "restore.log";
 
 static PRELOAD_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpun_preload.so"));
 
-/// A `gzip` that does not compress. CRIU has tar compress `/dev/shm` at 5 to 30 MB/s while the machine's owner waits,
-/// and the vault compresses it anyway. Archives that an earlier version compressed are still unpacked.
-///
-/// A sealed job's tar runs with the job's ids and cannot reach this script. It uses the machine's `gzip` both ways.
-const GZIP_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
-
 /// CRIU saves `/dev/shm` with tar, whose default format keeps only the whole seconds of a file's time.
 ///
 /// The same files must give the same archive, so it holds no time of access or change. Nor does it hold tar's pid, which
-/// is in the default names of extended headers and of sparse files. If the archive is compressed after all, one changed
-/// header shifts all that follows.
+/// is in the default names of extended headers and of sparse files.
 const TAR_OPTIONS: &str =
     "--format=posix --sparse-version=0.0 --pax-option=delete=atime,delete=ctime,exthdr.name=%d/PaxHeaders/%f";
 
@@ -49,7 +42,6 @@ pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity
          exec \"$0-program\" \"$@\"\n",
         ids.join(" ")
     );
-    sys.create(&folder.join("gzip"), GZIP_SCRIPT.as_bytes(), 0o500, None)?;
     sys.create(&folder.join("criu"), script.as_bytes(), 0o500, None)
 }
 
@@ -190,10 +182,12 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = JobDir::new(temp.path());
         fs::create_dir_all(dir.criu_wrapper_dir().parent().unwrap()).unwrap();
-        install_wrapper(&Linux, &dir, Path::new("/bin/true"), &crate::container::tests::spec().identity).unwrap();
-        for line in ["echo data | \"$0\"", "echo data | \"$0\" -d", "echo data | gzip | \"$0\" -d"] {
-            let ran = Command::new("sh").args(["-c", line]).arg(dir.criu_wrapper_dir().join("gzip")).output().unwrap();
-            assert_eq!(ran.stdout, b"data\n", "{line}: {ran:?}");
-        }
+        install_wrapper(&Linux, &dir, Path::new("/bin/sh"), &crate::container::tests::spec().identity).unwrap();
+        // `env` starts tar as CRIU does, and the shell does not.
+        let line = "echo data >f && env tar --create --gzip f >plain && tar --create --gzip f >compressed && \
+                    grep -c data plain && for a in plain compressed; do env tar --extract --gzip -O <$a; done";
+        let mut criu = Command::new(dir.criu_wrapper_dir().join("criu"));
+        let ran = criu.args(["-c", line]).current_dir(temp.path()).output().unwrap();
+        assert_eq!(ran.stdout, b"1\ndata\ndata\n", "{ran:?}");
     }
 }

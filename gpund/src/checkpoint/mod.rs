@@ -10,8 +10,9 @@
 //!   GPUs ([`gpu`]), its control group is frozen, and CRIU writes the images. The supervisor kills the frozen job, and
 //!   [`save()`] stores the images and the private folders.
 //! - CRIU sends a large job's memory to the dumper (`page_server`), which writes only what the last checkpoint lacks.
+//!   Its `/dev/shm` and its deleted files take the same way (`image_server`).
 //! - A job that runs on is saved by `take_periodic`: it is dumped in the same way, its private folders are copied on
-//!   the node's disk, and it is thawed before the slow work of storing the copy begins.
+//!   the node's disk (`folder_copy`), and it is thawed before the slow work of storing the copy begins.
 //! - A job is restored in four steps. `fetch` downloads the checkpoint, `install_private_folders` moves the private
 //!   folders into place, `prepare_restore` completes the prepared container, and `restore()` adapts the images to this
 //!   machine and executes the OCI runtime. If the checkpoint came from another node, `replicate` then copies it into

@@ -25,6 +25,7 @@ use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
 use super::sockets::connections::{self, SavedSocket};
 use super::sockets::first_addresses::{self, FirstAddresses};
 use super::sockets::unix_connections;
+use super::vault::file_images;
 use super::{
     DumpPurpose, files::watches, gpu, restoring::foreign, restoring::labels, restoring::lost_folders,
     restoring::mounts, restoring::optional, sockets::ports,
@@ -172,6 +173,7 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     // A sealed job's images come from another lab, so they are checked before anything acts on them.
     if let Some(slot) = spec.slot() {
         foreign::check_and_remap(&images, &slot, &view)?;
+        file_images::unwrap_archives(&images)?;
     }
     labels::remove(&images)?;
     let mut files = Image::read(&images.join(FILES_IMAGE))?;

@@ -27,6 +27,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::Daemon;
 use crate::checkpoint::vault::ahead::{AheadFetch, Announcement, SpoolRoom};
+use crate::checkpoint::vault::draft::ChunkPlace;
 use crate::checkpoint::vault::spool::Spool;
 use crate::container::hostroot;
 use crate::launch::spec::VaultLocation;
@@ -51,6 +52,7 @@ struct ExpectedJob {
     order: Arrival,
     since: Instant,
     reader: JournalReader,
+    places_reader: JournalReader,
     /// When to ask for names next. `None` once the order is over.
     ask_at: Option<Instant>,
     /// Started by the first names.
@@ -68,7 +70,8 @@ struct FetchThread {
 impl ExpectedJob {
     fn new(order: Arrival) -> Self {
         let since = Instant::now();
-        Self { order, since, reader: JournalReader::new(order.bytes_max), ask_at: Some(since), thread: None }
+        let reader = JournalReader::new(order.bytes_max);
+        Self { order, since, reader, places_reader: reader, ask_at: Some(since), thread: None }
     }
 
     fn stop_fetching(&mut self) {
@@ -83,7 +86,21 @@ impl ExpectedJob {
         let is_idle = self.thread.as_ref().is_none_or(|thread| thread.fetch.is_idle.load(Ordering::Relaxed));
         let fetched_bytes = self.thread.as_ref().map_or(0, |thread| thread.fetch.room.bytes());
         let job_id = self.order.expected.job.0;
-        pb::AskChunkNames { job_id, round, index, is_idle, fetched_bytes, ..pb::AskChunkNames::default() }
+        // A job that is saved on its node's own disk is launched at once, and unpacks its chunks as they arrive.
+        let wants_places =
+            self.order.is_sealed || self.thread.as_ref().is_some_and(|thread| !thread.fetch.is_vault_local);
+        let JournalPosition { round: places_round, index: places_index } = self.places_reader.next_position();
+        pb::AskChunkNames {
+            job_id,
+            round,
+            index,
+            is_idle,
+            fetched_bytes,
+            wants_places,
+            places_round,
+            places_index,
+            ..pb::AskChunkNames::default()
+        }
     }
 }
 
@@ -150,9 +167,16 @@ impl Daemon {
             }
         }
         if let Some(announcements) = expected.thread.as_ref().and_then(|thread| thread.announcements.as_ref()) {
+            if let Some(piece) = &answer.places {
+                let places = ChunkPlace::parse_all(&piece.records);
+                let start = JournalPosition { round: piece.round, index: piece.index };
+                if let Some(usage) = expected.places_reader.accept(start, places.len()) {
+                    announcements.send(Announcement::Places(usage, places)).ignore_closed();
+                }
+            }
             let names = names.iter().copied().map(Hash::from_bytes).collect();
             // A fetch that has failed takes no more names.
-            announcements.send(Announcement { usage, names }).ignore_closed();
+            announcements.send(Announcement::Names(usage, names)).ignore_closed();
         }
     }
 

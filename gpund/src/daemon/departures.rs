@@ -19,7 +19,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Daemon;
 use super::images::run_helper;
-use crate::checkpoint::vault::journal::JournalPiece;
+use crate::checkpoint::vault::journal::{JournalKind, JournalPiece};
 use crate::checkpoint::{announce_last_checkpoint, handled_bytes};
 use crate::container::helpers::HelperGroup;
 use crate::launch::shim_mode::ShimMode;
@@ -192,20 +192,27 @@ impl Daemon {
         if announced.copy.take_if(|copy| copy.0.is_finished()).is_some() {
             announced.progress.on_copy_stored();
         }
-        let wanted = JournalPosition { round: request.round, index: request.index };
-        let piece = JournalPiece::read(self.disk.job_dir(key).path(), wanted).unwrap_or_default();
+        let dir = self.disk.job_dir(key);
+        let read = |kind, round, index| JournalPiece::read(dir.path(), kind, JournalPosition { round, index });
+        let piece = read(JournalKind::Names, request.round, request.index).unwrap_or_default();
         announced.progress.on_work_reported(request.index.wrapping_add(request.fetched_bytes), clock::boot_ms());
         let is_saving = announced.progress.cause == MoveCause::Saving;
-        if announced.progress.on_request(request.is_idle && piece.names.is_empty(), clock::boot_ms()) {
+        if announced.progress.on_request(request.is_idle && piece.records.is_empty(), clock::boot_ms()) {
             let task = CopyTask(tokio::spawn(run_copy(key, self.copy_command(key))));
             self.departures.moves.entry(key).and_modify(|announced| announced.copy = Some(task));
         }
+        // The places hold keys, which another node gets only once the job is leaving.
+        let places = (is_saving && request.wants_places)
+            .then(|| read(JournalKind::Places, request.places_round, request.places_index))
+            .and_then(Result::ok)
+            .map(|JournalPiece { start, records }| pb::ChunkPlaces { round: start.round, index: start.index, records });
         let answer = pb::ChunkNames {
             job_id: request.job_id,
             next_node: request.next_node,
             round: piece.start.round,
             index: piece.start.index,
-            names: piece.names,
+            names: piece.records,
+            places,
             is_saving,
             source_at: String::new(),
         };

@@ -60,9 +60,10 @@ impl ContainerView {
     pub fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
         let BundleConfig { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
         let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.path().join(name)).collect();
+        let has_editors = dir.path().join(editors::FOLDER).exists();
         for Mount { source, .. } in &mounts {
             let is_staged = spec.sealed.is_some() && source.starts_with(user_sources_folder(spec));
-            if is_staged || editors::is_editor_folder(dir, source) {
+            if is_staged || (has_editors && editors::is_editor_folder(dir, source)) {
                 private_sources.push(source.clone());
             }
         }

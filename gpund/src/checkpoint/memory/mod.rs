@@ -2,6 +2,7 @@
 
 pub(super) mod ahead;
 pub(super) mod handled_memory;
+mod image_server;
 pub(super) mod injected_code;
 pub(super) mod live_memory;
 pub(super) mod page_server;

@@ -1,32 +1,32 @@
 //! Receives a job's memory from CRIU, in place of the files of pages that CRIU would write.
 //!
 //! The memory is hashed on all cores while CRIU sends it, and only what has changed since the last checkpoint reaches
-//! the disk (`vault::received`). If the job has to leave, those chunks also go into the vault as soon as a processor is
-//! idle, and its next node fetches them from there. The dump never waits for the vault.
+//! the disk (`vault::received`). If the job has to leave, those chunks also go into the vault at once,
+//! and its next node fetches them from there. The dump never waits for the vault.
 
 use std::fs::{self, File};
 use std::io;
 use std::net::Shutdown;
-use std::num::NonZero;
 use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use gpun_host::log::Discard as _;
 use gpun_proto::background::TrafficClass;
 use nix::sys::socket::{setsockopt, sockopt};
-use parking_lot::Mutex;
 
 use super::ahead::open_ahead;
+use super::image_server::ImageServer;
 use super::injected_code::{FrozenJob, KNOWS_PROCESSOR, ProcessMemory};
 use super::page_stream::PageStream;
 use crate::checkpoint::saving::salt::salt_of_frozen_job;
 use crate::checkpoint::saving::save::previous_manifest;
 use crate::checkpoint::vault::Vault;
-use crate::checkpoint::vault::journal::Journal;
+use crate::checkpoint::vault::journal::{Journal, JournalKind};
 use crate::checkpoint::vault::received::{ArrivingChunks, ChunkIntake, KnownChunks, ReceivedFile};
 use crate::checkpoint::{DumpPurpose, criu, memory::live_memory};
 use crate::launch::folder::JobDir;
@@ -48,12 +48,6 @@ const SOCKET_NUMBER_MIN: i32 = 200;
 
 /// How far CRIU may be ahead of the readers.
 const SOCKET_BUFFER_BYTES: usize = 2 << 20;
-
-/// Only one thread can read from the socket at a time, which keeps about this many busy.
-const WORKERS_MAX: usize = 16;
-
-/// The progress is written after this many chunks.
-const CHUNKS_PER_PROGRESS: usize = 32;
 
 /// Returns whether a page server can take the dump of a job with this much memory, and would gain anything.
 pub(crate) fn is_suitable(dir: &JobDir, spec: &LaunchSpec, criu: &Path, memory_bytes: u64) -> bool {
@@ -106,6 +100,7 @@ struct PageServer {
     /// The end that CRIU inherits.
     criu_socket: UnixStream,
     inherited: File,
+    image_server: Arc<ImageServer>,
     receiver: JoinHandle<io::Result<()>>,
 }
 
@@ -121,20 +116,23 @@ impl PageServer {
 
         let images = dir.images();
         let known = KnownChunks::default();
-        let (intake, arriving) = ChunkIntake::create(&images, salt_of_frozen_job(dir)?, known.clone())?;
+        let (mut intake, arriving) = ChunkIntake::create(&images, salt_of_frozen_job(dir)?, known.clone())?;
         // Nobody waits for the threads that use the vault. The store after the dump does what they have not done.
         if let Some(manifest) = previous_manifest(dir, spec) {
             let place = spec.means.vault.clone();
             thread::Builder::new().spawn(move || Vault::open(&place)?.find_chunks(&manifest, &known))?;
         }
         if purpose == DumpPurpose::Leaving {
+            intake.announce_places(Journal::begin(dir.path(), JournalKind::Places));
             let dir = dir.clone();
             let spec = spec.clone();
             thread::Builder::new().spawn(move || store_early(&dir, &spec, memory_bytes, arriving))?;
         }
         let job = FrozenJob::new(spec.cgroup());
-        let receiver = thread::Builder::new().spawn(move || serve(&socket, intake, &images, &job))?;
-        Ok(Self { criu_socket, inherited, receiver })
+        let image_server = Arc::new(ImageServer::bind(&images, spec.sealed.is_some())?);
+        let served = Arc::clone(&image_server);
+        let receiver = thread::Builder::new().spawn(move || serve(&socket, &served, intake, &images, &job))?;
+        Ok(Self { criu_socket, inherited, image_server, receiver })
     }
 
     /// Waits until the memory is on the disk. Call it when CRIU has ended.
@@ -142,89 +140,56 @@ impl PageServer {
         drop(self.inherited);
         // A program that CRIU has started may still hold the socket.
         self.criu_socket.shutdown(Shutdown::Write)?;
+        self.image_server.close()?;
         self.receiver.join().map_err(|_| io::Error::other("the page server has crashed"))?
     }
 }
 
 fn store_early(dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64, arriving: ArrivingChunks) -> io::Result<()> {
     let vault = open_ahead(spec, TrafficClass::Normal, memory_bytes)?;
-    let journal = Journal::begin(dir.path());
+    let journal = Journal::begin(dir.path(), JournalKind::Names);
     vault.store_arriving(arriving, probe::has_idle_processor, &mut |name| journal.note(&name))
 }
 
-fn serve(mut socket: &UnixStream, intake: ChunkIntake, images: &Path, job: &FrozenJob) -> io::Result<()> {
-    let received = receive(socket, intake, images, job);
-    if received.is_err() {
-        // CRIU then fails at its next question, and cleans up. A closed socket could kill it by SIGPIPE.
-        socket.shutdown(Shutdown::Write).log_err();
-        io::copy(&mut socket, &mut io::sink()).log_err();
-    }
-    received
-}
-
-/// The stream as the workers share it.
-struct SharedStream<'a> {
-    stream: PageStream<'a, &'a UnixStream>,
-    /// The name of each chunk that has been read. It is empty until a worker has hashed that chunk.
-    names: Vec<String>,
-    has_failed: bool,
-}
-
-/// Receives all memory, and writes the pagemaps among the `images`.
-pub(crate) fn receive(
-    socket: &UnixStream,
+fn serve(
+    mut socket: &UnixStream,
+    image_server: &ImageServer,
     intake: ChunkIntake,
     images: &Path,
-    processes: &dyn ProcessMemory,
+    job: &FrozenJob,
 ) -> io::Result<()> {
-    let stream = PageStream::new(socket, live_memory::page_bytes()?, processes);
-    let shared = Mutex::new(SharedStream { stream, names: Vec::new(), has_failed: false });
-    let count = thread::available_parallelism().map_or(1, NonZero::get).clamp(2, WORKERS_MAX);
-    thread::scope(|scope| {
-        let workers: Vec<_> = (0..count).map(|_| scope.spawn(|| work(&shared, &intake))).collect();
-        workers
-            .into_iter()
-            .try_for_each(|worker| worker.join().map_err(|_| io::Error::other("a worker has crashed"))?)
+    let files = thread::scope(|scope| {
+        let other_images = scope.spawn(|| image_server.serve(&intake));
+        let pages = receive(socket, &intake, images, job);
+        if pages.is_err() {
+            // CRIU then fails at its next question, and cleans up. A closed socket could kill it by SIGPIPE.
+            socket.shutdown(Shutdown::Write).log_err();
+            io::copy(&mut socket, &mut io::sink()).log_err();
+        }
+        let mut files = pages?;
+        files.extend(other_images.join().map_err(|_| io::Error::other("the image server has crashed"))??);
+        io::Result::Ok(files)
     })?;
+    intake.finish(files)
+}
 
-    let SharedStream { stream, names, .. } = shared.into_inner();
-    let mut names = names.into_iter();
+/// Receives all memory, writes the pagemaps among the `images`, and returns the files of pages.
+pub(crate) fn receive(
+    socket: &UnixStream,
+    intake: &ChunkIntake,
+    images: &Path,
+    processes: &dyn ProcessMemory,
+) -> io::Result<Vec<ReceivedFile>> {
+    let mut stream = PageStream::new(socket, live_memory::page_bytes()?, processes);
+    let next = || Ok(stream.next_chunk()?.map(|(image, chunk)| (Some(image), chunk)));
+    let mut names = intake.take_all(next, Ok)?.into_iter().map(|chunk| chunk.name);
     let mut files = Vec::new();
     for area in stream.into_areas() {
         fs::write(images.join(area.pagemap_name), area.pagemap)?;
         let chunks = names.by_ref().take(area.lengths.len()).collect();
         files.push(ReceivedFile { name: area.pages_name, lengths: area.lengths, chunks });
     }
-    intake.finish(files)
-}
-
-/// Reads chunks and hands them to the intake, until the stream ends or any worker fails.
-fn work(shared: &Mutex<SharedStream<'_>>, intake: &ChunkIntake) -> io::Result<()> {
-    loop {
-        let Some((index, chunk)) = shared.lock().read_chunk(intake)? else { return Ok(()) };
-        let taken = intake.take(&chunk);
-        let mut shared = shared.lock();
-        shared.has_failed |= taken.is_err();
-        shared.names[index] = taken?;
-    }
-}
-
-impl SharedStream<'_> {
-    /// Returns the next chunk, with its index in `names`.
-    fn read_chunk(&mut self, intake: &ChunkIntake) -> io::Result<Option<(usize, Vec<u8>)>> {
-        if self.has_failed {
-            return Ok(None);
-        }
-        let next = self.stream.next_chunk();
-        self.has_failed = next.is_err();
-        let Some(chunk) = next? else { return Ok(None) };
-        self.names.push(String::new());
-        if self.names.len().is_multiple_of(CHUNKS_PER_PROGRESS) {
-            // The figure is only shown to the machine's owner.
-            intake.note_progress().log_err();
-        }
-        Ok(Some((self.names.len() - 1, chunk)))
-    }
+    Ok(files)
 }
 
 #[cfg(test)]

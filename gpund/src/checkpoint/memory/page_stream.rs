@@ -11,6 +11,7 @@ use std::ops::Range;
 use super::injected_code::{self, ProcessMemory};
 use crate::checkpoint::images::{Message, pagemap};
 use crate::checkpoint::vault::MemoryCutter;
+use crate::checkpoint::vault::draft::ImageId;
 
 /// The values of the low half of a header's command. The high half has the flags of a run.
 mod command {
@@ -113,7 +114,7 @@ pub(crate) struct PageStream<'a, S> {
     /// The addresses of the bytes that come before the next header.
     unread: Range<u64>,
     cutter: MemoryCutter<u8>,
-    ready: VecDeque<Vec<u8>>,
+    ready: VecDeque<(ImageId, Vec<u8>)>,
     is_closed: bool,
 }
 
@@ -133,7 +134,7 @@ impl<'a, S: Read + Write> PageStream<'a, S> {
     }
 
     /// Returns the next chunk, or `None` after the last. The chunks come in the order of the areas and their lengths.
-    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<(ImageId, Vec<u8>)>> {
         while self.ready.is_empty() && !self.is_closed {
             if self.unread.is_empty() {
                 let header = self.read_header()?;
@@ -226,7 +227,7 @@ impl<'a, S: Read + Write> PageStream<'a, S> {
     fn collect_chunks(&mut self) {
         while let (Some(chunk), Some(area)) = (self.cutter.take_chunk(), self.areas.last_mut()) {
             area.lengths.push(chunk.len() as u32);
-            self.ready.push_back(chunk);
+            self.ready.push_back((ImageId::of(&area.pages_name), chunk));
         }
     }
 }

@@ -27,8 +27,8 @@ const FILE_BYTES_MIN: u64 = 64 << 20;
 /// A tmpfs needs room for the last huge page of its file.
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
-/// Moves the fetched files of pages into memory, as far as there is room. Call it while they are still empty. A file
-/// that cannot be moved stays on the disk, which only costs time.
+/// Moves the fetched files of pages into memory, as far as there is room. Call it before they are filled. A file
+/// that was filled ahead stays on the disk, and so does one that cannot be moved, which only costs time.
 pub(crate) fn hold(dir: &JobDir, spec: &LaunchSpec) {
     let Some(machine) = probe::machine_memory() else { return };
     let images = fetched_folder(dir).join(IMAGES_FOLDER);
@@ -37,6 +37,7 @@ pub(crate) fn hold(dir: &JobDir, spec: &LaunchSpec) {
         if let Ok(metadata) = fs::symlink_metadata(&path)
             && metadata.is_file()
             && metadata.nlink() == 1
+            && metadata.blocks() * 512 < HUGE_PAGE_BYTES
         {
             files.push((metadata.len(), path));
         }

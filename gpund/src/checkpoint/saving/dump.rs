@@ -21,11 +21,11 @@ use super::unsavable::ObstacleRemover;
 use crate::checkpoint::files::view::ContainerView;
 use crate::checkpoint::gpu::MoveError;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
-use crate::checkpoint::vault::received;
+use crate::checkpoint::vault::{file_images, received};
 use crate::checkpoint::{
-    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, files::overlay_watches, gpu, memory::page_server, notes,
-    restoring::mounts, room, saving::fallback, saving::handover, saving::in_depot, saving::sizes, saving::swrk,
-    saving::timing, saving::vault_room,
+    DumpPurpose, IMAGES_FOLDER, criu, files::overlay_watches, gpu, memory::page_server, notes, restoring::mounts, room,
+    saving::fallback, saving::handover, saving::in_depot, saving::sizes, saving::swrk, saving::timing,
+    saving::vault_room,
 };
 use crate::container::{bundle, direct, image};
 use crate::launch::attempts::read_record;
@@ -141,7 +141,7 @@ pub(crate) fn dump_into(
 
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     // A job that leaves is killed before its private folders are stored, so they need no copy.
-    let copy_bytes = if is_periodic { sizes::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
+    let copy_bytes = if is_periodic { sizes::copy_bytes(dir) } else { 0 };
     let total_bytes = memory_bytes.saturating_add(copy_bytes);
     let time_left = deadline.saturating_duration_since(Instant::now());
     timing::check_write_time(dir, &spec, memory_bytes, time_left).map_err(cannot_save)?;
@@ -328,6 +328,9 @@ impl Dumper<'_> {
         let started = Instant::now();
         let was_alone = !room::has_other_dumps(self.spec);
         self.dump_processes()?;
+        if self.spec.sealed.is_some() {
+            file_images::wrap_archives(&self.dir.images())?;
+        }
         if was_alone && !room::has_other_dumps(self.spec) {
             let size = DumpSize {
                 bytes: image_bytes(self.dir)?,

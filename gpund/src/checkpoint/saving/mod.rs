@@ -3,9 +3,11 @@
 pub(super) mod dump;
 pub(super) mod earlier_nodes;
 pub(crate) mod fallback;
+mod folder_copy;
 pub(crate) mod forecast;
 pub(crate) mod handover;
 pub(super) mod in_depot;
+pub(crate) mod pauses;
 pub(crate) mod retention;
 pub(super) mod salt;
 pub(super) mod save;

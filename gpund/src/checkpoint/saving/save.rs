@@ -1,10 +1,9 @@
 //! Stores dumps in the vault, and records in the job's folder which checkpoints exist.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read};
+use std::fs::{self, DirBuilder};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_disk::{Claim, Need};
@@ -17,10 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
 use super::earlier_nodes;
+use super::folder_copy::FolderCopy;
 use super::salt::job_salt;
 use super::waiting_dump::{self, DumpWait, Obstacle};
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
-use crate::checkpoint::vault::journal::Journal;
+use crate::checkpoint::vault::journal::{Journal, JournalKind};
 use crate::checkpoint::vault::received::ReceivedMemory;
 use crate::checkpoint::vault::{PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
 use crate::checkpoint::{
@@ -40,9 +40,6 @@ pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
 
 /// How often a saver looks whether its job has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How much of the complaints of `cp` is passed on.
-const COPY_MESSAGE_BYTES_MAX: u64 = 4096;
 
 /// Whether a dump may be needed again if storing it fails or is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +73,8 @@ impl WrittenDump {
         timer.record(spec, Stage::Sync, Volume::default());
         AwaitedCopies::of(spec.node_dir()).remove_job(spec.job_id);
         let needs_upgraded_node = pending.has_cut_memory() || has_later_mounts;
-        let saved = Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, needs_upgraded_node };
+        let paused_ms = super::pauses::Pauses::read(dir).total_ms_before(at_ms);
+        let saved = Leaving::Saved { manifest, bytes, at_ms, paused_ms, steps, gpus, gpu_mib, needs_upgraded_node };
         write_json(&result_file(dir), &saved, false)
     }
 }
@@ -182,6 +180,7 @@ fn take_periodic_checkpoint(
     within: Duration,
     log: fn(&str),
 ) -> io::Result<()> {
+    let folders = FolderCopy::prepare(dir, spec);
     let at_ms = Linux.now_ms();
     let copy = copy_folder(dir);
     let save_count = in_depot::training_save_count(dir, spec);
@@ -191,7 +190,7 @@ fn take_periodic_checkpoint(
 
     let deadline = Instant::now() + within;
     let paused_steps = dump_into(claim, dir, within, DumpPurpose::Periodic)?;
-    let copied = copy_private_folders(dir, &copy, deadline);
+    let copied = folders.take(&copy, claim, deadline);
     claim.reserve(0)?;
     if let Some(deadline) = handover::leaving_deadline(dir) {
         // The job leaves with its own folders, so their copy would only take room from its checkpoint.
@@ -225,39 +224,8 @@ fn take_periodic_checkpoint(
     sys::tree::remove(&dir.checkpoint())
 }
 
-fn has_to_leave(dir: &JobDir) -> bool {
+pub(super) fn has_to_leave(dir: &JobDir) -> bool {
     handover::leaving_deadline(dir).is_some()
-}
-
-/// Creates the folder `copy`, and copies the job's private folders into it. Stops early if the job has to leave,
-/// and fails at the `deadline`.
-fn copy_private_folders(dir: &JobDir, copy: &Path, deadline: Instant) -> io::Result<()> {
-    DirBuilder::new().mode(0o700).create(copy)?;
-    let sources = private_folders_in(dir.path()).map(|name| dir.path().join(name));
-    // A pipe that nobody reads during the wait could fill up.
-    let log_path = dir.checkpoint().join("work/copy.log");
-    let mut command = Command::new("cp");
-    command.args(["--archive", "--reflink=auto", "--"]).args(sources).arg(copy);
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log_path)?).spawn()?;
-    let status = loop {
-        if let Some(status) = child.try_wait()? {
-            break status;
-        }
-        if has_to_leave(dir) {
-            child.kill()?;
-        } else if Instant::now() >= deadline {
-            child.kill()?;
-            child.wait()?;
-            return Err(io::Error::other("copying its /tmp and its other private folders would pause it for too long"));
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    };
-    if !status.success() {
-        let mut message = Vec::new();
-        File::open(log_path)?.take(COPY_MESSAGE_BYTES_MAX).read_to_end(&mut message)?;
-        return Err(io::Error::other(format!("cannot copy its files: {}", String::from_utf8_lossy(&message).trim())));
-    }
-    Ok(())
 }
 
 /// Returns the names of the private folders that exist in `base`.
@@ -265,7 +233,7 @@ pub(crate) fn private_folders_in(base: &Path) -> impl Iterator<Item = &'static s
     PRIVATE_FOLDERS.into_iter().filter(move |name| base.join(name).is_dir())
 }
 
-/// Stores the images and the private folders that lie in `base`, removes the images, and writes the result file.
+/// Stores the images and the private folders that lie in `base`, and writes the result file.
 fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: DumpPurpose) -> io::Result<()> {
     let timer = StageTimer::start();
     sys::raw::keep_freed_memory();
@@ -284,10 +252,11 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
 
     let before = previous.as_deref();
     let received = ReceivedMemory::read(&images)?;
+    let captured = ReceivedMemory::read(base)?;
     // The dump may have filled the node's disk. Under another salt, the checkpoint is merely larger.
     let salt = job_salt(dir).unwrap_or_else(|_| rand::random());
-    let salt = received.as_ref().map_or(salt, ReceivedMemory::salt);
-    let mut request = StoreRequest { before, named, received, ..StoreRequest::new(base, &names, salt) };
+    let salt = received.as_ref().or(captured.as_ref()).map_or(salt, ReceivedMemory::salt);
+    let mut request = StoreRequest { before, named, received, captured, ..StoreRequest::new(base, &names, salt) };
     if spec.moves.cuts_memory {
         request.cuts = cut_by_address(&images);
     }
@@ -297,7 +266,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let vault = Vault::open_as(&spec.means.vault, class)?;
     vault.follow_daemon(spec.node_dir())?;
     let vault = room::for_writing(vault, &spec, vault_room::claim_for_store(&spec, purpose)?);
-    let journal = Journal::begin(dir.path());
+    let journal = Journal::begin(dir.path(), JournalKind::Names);
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name));
     let is_full = format!("the disk of the vault {} has no room for it", spec.means.vault.at);
     let pending = pending.map_err(|error| room::reword(error, &is_full))?;
@@ -309,7 +278,8 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
 
     written.commit(dir, &spec, &vault)?;
     fallback::unmark(base)?;
-    sys::tree::remove(&images)
+    // A job that has left is paused until its end is reported, and its supervisor removes all its files after that.
+    if purpose == DumpPurpose::Leaving { Ok(()) } else { sys::tree::remove(&images) }
 }
 
 /// Removes the images before the kernel writes them to the disk, which the commit needs.

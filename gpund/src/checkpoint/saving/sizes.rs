@@ -22,7 +22,7 @@ pub(crate) fn dump_bytes_on_disk(dir: &JobDir, spec: &LaunchSpec) -> u64 {
 
 /// Returns the size of the files that a checkpoint of the job holds besides its memory.
 pub(crate) fn private_bytes(dir: &JobDir) -> u64 {
-    bytes_of_folders(dir, &PRIVATE_FOLDERS)
+    PRIVATE_FOLDERS.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add)
 }
 
 /// Returns whether a job is likely to write to the node's disk: it is sealed, or has something in its `/tmp`.
@@ -31,15 +31,20 @@ pub(crate) fn uses_node_disk(dir: &JobDir) -> bool {
     dir.workspace().exists() || ["tmp", "vartmp"].into_iter().any(has_entries)
 }
 
-fn bytes_of_folders(dir: &JobDir, folders: &[&str]) -> u64 {
-    folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add)
+/// Returns each of these folders of a job whose copy would take room on the disk, with that room in bytes.
+pub(crate) fn copy_sizes(
+    dir: &JobDir,
+    folders: impl IntoIterator<Item = &'static str>,
+) -> impl Iterator<Item = (&'static str, u64)> {
+    let shares_blocks = shares_blocks(dir);
+    // The scratch folder is usually on another disk, with which the copy shares nothing.
+    let copied = folders.into_iter().filter(move |name| !shares_blocks || *name == scratch_folder::FOLDER);
+    copied.map(|name| (name, bytes_below(&dir.path().join(name))))
 }
 
-/// Returns the bytes that a copy of these folders of a job would take on the disk.
-pub(crate) fn copy_bytes(dir: &JobDir, folders: &[&str]) -> u64 {
-    let bytes = bytes_of_folders(dir, folders);
-    // The scratch folder is usually on another disk, with which the copy shares nothing.
-    if shares_blocks(dir) { bytes_below(&dir.path().join(scratch_folder::FOLDER)) } else { bytes }
+/// Returns the bytes that a copy of a job's private folders would take on the disk.
+pub(crate) fn copy_bytes(dir: &JobDir) -> u64 {
+    copy_sizes(dir, PRIVATE_FOLDERS).map(|(_, bytes)| bytes).fold(0, u64::saturating_add)
 }
 
 /// Returns whether the file system copies a file without taking room, as Btrfs and XFS do.

@@ -1,6 +1,8 @@
-//! Fetches the chunks that another node announces into a [`Spool`], without being able to read them.
+//! Fetches the chunks that another node announces into a [`Spool`].
+//!
+//! A chunk whose places are known is decrypted into the drafts of its files. Any other is kept as it is stored.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,19 +15,16 @@ use futures_util::stream::FuturesUnordered;
 use gpun_disk::Claim;
 use gpun_node::moving::PieceUse;
 use gpun_proto::background::TrafficClass;
-use gpund_sys::probe;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::direct::VaultPeer;
+use super::draft::{ChunkPlace, drops_unwritten_pages};
 use super::link_speed::LinkSpeed;
 use super::spool::Spool;
-use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking, take_room};
+use super::{CHUNK_BYTES, CHUNKS, ObjectParts, Vault, VaultLocation, object_limit, run_blocking, take_room};
 
 /// How many chunks are requested at once.
 const REQUESTS_MAX: usize = 12;
-
-/// How many waiting names outlast their round until the next one has any. They fill 1 Gbit/s while CRIU starts.
-const OUTDATED_NAMES_MAX: usize = 64;
 
 /// How long the requests that are under way may finish after the fetch has been ended.
 const LAST_REQUESTS_WAIT: Duration = Duration::from_millis(500);
@@ -33,33 +32,50 @@ const LAST_REQUESTS_WAIT: Duration = Duration::from_millis(500);
 /// The least room that a file takes on a disk.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Names that the source has announced.
+/// A piece of one of the source's journals.
 #[derive(Debug)]
-pub struct Announcement {
-    pub usage: PieceUse,
-    pub names: Vec<Hash>,
+pub enum Announcement {
+    Names(PieceUse, Vec<Hash>),
+    Places(PieceUse, Vec<ChunkPlace>),
 }
 
-/// The names that have not been requested yet.
+/// What has been announced, and what of it has been dealt with. All chunks are given by their public names.
 #[derive(Default)]
-struct WaitingNames {
+struct Backlog {
     /// The newest are last and are taken first, because the job may have overwritten what its last checkpoint holds.
     names: Vec<Hash>,
-    /// The names are those of a round that is over.
-    are_outdated: bool,
+    places: HashMap<Hash, Vec<ChunkPlace>>,
+    requested: HashSet<Hash>,
+    /// These are not fetched for further places, because the launch copies them from their first.
+    drafted: HashSet<Hash>,
 }
 
-impl WaitingNames {
+impl Backlog {
     fn add(&mut self, announcement: Announcement) {
-        if announcement.usage == PieceUse::Replace {
-            self.names.drain(..self.names.len().saturating_sub(OUTDATED_NAMES_MAX));
-            self.are_outdated = true;
+        match announcement {
+            Announcement::Names(PieceUse::Replace, names) => self.names = names,
+            Announcement::Names(PieceUse::Append, names) => self.names.extend(names),
+            Announcement::Places(usage, places) => {
+                if usage == PieceUse::Replace {
+                    self.places.clear();
+                    self.drafted.clear();
+                }
+                for place in places {
+                    self.places.entry(place.secret.public_name()).or_default().push(place);
+                }
+            }
         }
-        if self.are_outdated && !announcement.names.is_empty() {
-            self.names.clear();
-            self.are_outdated = false;
+    }
+
+    /// Removes the next chunk for which there is work, and returns it with the places that are known.
+    fn take(&mut self) -> Option<(Hash, Vec<ChunkPlace>)> {
+        loop {
+            let name = self.names.pop()?;
+            let places = self.places.remove(&name).filter(|_| self.drafted.insert(name));
+            if self.requested.insert(name) || places.is_some() {
+                return Some((name, places.unwrap_or_default()));
+            }
         }
-        self.names.extend(announcement.names);
     }
 }
 
@@ -101,11 +117,15 @@ impl SpoolRoom {
         let all_bytes = self.all_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if all_bytes > self.all_bytes_max || self.bytes() + bytes > self.bytes_max {
             self.all_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, "the room for chunks fetched ahead is used up"));
+            return Err(no_room());
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }
+}
+
+fn no_room() -> io::Error {
+    io::Error::new(io::ErrorKind::QuotaExceeded, "the room for chunks fetched ahead is used up")
 }
 
 impl Drop for SpoolRoom {
@@ -124,28 +144,24 @@ impl AheadFetch {
 
     async fn fetch_all(&self, vault: &Vault, mut announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
         let peer = self.source.map(|source| VaultPeer::new(source, self.place.relay.as_deref()));
-        let mut waiting = WaitingNames::default();
-        let mut requested = HashSet::new();
+        let starts_writeback = !drops_unwritten_pages(self.spool.path()).unwrap_or(false);
+        let mut backlog = Backlog::default();
         let mut running = FuturesUnordered::new();
         let mut busy_time = Duration::ZERO;
         let mut was_slow = false;
         let mut link = LinkSpeed::default();
         loop {
-            // A fast link soon makes up for lost time, so the machine's other work gets the processors first.
-            let requests_max = if link.is_fast() && !probe::has_idle_processor() { 1 } else { REQUESTS_MAX };
-            while running.len() < requests_max
-                && let Some(name) = waiting.names.pop()
+            while running.len() < REQUESTS_MAX
+                && let Some((name, places)) = backlog.take()
             {
-                if requested.insert(name) {
-                    running.push(self.fetch_chunk(vault, peer.as_ref(), name));
-                }
+                running.push(self.fetch_chunk(vault, peer.as_ref(), name, places, starts_writeback));
             }
             self.is_idle.store(running.is_empty() && announcements.is_empty(), Ordering::Relaxed);
             let busy_since = (!running.is_empty()).then(Instant::now);
             tokio::select! {
                 received = announcements.recv() => {
                     let Some(announcement) = received else { break };
-                    waiting.add(announcement);
+                    backlog.add(announcement);
                 }
                 Some(fetched) = running.next() => fetched?,
             }
@@ -165,20 +181,47 @@ impl AheadFetch {
         Ok(())
     }
 
-    async fn fetch_chunk(&self, vault: &Vault, peer: Option<&VaultPeer>, name: Hash) -> io::Result<()> {
-        if self.spool.has(&name) || (self.is_vault_local && vault.backend.written_at(CHUNKS, &name).await?.is_some()) {
+    async fn fetch_chunk(
+        &self,
+        vault: &Vault,
+        peer: Option<&VaultPeer>,
+        name: Hash,
+        places: Vec<ChunkPlace>,
+        starts_writeback: bool,
+    ) -> io::Result<()> {
+        let spool = self.spool.clone();
+        if (places.is_empty() && spool.has(&name))
+            || (self.is_vault_local && vault.backend.written_at(CHUNKS, &name).await?.is_some())
+        {
             return Ok(());
         }
-        let object = match read_object(vault, peer, &name).await {
+        let spooled = spool.take(&name);
+        let freed_bytes = spooled.as_ref().map_or(0, |object| object.len() as u64);
+        let read = if let Some(object) = spooled { Ok(object) } else { read_object(vault, peer, &name).await };
+        let mut object = match read {
             // A list also refers to names that are no chunks, and old chunks may have been removed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             read => read?,
         };
-        let bytes = (object.len() as u64).max(BLOCK_BYTES);
+        let Some(&ChunkPlace { secret, .. }) = places.first() else {
+            self.claim_room((object.len() as u64).max(BLOCK_BYTES)).await?;
+            return run_blocking(move || spool.put(&name, &object)).await;
+        };
+        if places.iter().any(|place| place.offset > self.room.bytes_max) {
+            return Err(no_room());
+        }
+        let decrypt = move || secret.decrypt(ObjectParts::split(&mut object)?.encrypted, CHUNK_BYTES as u64);
+        let contents = run_blocking(decrypt).await?;
+        // A place may begin and end within a block.
+        let bytes = (contents.len() as u64 + 2 * BLOCK_BYTES) * places.len() as u64;
+        self.claim_room(bytes.saturating_sub(freed_bytes)).await?;
+        let write = move |place: ChunkPlace| spool.draft(place.image).write(place.offset, &contents, starts_writeback);
+        run_blocking(move || places.into_iter().try_for_each(write)).await
+    }
+
+    async fn claim_room(&self, bytes: u64) -> io::Result<()> {
         self.room.claim(bytes)?;
-        take_room(self.claim.as_ref(), bytes).await?;
-        let spool = self.spool.clone();
-        run_blocking(move || spool.put(&name, &object)).await
+        take_room(self.claim.as_ref(), bytes).await
     }
 }
 
@@ -195,7 +238,7 @@ async fn read_object(vault: &Vault, peer: Option<&VaultPeer>, name: &Hash) -> io
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
     use std::path::Path;
 
@@ -211,19 +254,30 @@ mod tests {
 
     /// Returns a fetch from a vault that has the chunks 1, 2 and 3.
     fn fetch_in(dir: &Path, is_vault_local: bool, room: SpoolRoom) -> AheadFetch {
-        let place = VaultLocation::folder(dir.join("vault"));
-        let vault = Vault::open(&place).unwrap();
+        let fetch = fetch_from(dir, is_vault_local, room);
+        let vault = Vault::open(&fetch.place).unwrap();
         for byte in 1..=3 {
             vault.runtime.block_on(vault.backend.put(CHUNKS, &name(byte), vec![byte; OBJECT_BYTES as usize])).unwrap();
         }
+        fetch
+    }
+
+    pub(in crate::vault) fn fetch_from(dir: &Path, is_vault_local: bool, room: SpoolRoom) -> AheadFetch {
+        let place = VaultLocation::folder(dir.join("vault"));
         let spool = Spool::of(dir, 7);
         AheadFetch { place, is_vault_local, source: None, spool, room, claim: None, is_idle: Arc::default() }
     }
 
     /// Announces the three chunks, one of them twice, and one that does not exist. Returns when the fetch is idle.
     fn announce_and_wait(fetch: &AheadFetch) -> io::Result<()> {
+        run_until_idle(fetch, vec![Announcement::Names(PieceUse::Replace, [1, 9, 2, 1, 3].map(name).into())])
+    }
+
+    pub(in crate::vault) fn run_until_idle(fetch: &AheadFetch, announcements: Vec<Announcement>) -> io::Result<()> {
         let (sender, receiver) = unbounded_channel();
-        sender.send(Announcement { usage: PieceUse::Replace, names: [1, 9, 2, 1, 3].map(name).into() }).unwrap();
+        for announcement in announcements {
+            sender.send(announcement).unwrap();
+        }
         std::thread::scope(|scope| {
             let running = scope.spawn(|| fetch.run(receiver));
             while !fetch.is_idle.load(Ordering::Relaxed) && !running.is_finished() {
@@ -247,15 +301,23 @@ mod tests {
     }
 
     #[test]
-    fn a_few_outdated_names_wait_until_the_next_round_has_any() {
-        let mut waiting = WaitingNames::default();
-        waiting.add(Announcement { usage: PieceUse::Replace, names: (0..100).map(name).collect() });
-        waiting.add(Announcement { usage: PieceUse::Replace, names: Vec::new() });
-        assert_eq!((waiting.names.len(), waiting.names.last()), (OUTDATED_NAMES_MAX, Some(&name(99))));
-        for byte in [200, 201] {
-            waiting.add(Announcement { usage: PieceUse::Append, names: vec![name(byte)] });
+    fn a_chunk_is_taken_when_it_is_new_and_once_for_the_places_of_each_dump() {
+        let place = ChunkPlace::parse_all(&[1; ChunkPlace::BYTES])[0];
+        let mut backlog = Backlog::default();
+        // Columns: a piece of places, their count, and with how many the chunk is taken when it is announced again.
+        let rows = [
+            (PieceUse::Append, 0, Some(0)),
+            (PieceUse::Append, 0, None),
+            (PieceUse::Append, 2, Some(2)),
+            (PieceUse::Append, 1, None),
+            (PieceUse::Replace, 1, Some(1)),
+        ];
+        for (usage, count, expected) in rows {
+            backlog.add(Announcement::Places(usage, vec![place; count]));
+            backlog.add(Announcement::Names(PieceUse::Append, vec![name(9)]));
+            backlog.add(Announcement::Names(PieceUse::Replace, vec![place.secret.public_name()]));
+            assert_eq!(backlog.take().map(|(_, places)| places.len()), expected, "{usage:?} {count}");
         }
-        assert_eq!(waiting.names, [name(200), name(201)]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(super) const OPAQUE: &str = "trusted.overlay.opaque";
 const REDIRECT: &str = "trusted.overlay.redirect";
 
 /// A file's attributes whose names begin with `user.`, each with its value.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct UserAttributes(Vec<(RawText, RawText)>);
 
 impl UserAttributes {

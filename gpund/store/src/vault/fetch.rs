@@ -4,10 +4,10 @@
 //! [`Vault::replicate`] stores a durable copy on this node afterwards. The other node keeps its copy all the while,
 //! and does not leave the cluster before [`Vault::confirm_replica`].
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -19,6 +19,7 @@ use gpun_host::log::Discard as _;
 use parking_lot::Mutex;
 
 use super::direct::VaultPeer;
+use super::draft::{Draft, ImageId};
 use super::error::{clearer_error, object_error};
 use super::link_speed::LinkSpeed;
 use super::list::{ChunkTarget, ContentList, NamedTargets};
@@ -43,7 +44,7 @@ pub struct FetchRequest<'a> {
     from: Option<SocketAddr>,
     /// The chunks that this node has fetched ahead.
     spool: Option<Spool>,
-    /// Is called when all files exist, and before any is filled.
+    /// Is called when all files exist, and before any is filled. Only those that were drafts have contents.
     on_created: Option<&'a dyn Fn()>,
     /// Gives the room for the unpacked files.
     claim: Option<Arc<Claim>>,
@@ -64,6 +65,30 @@ impl<'a> FetchRequest<'a> {
 
     pub fn on_created(self, action: &'a dyn Fn()) -> Self {
         Self { on_created: Some(action), ..self }
+    }
+
+    /// Returns the drafts of the images by the paths of their `files`, in whose places it puts them if it can.
+    fn take_drafts<'f>(
+        &self,
+        list: &ContentList,
+        files: &'f [Option<PathBuf>],
+    ) -> io::Result<HashMap<&'f Path, Draft>> {
+        let mut drafts = HashMap::new();
+        let images = self.into.join("checkpoint");
+        for (entry, file) in list.entries.iter().zip(files) {
+            let (Some(spool), Some(file), tree::EntryKind::Memory { .. }) = (&self.spool, file, &entry.kind) else {
+                continue;
+            };
+            let mut draft = spool.draft(ImageId::of(file.file_name().unwrap_or_default()));
+            if file.starts_with(&images) && draft.0.exists() {
+                draft.take_for(entry, file).log_err();
+                if !file.exists() {
+                    entry.create(self.into)?;
+                }
+                drafts.insert(file.as_path(), draft);
+            }
+        }
+        Ok(drafts)
     }
 }
 
@@ -92,9 +117,9 @@ struct ChunkReader<'a> {
 }
 
 impl ChunkReader<'_> {
-    fn is_spooled(&self, name: &str) -> bool {
+    fn is_spooled(&self, name: &str, targets: &[ChunkTarget]) -> bool {
         let (Some(spool), Ok(secret)) = (self.spool, SecretName::parse(name)) else { return false };
-        spool.has(&secret.public_name())
+        spool.has(&secret.public_name()) || targets.iter().any(ChunkTarget::is_drafted)
     }
 
     async fn fill_all(&self, chunks: Vec<(&str, Vec<ChunkTarget>)>, at_once: usize) -> io::Result<()> {
@@ -104,7 +129,12 @@ impl ChunkReader<'_> {
 
     async fn fill(&self, name: &str, targets: Vec<ChunkTarget>) -> io::Result<()> {
         let secret = SecretName::parse(name)?;
-        let contents = self.read(secret).await.map_err(|error| object_error(CHUNKS, &secret.public_name(), &error))?;
+        let salt = self.salt;
+        let (drafted, targets) = run_blocking(move || Ok(verify_drafts(&salt, secret, targets))).await?;
+        let contents = match drafted {
+            Some(contents) => contents,
+            None => self.read(secret).await.map_err(|error| object_error(CHUNKS, &secret.public_name(), &error))?,
+        };
         let claim = self.claim.cloned();
         run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents, claim.as_deref()))).await
     }
@@ -165,6 +195,23 @@ impl ChunkReader<'_> {
     }
 }
 
+/// Returns the contents of a chunk if any draft has them, and those of its targets that do not hold them yet.
+fn verify_drafts(
+    salt: &[u8; 32],
+    secret: SecretName,
+    mut targets: Vec<ChunkTarget>,
+) -> (Option<Vec<u8>>, Vec<ChunkTarget>) {
+    let mut verified = None;
+    targets.retain(|target| {
+        let Some(contents) = target.read_draft().filter(|contents| SecretName::of(salt, contents) == secret) else {
+            return true;
+        };
+        verified = Some(contents);
+        !target.is_in_draft()
+    });
+    (verified, targets)
+}
+
 impl Vault {
     /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
     /// the node that saved the checkpoint, at `from`, and stored here too.
@@ -189,6 +236,7 @@ impl Vault {
         let mut list = self.runtime.block_on(self.read_list(request.manifest, peer.as_ref()))?;
         tree::sanitize(&mut list.entries, self.slot)?;
         let files = list.entries.iter().map(|entry| entry.create(request.into)).collect::<io::Result<Vec<_>>>()?;
+        let drafts = request.take_drafts(&list, &files)?;
         if let Some(action) = request.on_created {
             action();
         }
@@ -208,8 +256,9 @@ impl Vault {
             cached: Mutex::default(),
         };
         // The spooled chunks need only the cores, so they are unpacked while the others keep the link busy.
-        let chunks = list.chunk_targets(&files)?;
-        let (spooled, others): (Vec<_>, Vec<_>) = chunks.into_iter().partition(|(name, _)| reader.is_spooled(name));
+        let chunks = list.chunk_targets(&files, &drafts)?;
+        let (spooled, others): (Vec<_>, Vec<_>) =
+            chunks.into_iter().partition(|(name, targets)| reader.is_spooled(name, targets));
         let at_once = self.backend.concurrency();
         let requests_ahead = if peer.is_some() { REQUESTS_AHEAD } else { 0 };
         let fills = try_join(reader.fill_all(spooled, at_once), reader.fill_all(others, at_once + requests_ahead));

@@ -34,11 +34,6 @@ impl LinkSpeed {
         }
     }
 
-    /// Returns whether the link is known to be fast. After the first bytes, it may be neither fast nor slow.
-    pub(super) fn is_fast(&self) -> bool {
-        self.has_been_fast
-    }
-
     pub(super) fn is_slow(&self) -> bool {
         !self.has_been_fast && self.bytes > 0 && is_slow_rate(self.bytes, self.elapsed)
     }
@@ -71,7 +66,7 @@ mod tests {
                 bytes += megabytes * 1_000_000;
                 speed.note(bytes, Duration::from_secs(second));
             }
-            assert_eq!((speed.is_slow(), speed.is_fast()), (is_slow, is_fast), "{seconds:?}");
+            assert_eq!((speed.is_slow(), speed.has_been_fast), (is_slow, is_fast), "{seconds:?}");
         }
     }
 }

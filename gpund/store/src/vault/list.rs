@@ -13,6 +13,7 @@ use gpun_disk::Claim;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::draft::Draft;
 use super::tree::{self, Entry, EntryKind};
 
 /// A checkpoint: its files, and the names of the chunks that hold their contents. A chunk of zeros has an empty name.
@@ -39,6 +40,17 @@ impl ContentList {
             ) => chunks.push(name),
             _ => self.packs.push(name),
         }
+    }
+
+    /// Adds the trees of another list with the same salt.
+    pub fn extend(&mut self, other: &Self) {
+        for mut entry in other.entries.iter().cloned() {
+            if let EntryKind::Packed { pack, .. } = &mut entry.kind {
+                *pack += self.packs.len();
+            }
+            self.entries.push(entry);
+        }
+        self.packs.extend_from_slice(&other.packs);
     }
 
     /// Returns the size of all files together, without the holes that the list leaves out.
@@ -80,20 +92,28 @@ impl ContentList {
     }
 
     /// Returns the name of each stored chunk once, and where its bytes have to be written. `files` has an element for
-    /// each entry: the path of the regular file that was created for it, if any.
-    pub fn chunk_targets(&self, files: &[Option<PathBuf>]) -> io::Result<Vec<(&str, Vec<ChunkTarget>)>> {
+    /// each entry: the path of the regular file that was created for it, if any. `drafts` has those paths as its keys.
+    pub(super) fn chunk_targets(
+        &self,
+        files: &[Option<PathBuf>],
+        drafts: &HashMap<&Path, Draft>,
+    ) -> io::Result<Vec<(&str, Vec<ChunkTarget>)>> {
         let mut placed = Vec::new();
         for (entry, file) in self.entries.iter().zip(files) {
             let Some(file) = file else { continue };
+            let draft = drafts.get(file.as_path());
             let file = Arc::new(Mutex::new(file.clone()));
             if let EntryKind::Packed { pack, at, size } = entry.kind {
                 let name = self.packs.get(pack).ok_or_else(list_damaged)?;
                 let part = ChunkPart::Packed(at..at.saturating_add(size));
-                placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset: 0, part }));
+                placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset: 0, part, draft: None }));
             }
             for (name, (offset, length)) in entry.chunk_names().iter().zip(entry.kind.chunk_places()) {
                 let part = ChunkPart::Whole { length };
-                placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset, part }));
+                placed.push((
+                    name.as_str(),
+                    ChunkTarget { file: Arc::clone(&file), offset, part, draft: draft.cloned() },
+                ));
             }
         }
         Ok(group_by_chunk(placed))
@@ -135,6 +155,7 @@ pub struct ChunkTarget {
     file: Arc<Mutex<PathBuf>>,
     offset: u64,
     part: ChunkPart,
+    draft: Option<Draft>,
 }
 
 /// The bytes of a chunk that belong to a file.
@@ -144,6 +165,21 @@ enum ChunkPart {
 }
 
 impl ChunkTarget {
+    pub(super) fn is_drafted(&self) -> bool {
+        self.draft.as_ref().is_some_and(|draft| draft.has_data_at(self.offset))
+    }
+
+    /// Returns what the file's draft has in this part, unverified.
+    pub(super) fn read_draft(&self) -> Option<Vec<u8>> {
+        let ChunkPart::Whole { length } = self.part else { return None };
+        self.draft.as_ref()?.read(self.offset, length)
+    }
+
+    /// Returns whether the draft has become the file itself.
+    pub(super) fn is_in_draft(&self) -> bool {
+        self.draft.as_ref().is_some_and(|draft| draft.0 == *self.file.lock())
+    }
+
     pub fn write(&self, chunk: &[u8], claim: Option<&Claim>) -> io::Result<()> {
         let bytes = match &self.part {
             ChunkPart::Whole { length } => (chunk.len() == *length).then_some(chunk),

@@ -23,9 +23,10 @@
 //! | `store`, `fetch` | write a checkpoint, and read it |
 //! | `index`, `prune`, `sweep` | remove what a job no longer needs, and later what no index names |
 //! | `tree`, `attributes`, `pagemap`, `list` | cut files and memory into chunks, and put them together again |
-//! | `received` | keep the new chunks of memory that CRIU sends, until they are stored |
+//! | `file_images`, `stored_gzip` | cut CRIU's images of `/dev/shm` and of deleted files into chunks |
+//! | `received` | keep the new chunks of a frozen job, until they are stored |
 //! | `object`, `secret`, `compression` | the format of one object |
-//! | `journal`, `ahead`, `spool` | let the next node fetch chunks before the job is placed there |
+//! | `journal`, `ahead`, `spool`, `draft` | let the next node fetch and unpack chunks before the job is placed there |
 //! | `place`, `depot`, `direct` | move objects |
 //! | `remount` | keep a job's view of a folder the same as the daemon's |
 //!
@@ -50,8 +51,10 @@ mod attributes;
 mod compression;
 mod depot;
 pub mod direct;
+pub mod draft;
 mod error;
 mod fetch;
+pub mod file_images;
 pub mod index;
 pub mod journal;
 mod link_speed;
@@ -65,6 +68,7 @@ mod remount;
 mod secret;
 pub mod spool;
 mod store;
+mod stored_gzip;
 mod sweep;
 #[cfg(test)]
 mod tests;

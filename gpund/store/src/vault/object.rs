@@ -142,7 +142,7 @@ pub(super) struct ObjectParts<'a> {
     /// The public names of the chunks that the object refers to, and for a list the name of its pin and the hash of
     /// its removal token. Everybody can read these.
     pub(super) references: Vec<Hash>,
-    encrypted: &'a mut [u8],
+    pub(super) encrypted: &'a mut [u8],
 }
 
 impl<'a> ObjectParts<'a> {

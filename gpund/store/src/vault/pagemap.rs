@@ -36,7 +36,7 @@ pub fn cut_by_address(images: &Path) -> MemoryCuts {
     files_with_prefix(images, "pagemap-").filter_map(|path| cut_pages_file(images, &path)).collect()
 }
 
-fn files_with_prefix(folder: &Path, prefix: &'static str) -> impl Iterator<Item = PathBuf> + use<> {
+pub(super) fn files_with_prefix(folder: &Path, prefix: &'static str) -> impl Iterator<Item = PathBuf> + use<> {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     files.filter(move |file| file.file_name().to_string_lossy().starts_with(prefix)).map(|file| file.path())
 }

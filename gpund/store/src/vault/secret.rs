@@ -1,7 +1,8 @@
 //! The names and keys of the vault's objects.
 //!
 //! All machines of a cluster may see the vault, and each belongs to somebody. So what a job had in memory must be
-//! readable only with the checkpoint's secret name, which only the nodes that save and restore the job are told.
+//! readable only with the checkpoint's secret name, which only the nodes that save and restore the job are told. The
+//! node that expects a job which is leaving learns the secret names of that dump's memory (see `draft`).
 
 use std::io;
 
@@ -23,6 +24,14 @@ impl SecretName {
     /// Parses 64 hexadecimal digits.
     pub fn parse(text: &str) -> io::Result<Self> {
         Hash::from_hex(text).map(Self).map_err(|_| io::Error::other(format!("`{text}` is not the name of a chunk")))
+    }
+
+    pub(super) fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(Hash::from_bytes(bytes))
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8; 32] {
+        self.0.as_bytes()
     }
 
     pub fn to_hex(self) -> String {

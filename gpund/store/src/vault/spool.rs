@@ -1,6 +1,6 @@
-//! The spool: the encrypted chunks that a node has fetched for a job that it expects.
+//! The spool: the chunks that a node has fetched for a job that it expects, each encrypted or in a [`Draft`].
 //!
-//! They cannot be verified before the job's launch brings the key. So they stay out of the vault, where a writer could
+//! They cannot be verified before the job's launch brings the list. So they stay out of the vault, where a writer could
 //! rely on them. Nothing is synced.
 
 use std::fs::{self, DirBuilder};
@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 
 use blake3::Hash;
 use gpun_host::log::Discard as _;
+
+use super::draft::{Draft, ImageId};
 
 /// The folder in a node's folder that holds the spools of all jobs.
 pub const SPOOLS_FOLDER: &str = "arrivals";
@@ -52,6 +54,10 @@ impl Spool {
         // The daemon removes whatever is left.
         fs::remove_file(file).log_err();
         Some(object)
+    }
+
+    pub(super) fn draft(&self, image: ImageId) -> Draft {
+        Draft(self.0.join(format!("draft-{:x}", image.0)))
     }
 
     /// Failure is ignored, because the mark only saves traffic.

@@ -47,12 +47,14 @@ pub struct StoreRequest<'a> {
     pub consumed: HashSet<PathBuf>,
     /// The memory that CRIU has sent instead of writing files of pages. `salt` must be its salt.
     pub received: Option<ReceivedMemory>,
+    /// The trees among `names` that were [captured](received::ChunkIntake::capture) with `salt`, and are not read.
+    pub captured: Option<ReceivedMemory>,
 }
 
 impl<'a> StoreRequest<'a> {
     pub fn new(base: &'a Path, names: &'a [&'a str], salt: [u8; 32]) -> Self {
         let (named, cuts, consumed) = Default::default();
-        Self { base, names, salt, before: None, named, cuts, consumed, received: None }
+        Self { base, names, salt, before: None, named, cuts, consumed, received: None, captured: None }
     }
 }
 
@@ -261,11 +263,14 @@ impl Vault {
         let previous = self.previous_list(request.before);
         let referenced = previous.as_ref().map(ContentList::chunk_sizes).unwrap_or_default();
         let received = request.received.as_ref();
+        let captured = request.captured.as_ref().and_then(ReceivedMemory::trees);
+        let mut names = request.names.to_vec();
+        names.retain(|name| captured.is_none_or(|trees| trees.entries.iter().all(|entry| entry.path() != *name)));
         let (entries, sources) =
-            tree::scan(request.base, request.names, self.slot, &request.named, &request.cuts, received)?;
+            tree::scan(request.base, &names, self.slot, &request.named, &request.cuts, received, &|| Ok(()))?;
         let writer = ChunkWriter { referenced, ..ChunkWriter::ahead_of_list(self, request.salt)? };
 
-        if let Some(received) = received {
+        for received in request.received.iter().chain(&request.captured) {
             self.runtime.block_on(writer.store_all_received(received, |name| on_stored(Some(name))))?;
         }
         let (mut consumed, preserved): (Vec<_>, Vec<_>) =
@@ -287,6 +292,9 @@ impl Vault {
         let mut list = ContentList { salt: request.salt, entries, packs: Vec::new(), stored_sizes: Vec::new() };
         for chunk in chunks {
             list.add_chunk(chunk.entry, chunk.name.map(SecretName::to_hex).unwrap_or_default());
+        }
+        if let Some(trees) = captured {
+            list.extend(trees);
         }
         list.stored_sizes = writer.sizes_for(&list);
         Ok(PendingCheckpoint { bytes: list.content_bytes(), list, began: writer.began })

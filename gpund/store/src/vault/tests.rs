@@ -1,5 +1,6 @@
 //! Tests of whole checkpoints in a vault that is a folder.
 
+mod drafts;
 mod memory;
 mod pruning;
 mod released;
@@ -38,6 +39,47 @@ fn times_of_modification_come_back_to_the_nanosecond() {
         assert_eq!((found.mtime(), found.mtime_nsec()), (1000, 123_456_789), "{name}");
     }
     assert_ne!(fs::metadata(&outside).unwrap().mtime(), 1000, "a link was followed");
+}
+
+#[test]
+fn a_captured_tree_is_stored_as_it_was_and_only_its_changes_are_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let [job, copy, to] = ["job", "copy", "to"].map(|name| dir.path().join(name));
+    let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
+    for folder in [job.join("tmp"), job.join("run"), copy.join("tmp"), copy.join("run"), to.clone()] {
+        fs::create_dir_all(folder).unwrap();
+    }
+    let mut big = noise(1, 3 * CHUNK_BYTES);
+    fs::write(job.join("tmp/big"), &big).unwrap();
+    fs::hard_link(job.join("tmp/big"), job.join("tmp/again")).unwrap();
+    fs::File::create(job.join("tmp/holes")).unwrap().set_len(1 << 30).unwrap();
+    fs::write(job.join("tmp/small"), "captured").unwrap();
+    for base in [&job, &copy] {
+        fs::write(base.join("run/small"), "copied").unwrap();
+    }
+    let names = ["tmp", "run"];
+    let before = store(&vault, &StoreRequest::new(&job, &names, [7; 32]));
+
+    big[CHUNK_BYTES] ^= 1;
+    fs::write(job.join("tmp/big"), &big).unwrap();
+    let known = received::KnownChunks::default();
+    vault.find_chunks(&before.manifest, &known).unwrap();
+    let capture = |into: &Path, check: fn() -> io::Result<()>| {
+        received::ChunkIntake::create(into, [7; 32], known.clone())?.0.capture(&job, &["tmp"], None, None, &check)
+    };
+    assert!(capture(dir.path(), || Err(io::ErrorKind::TimedOut.into())).is_err());
+    capture(&copy, || Ok(())).unwrap();
+    assert_eq!(gpund_sys::tree::bytes_below(&copy) / CHUNK_BYTES as u64, 1);
+    fs::remove_dir_all(&job).unwrap();
+
+    let captured = received::ReceivedMemory::read(&copy).unwrap();
+    let stored = store(&vault, &StoreRequest { captured, ..StoreRequest::new(&copy, &names, [7; 32]) });
+    vault.fetch(&stored.manifest, &to, None).unwrap();
+    assert!(fs::read(to.join("tmp/big")).unwrap() == big);
+    assert_eq!(fs::metadata(to.join("tmp/again")).unwrap().nlink(), 2);
+    let holes = fs::metadata(to.join("tmp/holes")).unwrap();
+    assert_eq!((holes.len(), holes.blocks()), (1 << 30, 0));
+    assert_eq!(names.map(|name| fs::read_to_string(to.join(name).join("small")).unwrap()), ["captured", "copied"]);
 }
 
 #[test]

@@ -47,7 +47,7 @@ const NODE_FOLDERS: [&str; 2] = ["run", "checkpoint"];
 pub type NamedFiles = HashMap<PathBuf, (Digest, u64)>;
 
 /// An entry in a checkpoint's list, which describes one name in the saved tree.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Entry {
     /// The path relative to the job's folder.
     path: RawText,
@@ -67,7 +67,7 @@ pub struct Entry {
     pub kind: EntryKind,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EntryKind {
     /// A folder. It is listed before its contents.
@@ -101,7 +101,7 @@ pub enum EntryKind {
         positions: Vec<u64>,
         chunks: Vec<String>,
     },
-    /// A regular file with a process's memory, which is cut by address. Earlier versions refuse a list with one.
+    /// One of CRIU's images, which is cut by address or by contents. Earlier versions refuse a list with one.
     Memory {
         size: u64,
         /// The length of each of `chunks`.
@@ -334,28 +334,31 @@ impl ChunkPlan {
         if size > 0 && size < PACKED_BELOW {
             return Ok(self.add_to_pack(path, size as usize));
         }
+        let positions = if size > CHUNK_BYTES as u64 { data_positions(path, size)? } else { vec![0] };
         let kind = match cuts.get(path) {
             Some(lengths) if is_cut_of(lengths, size) => {
                 EntryKind::Memory { size, lengths: lengths.clone(), chunks: Vec::new() }
             }
-            _ => self.cut_file(path, size)?,
+            _ => self.cut_file(size, &positions),
         };
         for (offset, length) in kind.chunk_places() {
-            let ranges = vec![FileRange { path: path.to_owned(), offset, length }];
+            let is_hole = matches!(kind, EntryKind::File { .. })
+                && positions.binary_search(&(offset / CHUNK_BYTES as u64)).is_err();
+            // A hole is not read. No bytes count as zeros.
+            let ranges = vec![FileRange { path: path.to_owned(), offset, length: if is_hole { 0 } else { length } }];
             self.file_chunks.push(ChunkSource { entry: Some(index), ranges });
         }
         Ok(kind)
     }
 
     /// The job chooses a file's length, so the work must depend only on its data.
-    fn cut_file(&mut self, path: &Path, size: u64) -> io::Result<EntryKind> {
-        let positions = if size > CHUNK_BYTES as u64 { data_positions(path, size)? } else { vec![0] };
+    fn cut_file(&mut self, size: u64, positions: &[u64]) -> EntryKind {
         let holes = size.div_ceil(CHUNK_BYTES as u64).saturating_sub(positions.len() as u64);
         if self.listed_holes + holes > LISTED_HOLES_MAX {
-            return Ok(EntryKind::Sparse { size, positions, chunks: Vec::new() });
+            return EntryKind::Sparse { size, positions: positions.to_vec(), chunks: Vec::new() };
         }
         self.listed_holes += holes;
-        Ok(EntryKind::File { size, chunks: Vec::new() })
+        EntryKind::File { size, chunks: Vec::new() }
     }
 
     fn add_to_pack(&mut self, path: &Path, size: usize) -> EntryKind {
@@ -368,6 +371,10 @@ impl ChunkPlan {
         self.packs[pack].ranges.push(FileRange { path: path.to_owned(), offset: 0, length: size });
         self.last_pack_bytes += size;
         EntryKind::Packed { pack, at, size }
+    }
+
+    fn close_pack(&mut self) {
+        self.last_pack_bytes = CHUNK_BYTES;
     }
 
     fn into_sources(mut self) -> Vec<ChunkSource> {
@@ -414,7 +421,7 @@ pub fn open_created(path: &Path) -> io::Result<fs::File> {
 
 /// Lists the trees with these names in `base`. Returns their entries, which name no chunks yet, and the chunks to read,
 /// in the order in which their names belong into the list. The files in `named` get no chunks. In place of the folder
-/// of `received`, its files of pages are listed, with their chunks.
+/// of `received`, its files of pages are listed, with their chunks. `check` may end the work with an error.
 pub fn scan(
     base: &Path,
     names: &[&str],
@@ -422,12 +429,18 @@ pub fn scan(
     named: &NamedFiles,
     cuts: &MemoryCuts,
     received: Option<&ReceivedMemory>,
+    check: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
     let mut entries = Vec::new();
     let mut plan = ChunkPlan::default();
     let mut attribute_bytes = 0;
     let mut pending: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
     while let Some(path) = pending.pop() {
+        check()?;
+        // A folder has the same packs whichever others are listed with it.
+        if path.parent() == Some(base) {
+            plan.close_pack();
+        }
         let metadata = fs::symlink_metadata(&path)?;
         let name = RawText::from(path.strip_prefix(base).map_err(io::Error::other)?);
         if let Some(received) = received.filter(|received| received.folder() == path) {
@@ -492,6 +505,10 @@ fn listed_time(metadata: &Metadata) -> Option<SystemTime> {
 }
 
 impl Entry {
+    pub fn path(&self) -> &Path {
+        self.path.as_path()
+    }
+
     /// Returns the names of the chunks that hold only this file.
     pub fn chunk_names(&self) -> &[String] {
         match &self.kind {

@@ -102,7 +102,8 @@ impl Scene {
                 let _ = (&theirs).write_all(&transcript.bytes);
                 let _ = theirs.shutdown(Shutdown::Write);
             });
-            let received = receive(&ours, intake, &self.images(), &AddressesAsContents);
+            let received = receive(&ours, &intake, &self.images(), &AddressesAsContents);
+            let received = received.and_then(|files| intake.finish(files));
             ours.shutdown(Shutdown::Both).and(received)
         })?;
         let mut answers = Vec::new();
