@@ -103,6 +103,9 @@ pub enum Leaving {
         bytes: u64,
         /// When the job was paused for the checkpoint, in Unix milliseconds.
         at_ms: u64,
+        /// How long the attempt had been suspended or otherwise paused until then.
+        #[serde(default)]
+        paused_ms: u64,
         /// The steps that the checkpoint contains.
         #[serde(default)]
         steps: Vec<u32>,

@@ -47,6 +47,7 @@ impl Progress {
             manifest: name,
             bytes: 1,
             at_ms,
+            paused_ms: 0,
             steps: Vec::new(),
             gpus: None,
             gpu_mib: None,

@@ -5,5 +5,7 @@ pub mod gpu_moves;
 mod node_disk;
 mod notices;
 mod policy;
+mod private_files;
 mod servers;
 mod survive;
+mod waiting;

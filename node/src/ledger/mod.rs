@@ -584,13 +584,13 @@ impl<L> Ledger<L> {
 
 /// Builds the report of a checkpoint. Returns `None` if the job was not saved or the manifest's digest is invalid.
 pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Option<Checkpoint> {
-    let Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, needs_upgraded_node } = saved else {
+    let Leaving::Saved { manifest, bytes, at_ms, paused_ms, steps, gpus, gpu_mib, needs_upgraded_node } = saved else {
         return None;
     };
     Some(Checkpoint {
         manifest: Digest::from_hex(manifest)?,
         at: TimeMs(*at_ms),
-        ran_s: at_ms.saturating_sub(started_ms) / 1000,
+        ran_s: at_ms.saturating_sub(started_ms).saturating_sub(*paused_ms) / 1000,
         bytes: *bytes,
         // The controller fills in `node`, `failed`, `kept` and `before`.
         node: None,

@@ -13,6 +13,7 @@ fn saved() -> Option<Leaving> {
         manifest,
         bytes: 1,
         at_ms: 1,
+        paused_ms: 0,
         steps: Vec::new(),
         gpus: None,
         gpu_mib: None,
@@ -133,8 +134,16 @@ fn only_a_checkpoint_that_needs_an_upgraded_node_lists_the_capability() {
     for needs_upgraded_node in [false, true] {
         let manifest = "0".repeat(64);
         let steps = Vec::new();
-        let saved =
-            Leaving::Saved { manifest, bytes: 1, at_ms: 1, steps, gpus: None, gpu_mib: None, needs_upgraded_node };
+        let saved = Leaving::Saved {
+            manifest,
+            bytes: 1,
+            at_ms: 1,
+            paused_ms: 0,
+            steps,
+            gpus: None,
+            gpu_mib: None,
+            needs_upgraded_node,
+        };
         let needed = checkpoint(&saved, 0, &processor).unwrap().processor;
         assert_eq!(gpun_core::checkpoint::reads_cut_memory(&needed), needs_upgraded_node);
         assert!(processor.iter().all(|name| needed.contains(name)));

@@ -31,6 +31,7 @@ impl Supervisor<'_> {
     pub(super) fn start_eviction(&mut self, within_s: u64) -> Result<(), String> {
         self.is_eviction_withdrawn = false;
         self.frozen_ms = None;
+        self.note_pause(false);
         match self.phase {
             Phase::Ended(_) => return Err("the job has ended".into()),
             Phase::Creating => return Err("it has not started".into()),

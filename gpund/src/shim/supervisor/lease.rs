@@ -93,6 +93,9 @@ impl Supervisor<'_> {
                 && self.lease.paused_ms.is_none()
             {
                 has_paused = self.try_pause();
+                if has_paused {
+                    self.note_pause(true);
+                }
                 self.lease.paused_ms = has_paused.then_some(now_ms);
                 self.lease.next_check_ms = now_ms + PAUSE_RETRY_MS;
             }

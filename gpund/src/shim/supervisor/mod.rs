@@ -56,6 +56,7 @@ use gpun_node::phase::{Leaving, Phase, Running};
 use gpun_node::shimlink::Event;
 
 use crate::checkpoint::files::write_watch::WriteWatch;
+use crate::checkpoint::saving::pauses::Pauses;
 use crate::container::runtime_error::last_line;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
@@ -172,6 +173,7 @@ pub struct Supervisor<'a> {
 
     /// When gpund paused the job, by the boot clock.
     frozen_ms: Option<u64>,
+    pauses: Pauses,
     ran_on_full_disk: full_disk::RanOnFullDisk,
     is_killed: bool,
     /// The reason for which the job was killed, from `ShimCommand::Fail`.
@@ -226,6 +228,7 @@ impl<'a> Supervisor<'a> {
             dumped_ms: None,
             unsaved_reason: None,
             frozen_ms: None,
+            pauses: Pauses::default(),
             is_killed: false,
             fault: None,
             gpu_eviction: None,

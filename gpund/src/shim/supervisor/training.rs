@@ -150,6 +150,7 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn note_pause(&mut self, is_paused: bool) {
+        self.pauses.record(&self.dir, is_paused, self.sys.now_ms());
         if let Some(trainings) = &mut self.trainings {
             trainings.control_dir.set_paused(is_paused, boot_ms());
         }
