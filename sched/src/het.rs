@@ -108,8 +108,12 @@ impl<'a> Planner<'a> {
         let in_first_parts: Vec<_> = components.iter().map(|component| (component.job, component.parts[0])).collect();
         if !self.reserve_common_start(&in_first_parts) {
             self.reserve_start(failed.job, &failed.parts);
-            let reason = self.plan.verdicts.get(&failed.job.id).map_or(Reason::Resources, |verdict| verdict.reason);
-            self.set_common_reason(components, reason);
+            let Verdict { reason, unavailable_nodes, .. } =
+                self.plan.verdicts.get(&failed.job.id).cloned().unwrap_or_else(|| Verdict::of(Reason::Resources));
+            let common = Verdict { unavailable_nodes, ..Verdict::of(reason) };
+            for component in components {
+                self.set_verdict(component.job, common.clone());
+            }
         }
         self.close_exhausted_parts(&failed.parts)
     }

@@ -301,7 +301,11 @@ impl Allocation {
         let reason =
             view.job.reason_text.as_ref().or(view.job.unsaved.as_ref()).map_or("the job ended", String::as_str);
         let nodes = view.nodes.join(",");
-        let which = if view.nodes.len() > 1 { format!("one of {nodes}") } else { nodes };
+        let which = match (view.job.het, view.nodes.len()) {
+            (Some(_), _) => "one of the components' nodes".to_owned(),
+            (None, 2..) => format!("one of {nodes}"),
+            (None, _) => nodes,
+        };
         if view.job.met_shortage() {
             complain(&format!("{}: job {} had to leave {which}: {reason}", self.program, self.job));
         } else {

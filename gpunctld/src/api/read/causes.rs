@@ -53,6 +53,11 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
             causes.push(text_cause(what.to_owned()));
         }
     }
+    if let Some(het) = job.het.filter(|_| why.is_some()) {
+        let others = state.components_of(het.leader).filter(|other| other.id != job.id).take(NAMED_MAX);
+        let commands: Vec<_> = others.map(|other| format!("`gpun why {}`", other.id)).collect();
+        causes.push(text_cause(format!("it starts only with its other components: see {}", commands.join(", "))));
+    }
     causes
 }
 
