@@ -47,6 +47,12 @@ struct App {
     keys: AppKeys,
 }
 
+impl App {
+    fn new(endpoint: Endpoint, since_s: u64) -> Self {
+        Self { endpoint, since_s, links: VecDeque::new(), cookies: VecDeque::new(), keys: AppKeys::default() }
+    }
+}
+
 #[derive(Debug)]
 struct Link {
     digest: String,
@@ -115,15 +121,16 @@ impl Apps {
             return Err(format!("an app needs a port, or an absolute path of at most {TARGET_MAX} bytes"));
         }
         let uid = endpoint.uid;
+        if let Some(App { endpoint: old, keys, .. }) = self.0.get(label)
+            && (old.uid, old.job) == (uid, endpoint.job)
+            && old.target != endpoint.target
+            && keys.valid(now_s).next().is_some()
+        {
+            return Err(format!("this name has keys for {}: choose another --name, or --stop it first", old.target));
+        }
         let mut app = match self.0.remove(label) {
             Some(app) if app.endpoint == endpoint => app,
-            _ => App {
-                endpoint,
-                since_s: now_s,
-                links: VecDeque::new(),
-                cookies: VecDeque::new(),
-                keys: AppKeys::default(),
-            },
+            _ => App::new(endpoint, now_s),
         };
         app.since_s = now_s;
         self.make_room_for(uid);
@@ -143,6 +150,12 @@ impl Apps {
 
     pub fn endpoint(&self, label: &str) -> Option<Endpoint> {
         self.0.get(label).map(|app| app.endpoint.clone())
+    }
+
+    /// Returns the names under which a user has published apps.
+    pub fn names_of(&self, uid: u32) -> Vec<&str> {
+        let own = self.0.iter().filter(|(_, app)| app.endpoint.uid == uid);
+        own.filter_map(|(label, _)| label.split('-').next()).collect()
     }
 
     pub fn first_label(&self) -> Option<String> {
@@ -183,6 +196,16 @@ impl Apps {
             }
         }
         has_notebook
+    }
+
+    /// Shuts all browsers and programs out of a user's apps. Returns `false` if the user has none.
+    pub fn revoke_all(&mut self, uid: u32) -> bool {
+        let mut has_app = false;
+        for app in self.0.values_mut().filter(|app| app.endpoint.uid == uid) {
+            *app = App::new(app.endpoint.clone(), app.since_s);
+            has_app = true;
+        }
+        has_app
     }
 
     /// Consumes a link, and admits the browser that gets `cookie`. Returns `false` if the link is unknown or has

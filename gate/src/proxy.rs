@@ -12,7 +12,7 @@ use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderName, LOCATION, REFRESH, RETRY_AFTER, SET_COOKIE,
     WWW_AUTHENTICATE,
 };
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -107,7 +107,9 @@ impl Gate {
                 format!("Nothing is listening at {} in job {job}. Its server may still be starting.", endpoint.target)
             }
             Err(TunnelError::GaveWay) => format!("Session {job} was saved, and continues when a node has room."),
-            Err(TunnelError::Unreachable) => format!("Job {job} is moving, waits for a node, or cannot be reached."),
+            Err(TunnelError::Unreachable) => {
+                format!("Job {job} is moving, waiting or suspended, or cannot be reached.")
+            }
         };
         page(StatusCode::SERVICE_UNAVAILABLE, &format!("{obstacle} Try again."), &[(RETRY_AFTER, RETRY_AFTER_S)])
     }
@@ -268,6 +270,8 @@ async fn forward(
     } else {
         // The app was asked to close its connection, but the browser's may stay open.
         response.headers_mut().remove(CONNECTION);
+        // HTTP/1.0 has no chunks, without which a caller cannot tell a broken answer from a complete one.
+        *response.version_mut() = Version::HTTP_11;
     }
     Ok(response.map(Either::Left))
 }

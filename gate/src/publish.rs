@@ -88,6 +88,10 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
         if caller.uid() != 0 {
             return Err("only root may ask for the app of another user".to_owned());
         }
+        if again.revokes_all {
+            gate.apps.change(|apps| apps.revoke_all(again.uid));
+            return Ok(Published::default());
+        }
         if again.logs_out {
             gate.apps.change(|apps| apps.log_out(again.uid));
             return Ok(Published::default());
@@ -102,10 +106,17 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
         return look_up(gate, &request, again);
     }
     let endpoint = Endpoint { uid: caller.uid(), gid: caller.gid(), job: request.job_id, target: request.target };
-    if let Some(keys) = request.keys {
-        return answer_about_keys(gate, &label_of(&keys.name, caller.uid())?, endpoint, keys.change);
+    let label = label_of(request.keys.as_ref().map_or(&request.name, |keys| &keys.name), caller.uid())?;
+    if endpoint.target.is_empty() {
+        let apps = gate.apps.lock();
+        let names = apps.names_of(caller.uid()).join(", ");
+        if apps.endpoint(&label).is_none() && !names.is_empty() {
+            return Err(format!("{}; with --name, choose from: {names}", not_published(&gate.site.origin(&label))));
+        }
     }
-    let label = label_of(&request.name, caller.uid())?;
+    if let Some(keys) = request.keys {
+        return answer_about_keys(gate, &label, endpoint, keys.change);
+    }
     if endpoint.target.is_empty() {
         return withdraw(gate, &label);
     }

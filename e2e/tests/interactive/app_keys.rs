@@ -12,13 +12,17 @@ use super::sessions::{
 const ADDRESS: &str = "https://llm-alice.apps.localhost";
 
 /// A server with one worker, which a forgotten connection would block. It logs each request with its headers to the
-/// file `asked`. `/count` streams numbers until the file `stop` exists.
+/// file `asked`. `/count` streams numbers until the file `stop` exists, and `/old` streams without chunks.
 const SERVER: &str = r#"import http.server, os, time
 class Server(http.server.BaseHTTPRequestHandler):
     def send(self, text):
         self.wfile.write(f"{len(text):x}\r\n{text}\r\n".encode())
     def do_GET(self):
         print(self.path, self.headers, file=open("asked", "a"))
+        if self.path == "/old":
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+            while True:
+                self.wfile.write(b"more\n"); time.sleep(0.02)
         self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         count = 0
         while self.path == "/count" and not os.path.exists("stop"):
@@ -66,11 +70,15 @@ fn a_key_opens_one_address_through_a_move_until_it_is_revoked_and_never_reaches_
         (bob, &format!("--revoke {id}"), "is not published"),
         (alice, "--revoke 0", "has no key with this id"),
         (alice, "--key --for=366d", "365d"),
+        (alice, "--key --for=7", "such as 8h"),
         (alice, "--for=1d", "--key"),
     ];
     for (account, options, message) in refused {
         assert_contains_all(&account.run(&format!("gpun publish 1 7000 --name llm {options}")).err, &[message]);
     }
+    assert_contains_all(&alice.run("gpun publish 1 700 --name llm").err, &["has keys for 7000"]);
+    assert_contains_all(&alice.run("gpun publish 1 7000 --keys").err, &["--name", "llm, other"]);
+    alice.sh(&format!("gpun publish 1 7001 --name other {}", other.replace("--oauth2-bearer", "--revoke")));
 
     // An answer continues after a move. A call that was given up meanwhile does not block the server.
     let stream = format!("exec curl -sN --cacert ../certificate {key} {ADDRESS}/count > count");
@@ -96,6 +104,15 @@ fn a_key_opens_one_address_through_a_move_until_it_is_revoked_and_never_reaches_
     let _second_gate = start_gate(&cluster);
     assert_safe!(call(&key, "/refused").ends_with(" 401"));
     assert_eq!(call(&spare, "/"), "hello 200");
+
+    // An operator's revocation ends all keys, and also an answer without chunks is seen to break off.
+    let stream = format!("exec curl -sN --cacert ../certificate {spare} {ADDRESS}/old > old");
+    let mut streaming = bob.shell(&stream).spawn().unwrap();
+    cluster.wait_more_lines("bob/old", 5);
+    cluster.sh(User::Root, "gpun people revoke alice");
+    assert_safe!(call(&spare, "/refused").ends_with(" 401"));
+    assert_safe!(!cluster.wait("the answer ends", || streaming.try_wait().unwrap()).success());
+    let spare = new_key(alice, "7000 --name llm");
 
     let asked = cluster.read("alice/asked");
     assert_safe_eq!(["passes", "gpunkey", "/refused"].map(|text| asked.contains(text)), [true, false, false]);

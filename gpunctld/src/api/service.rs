@@ -134,7 +134,14 @@ impl Service {
         if super::queue::raises_priority(&self.view(), caller.identity(), &act) {
             return Ok(Outcome::Refused(Refusal::AccessDenied));
         }
-        self.propose_filtered(caller, act, messages).await
+        let revoked = if let Act::RevokeTokens { name } = &act { Some(name.clone()) } else { None };
+        let outcome = self.propose_filtered(caller, act, messages).await?;
+        if let Some(name) = revoked
+            && !matches!(outcome, Outcome::Refused(_))
+        {
+            self.revoke_at_proxies(&name).await;
+        }
+        Ok(outcome)
     }
 
     /// Lists the jobs in the state that match the request and that the caller may see.

@@ -3,8 +3,10 @@
 //! A proxy may run on any login node or controller's machine. It is not registered anywhere: the leader asks all those
 //! machines, so a proxy that has failed is never chosen. Each proxy has an address of its own, and they share nothing.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::join_all;
-use gpun_core::{NodeId, State, machine::Role};
+use gpun_core::{NodeId, State, job::Job, machine::Role, node::Node};
 use gpun_proto::{
     gate,
     pb::{self, node_answer::Answer, node_ask::Ask},
@@ -30,7 +32,7 @@ pub(crate) struct WebProxy {
 
 /// Returns the machines that may serve everybody's notebooks. A lent machine may not, because it could send browsers
 /// to any address.
-pub(crate) fn trusted_hosts(state: &State) -> Vec<ProxyHost> {
+fn trusted_hosts(state: &State) -> Vec<ProxyHost> {
     let mut hosts = vec![ProxyHost::Own];
     for (name, machine) in &state.machines().members {
         if matches!(machine.role, Role::Submit | Role::Controller)
@@ -42,7 +44,32 @@ pub(crate) fn trusted_hosts(state: &State) -> Vec<ProxyHost> {
     hosts
 }
 
+/// Returns the node on the machine where a job was submitted, provided that it has the users' homes.
+pub(crate) fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
+    let host = job.spec.submit_host.as_ref()?;
+    state.nodes().map(|node| &**node).find(|node| node.inventory.host_name == *host && !node.inventory.apart)
+}
+
 impl Service {
+    /// Shuts browsers out of a user's notebooks, at every proxy that may have one.
+    pub(crate) async fn shut_out(&self, request: pb::PublishAgain) {
+        let state = self.view();
+        let started = state.jobs().filter(|job| job.owner.uid == request.uid && job.attempt.0 > 0 && !job.is_over());
+        let mut hosts = trusted_hosts(&state);
+        hosts.extend(started.filter_map(|job| submitted_on(&state, job)).map(|node| ProxyHost::Node(node.id)));
+        let again = Some(pb::PublishAgain { logs_out: true, ..request });
+        self.ask_proxies(hosts, &pb::Publish { again, ..Default::default() }).await;
+    }
+
+    /// Ends the links, cookies and keys of all apps in a person's jobs.
+    pub(super) async fn revoke_at_proxies(&self, name: &str) {
+        let uids: BTreeSet<u32> =
+            self.view().jobs().filter(|job| job.owner.user == name).map(|job| job.owner.uid).collect();
+        for uid in uids {
+            self.shut_out(pb::PublishAgain { uid, revokes_all: true, ..Default::default() }).await;
+        }
+    }
+
     pub(crate) async fn ask_proxy(&self, host: ProxyHost, request: pb::Publish) -> Result<pb::Published, Error> {
         let absent = || Error::NotFound("The web proxy has stopped. Try again.".to_owned());
         let ProxyHost::Node(id) = host else {

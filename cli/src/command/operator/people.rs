@@ -85,9 +85,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             named(name)?;
             act(&Act::RevokeTokens { name: name.clone() })?;
             out.line(&format!("All tokens, SSH keys and dashboard logins of {name} are revoked."));
-            out.line(&format!(
-                "Keys of `gpun publish --key` last until their jobs end: `scancel -u {name}` ends those."
-            ));
+            out.line("The site's web proxies were told to end the keys and logins of published apps too.");
+            out.line("If one of them is down, repeat this command when it is back.");
         }
         // The name only keeps the controller from looking everybody up in the directory.
         Some(Verb::Ids { name: None }) => print_ids(list("root")?.used_uids, out),

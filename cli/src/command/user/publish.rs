@@ -43,7 +43,7 @@ pub struct Options {
     /// List the address's keys, with their ids
     #[arg(long, group = "action", conflicts_with = "local")]
     keys: bool,
-    /// End the key with this id, and its calls
+    /// End a key and its calls; give its id, or the whole key
     #[arg(long, value_name = "ID", group = "action", conflicts_with = "local")]
     revoke: Option<String>,
     /// Withdraw the address, with all its links and keys
@@ -73,8 +73,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("{} is withdrawn.", withdrawn.address));
         return Ok(0);
     }
-    if let Some(id) = &args.revoke {
-        let answer = ask_site_proxy(&about_keys(name, Some(Change::RevokeId(id.clone()))))?;
+    if let Some(key) = &args.revoke {
+        // The id is the middle part of a key.
+        let id = key.split('_').nth(1).unwrap_or(key);
+        let answer = ask_site_proxy(&about_keys(name, Some(Change::RevokeId(id.to_owned()))))?;
         out.line(&printable(&format!("Key {id} of {} is revoked.", answer.address)));
         return Ok(0);
     }
@@ -93,6 +95,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let target = args.port.clone();
     if args.key {
         let lifetime_s = time::span(&args.lifetime)
+            .filter(|_| args.lifetime.ends_with(char::is_alphabetic))
             .with_context(|| format!("--for={}: expected a time such as 8h or 90d", args.lifetime))?;
         let request = Publish { job_id, target, ..about_keys(name, Some(Change::AddForS(lifetime_s))) };
         return args.publishing.publish_with_key(&request, out);

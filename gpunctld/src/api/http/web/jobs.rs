@@ -28,7 +28,7 @@ use serde_json::json;
 
 use super::{super::RenderContext, Browser, Json, JsonBody, JsonResult, LoggedIn, campus::gpus_of, types};
 use crate::{
-    api::{Error, blocking},
+    api::{Error, blocking, web_proxies::submitted_on},
     log::propose::clock_now,
 };
 
@@ -138,12 +138,6 @@ impl Browser {
         let state = self.service.fresh_view().await?;
         Ok(state.job(id).ok_or(Refusal::UnknownJob)?.time_limit.seconds())
     }
-}
-
-/// Returns the node on the machine where a job was submitted, provided that it has the users' homes.
-pub(super) fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
-    let host = job.spec.submit_host.as_ref()?;
-    state.nodes().map(|node| &**node).find(|node| node.inventory.host_name == *host && !node.inventory.apart)
 }
 
 pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {

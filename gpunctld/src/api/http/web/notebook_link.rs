@@ -15,7 +15,6 @@ use gpun_proto::{
 use super::{
     Browser, Json, JsonResult, LoggedIn,
     cache::Cache,
-    jobs::submitted_on,
     notebook::{NotebookStage, stage_of},
     slow_work::SlowWork,
     types,
@@ -24,7 +23,7 @@ use crate::{
     api::{
         Error,
         service::Service,
-        web_proxies::{ProxyHost, WebProxy, trusted_hosts},
+        web_proxies::{ProxyHost, WebProxy, submitted_on},
     },
     config::preset::NotebookApp,
 };
@@ -52,13 +51,7 @@ fn about_notebook(job: &Job, again: pb::PublishAgain) -> pb::Publish {
 impl Browser {
     /// Shuts all browsers out of the user's notebooks.
     pub(super) async fn log_out_of_notebooks(&self) {
-        let uid = self.caller.uid();
-        let state = self.service.view();
-        let started = state.jobs().filter(|job| job.owner.uid == uid && job.attempt.0 > 0 && !job.is_over());
-        let mut hosts = trusted_hosts(&state);
-        hosts.extend(started.filter_map(|job| submitted_on(&state, job)).map(|node| ProxyHost::Node(node.id)));
-        let again = Some(pb::PublishAgain { uid, logs_out: true, ..Default::default() });
-        self.service.ask_proxies(hosts, &pb::Publish { again, ..Default::default() }).await;
+        self.service.shut_out(pb::PublishAgain { uid: self.caller.uid(), ..Default::default() }).await;
     }
 
     /// Returns the machine at whose web proxy a job's notebook is published.
