@@ -81,15 +81,19 @@ impl<'a> ProgressPrinter<'a> {
     }
 }
 
-/// Returns whether an image is named by a path on this machine, rather than by its name in a registry.
-fn is_local_image(image: &str) -> bool {
-    image.starts_with(['/', '.']) || Path::new(image).is_file() || Path::new(image).join("index.json").is_file()
+/// Returns the path of an image on this machine, or `None` for a name in a registry.
+fn local_image(image: &str) -> Option<PathBuf> {
+    // No shell expands the tilde in `--container-image=~/x`, or in a directive.
+    if let Some(below) = image.strip_prefix("~/") {
+        return Some(std::env::home_dir()?.join(below));
+    }
+    let path = PathBuf::from(image);
+    (image.starts_with(['/', '.']) || path.is_file() || path.join("index.json").is_file()).then_some(path)
 }
 
 /// Lists the files of the job's image, if that is on this machine, can be used, and is still to be uploaded.
 pub(super) fn list_local_image(spec: &JobSpec) -> Option<(PathBuf, FileList)> {
-    let image = spec.container_image.as_ref().filter(|image| spec.image.is_none() && is_local_image(image))?;
-    let path = PathBuf::from(image);
+    let path = local_image(spec.container_image.as_ref().filter(|_| spec.image.is_none())?)?;
     image_file::check(&path).ok()?;
     let files = walk::walk(&path, ListingPurpose::Whole).ok()?;
     Some((path, files))
@@ -104,9 +108,9 @@ pub fn pin(program: &str, spec: &mut JobSpec) -> io::Result<()> {
     }
     let is_sealed = spec.is_sealed();
     let Some(image) = &mut spec.container_image else { return Ok(()) };
-    let pinned = if is_local_image(image) {
+    let pinned = if let Some(path) = local_image(image) {
         if !image.starts_with('/') {
-            *image = std::path::absolute(&image)?.to_string_lossy().into_owned();
+            *image = std::path::absolute(path)?.to_string_lossy().into_owned();
         }
         image_file::check(Path::new(image)).map_err(|error| image_error(image, &error))?;
         if !is_sealed {
