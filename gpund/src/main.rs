@@ -432,7 +432,7 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
     let outbox = Outbox {
         node_dir: node_dir.clone(),
         shim,
-        cgroup_parent,
+        cgroup_parent: cgroup_parent.clone(),
         disk_percent: machine.tmp_percent,
         job_ended: daemon.job_ended(),
     };
@@ -468,6 +468,7 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
     };
     tokio::spawn(link.run_with(setup.seals, daemon.registered()));
     daemon.run(events).await;
+    recover::remove_unused_cgroups(&Linux, &node_dir, &cgroup_parent).log_err();
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! Tests that `gpun down` loses no jobs, and that `gpun up` leaves running daemons and jobs alone.
 
-use gpun_e2e::{Campus, Cluster, Leftovers, User};
+use gpun_e2e::{COUNT, Campus, Cluster, Leftovers, User};
 
 const TOML: &str = "[cluster]\nname = \"updown\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -62,6 +62,18 @@ fn kept_jobs_run_on_and_a_second_up_changes_nothing() {
     assert_eq!(cluster.shown(job, "ExitCode"), "3:0");
     assert_eq!(cluster.shown(job, "Restarts"), "0");
     cluster.wait_clean();
+}
+
+#[test]
+fn a_node_that_is_down_leaves_control_groups_only_for_running_jobs() {
+    let cluster = Cluster::up(&["--nodes", "1"], TOML);
+    cluster.sbatch(User::Root, &["-o", "out", "--wrap", COUNT]);
+    for (arguments, has_groups) in [(&["down", "--keep-jobs"][..], true), (&["down"], false)] {
+        cluster.start();
+        cluster.wait_more_lines("out", 1);
+        gpun(&cluster, arguments);
+        assert_eq!(!Leftovers::node_cgroups(cluster.dir()).is_empty(), has_groups, "{arguments:?}");
+    }
 }
 
 #[test]

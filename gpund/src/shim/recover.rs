@@ -312,6 +312,16 @@ pub fn sweep(sys: &dyn Sys, places: &NodePlaces, keep: &BTreeSet<String>) -> io:
     Ok(removed)
 }
 
+/// Removes the control groups of a node whose daemon stops, unless a job or a helper may still need them.
+pub fn remove_unused_cgroups(sys: &dyn Sys, node_dir: &Path, cgroup_parent: &str) -> io::Result<()> {
+    let jobs = node_dir.join("jobs");
+    // The group of a job that is starting has no process yet.
+    if sys.list(&jobs)?.iter().any(|name| sys.kind(&JobDir::new(jobs.join(name)).exit()).is_err()) {
+        return Ok(());
+    }
+    Cgroups::detect(sys)?.remove_if_unused(sys, cgroup_parent)
+}
+
 /// Kills a node's supervisors and their children, which may be waiting for a cluster that the node has left.
 pub fn kill_supervisors(sys: &dyn Sys, node_dir: &Path) -> io::Result<()> {
     let jobs = node_dir.join("jobs");

@@ -475,6 +475,11 @@ impl Cgroups {
         self.folders(group).iter().all(|folder| ignore_not_found(sys.remove_dir(folder)).is_ok())
     }
 
+    /// Removes a group and its descendants, unless one of them has a process in any hierarchy.
+    pub fn remove_if_unused(&self, sys: &dyn Sys, group: &str) -> io::Result<()> {
+        if processes_below(sys, &self.folders(group)).is_empty() { self.remove(sys, group) } else { Ok(()) }
+    }
+
     /// Removes a group and its descendants, which must have no processes. Tries every hierarchy, and returns the first
     /// error.
     pub fn remove(&self, sys: &dyn Sys, group: &str) -> io::Result<()> {
