@@ -6,7 +6,7 @@
 //! after a change, the cuts are those of the last checkpoint again. Nothing that the job has written is parsed.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -20,6 +20,10 @@ const ARCHIVE_PREFIX: &str = "tmpfs-dev-";
 
 /// The contents of an archive shift only by whole blocks, so no other places have to be tried.
 const TAR_BLOCK_BYTES: usize = 512;
+
+/// A ghost shifts by any number of bytes, and is cut only after this one, which occurs in numbers and in text. A hash at
+/// every place would take a second for each GiB.
+const ANCHOR: u8 = b'7';
 
 const CHUNK_BYTES_MIN: usize = 512 << 10;
 
@@ -40,6 +44,9 @@ fn first_cut(bytes: &[u8], step: usize) -> usize {
             cut = offset;
         }
         offset += step;
+        if step == 1 {
+            offset += (&bytes[offset..]).skip_until(ANCHOR).unwrap_or(0);
+        }
     }
     cut
 }
