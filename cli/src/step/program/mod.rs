@@ -429,18 +429,16 @@ impl Program {
     fn session_options(&self, job: u32, steps: &[CreatedStep], task_count: u32, is_own_job: bool) -> SessionOptions {
         let options = &self.last().options;
         let step = &steps[0].reply;
-        let time_limits = self.parts.iter().filter_map(|part| match part.options.job.spec.time_limit {
-            // For a job that was allocated for the step, the controller enforces the limit.
-            Some(TimeLimit::Seconds(seconds)) if !is_own_job => Some(Duration::from_secs(seconds)),
-            _ => None,
-        });
         let mut exit_rules = Vec::new();
         for (part, created) in self.parts.iter().zip(steps) {
             let wait_s = part.options.wait_s_or(step.wait_default_s);
+            // For a job that was allocated for the step, the controller enforces the limit.
+            let limit_s = part.options.job.spec.time_limit.and_then(TimeLimit::seconds).filter(|_| !is_own_job);
             exit_rules.push(ExitRule {
                 ranks: created.ranks.clone(),
                 kill_on_bad_exit: part.options.kill_on_bad_exit_or(step.kill_on_bad_exit_default),
                 wait: (wait_s > 0).then(|| Duration::from_secs(wait_s)),
+                time_limit: limit_s.map(Duration::from_secs),
             });
         }
         SessionOptions {
@@ -461,7 +459,6 @@ impl Program {
             // No single step of several may end the job, so the session does that when all have ended.
             releases_allocation: is_own_job && self.parts.len() > 1,
             kill_wait: Duration::from_secs(step.kill_wait_s),
-            time_limit: time_limits.min(),
         }
     }
 }

@@ -108,8 +108,6 @@ pub struct SessionOptions {
     pub kill_wait: Duration,
     /// Whether the session must end the allocation, because the controller does not end it along with the step.
     pub releases_allocation: bool,
-    /// How long the tasks may run. `None` means as long as the job.
-    pub time_limit: Option<Duration>,
     /// Whether the step carries an SSH connection. The terminal then belongs to another program, and any signal ends
     /// the step.
     pub carries_ssh: bool,
@@ -119,7 +117,7 @@ pub struct SessionOptions {
     pub is_in_its_job: bool,
 }
 
-/// The effect of some tasks' exits on the whole step. Each part of `srun A : B` has its own.
+/// When some tasks must exit, and the effect on the whole step. Each part of `srun A : B` has its own.
 #[derive(Debug, Clone)]
 pub struct ExitRule {
     pub ranks: Range<u32>,
@@ -127,6 +125,8 @@ pub struct ExitRule {
     pub kill_on_bad_exit: bool,
     /// How long the step may run after one of these tasks has ended. `None` means unlimited.
     pub wait: Option<Duration>,
+    /// How long these tasks may run. `None` means as long as the job.
+    pub time_limit: Option<Duration>,
 }
 
 /// A source of standard input. No task has more than one.
@@ -556,7 +556,11 @@ impl Session {
     }
 
     fn send_to_all(&mut self, message: &ToNode) {
-        for link in &mut self.links {
+        self.send_where(|_| true, message);
+    }
+
+    fn send_where(&mut self, is_meant: impl Fn(&Link) -> bool, message: &ToNode) {
+        for link in self.links.iter_mut().filter(|link| is_meant(link)) {
             #[expect(clippy::let_underscore_must_use, reason = "a node that has gone is noticed when its link is read")]
             let _ = link.send(message.clone());
         }

@@ -46,6 +46,8 @@ pub(super) struct SessionState {
     pub unreported_exit_at: Option<Instant>,
     /// When the tasks were asked to exit, or when they last got SIGKILL because they had not.
     pub terminated_at: Option<Instant>,
+    /// When each part that has reached its time limit was last signalled, by the index of its [`ExitRule`].
+    pub timed_out_at: BTreeMap<usize, Instant>,
     /// When the tasks on other nodes must be told that the job ends.
     pub job_end_notice_due: Option<Instant>,
     /// When the user last pressed Ctrl-C.
@@ -84,6 +86,7 @@ impl SessionState {
             has_bad_exit: false,
             unreported_exit_at: None,
             terminated_at: None,
+            timed_out_at: BTreeMap::new(),
             job_end_notice_due: None,
             interrupted_at: None,
             unreported_wait_since: None,
@@ -130,12 +133,18 @@ impl SessionState {
         self.wait.map(|(deadline, _)| deadline)
     }
 
-    /// Returns when the time limit terminates the step, unless it is being terminated already.
-    pub fn time_limit_deadline(&self, options: &SessionOptions) -> Option<Instant> {
-        if self.terminated_at.is_some() {
+    /// Returns when a part's time limit calls for its next signal: first SIGTERM, and then SIGKILL.
+    pub fn time_limit_deadline(&self, options: &SessionOptions, part: usize) -> Option<Instant> {
+        let rule = &options.exit_rules[part];
+        let limit = rule.time_limit?;
+        if rule.ranks.clone().all(|task| self.exits.contains(task)) {
             return None;
         }
-        Some(self.started_at + options.time_limit?)
+        match self.timed_out_at.get(&part) {
+            Some(signalled_at) => Some(*signalled_at + options.kill_wait),
+            None if self.terminated_at.is_some() => None,
+            None => Some(self.started_at + limit),
+        }
     }
 
     /// Returns when the tasks of a terminated step get SIGKILL.
@@ -145,13 +154,39 @@ impl SessionState {
 
     /// Returns the earliest deadline that has not passed.
     pub fn next_deadline(&self, options: &SessionOptions, now: Instant) -> Option<Instant> {
-        let deadlines = [
-            self.report_deadline(),
-            self.wait_deadline(),
-            self.kill_deadline(options),
-            self.time_limit_deadline(options),
-            self.job_end_notice_due,
-        ];
-        deadlines.into_iter().flatten().filter(|deadline| *deadline >= now).min()
+        let deadlines =
+            [self.report_deadline(), self.wait_deadline(), self.kill_deadline(options), self.job_end_notice_due];
+        let time_limits = (0..options.exit_rules.len()).map(|part| self.time_limit_deadline(options, part));
+        deadlines.into_iter().chain(time_limits).flatten().filter(|deadline| *deadline >= now).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_has_its_own_time_limit() {
+        let rule = |ranks, limit_s: Option<u64>| ExitRule {
+            ranks,
+            kill_on_bad_exit: false,
+            wait: None,
+            time_limit: limit_s.map(Duration::from_secs),
+        };
+        let exit_rules = vec![rule(0..1, Some(60)), rule(1..3, Some(300)), rule(3..4, None)];
+        let options = SessionOptions { exit_rules, kill_wait: Duration::from_secs(30), ..SessionOptions::default() };
+        let due_s = |state: &SessionState| {
+            [0, 1, 2].map(|part| Some((state.time_limit_deadline(&options, part)? - state.started_at).as_secs()))
+        };
+        let mut state = SessionState::new(Vec::new(), 3);
+        assert_eq!(due_s(&state), [Some(60), Some(300), None]);
+        state.timed_out_at.insert(0, state.started_at + Duration::from_secs(60));
+        assert_eq!(due_s(&state), [Some(90), Some(300), None]);
+        for task in [0, 1] {
+            state.record_exit(task, TaskExit { code: 0, signal: 15, out_of_memory: false }, &options.exit_rules);
+        }
+        assert_eq!(due_s(&state), [None, Some(300), None]);
+        state.terminated_at = Some(state.started_at);
+        assert_eq!(due_s(&state), [None; 3]);
     }
 }

@@ -70,11 +70,10 @@ impl Session {
                 self.kill_step(state);
             }
         }
-        if has_passed(state.time_limit_deadline(&self.options), now) {
-            state.terminated_at = Some(now);
-            self.print_cancelled(DUE_TO_TIME_LIMIT);
-            self.signal_tasks(SIGCONT);
-            self.send_to_all(&ToNode::Signal(StepSignal { timed_out: true, ..for_groups(SIGTERM) }));
+        for part in 0..self.options.exit_rules.len() {
+            if has_passed(state.time_limit_deadline(&self.options, part), now) {
+                self.enforce_time_limit(state, part, now);
+            }
         }
         if has_passed(state.job_end_notice_due, now) {
             state.job_end_notice_due = None;
@@ -84,6 +83,21 @@ impl Session {
             state.terminated_at = Some(now);
             self.signal_tasks(SIGKILL);
         }
+    }
+
+    /// Terminates the tasks of one part of `srun A : B`, or kills them if it has done that before.
+    fn enforce_time_limit(&mut self, state: &mut SessionState, part: usize, now: Instant) {
+        let ranks = self.options.exit_rules[part].ranks.clone();
+        let is_of_part = |link: &Link| link.tasks.iter().any(|task| ranks.contains(task));
+        if state.timed_out_at.insert(part, now).is_some() {
+            return self.send_where(is_of_part, &ToNode::Signal(for_groups(SIGKILL)));
+        }
+        if state.timed_out_at.len() == self.options.exit_rules.len() {
+            state.terminated_at = Some(now);
+        }
+        self.print_cancelled_where(is_of_part, DUE_TO_TIME_LIMIT, slurm::now_s());
+        self.send_where(is_of_part, &ToNode::Signal(for_groups(SIGCONT)));
+        self.send_where(is_of_part, &ToNode::Signal(StepSignal { timed_out: true, ..for_groups(SIGTERM) }));
     }
 
     /// Handles a signal that this process has received. Signals without a special meaning are forwarded to the tasks.
@@ -150,7 +164,7 @@ impl Session {
         self.print_sending_ctrl_c();
         complain(FORCING_TERMINATION);
         self.print_aborted();
-        self.print_cancelled("");
+        self.print_cancelled();
         state.is_interrupted = true;
         self.send_to_all(&ToNode::Signal(StepSignal { cancels: true, ..for_groups(SIGINT) }));
         state.terminated_at.get_or_insert_with(Instant::now);
@@ -195,7 +209,7 @@ impl Session {
         }
         state.is_job_end_reported = true;
         self.print_aborted();
-        self.print_cancelled_at(cause, cancelled_s);
+        self.print_cancelled_where(|_| true, cause, cancelled_s);
     }
 
     /// Terminates an MPI program, which cannot continue without one of its tasks.
@@ -211,7 +225,7 @@ impl Session {
     fn terminate(&mut self, state: &mut SessionState, now: Instant) {
         state.terminated_at = Some(now);
         complain(&format!("srun: Terminating {}", self.options.step));
-        self.print_cancelled("");
+        self.print_cancelled();
         self.ask_tasks_to_exit();
     }
 
@@ -247,7 +261,7 @@ impl Session {
     fn announce_forced_end(&self, state: &mut SessionState) {
         state.is_forced = true;
         self.print_aborted();
-        self.print_cancelled("");
+        self.print_cancelled();
     }
 
     fn print_task_states(&self, state: &SessionState) {
@@ -269,21 +283,21 @@ impl Session {
         complain(&format!("srun: Job step aborted: Waiting up to {seconds} seconds for job step to finish."));
     }
 
-    fn print_cancelled(&self, cause: &str) {
-        self.print_cancelled_at(cause, slurm::now_s());
+    fn print_cancelled(&self) {
+        self.print_cancelled_where(|_| true, "", slurm::now_s());
     }
 
     /// Prints, for each node, the line that Slurm's nodes write into the output of a step that is ended from outside.
-    fn print_cancelled_at(&self, cause: &str, cancelled_s: i64) {
+    fn print_cancelled_where(&self, is_meant: impl Fn(&Link) -> bool, cause: &str, cancelled_s: i64) {
         let time = moment::show(cancelled_s, slurm::now_s(), &crate::zone::local(), &moment::Style::Standard);
-        let step = self.options.step.trim_start_matches("StepId=");
         for (node_id, link) in self.links.iter().enumerate() {
-            if self.options.cancelled_line_node.is_some_and(|only| only != node_id) {
+            if !is_meant(link) || self.options.cancelled_line_node.is_some_and(|only| only != node_id) {
                 continue;
             }
             let signature = link.signature();
             let node = &link.node;
-            complain(&format!("{signature}: error: *** STEP {step} ON {node} CANCELLED AT {time}{cause} ***"));
+            let (job, step) = link.step_id();
+            complain(&format!("{signature}: error: *** STEP {job}.{step} ON {node} CANCELLED AT {time}{cause} ***"));
         }
     }
 }
