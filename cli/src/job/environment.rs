@@ -14,14 +14,12 @@ use crate::people::Person;
 /// The `PATH` of a job that does not inherit the caller's.
 const LOGIN_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/games:/usr/games";
 
-/// These variables make MPI launchers start their daemons with srun.
-const MPI_LAUNCHER_VARIABLES: [(&str, &str); 6] = [
-    ("OMPI_MCA_plm_slurm_args", "--external-launcher"),
-    ("PRTE_MCA_plm_slurm_args", "--external-launcher"),
-    ("HYDRA_BOOTSTRAP", "slurm"),
-    ("HYDRA_LAUNCHER_EXTRA_ARGS", "--external-launcher"),
-    ("I_MPI_HYDRA_BOOTSTRAP", "slurm"),
-    ("I_MPI_HYDRA_BOOTSTRAP_EXEC_EXTRA_ARGS", "--external-launcher"),
+/// For each MPI launcher, the variable with its options for srun, and any that chooses between srun and `ssh`.
+const MPI_LAUNCHER_VARIABLES: [(&str, Option<&str>); 4] = [
+    ("OMPI_MCA_plm_slurm_args", None),
+    ("PRTE_MCA_plm_slurm_args", None),
+    ("HYDRA_LAUNCHER_EXTRA_ARGS", Some("HYDRA_BOOTSTRAP")),
+    ("I_MPI_HYDRA_BOOTSTRAP_EXEC_EXTRA_ARGS", Some("I_MPI_HYDRA_BOOTSTRAP")),
 ];
 
 /// The inputs of a job's environment that come from the calling process.
@@ -58,7 +56,7 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
         && !submission.exports_nil()
         && let Some(mut person) = login()
     {
-        if is_sealed || person.shell.ends_with(gpun_compat::ssh_config::KEY_SHELL) {
+        if is_sealed || person.shell.ends_with(gpun_host::folders::KEY_SHELL) {
             // The job's image may not have the user's shell, and that of a key runs nothing.
             person.shell = "/bin/sh".to_owned();
         }
@@ -73,7 +71,21 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
     variables.retain(|(name, _)| name != b"SLURM_TRES_PER_TASK");
     variables.retain(|(name, _)| !added.iter().any(|(added_name, _)| added_name.as_bytes() == name));
     variables.extend(added.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value.into_bytes())));
+    add_mpi_defaults(&mut variables);
     serialize(&variables)
+}
+
+/// Makes MPI launchers start their daemons with srun, unless the user has chosen otherwise.
+fn add_mpi_defaults(variables: &mut Vec<Variable>) {
+    for (options, choice) in MPI_LAUNCHER_VARIABLES {
+        if let Some(choice) = choice {
+            set_default(variables, choice.as_bytes(), b"slurm".to_vec());
+            if !variables.contains(&(choice.into(), "slurm".into())) {
+                continue;
+            }
+        }
+        set_default(variables, options.as_bytes(), b"--external-launcher".to_vec());
+    }
 }
 
 /// Removes the variables in `secrets`, except those that `--export` lists by name.
@@ -107,7 +119,6 @@ fn sbatch_variables(submission: &Submission, dir: &Path, host: &str) -> Vec<(&'s
         variables.push(("SLURM_TRES_PER_TASK", tres));
     }
     variables.extend(submission.told.iter().cloned());
-    variables.extend(MPI_LAUNCHER_VARIABLES.map(|(name, value)| (name, value.to_owned())));
     variables
 }
 
@@ -198,7 +209,11 @@ mod tests {
             });
         let text = String::from_utf8(bytes).unwrap();
         text.split_terminator('\0')
-            .filter(|v| !MPI_LAUNCHER_VARIABLES.iter().any(|(n, _)| v.starts_with(n)))
+            .filter(|v| {
+                !MPI_LAUNCHER_VARIABLES
+                    .iter()
+                    .any(|(n, choice)| v.starts_with(n) || choice.is_some_and(|n| v.starts_with(n)))
+            })
             .map(str::to_owned)
             .collect()
     }

@@ -25,11 +25,14 @@ fn launchers_reach_the_jobs_nodes_and_other_hosts_stay_as_they_are() {
         ("echo sent > /tmp/a; scp /tmp/a n2:/tmp/b; srun -N1 -n1 -w n2 cat /tmp/b", "sent\n"),
         ("mpirun.openmpi --mca plm rsh --bind-to none hostname | sort", "n1\nn2\n"),
         ("env -u HYDRA_LAUNCHER_EXTRA_ARGS mpirun.mpich -launcher ssh hostname | sort", "n1\nn2\n"),
+        ("echo Include /.gpun/ssh_config > own; ssh -F own n2 hostname", "n2\n"),
         ("ssh -TG n3 | diff - outside && echo same", "same\n"),
     ];
     let script = rows.map(|(line, _)| line).join("\n");
     assert_eq!(run_script(&cluster, alice, "-w n1,n2 -N2 --mem=900", &script), rows.map(|(_, out)| out).concat());
 
+    let options = "-w n1,n2 -N2 --mem=900 --export=ALL,HYDRA_BOOTSTRAP=ssh";
+    assert_eq!(run_script(&cluster, alice, options, "mpirun.mpich -launcher ssh hostname | sort"), "n1\nn2\n");
     assert_eq!(run_script(&cluster, alice, "-w n1 : -w n3", "ssh n3 'echo $(hostname) $MINE'"), "n3 kept\n");
     assert_eq!(alice.sh("srun -Q -w n1,n2 -N2 ssh -n n2 printenv SLURMD_NODENAME"), "n2\nn2\n");
 

@@ -2,7 +2,7 @@
 //!
 //! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
-use std::{cell::OnceCell, net::SocketAddr};
+use std::cell::OnceCell;
 
 use gpun_compat::{
     submit::environment::{AllocatedNode, AllocationFacts, environment_on_node, hook_variables},
@@ -26,6 +26,7 @@ use gpun_proto::pb;
 use gpun_raft_store::{MirrorError, MirrorRead};
 use thiserror::Error;
 
+use super::volatile::NodeHealth;
 use crate::log::long_parts;
 
 /// The reason why a launch cannot be assembled.
@@ -150,18 +151,16 @@ pub fn assemble(
 }
 
 /// Returns the nodes of all of a job's components, with the other names by which its `ssh` may call them.
-pub(super) fn job_nodes(
-    state: &State,
-    id: JobId,
-    address_of: impl Fn(NodeId) -> Option<SocketAddr>,
-) -> Vec<pb::JobNode> {
+pub(super) fn job_nodes(state: &State, id: JobId, health_of: impl Fn(NodeId) -> NodeHealth) -> Vec<pb::JobNode> {
     let Some(job) = state.job(id) else { return Vec::new() };
     let others = state.components_of(job.leader_id()).filter(|other| other.id != id);
     let mut nodes = Vec::new();
     for component in std::iter::once(job).chain(others) {
         for (node, _) in component.run.iter().flat_map(|run| places_of(state, run)) {
             let mut aliases = vec![node.inventory.host_name.clone()];
-            aliases.extend(address_of(node.id).map(|address| address.ip().to_canonical().to_string()));
+            let health = health_of(node.id);
+            aliases.extend(health.steps_at.map(|address| address.ip().to_canonical().to_string()));
+            aliases.extend(health.greeting.iter().flat_map(|said| said.addresses.iter()).map(ToString::to_string));
             nodes.push(pb::JobNode { name: node.name.clone(), job_id: component.id.0, aliases });
         }
     }

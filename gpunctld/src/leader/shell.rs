@@ -576,7 +576,7 @@ impl Shell {
         match launch::assemble(round, job, node, &*self.store.mirror(), &self.cluster_dir) {
             Ok(launch) => Some(pb::Launch {
                 hosts: self.hosts_of(state, job),
-                job_nodes: launch::job_nodes(state, job, |node| self.volatile.health_of(node).steps_at),
+                job_nodes: launch::job_nodes(state, job, |node| self.volatile.health_of(node)),
                 resume_at: self.checkpoint_source(state, job, node).map(|at| at.to_string()).unwrap_or_default(),
                 ..launch
             }),
@@ -723,7 +723,8 @@ mod tests {
         for (number, newest) in [(2_u16, 2_u16), (1, 2), (3, 3)] {
             let outlet = NodeOutlet { stream: StreamId(number.into()), sender: sender.clone() };
             let steps_at = SocketAddr::from(([127, 0, 0, 1], number));
-            let greeting = Greeting { version: number, cluster: None, sync_format: SyncFormat::Paced };
+            let greeting =
+                Greeting { addresses: Arc::default(), version: number, cluster: None, sync_format: SyncFormat::Paced };
             shell.attach(node, outlet, Some(steps_at), greeting);
 
             let health = volatile.health_of(node);

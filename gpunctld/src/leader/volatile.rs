@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
 };
 
@@ -32,8 +32,10 @@ pub struct NodeHealth {
 }
 
 /// The facts that a node states at the start of a stream, apart from its inventory.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Greeting {
+    /// The addresses that the machine says it has. Nothing may connect to them on its word.
+    pub addresses: Arc<[IpAddr]>,
     /// The version of entries that the node reads.
     pub version: u16,
     /// The cluster's key that the node trusts, if it names one.

@@ -129,6 +129,9 @@ struct NodeSession {
     stream: StreamId,
 }
 
+/// The most addresses that are kept of a machine. Each launch lists those of all the job's nodes.
+const ADDRESSES_MAX: usize = 32;
+
 /// The result of a stream's handshake.
 struct Registration {
     node: NodeId,
@@ -213,7 +216,8 @@ impl NodeSession {
             Ok(port) => Some(SocketAddr::new(self.machine.address, port)),
         };
         let version = version::from_announced(hello.version);
-        let greeting = Greeting { version, cluster: trusted_key, sync_format: self.sync_format };
+        let addresses = hello.addresses.iter().take(ADDRESSES_MAX).filter_map(|text| text.parse().ok()).collect();
+        let greeting = Greeting { addresses, version, cluster: trusted_key, sync_format: self.sync_format };
         Ok(Registration { node, steps_at, greeting })
     }
 

@@ -4,7 +4,7 @@
 //! names in `SLURM_JOB_NODELIST`. Its name servers are the node's.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::str::SplitWhitespace;
 
@@ -110,6 +110,16 @@ fn append_line(text: &mut String, line: &str) {
 /// Returns the address and then the names of a line, without its comment.
 fn fields(line: &str) -> SplitWhitespace<'_> {
     line.split('#').next().unwrap_or_default().split_whitespace()
+}
+
+/// Returns the names that a hosts file gives to any of `addresses`. Those of loopback addresses are left out, because
+/// such a line often only blocks a name.
+pub(super) fn names_of(file: &str, addresses: &[String]) -> Vec<String> {
+    let addresses: Vec<IpAddr> = addresses.iter().filter_map(|text| text.parse().ok()).collect();
+    let is_wanted =
+        |text: &str| text.parse().is_ok_and(|found: IpAddr| !found.is_loopback() && addresses.contains(&found));
+    let lines = file.lines().filter(|line| fields(line).next().is_some_and(is_wanted));
+    lines.flat_map(|line| fields(line).skip(1)).map(str::to_owned).collect()
 }
 
 fn has_name(line: &str, name: &str) -> bool {

@@ -3,6 +3,7 @@
 //! The rules are in the run folder, and each node writes them anew. The system's configuration only includes them.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 use std::{fs, io};
 
@@ -11,7 +12,7 @@ use gpun_host::log::Discard as _;
 use gpun_init::RUN_DIR;
 
 use super::hostroot::{Bind, is_system};
-use super::hosts::RESOLVER;
+use super::hosts::{self, RESOLVER};
 use super::image;
 use super::image_files::ImageFiles;
 use super::restrict::Restrictions;
@@ -30,6 +31,18 @@ const DROP_IN_FILE: &str = "/etc/ssh/ssh_config.d/00-gpunion.conf";
 
 /// Debian gives a machine's own name the address 127.0.1.1.
 const LOOPBACK_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "127.0.1.1", "::1"];
+
+/// Returns the addresses by which other machines may call this one.
+pub(crate) fn own_addresses() -> Vec<String> {
+    let listed =
+        nix::ifaddrs::getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the machine's addresses"));
+    let addresses = listed.into_iter().flatten().filter_map(|interface| {
+        let address = interface.address?;
+        let v6 = address.as_sockaddr_in6().map(|found| found.ip()).filter(|ip| !ip.is_unicast_link_local());
+        address.as_sockaddr_in().map(|found| IpAddr::V4(found.ip())).or(v6.map(IpAddr::V6))
+    });
+    addresses.filter(|address| !address.is_loopback()).map(|address| address.to_string()).collect()
+}
 
 fn include_line() -> String {
     format!("Include {RUN_DIR}/{RULES_FILE}\n")
@@ -73,7 +86,7 @@ pub(super) fn write_rules(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io:
     let is_file = matches!(sys.kind(&cluster.source.as_path().join("bin/gpun")), Ok(FileKind::File));
     let name = if is_file || matches!(spec.root, Root::Host { .. }) { "gpun" } else { GPUN_COPY };
     let gpun = format!("{}/bin/{name}", cluster.target.lossy());
-    let text = rules(spec, &gpun, &search_domains(&String::from_utf8_lossy(&resolver)));
+    let text = rules(spec, &gpun, &search_domains(&String::from_utf8_lossy(&resolver)), &hosts::text(sys, spec));
     // ssh refuses an included file unless it is root's or its user's, and a nested user namespace knows only the user.
     sys.create(&dir.run().join(RULES_FILE), text.as_bytes(), 0o444, Some((spec.identity.uid, spec.identity.gid)))
 }
@@ -88,7 +101,7 @@ fn search_domains(resolver: &str) -> Vec<&str> {
 /// Another user or port means another server, such as git's or one that the job has started. The host name is replaced
 /// by one that does not resolve, so that a `ProxyJump` of the user's reaches no machine with its key unchecked, and so
 /// that jobs do not share a `ControlPath`.
-fn rules(spec: &LaunchSpec, gpun: &str, domains: &[&str]) -> String {
+fn rules(spec: &LaunchSpec, gpun: &str, domains: &[&str], hosts_file: &str) -> String {
     let mut users = spec.identity.user_name.replace(|c| !is_plain(c), "?");
     if image::remaps_root(spec) {
         users.push_str(",root");
@@ -98,7 +111,7 @@ fn rules(spec: &LaunchSpec, gpun: &str, domains: &[&str]) -> String {
     }
     let gpun = gpun.replace('%', "%%").replace('\'', r#"'"'"'"#);
     let mut text = String::new();
-    for (JobNode { name, job_id, .. }, hosts) in host_names(spec, domains) {
+    for (JobNode { name, job_id, .. }, hosts) in host_names(spec, domains, hosts_file) {
         // A job on one node may move while it connects.
         let node_option = if spec.job_nodes.len() > 1 { format!("--node={name} ") } else { String::new() };
         text.push_str(&format!(
@@ -114,7 +127,7 @@ fn rules(spec: &LaunchSpec, gpun: &str, domains: &[&str]) -> String {
 /// Returns each node with the names and addresses that mean it, separated by commas.
 ///
 /// Nodes on one machine share all but their names. What is shared means this node, or else the first that has it.
-fn host_names<'a>(spec: &'a LaunchSpec, domains: &[&str]) -> Vec<(&'a JobNode, String)> {
+fn host_names<'a>(spec: &'a LaunchSpec, domains: &[&str], hosts_file: &str) -> Vec<(&'a JobNode, String)> {
     let mut nodes: Vec<&JobNode> = spec.job_nodes.iter().filter(|node| is_host_name(&node.name)).collect();
     nodes.sort_by_key(|node| (node.name != spec.node_name, node.job_id != spec.job_id));
     let mut taken: BTreeSet<String> = BTreeSet::new();
@@ -123,6 +136,7 @@ fn host_names<'a>(spec: &'a LaunchSpec, domains: &[&str]) -> Vec<(&'a JobNode, S
     let mut named = Vec::new();
     for node in nodes {
         let mut aliases = node.aliases.clone();
+        aliases.extend(hosts::names_of(hosts_file, &node.aliases));
         aliases.extend(domains.iter().map(|domain| format!("{}.{domain}", node.name)));
         if node.name == spec.node_name {
             aliases.extend(LOOPBACK_NAMES.map(str::to_owned));
@@ -178,13 +192,16 @@ mod tests {
             node("n3", 8, &["Desk.Example", "*", "a,b", "x\nHost *\nPort 1"]),
             node("n4;id", 7, &["n4"]),
         ];
-        let rules = rules(&spec, "/a b/5%/bin/gpun", &search_domains("# search no.example\nsearch lab.example\n"));
+        let hosts_file = "192.0.2.2 n2-ib # b\n192.0.2.20 n20\n";
+        let rules =
+            rules(&spec, "/a b/5%/bin/gpun", &search_domains("# search no.example\nsearch lab.example\n"), hosts_file);
         let rows = [
             ("alice@n2", Some("n2 7")),
             ("-2 -a -x -l alice -p 22 n2", Some("n2 7")),
             ("alice@192.0.2.2", Some("n2 7")),
             ("alice@n2.lab.example", Some("n2 7")),
             ("-o HostName=n2 alice@worker", Some("n2 7")),
+            ("alice@n2-ib", Some("n2 7")),
             ("alice@n3", Some("n3 8")),
             ("alice@desk.example", Some("n3 8")),
             ("alice@n1", Some("n1 7")),

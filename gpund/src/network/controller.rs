@@ -326,6 +326,7 @@ impl ControllerLink {
             step_port: self.steps_at.map_or(0, |address| address.port()).into(),
             version: ENTRY_VERSION.into(),
             cluster: credential.map_or(Vec::new(), |credential| credential.cluster.0.to_vec()),
+            addresses: crate::container::ssh_client::own_addresses(),
         }
     }
 
