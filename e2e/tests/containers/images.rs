@@ -10,7 +10,8 @@ const GUEST: User = User::Guest(61047);
 const SHELL: &str = "mkdir bin; install -m 755 /bin/busybox bin/sh";
 
 /// Fills a layer as an image for root has it. Only root can reach its program.
-const FOR_ROOT: &str = "mkdir -p root opt/conda; printf '#!/bin/sh\\necho python\\n' > root/python; chmod -R 700 root";
+const FOR_ROOT: &str = "mkdir -p etc root opt/conda; install -g 42 -m 640 /dev/null etc/shadow; \
+                        printf '#!/bin/sh\\necho python\\n' > root/python; chmod -R 700 root";
 
 /// Fills a layer as Jupyter's images have it.
 const FOR_JOVYAN: &str = "mkdir -p etc opt/conda home/jovyan; \
@@ -37,6 +38,8 @@ fn check_homes_and_owners(cluster: &Cluster) {
         ("root", "/", "", "/root/python; pwd; echo $HOME", "python\n/workspace\n/var/tmp/home\n"),
         ("root", "/home/guest", "--container-mounts=$PWD:/home/guest/p", "ls -A ~", ".cache\np\n"),
         ("jovyan", "/home/guest", "", "echo $HOME; stat -c %u /opt/conda /bin", "/home/jovyan\n61047\n0\n"),
+        ("root", "/", "--container-mounts=$PWD:/new/mount", "mkdir /new/beside; ls /new", "beside\nmount\n"),
+        ("root", "/", "", "stat -c %g:%a /etc/shadow", "61047:640\n"),
         ("root", "/", "--workspace=sync", "/root/python", "python\n"),
         ("root", "/", "--workspace=sync", "sed -i 1ia:x:9:9::/: /etc/passwd; id -u a", "9\n"),
         (
@@ -84,6 +87,13 @@ fn check_steps(cluster: &Cluster) {
                  srun {image} --container-mounts=/tmp/job-own:/mnt sh -c 'touch /mnt/a'; srun ls /tmp/job-own\""
             ),
             "a\n",
+        ),
+        (
+            format!(
+                "salloc -Q --no-shell -J named; step=\"srun --jobid=$(squeue -hn named -o %i) --container-name=kept\"; \
+                 B=first $step {image} {show}; A=later B=later $step --container-workdir=/opt {show}; scancel -n named"
+            ),
+            "image first /workspace\nimage later /opt\n",
         ),
         (format!("salloc -Q {image} srun -Q --chdir=/opt {show}"), "image srun /opt\n"),
         (format!("srun -Q {image} --container-readonly sh -c 'touch /new 2> /dev/null || echo no'"), "no\n"),

@@ -82,6 +82,49 @@ fn a_step_has_a_container_of_its_own() {
 }
 
 #[test]
+fn a_steps_container_shares_the_jobs_pids_and_is_known_to_enroot() {
+    let cluster = start_cluster();
+    let image = small_image(&cluster);
+    let script = format!(
+        r#"step() {{ srun -N1 -n1 -w n1 "$@"; }}
+        step printenv PATH | grep -c pyxis
+        sleep 1000 &
+        step --container-image={image} --container-remap-root sh -c "kill $!"; wait $!; echo $?
+        first=$(step --container-image={image} --container-name=kept sh -c 'echo > /tmp/old; echo $PPID')
+        step enroot list
+        step enroot list -f | sed "s/ $first$/ first/"
+        step sh -c 'enroot remove -f pyxis_kept && enroot list && ! enroot remove -f pyxis_kept 2> /dev/null'
+        step --container-image={image} --container-name=kept sh -c '[ -e /tmp/old ] || echo new'"#
+    );
+    assert_eq!(run_script(&cluster, &script), "0\n143\npyxis_kept\nNAME PID\npyxis_kept first\nnew\n");
+
+    let of_root =
+        format!("salloc -Q --mem=200 srun sh -c 'srun --overlap --container-image={image} sh -c \"kill -0 $$\"'");
+    cluster.sh(User::Root, &of_root);
+    cluster.wait_clean();
+}
+
+#[test]
+fn tasks_in_containers_of_their_own_get_one_sigterm_and_can_save_on_every_node() {
+    let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], "[cluster]\nkill_wait_s = 600\n");
+    let image = small_image(&cluster);
+    let task =
+        "trap \"echo told >> log\" TERM; echo ready >> log; until [ -e go ]; do sleep 0.02; done; echo saved >> log";
+    let container = format!("--container-image={image} --container-mounts=$PWD:/mnt --container-workdir=/mnt");
+    let script = format!("srun {container} --container-name=kept sh -c '{task}'");
+    let job = cluster.sbatch(ALICE, &["-N2", "--mem=200", "--wrap", &script]);
+    let wait_for_both =
+        |word| cluster.wait(word, || cluster.read_if("log").filter(|log| log.matches(word).count() >= 2));
+    wait_for_both("ready");
+    cluster.sh(ALICE, &format!("scancel {job}"));
+    wait_for_both("told");
+    cluster.sh(ALICE, "touch go");
+    cluster.wait_over(job);
+    assert_eq!(wait_for_both("saved"), "ready\nready\ntold\ntold\nsaved\nsaved\n");
+    cluster.wait_clean();
+}
+
+#[test]
 fn tasks_in_a_container_of_their_own_are_measured_separately() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML);
     let image = small_image(&cluster);

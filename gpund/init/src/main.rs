@@ -5,6 +5,8 @@
 //! until a signal arrives. When the script has ended, it lets the steps end, kills what is left and writes
 //! `/.gpun/exit`.
 //!
+//! A step's container shares the pids of its job. There this program has another pid, and minds only its descendants.
+//!
 //! The process has only one thread, so a forked child may allocate. Messages in Slurm's wording must stay as they are.
 
 mod child;
@@ -54,6 +56,9 @@ fn write_exit_file(bytes: &[u8]) {
 /// Runs the job to its end. An error is the reason why the script could not be started.
 fn run() -> Result<ScriptExit, String> {
     let task = read_task()?;
+    if !supervisor::is_of_job() {
+        raw::adopt_orphans();
+    }
     raw::umask(task.umask);
     // The streams may have relative paths, so this comes first.
     let lacks_work_dir = child::enter_work_dir(&task.work_dir).is_some();

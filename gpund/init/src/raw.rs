@@ -37,15 +37,6 @@ pub struct ReceivedSignal {
     pub value: Option<i32>,
 }
 
-/// Sleeps until a signal arrives.
-pub fn next_signal() -> ReceivedSignal {
-    loop {
-        if let Some(signal) = next_signal_within(None) {
-            return signal;
-        }
-    }
-}
-
 /// Sleeps until a signal arrives. Returns `None` if `time` passes first, or the sleep is interrupted.
 pub fn next_signal_within(time: Option<Duration>) -> Option<ReceivedSignal> {
     let limit = time.map(|time| libc::timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ });
@@ -166,6 +157,12 @@ pub fn max_rss_kib() -> u64 {
         libc::getrusage(libc::RUSAGE_CHILDREN, &mut usage);
         u64::try_from(usage.ru_maxrss).unwrap_or(0)
     }
+}
+
+/// Makes this process the parent of its descendants whose own parent ends, as process 1 is anyway.
+pub fn adopt_orphans() {
+    // SAFETY: all arguments are integers.
+    unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, libc::c_ulong::from(true), 0, 0, 0) };
 }
 
 /// Sets whether other processes of the same user may inspect this one.

@@ -53,15 +53,16 @@ impl Supervisor {
     pub fn wait_for_script(&mut self) -> i32 {
         let order_signal = raw::order_signal();
         loop {
-            let signal = raw::next_signal();
+            if self.is_ending_without_script() && !self.reap_children().has_children && !signal_whole_job(0) {
+                return 0;
+            }
+            // A step's container is no child of this process, so its end sends no SIGCHLD.
+            let patience = self.is_ending_without_script().then_some(POLL_INTERVAL);
+            let Some(signal) = raw::next_signal_within(patience) else { continue };
             match signal.number {
                 libc::SIGCHLD => {
-                    let reaped = self.reap_children();
-                    if let Some(status) = reaped.script_status {
+                    if let Some(status) = self.reap_children().script_status {
                         return status;
-                    }
-                    if self.is_ending_without_script() && !reaped.has_children {
-                        return 0;
                     }
                 }
                 // The job's own processes can signal process 1 too, but may not give it orders.
@@ -69,9 +70,6 @@ impl Supervisor {
                 number if number == order_signal => {
                     let Some(order) = signal.value.and_then(Order::decode) else { continue };
                     self.carry_out(order);
-                    if self.is_ending_without_script() && !self.reap_children().has_children {
-                        return 0;
-                    }
                 }
                 libc::SIGHUP | libc::SIGINT | libc::SIGQUIT | libc::SIGTERM | libc::SIGUSR1 | libc::SIGUSR2 => {
                     self.carry_out(Order::Group(signal.number as u8));
@@ -162,7 +160,7 @@ impl Supervisor {
                 }
             }
             Order::All(signal) => {
-                raw::kill(-1, signal);
+                signal_whole_job(signal);
                 if signal == libc::SIGTERM as u8 {
                     self.has_terminated_all = true;
                     self.tasks.mark_all_terminated();
@@ -176,6 +174,17 @@ impl Supervisor {
             Order::Notice => write_notice(self.stderr),
         }
     }
+}
+
+/// Returns false in a step's container.
+pub fn is_of_job() -> bool {
+    raw::own_pid() == 1
+}
+
+/// Signals all other processes, also those in steps' containers, and returns whether there are any. Does nothing in
+/// such a container, so that no process gets a signal twice.
+fn signal_whole_job(signal: u8) -> bool {
+    is_of_job() && raw::kill(-1, signal)
 }
 
 /// Returns the pids of the job's srun processes that have not ended.
@@ -203,7 +212,7 @@ pub fn kill_remaining_processes() -> bool {
     if matches!(raw::try_reap(), ReapOutcome::NoChildren) {
         return false;
     }
-    raw::kill(-1, libc::SIGKILL as u8);
+    signal_whole_job(libc::SIGKILL as u8);
     true
 }
 

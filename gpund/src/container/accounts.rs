@@ -5,14 +5,16 @@
 //! image they are ordinary files of the job's writable layer, so that it can add users of its own.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::ExitKind;
 use gpun_proto::known::local_name;
 
 use super::home::account_home;
 use super::hostroot::Bind;
-use super::image_files;
+use super::image_files::{self, ImageFiles};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -147,7 +149,16 @@ pub fn for_image(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rootfs: &Path) 
             image_files::add_file(spec, rootfs, file, &text)?;
         }
     }
+    if uid != 0 && spec.resume.is_none() {
+        hand_over_shadow_files(spec, rootfs).log_err();
+    }
     Ok(binds)
+}
+
+/// Lets `useradd` work. It gives each file that it rewrites the group of the old one, which must be one of the user's.
+fn hand_over_shadow_files(spec: &LaunchSpec, rootfs: &Path) -> io::Result<()> {
+    let files = ImageFiles::open(rootfs, (spec.identity.uid, spec.identity.gid))?;
+    ["/etc/shadow", "/etc/gshadow"].into_iter().try_for_each(|file| files.hand_over(Path::new(file)))
 }
 
 /// Returns the uid and gid that an image's `USER` means. It has the form `USER[:GROUP]`, each by name or number. `read`

@@ -65,6 +65,10 @@ pub struct NotUtf8(pub String);
 
 /// Returns the content of `config.json`.
 pub fn config(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Vec<u8>, NotUtf8> {
+    Ok(config_value(spec, parts)?.to_string().into_bytes())
+}
+
+pub(super) fn config_value(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Value, NotUtf8> {
     let mut config = json!({
         "ociVersion": "1.0.2",
         "process": process(spec, parts),
@@ -90,7 +94,7 @@ pub fn config(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Vec<u8>, Not
         add_user_namespace(&mut config, spec);
     }
     config["linux"]["seccomp"] = seccomp(spec);
-    Ok(config.to_string().into_bytes())
+    Ok(config)
 }
 
 /// Returns true if the job is made so that Apptainer, Podman and their like work in it. Root's job is not: it has no

@@ -66,10 +66,13 @@ impl ImageFiles {
         Ok(folder)
     }
 
-    /// Gives a folder to the job's user, if the image has it.
+    /// Gives a folder or a regular file to the job's user, if the image has it.
     pub fn hand_over(&self, path: &Path) -> io::Result<()> {
-        let Ok(folder) = self.open_folder(path) else { return Ok(()) };
-        chown(raw::descriptor_path(&folder), Some(self.owner.0), Some(self.owner.1))
+        let Ok(entry) = raw::open_inside(&self.root, path) else { return Ok(()) };
+        if !entry.metadata().is_ok_and(|found| found.is_dir() || found.is_file()) {
+            return Ok(());
+        }
+        chown(raw::descriptor_path(&entry), Some(self.owner.0), Some(self.owner.1))
     }
 
     /// Makes a symbolic link at `path`, in place of any file of the image.

@@ -27,6 +27,7 @@ pub mod hostroot;
 pub(crate) mod hosts;
 pub mod image;
 mod image_files;
+mod job_namespaces;
 mod job_tmp;
 mod linker_cache;
 pub mod network;
@@ -145,7 +146,7 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
         folder: &bundle_dir,
         oom_score_adj: Some(OOM_SCORE_ADJ),
     };
-    write_configuration(sys, spec, &parts)
+    write_configuration(sys, dir, spec, &parts)
 }
 
 /// Builds the root file system and lists its binds, including the launch's own mounts and the GPU's driver.
@@ -176,12 +177,21 @@ fn driver_error(error: io::Error) -> PrepareError {
 }
 
 /// Writes CRIU's options, and then `config.json`.
-fn write_configuration(sys: &dyn Sys, spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<(), PrepareError> {
+fn write_configuration(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    parts: &BundleParts<'_>,
+) -> Result<(), PrepareError> {
     sys.create(&parts.folder.join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT.as_bytes(), 0o644, None)
         .map_err(error::on_node("cannot write in", parts.folder))?;
-    let config = bundle::config(spec, parts).map_err(|error| PrepareError::request(error.to_string()))?;
+    let mut config = bundle::config_value(spec, parts).map_err(|error| PrepareError::request(error.to_string()))?;
+    if spec.part.is_some() {
+        job_namespaces::join(dir, &mut config)
+            .map_err(|error| PrepareError::node(format!("cannot join the job's namespaces: {error}")))?;
+    }
     let path = parts.folder.join("config.json");
-    sys.create(&path, &config, 0o600, None).map_err(error::on_node("cannot write", &path))
+    sys.create(&path, config.to_string().as_bytes(), 0o600, None).map_err(error::on_node("cannot write", &path))
 }
 
 /// Returns false if the kernel refuses user namespaces, even to root. Every job that is not root's needs one.

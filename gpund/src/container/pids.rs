@@ -1,8 +1,8 @@
 //! Makes the pids of a container begin far from those of the jobs that run with it.
 //!
-//! Every container has a pid namespace, in which the script would get pid 2. Scripts name their files after `$$`, so
+//! Every job has a pid namespace, in which the script would get pid 2. Scripts name their files after `$$`, so
 //! the tasks of an array would overwrite each other's. The first pid therefore follows from the job's id or its place
-//! in its array, its node, its attempt and the container's name. So neighbouring jobs are apart on different nodes too.
+//! in its array, its node and its attempt. So neighbouring jobs are apart on different nodes too.
 //! If two jobs on one node would still get the same first pid, the daemon chooses a free one for the later job.
 //!
 //! The numbers span nearly all that the machine's `pid_max` allows, so that unrelated jobs meet about as rarely as
@@ -39,10 +39,9 @@ struct PidRange {
     /// run of job ids most evenly.
     beginnings: u64,
     job_stride: u64,
-    // These are the fractions of √2, √3 and √7 of the range, which spread well and are unrelated to each other.
+    // These are the fractions of √2 and √3 of the range, which spread well and are unrelated to each other.
     node_stride: u64,
     array_stride: u64,
-    part_stride: u64,
     /// With this stride, 1,001 consecutive tasks of an array begin at different numbers in their first ten attempts.
     attempt_stride: u64,
     /// The spare beginnings lie above all others, so that a job which gets one meets no task of its array elsewhere.
@@ -56,7 +55,6 @@ const NARROW: PidRange = PidRange {
     job_stride: 10_946,
     node_stride: 7336,
     array_stride: 12_965,
-    part_stride: 11_437,
     attempt_stride: 10_017,
     lowest_spare: 20_000,
     spare_stride: DISTANCE_MIN,
@@ -68,7 +66,6 @@ const WIDE: PidRange = PidRange {
     job_stride: 2_178_309,
     node_stride: 1_459_928,
     array_stride: 2_580_170,
-    part_stride: 2_276_001,
     attempt_stride: 1_993_616,
     lowest_spare: 3_600_000,
     spare_stride: 500,
@@ -99,14 +96,8 @@ impl PidRange {
     /// CRIU does not restore the counter. A restored job gets a new beginning, so that it repeats no earlier pids.
     fn preferred(&self, spec: &LaunchSpec) -> u64 {
         let node = spec.hosts.iter().position(|(name, _)| *name == spec.node_name).unwrap_or(0);
-        let mut part = 0;
-        for byte in spec.part.iter().flat_map(|name| name.bytes()) {
-            part = (part * 31 + u64::from(byte)) % self.beginnings;
-        }
-        let offset = self.job_offset(spec)
-            + node as u64 * self.node_stride
-            + u64::from(spec.attempt) * self.attempt_stride
-            + part * self.part_stride;
+        let offset =
+            self.job_offset(spec) + node as u64 * self.node_stride + u64::from(spec.attempt) * self.attempt_stride;
         LOWEST + offset % self.beginnings
     }
 
@@ -183,21 +174,16 @@ mod tests {
         LaunchSpec { attempt: number, ..spec() }
     }
 
-    fn step_container(number: u32) -> LaunchSpec {
-        LaunchSpec { part: Some(format!("step_{number}")), ..spec() }
-    }
-
     #[test]
     fn containers_that_run_together_begin_far_apart_and_below_any_pid_max() {
         // The launch for each number, how many there are → the least distance between two beginnings.
-        let rows: [(fn(u32) -> LaunchSpec, u32, u64); 7] = [
+        let rows: [(fn(u32) -> LaunchSpec, u32, u64); 6] = [
             (job, 4, 2500),
             (job, 100, 80),
             (job, 1000, 8),
             (job_with_highest_id, 100, 80),
             (node, 100, 80),
             (attempt, 100, 80),
-            (step_container, 10, 1000),
         ];
         for (row, (launch, count, distance)) in rows.into_iter().enumerate() {
             for (range, factor, end) in [(&NARROW, 1, 20_000), (&WIDE, 100, 3_600_000)] {

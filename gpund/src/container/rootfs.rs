@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gpun_host::log::Discard as _;
 use sha2::{Digest, Sha256};
 
 use super::home::UserFolders;
@@ -107,6 +108,12 @@ pub(super) fn from_image(
         folders.provide_home(&mut mounted.env);
         data::environment::add_to_profile(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
         ssh_client::add_to_image(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
+        // The runtime would make these folders for root, and the job could put nothing beside its mount.
+        for parent in
+            spec.mounts.iter().filter(|mount| mount.by_user).filter_map(|mount| mount.target.as_path().parent())
+        {
+            files.ensure_folder(parent).log_err();
+        }
         // A folder that the user has named is not made. If it is misspelt, the job's results would vanish with it.
         if image.work_dir.is_none() {
             folders.provide(mounted.work_dir.as_path());

@@ -19,6 +19,7 @@
 //! | `talk`, [`line`](mod@line) | step | the conversation with srun, which outlives its connections |
 //! | [`watchers`] | step | `sattach` |
 //! | [`own_container`] | step | `srun --container-image` |
+//! | `enroot` | step | `enroot list` for named containers |
 //! | `image_settings` | step | the environment and working folder of the job's image |
 //! | [`pmi`] | step | the servers through which MPI tasks find each other |
 //! | `ssh` | step | a step that is a connection to the job's SSH server |
@@ -26,6 +27,7 @@
 
 pub mod ahead;
 pub mod away;
+mod enroot;
 pub mod grant;
 pub mod handover;
 mod image_settings;

@@ -12,10 +12,12 @@ use std::time::Duration;
 use gpun_core::bounds::SCRIPT_MAX;
 use gpun_host::log::Discard as _;
 use gpun_node::phase::Running;
-use gpun_proto::pb::{StepContainer, StepLaunch};
+use gpun_proto::pb::{StepContainer, StepImageSettings, StepLaunch};
 use tokio::process::{Child, Command};
 
-use super::image_settings::read_task;
+use super::enroot;
+use super::image_settings::{self, read_task};
+use crate::container::embed::install_init;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{DepotImage, Hooks, ImageRoot, LaunchSpec, Mount, MoveFacts, OpenMode, Root, Stdio};
 use crate::sys::cgroup::Cgroups;
@@ -67,8 +69,12 @@ impl OwnContainer {
         let creation_lock = File::create(folder.join("lock"))?;
         creation_lock.lock()?;
         let dir = JobDir::new(folder.join(&name));
+        while is_being_removed(&dir) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
         let mut supervisor = None;
-        if !dir.shim_alive().unwrap_or(false) {
+        let is_new = !dir.shim_alive().unwrap_or(false);
+        if is_new {
             if wanted.image.is_empty() {
                 let why = format!("the job has no container named {}: give --container-image too", wanted.name);
                 return Err(io::Error::other(why));
@@ -82,21 +88,33 @@ impl OwnContainer {
                     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(job.script())?;
                 file.take(SCRIPT_MAX as u64).read_to_end(&mut script)?;
             }
-            JobDir::prepare(dir.path(), &container_spec(job_spec, &name, wanted, launch), &script)?;
+            let mut spec = container_spec(job_spec, &name, wanted, launch);
+            // The job's may be of an earlier version, which takes all processes that it sees for its own.
+            spec.init = install_init(job_spec.init.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+            JobDir::prepare(dir.path(), &spec, &script)?;
             let child = Command::from(dir.shim_command(&std::env::current_exe()?)?).spawn()?;
             if wanted.name.is_empty() {
                 supervisor = Some(child);
+            } else {
+                enroot::install(job)?;
             }
         }
         drop(creation_lock);
 
         let running = wait_until_running(&dir).await?;
         let spec = dir.read_launch()?;
-        let task = read_task(&dir)?;
-        // As in Pyxis, the image's value of a variable wins, unless the step has named that variable.
-        let of_step = std::mem::take(&mut launch.environment);
-        launch.environment = if supervisor.is_some() { task.env } else { refresh_step_variables(task.env, of_step) };
-        launch.work_dir = task.work_dir;
+        if is_new {
+            let task = read_task(&dir)?;
+            launch.environment = task.env;
+            launch.work_dir = task.work_dir;
+        } else {
+            let mut kept_variables = wanted.environment.clone();
+            if let Root::Image(image) = &spec.root {
+                kept_variables.extend_from_slice(&image.env_override);
+            }
+            let settings = StepImageSettings { kept_variables, work_dir: wanted.work_dir.clone().into_bytes() };
+            image_settings::apply(&dir, &spec, settings, launch)?;
+        }
         Ok(Self { dir, spec, running, supervisor })
     }
 
@@ -109,6 +127,12 @@ impl OwnContainer {
         supervisor.wait().await.log_err();
         tree::remove(self.dir.path()).log_err();
     }
+}
+
+/// Returns true if the container has ended, and its supervisor has not.
+fn is_being_removed(dir: &JobDir) -> bool {
+    let is_killed = matches!(dir.read_running(), Ok(Some(running)) if hold_init(&running).is_err());
+    (is_killed || matches!(dir.read_exit(), Ok(Some(_)))) && dir.shim_alive().unwrap_or(false)
 }
 
 /// Removes what an earlier container left in `dir`, checks the limit, and lets the job's cgroup have children.
@@ -180,19 +204,6 @@ fn container_spec(job_spec: &LaunchSpec, name: &str, wanted: &StepContainer, lau
     }
 }
 
-/// Returns the environment of a named container, with its Slurm and PMI variables replaced by those of the step.
-///
-/// The container's own are those of the step that created it.
-fn refresh_step_variables(of_container: Vec<Vec<u8>>, of_step: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    let mut environment: Vec<Vec<u8>> = of_container.into_iter().filter(|entry| !is_step_variable(entry)).collect();
-    environment.extend(of_step.into_iter().filter(|entry| is_step_variable(entry)));
-    environment
-}
-
-fn is_step_variable(entry: &[u8]) -> bool {
-    entry.starts_with(b"SLURM") || entry.starts_with(b"PMI")
-}
-
 async fn wait_until_running(dir: &JobDir) -> io::Result<Running> {
     loop {
         if let Some(exit) = dir.read_exit()? {
@@ -222,13 +233,5 @@ mod tests {
             assert_eq!(part_name(name, 7).ok().as_deref(), right, "{name}");
         }
         assert!(part_name(&"x".repeat(NAME_MAX + 1), 7).is_err());
-    }
-
-    #[test]
-    fn a_named_container_gets_each_steps_own_variables() {
-        let list = |entries: &[&str]| entries.iter().map(|entry| entry.as_bytes().to_vec()).collect::<Vec<_>>();
-        let env =
-            refresh_step_variables(list(&["PATH=/image", "SLURM_STEP_ID=1"]), list(&["PATH=/host", "SLURM_STEP_ID=2"]));
-        assert_eq!(env, list(&["PATH=/image", "SLURM_STEP_ID=2"]));
     }
 }

@@ -26,6 +26,7 @@ use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::away::{self, SavedStep};
+use super::enroot;
 use super::grant::{SESSION_KEY_VARIABLE, StepGrant};
 use super::handover::HandoverSocket;
 use super::image_settings;
@@ -207,6 +208,7 @@ async fn serve_new(dir: &JobDir, step: u32, grant: StepGrant, files: &StepFiles,
         {
             log(&format!("cannot check the step's search paths: {error}"));
         }
+        enroot::add_to_path(dir, &mut launch.environment);
         let container = Container { dir, spec: &spec, running: &running };
         return run_tasks(dir, container, step, grant, launch, link, &cgroups).await;
     };
