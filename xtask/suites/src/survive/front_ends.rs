@@ -20,9 +20,16 @@ pub(super) struct FrontEnd {
     description: &'static str,
 }
 
-const FRONT_ENDS: [FrontEnd; 3] = [
+const FRONT_ENDS: [FrontEnd; 4] = [
+    FrontEnd {
+        name: "shell",
+        description: "front end: a shell, with `ssh` to a second address, `useradd`, and two time limits",
+    },
     FrontEnd { name: "torchx", description: "front end: TorchX, two replicas with their own logs" },
-    FrontEnd { name: "dstack", description: "front end: dstack's Slurm back end with an image, without its runner" },
+    FrontEnd {
+        name: "dstack",
+        description: "front end: dstack's Slurm back end with an image; no server, a script as runner",
+    },
     FrontEnd { name: "skypilot", description: "front end: SkyPilot, a task with an image on two nodes" },
 ];
 
@@ -64,11 +71,12 @@ pub(super) fn run(site: &MoveSite, programs: &[&FrontEnd], sources: &Path, tools
     Ok(())
 }
 
-/// Gives each machine a name that the others resolve, and the jobs' user a shell and the work folder as a home.
+/// Gives each machine a name that the others resolve and a second address, and the jobs' user a shell and the work folder as a home.
 fn name_machines_and_user(cluster: &LinkedCluster) -> Result<()> {
     let mut hosts = "127.0.0.1 localhost\n".to_owned();
     hosts.extend(cluster.machines().map(|machine| format!("{} {}\n", machine.address, machine.name)));
-    for machine in cluster.machines() {
+    for (index, machine) in cluster.machines().into_iter().enumerate() {
+        machine.run_script(&format!("ip address add 192.0.2.{}/32 dev lo", index + 1))?;
         let folder = cluster.folder(machine);
         fs::write(folder.join("hosts"), &hosts)?;
         machine.run_script(&format!(
