@@ -1,13 +1,8 @@
-//! Tells a command that it runs for an SSH key, in the sandbox of `gpun-shell`.
+//! Explains early what [`gpun_depot::sandbox`] would refuse. Nothing here is a barrier.
 
 use std::{io, path::Path};
 
-/// Exists only in the sandbox. A variable would be passed on to jobs.
-pub(crate) const MARKER_FILE: &str = "/.gpun-shell";
-
-pub(crate) fn is_confined() -> bool {
-    Path::new(MARKER_FILE).exists()
-}
+pub(crate) use gpun_depot::sandbox::is_confined;
 
 /// Call this before starting a program for an option. The start would fail anyway, but without saying why.
 pub(crate) fn check_local_program() -> io::Result<()> {
@@ -17,11 +12,10 @@ pub(crate) fn check_local_program() -> io::Result<()> {
     Ok(())
 }
 
-/// Refuses a sealed job whose results would be written outside of the home. The first path is the job's folder.
-///
-/// This is no barrier: the sync agent runs outside of the sandbox, and follows links that are made later.
+/// Refuses a sealed job that would run, only to find that its results cannot be written. The first path is its folder.
 pub(crate) fn check_delivery(paths: &[String]) -> anyhow::Result<()> {
     let Some(home) = std::env::var_os("HOME").filter(|_| is_confined()) else { return Ok(()) };
+    let home = Path::new(&home).canonicalize()?;
     for path in paths.iter().map(|path| Path::new(&paths[0]).join(path)) {
         // The last parts need not exist yet, unless they lead upwards.
         let existing = path.ancestors().find(|above| above.ends_with("..") || above.symlink_metadata().is_ok());

@@ -1,8 +1,5 @@
 //! The lines for `~/.ssh/config`, which `gpun ssh-config` prints and the dashboard shows.
 
-/// The name under which `gpun` is the login shell of people who have a key instead of a shell account.
-pub const KEY_SHELL: &str = "gpun-shell";
-
 /// This setting prefers AES, which processors have instructions for, to OpenSSH's default cipher.
 pub const CIPHERS: &str = "Ciphers=aes256-gcm@openssh.com,chacha20-poly1305@openssh.com";
 

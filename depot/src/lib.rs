@@ -15,6 +15,7 @@
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
 //! | [`training`] | which files are the saved state of a training |
 //! | [`sync_agent`], [`merge`] | a job's output and files arrive in its user's folder |
+//! | `sandbox` | confines a user without a shell account to her home; internal |
 //! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
@@ -38,6 +39,8 @@ pub mod outgoing;
 pub mod platform;
 pub mod program_state;
 pub mod returned;
+#[doc(hidden)]
+pub mod sandbox;
 pub mod send;
 pub mod sync_agent;
 pub mod training;

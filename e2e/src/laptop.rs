@@ -7,13 +7,14 @@ use std::{
     process::{Child, Stdio},
 };
 
-use crate::{Account, Site, User, assert_safe};
+use crate::{Account, Site, User, assert_safe, dashboard::ORIGIN, http::request, program};
 
 pub struct Laptop<'a> {
     /// Her account on the laptop, which is in the test's own network.
     pub user: Account<'a>,
     head: &'a Site,
-    sshd: Child,
+    /// sshd and the web proxy.
+    servers: [Child; 2],
 }
 
 impl<'a> Laptop<'a> {
@@ -28,11 +29,16 @@ impl<'a> Laptop<'a> {
             "/usr/sbin/groupadd --gid 61000 gpunion-keys && mkdir -p /run/sshd && \
              rm -f /etc/ssh/ssh_host_* && ssh-keygen -qt ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key",
         );
+        head.gpun("up");
         let mut sshd = head.machine.command();
         // The last setting stands for the systems whose PAM reads variables from a home.
         sshd.args(["/usr/sbin/sshd", "-De", "-oPidFile=none", "-oLogLevel=ERROR", "-oPermitUserEnvironment=yes"]);
         let sshd = sshd.stdin(Stdio::null()).spawn().expect("sshd starts");
-        let laptop = Self { user: Account::new(head, "laptop", 61_050), head, sshd };
+        let mut gate = head.machine.command();
+        gate.arg(program("gpun-gate")).env("GPUN_DIR", head.dir()).arg("--url=http://*.localhost:8080");
+        let gate = gate.arg("--listen=127.0.0.1:8080").stdin(Stdio::null()).spawn().expect("the web proxy starts");
+        let laptop = Self { user: Account::new(head, "laptop", 61_050), head, servers: [sshd, gate] };
+        head.wait("the web proxy listens", || head.dir().join("gate.sock").exists().then_some(()));
         head.wait("sshd listens", || TcpStream::connect((head.machine.address(), 22)).ok());
         laptop.user.sh("ssh-keygen -qt ed25519 -N '' -C thinkpad -f .ssh/id_ed25519");
         laptop
@@ -50,7 +56,8 @@ impl<'a> Laptop<'a> {
 
     /// Copies a project, runs it as a sealed job on the node `lab`, enters the job, and fetches its result.
     pub fn run_project(&self, lab: &str) {
-        let layer = "mkdir bin; cp /bin/busybox bin; for name in sh sleep hostname; do ln -s busybox bin/$name; done";
+        let layer =
+            "mkdir bin; cp /bin/busybox bin; for name in sh sleep hostname httpd; do ln -s busybox bin/$name; done";
         let image = self.head.build_image("small", "{}", &[layer.to_owned()]);
         let sh = |line: &str| self.user.sh(line);
         sh(&format!(
@@ -138,6 +145,53 @@ impl<'a> Laptop<'a> {
         root(&format!("scancel {other}; scancel -u carol; umount ~carol/bin"));
     }
 
+    /// Turns folders of submitted jobs into links that lead out of her home. This follows the other refusals.
+    pub fn assert_later_links_lead_nowhere(&self, lab: &str) {
+        let sh = |line: &str| self.user.sh(line);
+        let sbatch =
+            format!("ssh gpunion sbatch --parsable --workspace=sync --container-image=small.tar -w {lab} --mem=100");
+        let submit = |options: &str| sh(&format!("{sbatch} {options} --wrap \"'echo *; : > made'\"")).trim().to_owned();
+        sh("mkdir -p late/stays late/logs late/written late/read && rsync -a late/ gpunion:");
+        let control = submit("-H -D stays -o out");
+        let rows = [
+            ("output by a later link", submit("-H -D stays -o ../logs/out"), "outside of its home"),
+            ("results by a later link", submit("-H -D written -o /dev/null"), "is missing"),
+            ("input by a later link", submit(&format!("-d afterany:{control} -D read -o ../seen")), "No such file"),
+        ];
+        sh("(cd late && for name in logs written read; do rmdir $name; ln -s /var/tmp/open $name; done) && \
+            rsync -a late/ gpunion:");
+        sh(&format!("ssh gpunion scontrol release {control},{},{}", rows[0].1, rows[1].1));
+        for (what, job, words) in rows {
+            let line = format!("ssh gpunion gpun why {job}");
+            self.head.wait(what, || sh(&line).contains(words).then_some(()));
+            println!("refused: {what:<32} {line:<76} {words}");
+        }
+        sh("scp gpunion:stays/out gpunion:stays/made .");
+        assert_safe!(self.head.sh(User::Root, "scancel -u carol; ls -A /var/tmp/open") == "file\n");
+    }
+
+    /// Starts a server in a job, and gets a key for it and a token for the REST interface. The returned function calls
+    /// with each, and gives the two statuses.
+    pub fn make_credentials(&self, lab: &str) -> impl Fn() -> [u16; 2] {
+        let ssh = |line: &str| self.user.sh(&format!("ssh gpunion \"{line}\"")).trim().to_owned();
+        let options = format!("--parsable --workspace=sync --container-image=../small.tar -w {lab} --mem=100");
+        // With a dependency, her sync agent sends the folder. It finds `input` only if it can ask git.
+        let job = ssh(&format!("cd 'my thesis' && sbatch {options} -d singleton --wrap 'httpd -fp 8000'"));
+        let key = ssh(&format!("gpun publish {job} 8000 --name llm --key"));
+        assert!(ssh(&format!("gpun publish {job} 8000 --name llm --keys")).contains("llm-carol.localhost"));
+        let token = ssh("scontrol token lifespan=infinite").replace("SLURM_JWT=", "X-SLURM-USER-TOKEN: ");
+        let call = move || {
+            self.head.machine.within(|| {
+                let app = request("GET http://llm-carol.localhost:8080/input", &["--oauth2-bearer", &key], None);
+                let rest = request(&format!("GET {ORIGIN}/slurm/v0.0.42/jobs"), &["--header", &token], None);
+                [app.status, rest.status]
+            })
+        };
+        self.head.wait("her server answers", || (call()[0] == 200).then_some(()));
+        assert_eq!(call(), [200, 200]);
+        call
+    }
+
     /// Checks that `withdraw` ends an open transfer, and that she cannot log in afterwards.
     pub fn assert_shut_out_by(&self, what: &str, withdraw: impl FnOnce()) {
         self.user.sh(": > listed");
@@ -152,7 +206,9 @@ impl<'a> Laptop<'a> {
 
 impl Drop for Laptop<'_> {
     fn drop(&mut self) {
-        let _ = self.sshd.kill();
-        let _ = self.sshd.wait();
+        for server in &mut self.servers {
+            let _ = server.kill();
+            let _ = server.wait();
+        }
     }
 }

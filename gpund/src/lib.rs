@@ -8,7 +8,7 @@
 //! | [`daemon`], [`doctor`], [`launcher`], [`config`] | the daemon itself |
 //! | [`supervisor_link`], [`measure`], [`scratch`], [`outbox`] | the daemon's background work |
 //! | [`network`] | connections to controllers, users, `srun` and the owner |
-//! | [`output`], [`sync_agents`] | children that work as a user |
+//! | [`output`], [`sync_agents`], `as_user` | children that work as a user |
 //! | [`shim`] | the supervisor of one job |
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
@@ -21,6 +21,7 @@
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
+mod as_user;
 pub mod checkpoint;
 pub mod config;
 pub mod container;

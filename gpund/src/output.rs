@@ -10,13 +10,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use gpun_core::job::Owner;
+use gpun_depot::sandbox::Sandbox;
 use gpun_proto::pb::{DepotLocation, OutputPart, ReadOutput};
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::as_user::{become_user, pass_user};
 use crate::launch::shim_mode::ShimMode;
-use crate::sync_agents::{become_user, user_arguments};
 
 /// The most bytes of output in one answer.
 const PART_MAX: u64 = 64 << 10;
@@ -33,7 +34,7 @@ pub async fn read(shim: &Path, request: &ReadOutput) -> io::Result<OutputPart> {
     let mut command = Command::new(shim);
     let path = if request.location.is_some() { &request.path_at_location } else { &request.path };
     command.args([ShimMode::Output.word(), path.clone(), request.from.unwrap_or(u64::MAX).to_string()]);
-    command.args(user_arguments(&owner)).env_clear().current_dir("/").kill_on_drop(true);
+    pass_user(command.kill_on_drop(true), &owner);
     if let Some(DepotLocation { paths, digest, .. }) = &request.location {
         command.env(LOCATION_VARIABLE, serde_json::to_string(&(paths, digest))?);
     }
@@ -53,7 +54,7 @@ pub async fn read(shim: &Path, request: &ReadOutput) -> io::Result<OutputPart> {
 /// Runs the child: becomes the user, and prints the part's offset in 8 bytes, followed by the part. If that fails, it
 /// prints the reason instead.
 pub fn run(path: &OsStr, from: u64, name: &str, ids: &[u32]) -> io::Result<()> {
-    let read = become_user(name, ids)
+    let read = become_user(name, ids, || Ok(Sandbox::for_home()))
         .and_then(|()| verify_location(name))
         .and_then(|()| read_part(path.as_ref(), from, nix::unistd::getuid().as_raw()));
     let mut out = io::stdout().lock();

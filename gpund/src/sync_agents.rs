@@ -10,15 +10,16 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use gpun_core::job::Owner;
+use gpun_depot::sandbox::Sandbox;
 use gpun_depot::sync_agent::SyncAgent;
-use gpun_proto::known::local_name;
 use nix::sys::{prctl, signal::Signal};
-use nix::unistd::{Gid, getppid, setgid, setgroups, setuid};
+use nix::unistd::getppid;
 use tokio::process::Command;
 use tokio::sync::watch::Receiver;
 use tokio::task::{JoinHandle, spawn};
 use tokio::time::sleep;
 
+use crate::as_user::{become_user, pass_user};
 use crate::launch::shim_mode::ShimMode;
 
 #[doc(hidden)]
@@ -59,8 +60,9 @@ impl SyncAgents {
         let mut last_error = Vec::new();
         while let Some(owner) = find_user(&wanted, uid) {
             let mut command = Command::new(&self.shim);
-            command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node).args(user_arguments(&owner));
-            let error = match command.env_clear().current_dir("/").stdin(Stdio::null()).output().await {
+            command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node);
+            pass_user(&mut command, &owner);
+            let error = match command.stdin(Stdio::null()).output().await {
                 Ok(output) if output.status.success() => continue,
                 Ok(output) if output.stderr.is_empty() => {
                     format!("the sync agent was ended, as when it loses the depot ({})", output.status).into_bytes()
@@ -82,32 +84,11 @@ fn find_user(wanted: &Receiver<Vec<Owner>>, uid: u32) -> Option<Owner> {
     wanted.borrow().iter().find(|owner| owner.uid == uid).cloned()
 }
 
-/// Returns the arguments `NAME UID GID [GROUP...]`, which a child passes to [`become_user`].
-pub(crate) fn user_arguments(owner: &Owner) -> Vec<String> {
-    let mut arguments = vec![owner.user.clone(), owner.uid.to_string(), owner.gid.to_string()];
-    arguments.extend(owner.groups.iter().map(u32::to_string));
-    arguments
-}
-
-/// Changes this process's user for good. `ids` holds the uid, the gid and the other groups. Fails if the uid has
-/// another name on this machine.
-pub(crate) fn become_user(name: &str, ids: &[u32]) -> io::Result<()> {
-    let &[uid, gid, ..] = ids else { return Err(io::ErrorKind::InvalidInput.into()) };
-    if local_name(uid)?.is_some_and(|local| local != name) {
-        return Err(io::Error::other(format!("user id {uid} belongs to somebody else on this machine")));
-    }
-    let groups: Vec<Gid> = ids[1..].iter().copied().map(Gid::from_raw).collect();
-    // The uid changes last, because the other two calls need root's rights.
-    setgroups(&groups)?;
-    setgid(gid.into())?;
-    setuid(uid.into())?;
-    Ok(())
-}
-
 /// Runs a sync agent in this process: becomes the user, and works until there has been nothing to do for a while.
 pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()> {
     let daemon = getppid();
-    become_user(name, ids)?;
+    let cluster_dir = socket.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    become_user(name, ids, || Sandbox::for_cluster(cluster_dir))?;
     // Each of the sync agent's tasks brings a umask of its own.
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
     // A change of user clears this setting, so it comes afterwards. The daemon may have exited in between.

@@ -58,6 +58,11 @@ pub const GPU_PROOF_FILE: &str = "gpu-proof.json";
 /// A copy of `gpun` in a cluster's `bin`, if `gpun` itself is a link there. In an image, that link leads nowhere.
 pub const GPUN_COPY: &str = ".gpun-copy";
 
+/// In a cluster's `bin`: the login shell of people who have a key instead of a shell account (ADR 0056).
+pub const KEY_SHELL: &str = "gpun-shell";
+/// The group of these people.
+pub const KEY_GROUP: &str = "gpunion-keys";
+
 /// Returns where an upgrade keeps the replaced `gpun` program of this size. Saved jobs that run it as `srun` need it to
 /// be restored. `packaging/preinst` writes there too.
 pub fn earlier_gpun(cluster: &Path, size: u64) -> PathBuf {

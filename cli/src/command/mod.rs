@@ -196,7 +196,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> u8 {
         return as_user::run();
     }
     // An interactive login puts a dash before its shell's name.
-    if program_name.trim_start_matches('-') == compat::ssh_config::KEY_SHELL {
+    if program_name.trim_start_matches('-') == gpun_host::folders::KEY_SHELL {
         return key_shell::run(&args);
     }
     if let Some(command) = slurm_command(&program_name) {

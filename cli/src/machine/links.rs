@@ -2,13 +2,12 @@
 
 use std::{
     fs, io,
-    os::unix::fs::{PermissionsExt, symlink},
+    os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink},
     path::Path,
 };
 
 use anyhow::{Context, bail};
-use gpun_compat::ssh_config::KEY_SHELL;
-use gpun_host::folders::{GPUN_COPY, earlier_gpun};
+use gpun_host::folders::{GPUN_COPY, KEY_GROUP, KEY_SHELL, earlier_gpun};
 
 /// The programs that `gpun up` looks for in the folder of its own program.
 const DAEMONS: [&str; 4] = ["gpunctld", "gpund", "gpund-shim", "gpun-gate"];
@@ -33,13 +32,26 @@ pub fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Ve
     let program = std::env::current_exe().context("cannot find this program's executable")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     archive_replaced_version(&program, dir)?;
-    ensure_link(&dir.join(KEY_SHELL), Path::new("gpun"))?;
+    let key_group = if nix::unistd::geteuid().is_root() { crate::people::gid_of(KEY_GROUP) } else { None };
+    if let Err(error) = install_key_shell(&program, &dir.join(KEY_SHELL), key_group) {
+        crate::out::complain(&format!("gpun: warning: logins with SSH keys may fail: {error:#}"));
+    }
     let is_reachable = is_runnable_by_all(&program) && is_visible_in_jobs(&program);
     // A machine whose disk is full must still start.
     if is_reachable && let Err(error) = copy_program(&program, &dir.join(GPUN_COPY)) {
         crate::out::complain(&format!("gpun: warning: `ssh` between a job's nodes may fail in images: {error:#}"));
     }
     install_from(&program, dir, names, is_reachable)
+}
+
+/// Makes the login shell a copy that only `group` can run, because `packaging/apparmor-profile` grants user namespaces
+/// to that path. On a machine without the group it is a link, which AppArmor takes for `gpun`.
+fn install_key_shell(program: &Path, shell: &Path, group: Option<u32>) -> anyhow::Result<()> {
+    // The directory that has the group may not answer yet at a boot.
+    let earlier_group = fs::symlink_metadata(shell).ok().filter(fs::Metadata::is_file).map(|copy| copy.gid());
+    let Some(group) = group.or(earlier_group) else { return ensure_link(shell, Path::new("gpun")).map(drop) };
+    copy_with_mode(program, shell, 0o750)?;
+    Ok(chown(shell, None, Some(group))?)
 }
 
 /// Keeps the `gpun` in `bin` if it is a copy of another version, which is about to be replaced. Versions are told apart
@@ -120,22 +132,26 @@ fn ensure_link(link: &Path, target: &Path) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Copies a program so that anyone may run it. The copy is renamed into place, which does not disturb processes that
-/// are running the old file.
+/// Copies a program so that anyone may run it.
 fn copy_program(program: &Path, destination: &Path) -> anyhow::Result<()> {
+    copy_with_mode(program, destination, 0o755)
+}
+
+/// The copy is renamed into place, which does not disturb processes that are running the old file.
+fn copy_with_mode(program: &Path, destination: &Path, mode: u32) -> anyhow::Result<()> {
     // A machine whose disk is full must still start.
-    if is_copy_of(program, destination) {
+    if is_copy_of(program, destination, mode) {
         return Ok(());
     }
     let temporary = destination.with_extension("new");
     fs::copy(program, &temporary)
-        .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)))
+        .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
         .and_then(|()| fs::rename(&temporary, destination))
         .with_context(|| format!("cannot copy {} to {}", program.display(), destination.display()))
 }
 
-fn is_copy_of(program: &Path, copy: &Path) -> bool {
-    let is_program = fs::symlink_metadata(copy).is_ok_and(|file| file.is_file()) && has_mode_bits(copy, 0o005);
+fn is_copy_of(program: &Path, copy: &Path, mode: u32) -> bool {
+    let is_program = fs::symlink_metadata(copy).is_ok_and(|file| file.is_file() && file.mode() & 0o777 == mode);
     is_program && matches!((fs::read(program), fs::read(copy)), (Ok(first), Ok(second)) if first == second)
 }
 
@@ -203,6 +219,21 @@ mod tests {
         assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
         assert_eq!(install_from(&program, &bin, &SLURM_NAMES, true).unwrap().len(), SLURM_NAMES.len() + 1);
         assert_eq!(fs::read_link(&copy).unwrap(), program);
+    }
+
+    #[test]
+    fn the_key_shell_is_a_file_only_for_its_group() {
+        let (_temp, program, bin) = built(0o755);
+        let shell = bin.join(KEY_SHELL);
+        install_key_shell(&program, &shell, None).unwrap();
+        assert!(shell.is_symlink());
+        for (version, group) in [("first", Some(61_000)), ("second", None)] {
+            fs::write(&program, version).unwrap();
+            install_key_shell(&program, &shell, group).unwrap();
+            let copy = shell.symlink_metadata().unwrap();
+            assert_eq!((copy.mode() & 0o777, copy.gid()), (0o750, 61_000));
+            assert_eq!(fs::read_to_string(&shell).unwrap(), version);
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use gpun_proto::pb::{DepotDone, DepotOutput, DepotTask, depot_ask::Ask, depot_ta
 use super::lease::SharedDepot;
 use crate::{
     error::{DepotError, with_path},
-    list, merge,
+    list, merge, sandbox,
     walk::check_plain,
 };
 
@@ -31,7 +31,7 @@ pub(super) fn deliver(
 ) -> Result<DepotDone, DepotError> {
     let path = list::as_path(&task.path);
     let done = DepotDone { bytes: bytes.len() as u64, ..DepotDone::default() };
-    let file = open_output(path, task.umask).map_err(with_path(path))?;
+    let file = open_output(path, task.umask).map_err(sandbox::explain).map_err(with_path(path))?;
     let length = file.metadata()?.len();
     let replaces_file = piece.cut && piece.offset == 0 && !piece.append && length > 0;
     if let (true, Some(state_folder)) = (replaces_file, state_folder) {

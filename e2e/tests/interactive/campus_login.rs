@@ -196,7 +196,8 @@ fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
     let campus = Campus::empty();
     let [head, lab, ..] = &campus.0;
     let login = login_table(&format!("{CREATE}\nssh_address = '{}'", head.machine.address()));
-    head.begin_with(&login, REST_TOML.trim_start_matches("[controller]\n"));
+    let depot = format!("[depot]\ndeliver_within_s = 40\ndefault_image = '{FOLDER}/site.tar'\n");
+    head.begin_with(&(login + &depot), REST_TOML.trim_start_matches("[controller]\n"));
     lab.join(head, "--apart");
     let root = |line: &str| drop(head.sh(User::Root, line));
     let laptop = Laptop::new(head);
@@ -209,6 +210,25 @@ fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
 
     laptop.run_project(&lab.name);
     laptop.assert_all_else_is_refused();
+    laptop.assert_later_links_lead_nowhere(&lab.name);
+
+    // The dashboard has the same view of her files, which includes the site's image.
+    root(&format!("install -m 644 ~carol/small.tar {FOLDER}/site.tar"));
+    let get = |path: &str| get_through_proxy(&client, "carol", path);
+    let submit = |folder: &str| {
+        let script = "#!/bin/sh\n#SBATCH --workspace=sync --mem=100 -o shown\necho inside";
+        let form = json!({"script": script, "directory": format!("{FOLDER}/carol/{folder}")});
+        assert_eq!(client.send("POST", "jobs", &proxied, Some(&form)).status, 200);
+        head.wait("the submission ends", || {
+            Some(get("submissions").json[0].clone()).filter(|new| new["job"].is_u64() || new["error"].is_string())
+        })
+    };
+    assert_safe!(submit("link")["error"].to_string().contains("No such file"));
+    let submitted = submit("stays");
+    let output = format!("jobs/{}/output", submitted["job"].as_u64().unwrap_or_else(|| panic!("{submitted}")));
+    head.wait("her output shows", || get(&output).text.contains("inside").then_some(()));
+    root("echo hidden > /var/tmp/open/own; chown carol /var/tmp/open/own; ln -sf /var/tmp/open/own ~carol/stays/shown");
+    assert_safe!(!get(&output).text.contains("hidden"));
 
     // An `srun` ends with its connection.
     let listed = "ssh gpunion squeue -h -t R -n left | grep -q .";
@@ -232,5 +252,13 @@ fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
     }
     laptop.assert_shut_out_by("a barred person", || root("gpun bar carol"));
     root("gpun bar --lift carol");
+
+    // A token ends with the key, and her server goes on until an operator steps in.
+    let call = laptop.make_credentials(&lab.name);
+    let listed = get("ssh-keys").json["keys"][0].clone();
+    assert_eq!(client.send("POST", "ssh-keys/remove", &proxied, Some(&listed)).status, 200);
+    assert_safe_eq!(call(), [200, 401]);
+    assert_eq!(client.send("POST", "ssh-keys", &proxied, Some(&key)).status, 200);
     laptop.assert_shut_out_by("a revoked key", || root("gpun people revoke carol"));
+    assert_safe_eq!(call(), [401, 401]);
 }

@@ -218,6 +218,8 @@ struct VerifiedToken {
     issued: TimeMs,
     id: LoginId,
     lifespan_s: u64,
+    /// The fingerprints of the SSH keys that the token does not outlast.
+    ssh_keys: Vec<String>,
 }
 
 fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
@@ -248,7 +250,13 @@ impl Service {
         self.access.check_lifespan(request.lifespan_s).map_err(Error::Invalid)?;
         let now_s = clock_now().as_s();
         let expires_s = now_s + request.lifespan_s.min(u32::MAX.into());
-        let own = json!({"uid": uid, "issued_ms": time_of_issue(&self.view(), &name).0});
+        let state = self.view();
+        let mut own = json!({"uid": uid, "issued_ms": time_of_issue(&state, &name).0});
+        // Any of her keys may be the one that asks, directly or through a job.
+        let ssh_keys: Vec<_> = state.ssh_keys(caller.uid(), clock_now()).map(|key| &key.fingerprint).collect();
+        if !ssh_keys.is_empty() {
+            own["ssh_keys"] = json!(ssh_keys);
+        }
         // Without `jti`, two tokens of the same second would be equal, and be revoked together.
         let claims =
             json!({"exp": expires_s, "iat": now_s, "jti": token::random_secret(), "sun": name, "gpunion": own});
@@ -273,6 +281,7 @@ impl Service {
             issued,
             id,
             lifespan_s: lifespan_s(&claims, now_s),
+            ssh_keys: Vec::deserialize(&own["ssh_keys"]).unwrap_or_default(),
         })
     }
 
@@ -364,7 +373,7 @@ impl<'a> Authenticator<'a> {
 
     /// Returns the caller that a valid token names.
     pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
-        let VerifiedToken { user, uid, issued, id, lifespan_s } = self.0.verify_token(text).await?;
+        let VerifiedToken { user, uid, issued, id, lifespan_s, ssh_keys } = self.0.verify_token(text).await?;
         // The limit also holds for tokens that a service has signed, or that were made before it was set.
         self.0.access.check_lifespan(lifespan_s).map_err(Error::Unauthenticated)?;
         let state = self.0.view();
@@ -378,6 +387,11 @@ impl<'a> Authenticator<'a> {
             return Err(Error::Unauthenticated(format!(
                 "the token is from a time when {user:.80} had another user id: get a new one with `scontrol token`"
             )));
+        }
+        if !ssh_keys.iter().all(|needed| state.ssh_keys(who.uid, clock_now()).any(|key| key.fingerprint == *needed)) {
+            return Err(Error::Unauthenticated(
+                "the token has ended with one of your SSH keys: get a new one with `scontrol token`".to_owned(),
+            ));
         }
         Ok(Caller::Token(who))
     }

@@ -393,7 +393,8 @@ impl Web for GrpcService {
 
     async fn list_ssh_keys(&self, request: Request<pb::ListSshKeysRequest>) -> GrpcResult<pb::ListSshKeysReply> {
         let (service, caller) = self.permit(&request, Call::UseSshKeys)?;
-        Ok(Response::new(pb::ListSshKeysReply { fingerprints: service.valid_ssh_keys(&caller).await? }))
+        let fingerprints = service.valid_ssh_keys(&caller).await?;
+        Ok(Response::new(pb::ListSshKeysReply { fingerprints, site_paths: service.site_paths() }))
     }
 
     async fn list_barred(&self, request: Request<pb::ListBarredRequest>) -> GrpcResult<pb::ListBarredReply> {

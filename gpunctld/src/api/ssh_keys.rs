@@ -1,5 +1,7 @@
 //! Parses, stores and lists the SSH keys of people who have no shell account (ADR 0056).
 
+use std::collections::BTreeSet;
+
 use gpun_core::{
     Command, Outcome, Refusal, TimeMs,
     authz::{Caller, is_operator},
@@ -9,7 +11,7 @@ use gpun_core::{
 use ssh_key::{HashAlg, PublicKey, public::KeyData};
 
 use super::{Error, access::refuse_if_expired, service::Service};
-use crate::log::propose::clock_now;
+use crate::{config::preset::Preset, log::propose::clock_now};
 
 /// Only a campus login renews a key, so somebody who has left the campus keeps access for at most this long.
 pub(super) const LIFETIME_DAYS: u64 = 90;
@@ -25,6 +27,16 @@ impl Service {
             return Ok(Vec::new());
         }
         Ok(state.ssh_keys(caller.uid(), clock_now()).map(|key| key.fingerprint.clone()).collect())
+    }
+
+    /// Returns the images and folders that the settings offer to everybody by their paths.
+    pub(super) fn site_paths(&self) -> Vec<String> {
+        let depot = &self.access.config.current().depot;
+        let presets = Preset::all(self.view().settings());
+        let mut names: BTreeSet<&str> = presets.iter().flat_map(Preset::inputs).collect();
+        names.insert(&depot.default_image);
+        names.extend(depot.env_image.as_deref());
+        names.into_iter().filter(|name| name.starts_with('/')).map(str::to_owned).collect()
     }
 
     /// See [`PersonChange::SetSshKey`].

@@ -111,6 +111,16 @@ impl Preset {
         words
     }
 
+    /// Returns the image, the data folders and the environment that a session brings.
+    pub(crate) fn inputs(&self) -> impl Iterator<Item = &str> {
+        let folders = self.options.iter().filter_map(|word| match word.split_once('=')? {
+            ("--data", value) => value.strip_suffix(":scratch").or(value.strip_suffix(":ro")).or(Some(value)),
+            ("--env" | "--container-image", value) => Some(value),
+            _ => None,
+        });
+        folders.chain([self.image.as_str()])
+    }
+
     fn check(&self) -> anyhow::Result<()> {
         ensure!(!self.name.is_empty() && !self.image.is_empty(), "name and image must not be empty");
         ensure!(self.gpus > 0 || self.gpu_kind.is_none(), "gpu_kind needs gpus: add gpus = 1");
@@ -169,6 +179,12 @@ mod tests {
             let words = presets(keys).unwrap()[0].sbatch_options("p").join(" ");
             assert_eq!(words, format!("--container-image=lab --workspace-every=2m {expected}"));
         }
+    }
+
+    #[test]
+    fn a_presets_inputs_are_what_its_session_brings() {
+        let all = presets("options = ['--data=/a:scratch', '--data=/b:c', '--env=/e', '--output=/o']").unwrap();
+        assert_eq!(all[0].inputs().collect::<Vec<_>>(), ["/a", "/b:c", "/e", "lab"]);
     }
 
     #[test]

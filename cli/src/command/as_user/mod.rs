@@ -12,8 +12,12 @@ use std::{
     os::fd::AsFd,
 };
 
-use anyhow::{Context, bail};
-use gpun_depot::client::{BUFFER, read_frame};
+use anyhow::{Context, bail, ensure};
+use gpun_depot::{
+    client::{BUFFER, read_frame},
+    sandbox::Sandbox,
+};
+use gpun_host::folders::{KEY_GROUP, KEY_SHELL};
 use gpun_proto::{
     core::job::Owner,
     decode,
@@ -26,7 +30,11 @@ use nix::{
 };
 
 use super::slurm::sbatch;
-use crate::out::complain;
+use crate::{
+    cluster,
+    out::complain,
+    people::{self, People},
+};
 
 /// Runs the task on standard input, and returns the exit status.
 pub(super) fn run() -> u8 {
@@ -39,9 +47,9 @@ pub(super) fn run() -> u8 {
 fn read_and_carry_out() -> anyhow::Result<u8> {
     let request: pb::AsUser = read_frame(&mut io::stdin().lock()).context("cannot read the controller's request")?;
     let owner: Owner = decode(&request.owner).map_err(io::Error::other)?;
-    become_user(&owner).with_context(|| format!("cannot act as {}: the controller must run as root", owner.user))?;
-    umask(Mode::from_bits_truncate(0o022));
     let Some(task) = request.task else { bail!("this version of gpun does not support the controller's request") };
+    become_user(&owner, &task).with_context(|| format!("cannot act as {}", owner.user))?;
+    umask(Mode::from_bits_truncate(0o022));
     // The standard library's own handle would search a download for line ends.
     let mut out = BufWriter::with_capacity(BUFFER, File::from(io::stdout().as_fd().try_clone_to_owned()?));
     let status = carry_out(task, &mut out)?;
@@ -49,15 +57,27 @@ fn read_and_carry_out() -> anyhow::Result<u8> {
     Ok(status)
 }
 
-fn become_user(owner: &Owner) -> nix::Result<()> {
+fn become_user(owner: &Owner, task: &Task) -> anyhow::Result<()> {
     if Uid::effective().as_raw() == owner.uid {
         return Ok(());
     }
+    ensure!(Uid::effective().is_root(), "the controller must run as root");
+    let uses_keys = match People::default().find(owner.uid) {
+        Some(person) => person.shell.ends_with(KEY_SHELL),
+        None => people::gid_of(KEY_GROUP).is_some_and(|gid| owner.groups.contains(&gid)),
+    };
+    // Opening an app takes `ssh` and a shell, and no path of hers.
+    let is_confined = uses_keys && !matches!(task, Task::OpenApp(_));
+    let sandbox = is_confined.then(|| Sandbox::for_cluster(&cluster::dir())).transpose()?;
     let groups: Vec<Gid> = owner.groups.iter().copied().map(Gid::from_raw).collect();
     // The uid changes last, because the other two calls need root's rights.
     setgroups(&groups)?;
     setgid(Gid::from_raw(owner.gid))?;
-    setuid(Uid::from_raw(owner.uid))
+    match sandbox {
+        Some(sandbox) => sandbox.enter(owner.uid.into(), &owner.user, owner.home.as_ref())?,
+        None => setuid(owner.uid.into())?,
+    }
+    Ok(())
 }
 
 fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {

@@ -9,7 +9,6 @@
 //! 4. `--confine` enters the [`sandbox`], and becomes the program that she has asked for.
 
 mod request;
-mod sandbox;
 mod words;
 
 use std::{
@@ -23,7 +22,8 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use gpun_compat::ssh_config::KEY_SHELL;
+use gpun_depot::sandbox::{self, SYSTEM_PATH, Sandbox};
+use gpun_host::folders::KEY_SHELL;
 use gpun_proto::{
     pb,
     quick::{CallError, Code},
@@ -33,14 +33,14 @@ use nix::{
     unistd::{getpid, getppid, getuid},
 };
 
-use self::request::Request;
+use self::request::{Program, Request};
 use crate::{
     cluster, controller,
     out::{Out, complain},
     people::{People, Person},
 };
 
-const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+const SFTP_SERVER_PATH: &str = "/usr/lib/openssh:/usr/libexec/openssh:/usr/libexec/ssh:/usr/lib/ssh";
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -140,7 +140,21 @@ fn watch(account: &Account, fingerprint: &str, line: &str) -> anyhow::Result<u8>
 /// Returns only on an error.
 fn confine(account: &Account, request: &Request) -> anyhow::Result<u8> {
     let Account { person: Person { name, home, .. }, cluster_dir } = account;
-    let mut command = Command::new(sandbox::enter(account, request.program)?);
+    let is_own = sandbox::is_own_home(getuid(), home.as_ref());
+    ensure!(is_own, "the home {home} is missing on this machine, or is not yours: ask an operator");
+    let (sandbox, program) = match request.program {
+        Program::Transfer(name) => {
+            let program = sandbox::find_program(name, &format!("{SYSTEM_PATH}:{SFTP_SERVER_PATH}"))
+                .with_context(|| format!("{name} is not installed here: ask an operator"))?;
+            (Sandbox::for_transfer(&program)?, program)
+        }
+        Program::Gpun => {
+            let program = cluster_dir.join("bin/gpun").canonicalize()?;
+            (Sandbox::for_cluster(cluster_dir)?.with_program(&program), program)
+        }
+    };
+    sandbox.enter(getuid(), name, home.as_ref()).context("cannot confine the command")?;
+    let mut command = Command::new(program);
     let folder = Path::new(home).join(request.folder.as_ref().map(|word| word.with_home(home)).unwrap_or_default());
     env::set_current_dir(&folder).with_context(|| format!("cannot open the folder {}", folder.display()))?;
     command.args(request.args.iter().flat_map(|word| word.expand(home)));

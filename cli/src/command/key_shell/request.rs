@@ -28,6 +28,7 @@ impl Request {
         let (folder, words) = match commands.as_slice() {
             [words] => (None, words),
             [first, words] if first.len() == 2 && first[0].text == "cd" => (Some(first[1].clone()), words),
+            [first, _] if first.len() > 2 && first[0].text == "cd" => bail!("put a folder with spaces in quotes"),
             _ => bail!("this account runs one command at a time, which may follow `cd FOLDER &&`"),
         };
         let mut texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
@@ -45,7 +46,7 @@ impl Request {
             [_, ..] if is_in(SLURM_COMMANDS, &words[0].text) => (Program::Gpun, 0),
             _ => bail!(
                 "this account has no shell on this machine; `ssh gpun-JOB` opens one in your job. Here you can use \
-                 rsync, scp and sftp, and run {}, or gpun with {}",
+                 rsync, scp and sftp to fetch logs and manage files, and run {}, or gpun with {}",
                 SLURM_COMMANDS.replace(' ', ", "),
                 OWN_COMMANDS.replace(' ', ", ")
             ),

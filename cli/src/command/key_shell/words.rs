@@ -64,7 +64,10 @@ pub(super) fn split(line: &str) -> anyhow::Result<Vec<Vec<Word>>> {
                 words.extend(word.take());
                 commands.push(std::mem::take(&mut words));
             }
-            (None | Some('"'), '$' | '`') | (None, ';' | '&' | '|' | '<' | '>' | '(' | ')' | '\n') => {
+            (None, ';') => {
+                bail!("';' needs a shell, which this account lacks: use `cd FOLDER && COMMAND`, or quote it")
+            }
+            (None | Some('"'), '$' | '`') | (None, '&' | '|' | '<' | '>' | '(' | ')' | '\n') => {
                 bail!("{letter:?} needs a shell, which this account lacks: put it in single quotes to pass it on")
             }
             (Some(_), _) => word.get_or_insert_default().push_quoted(letter),

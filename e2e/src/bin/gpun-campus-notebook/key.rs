@@ -35,9 +35,16 @@ pub fn run(programs: &Path) {
     laptop.run_project(&lab.name);
     println!("works:   rsync, scp, sftp, sbatch, and ssh into her job on {}", lab.name);
     laptop.assert_all_else_is_refused();
+    laptop.assert_later_links_lead_nowhere(&lab.name);
+    let call = laptop.make_credentials(&lab.name);
+    println!("works:   a key for her server, and a token");
     laptop.assert_shut_out_by("a barred person", || drop(home.sh(User::Root, "gpun bar carol")));
+    let statuses = call();
+    assert!(!statuses.contains(&200));
+    println!("refused: her server's key and her token during the bar: {statuses:?}");
     home.sh(User::Root, "gpun bar --lift carol");
     browser.eval("location.reload()");
     browser.until(&["thinkpad"]);
     laptop.assert_shut_out_by("a removed key", || browser.activate("Remove"));
+    assert_eq!(call(), [200, 401]);
 }

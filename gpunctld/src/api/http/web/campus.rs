@@ -7,7 +7,6 @@ use std::{
 
 use axum::{extract::RawQuery, http::header, response::IntoResponse};
 use bytes::Bytes;
-use gpun_compat::ssh_config::KEY_SHELL;
 use gpun_compat::{names::node_state, why::FAR_S};
 use gpun_core::{
     State, TimeMs,
@@ -17,6 +16,7 @@ use gpun_core::{
     settings::PrivateData,
     view::NodeView,
 };
+use gpun_host::folders::KEY_SHELL;
 use nix::unistd::{Uid, User};
 
 use super::{
