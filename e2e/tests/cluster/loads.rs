@@ -15,7 +15,8 @@ fn another_cluster_is_compared_and_left_empty() {
     let other = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], "[cluster]\nmin_job_age_s = 1\n");
     let sizes = "--rounds 1 --jobs 3 --calls 3 --pending 10";
     let options = format!("--slurm-bin {}/bin {sizes} --plot plot.svg", other.dir().display());
-    assert_eq!(run_load(&other, &format!("compare {options}")).len(), 10);
+    // The second table, which is about bare runc, has four lines.
+    assert_eq!(run_load(&other, &format!("compare {options}")).len(), 10 + 4);
     assert!(other.read("plot.svg").contains("srun -n1 true"));
     assert_eq!(other.sh(User::Root, "squeue -h"), "");
 

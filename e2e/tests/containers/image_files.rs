@@ -79,7 +79,7 @@ fn squashfs_and_sif_files_run_and_other_files_are_refused() {
         assert_eq!(cluster.sh(ALICE, &line), expected, "{options}");
     }
     assert_eq!(cluster.sh(ALICE, "srun -Q --container-image=./x.sqsh sh -c 'echo $MADE_BY'"), "enroot import\n");
-    cluster.sh(ALICE, "export HOME=$PWD; cd /; srun --container-image=~/x.sqsh sh -c :");
+    cluster.sh(ALICE, "export HOME=$PWD; cd /; srun --container-image=~/x.sqsh sh -c exit");
 
     // A folder that is sent is read from the depot, file by file.
     let archive = small_image(&cluster);
