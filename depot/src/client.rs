@@ -200,7 +200,7 @@ impl Depot {
 
     /// Like [`Depot::ask`], for a request that is followed by bytes.
     pub fn ask_with(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<DepotAnswer> {
-        let sent = self.write_request(ask, bytes).and_then(|()| self.writer.flush());
+        let sent = self.send_request(ask, bytes);
         // A daemon that turns the connection away says why before it closes, so its answer counts more than the failed write.
         let answer = self.read_answer()?;
         sent?;
@@ -218,7 +218,12 @@ impl Depot {
         self.writer.write_all(bytes)
     }
 
-    fn read_answer(&mut self) -> io::Result<DepotAnswer> {
+    pub(crate) fn send_request(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<()> {
+        self.write_request(ask, bytes)?;
+        self.writer.flush()
+    }
+
+    pub(crate) fn read_answer(&mut self) -> io::Result<DepotAnswer> {
         let answer: DepotAnswer = read_frame(&mut self.reader)?;
         match DepotError::of_answer(&answer) {
             Some(error) => Err(error.into()),
@@ -279,8 +284,7 @@ impl Source for Depot {
     fn get(&mut self, names: &[Digest], each: &mut Each<'_>) -> io::Result<()> {
         let mut index = 0;
         for batch in names.chunks(NAMES_MAX) {
-            self.write_request(Ask::Get(batch.iter().flat_map(|name| name.0).collect()), &[])?;
-            self.writer.flush()?;
+            self.send_request(Ask::Get(batch.iter().flat_map(|name| name.0).collect()), &[])?;
             for _ in batch {
                 let size = self.read_answer()?.size;
                 let mut contents = (&mut self.reader).take(size);

@@ -23,6 +23,8 @@
 pub mod attempt;
 #[cfg(feature = "bucket")]
 pub mod bucket;
+#[doc(hidden)]
+pub mod bulk;
 pub mod client;
 pub mod data;
 pub mod error;

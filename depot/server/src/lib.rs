@@ -127,6 +127,11 @@ pub trait ClusterLink: Send + Sync {
     /// Returns the number of this controller.
     fn own_number(&self) -> u64;
 
+    /// Returns the address at which nodes reach this controller.
+    fn own_address(&self) -> Option<String> {
+        None
+    }
+
     /// Claims the depot when that is due, and renews its lease, for ever. Tests do that by themselves.
     fn keep_lease(&self, _grant: &GrantLease<'_>) {}
 
@@ -155,6 +160,7 @@ pub struct Depot {
     /// `None` if the depot has no copy.
     copier: Option<Copier>,
     uploads: Mutex<Vec<FolderUpload>>,
+    bulk_offers: session::BulkOffers,
     /// Since then, all leases of sync agents have come from this process.
     serving_since: Mutex<Instant>,
 }
@@ -199,6 +205,7 @@ impl Depot {
             images,
             copier,
             uploads: Mutex::default(),
+            bulk_offers: Mutex::default(),
             serving_since: Mutex::new(Instant::now()),
         })
     }

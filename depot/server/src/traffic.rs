@@ -26,6 +26,14 @@ impl Traffic {
         Self { sent: AtomicU64::new(0), received: AtomicU64::new(0) }
     }
 
+    pub(crate) fn count_sent(&self, bytes: u64) {
+        self.sent.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_received(&self, bytes: u64) {
+        self.received.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     pub fn sent_bytes(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
@@ -63,7 +71,7 @@ impl Read for &MeteredStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut stream = self.stream;
         let count = stream.read(buffer)?;
-        self.traffic.get().received.fetch_add(count as u64, Ordering::Relaxed);
+        self.traffic.get().count_received(count as u64);
         Ok(count)
     }
 }
@@ -72,7 +80,7 @@ impl Write for &MeteredStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut stream = self.stream;
         let count = stream.write(bytes)?;
-        self.traffic.get().sent.fetch_add(count as u64, Ordering::Relaxed);
+        self.traffic.get().count_sent(count as u64);
         Ok(count)
     }
 

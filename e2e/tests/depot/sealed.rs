@@ -298,8 +298,24 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
 
 #[test]
 fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored() {
+    assert!(stream_memory("accept") > 20_000_000);
+}
+
+#[test]
+fn a_jobs_memory_passes_firewalls_that_drop_bulk_connections() {
+    assert!((1..100_000).contains(&stream_memory("drop")));
+}
+
+/// Moves a job between labs whose firewalls have this verdict on bulk connections. Returns what the first has sent on those.
+fn stream_memory(verdict: &str) -> u64 {
+    // The first packet has 52 bytes of headers, a `b` and a token.
+    const MARK_BULK: &str = "meta l4proto tcp meta length 85 @th,256,8 0x62 ct mark set 7";
     let campus = start_campus(2);
     let [home, first, second, _] = &campus.0;
+    for lab in [first, second] {
+        let chain = format!("type filter hook output priority 0; {MARK_BULK}; ct mark 7 counter {verdict};");
+        lab.sh(User::Root, &format!("PATH=$PATH:/usr/sbin nft 'table ip lab {{ chain out {{ {chain} }}; }}'"));
+    }
     let settings = first.dir().join("gpund.toml");
     fs::write(&settings, format!("vault_mib_s = 2\n{}", fs::read_to_string(&settings).unwrap())).unwrap();
     first.gpun("down --keep-jobs");
@@ -325,6 +341,8 @@ fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored() {
     home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
     assert_eq!(home.wait_over(job), "COMPLETED");
     assert_eq!([home.read("p/starts"), home.read("p/after")], ["start\n".to_owned(), home.read("p/before")]);
+    let rules = String::from_utf8(nft_list(first, "table ip lab")).unwrap();
+    rules.split_whitespace().skip_while(|word| *word != "bytes").nth(1).unwrap().parse().unwrap()
 }
 
 /// Returns `/proc/PID/cgroup` of the first process whose command line contains `arguments`.

@@ -87,6 +87,10 @@ impl ClusterLink for RaftLink {
         self.own.node_id
     }
 
+    fn own_address(&self) -> Option<String> {
+        Some(self.own.addr.clone())
+    }
+
     fn keep_lease(&self, grant: &GrantLease<'_>) {
         lease::run(self, grant);
     }

@@ -64,6 +64,8 @@ use crate::{
 
 /// The timeouts of a connection. Clients wait at most a minute for an answer, and nodes speak every few seconds.
 const PATIENCE: IdleTimeouts = IdleTimeouts { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
+/// How long a connection from the network may take to show of which kind it is.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after an error of `accept`, such as a lack of memory.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a user's connection waits for a leader. Elections take less than a second.
@@ -116,6 +118,19 @@ struct UserConnection {
     pass: ConnectionPermit,
     /// Another controller has passed the connection on, so it must not be passed on again.
     is_passed_on: bool,
+}
+
+/// Reads the token of a bulk connection to the depot. Of any other connection, nothing is consumed.
+async fn read_bulk_token(stream: &mut TcpStream) -> io::Result<Option<[u8; 32]>> {
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if first != [gpun_depot::bulk::FIRST_BYTE] {
+        return Ok(None);
+    }
+    let mut token = [0; 32];
+    stream.read_exact(&mut first).await?;
+    stream.read_exact(&mut token).await?;
+    Ok(Some(token))
 }
 
 impl Listeners {
@@ -234,13 +249,22 @@ impl Listeners {
     }
 
     /// Does the TLS handshake of a connection from the network, and serves it according to its purpose.
-    async fn serve_machine(self: Arc<Self>, stream: TcpStream, pass: ConnectionPermit) -> io::Result<()> {
+    async fn serve_machine(self: Arc<Self>, mut stream: TcpStream, pass: ConnectionPermit) -> io::Result<()> {
         let address = stream.peer_addr()?.ip().to_canonical();
         // This must begin before the handshake, so that it misses no change of the key that the handshake used.
         let key_outdated = self.keys.outdated();
         // Anybody may dial. Until the peer has shown its key, later connections can push this one out.
         let handshake = ConnectionHandle::default();
         self.handshakes.lock().add(handshake.clone());
+        let token = tokio::select! {
+            token = timeout(FIRST_BYTES_TIMEOUT, read_bulk_token(&mut stream)) => token??,
+            () = handshake.hung_up() => return Ok(()),
+        };
+        if let Some(token) = token {
+            self.depot.accept_bulk(&token, stream.into_std()?, pass)?;
+            handshake.trust();
+            return Ok(());
+        }
         let (mut stream, peer) = tokio::select! {
             welcomed = self.keys.tls.welcome(stream) => welcomed.inspect_err(|error| self.log_failed_handshake(address, error))?,
             () = handshake.hung_up() => return Ok(()),

@@ -74,7 +74,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
         if is_cut_off {
             break;
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, 5 * POLL_INTERVAL));
     }
     let fate = if is_cut_off {
         "has stopped here, but its work has not reached the cluster yet"

@@ -9,6 +9,7 @@
 //! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
 //! so that the next frame is found.
 
+mod bulk;
 mod data;
 mod handover;
 mod lost;
@@ -27,6 +28,7 @@ use std::{
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
     os::unix::net::UnixStream,
     path::PathBuf,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -42,6 +44,7 @@ use gpun_proto::{
 };
 use prost::Message;
 
+pub(crate) use self::bulk::BulkOffers;
 use self::upload::{StoredFile, Upload};
 use super::{
     Depot, FolderUpload,
@@ -115,6 +118,7 @@ struct Session<'a> {
     socket: &'a UnixStream,
     reader: BufReader<&'a MeteredStream<'a>>,
     writer: BufWriter<&'a MeteredStream<'a>>,
+    bulk: Option<Arc<bulk::BulkSlot>>,
     scope: SessionScope,
     /// The files that were put since the last Settle, or why one was refused.
     unsettled: Result<Vec<StoredFile>, DepotError>,
@@ -165,6 +169,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         socket: stream,
         reader: BufReader::with_capacity(BUFFER, &metered),
         writer: BufWriter::with_capacity(BUFFER, &metered),
+        bulk: None,
         scope: SessionScope::User,
         unsettled: Ok(Vec::new()),
         sent_contents: None,
@@ -212,10 +217,15 @@ impl Session<'_> {
                 self.skip(object.size)?;
                 self.reply(Err(denial))
             }
+            (permit, Ask::PutChunk(chunk)) => {
+                let stored = self.put_chunk(chunk, permit);
+                self.reply(stored.map(Reply::from))
+            }
             (Err(denial), _) => self.reply(Err(denial)),
             (Ok(()), Ask::Get(packed_names)) => self.get(&packed_names),
             (Ok(()), Ask::GetFrom(position)) => self.get_from(&position),
             (Ok(()), Ask::Object(object)) => self.serve_object(&object),
+            (Ok(()), Ask::GetChunk(name)) => self.get_chunk(name),
             (Ok(()), ask) => {
                 let reply = self.answer(ask);
                 self.reply(reply)
@@ -270,7 +280,15 @@ impl Session<'_> {
             Ask::CopyState(_) => Reply::with_message(&self.copy_state()),
             Ask::HandOver(controller) => Reply::with_message(&self.hand_over(controller)),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
-            Ask::Put(_) | Ask::PutList(_) | Ask::PutContent(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::Object(_) => {
+            Ask::OpenBulk(is_background) => Reply::with_message(&self.offer_bulk(is_background)?),
+            Ask::Put(_)
+            | Ask::PutList(_)
+            | Ask::PutChunk(_)
+            | Ask::GetChunk(_)
+            | Ask::PutContent(_)
+            | Ask::Get(_)
+            | Ask::GetFrom(_)
+            | Ask::Object(_) => {
                 return Err(DepotError::UnknownRequest);
             }
         })

@@ -77,6 +77,26 @@ impl Upload {
     }
 }
 
+/// An upload that has been charged to its user, and has room on the disk.
+pub(super) struct AdmittedUpload<'a> {
+    store: &'a BlobStore,
+    upload: Upload,
+    size: u64,
+    uid: u32,
+    /// The folder of the user or job.
+    folder: PathBuf,
+    room: Reservation<'a>,
+}
+
+impl AdmittedUpload<'_> {
+    pub(super) fn store(self, body: &mut impl Read) -> Result<Option<StoredFile>, DepotError> {
+        let Self { store, upload, size, uid, folder, room } = self;
+        let stored = upload.store(store, &mut room.reader(body), size, uid, &folder);
+        // The user's sum then counts bytes that were not stored.
+        stored.inspect_err(|_| store.quota.allow_recount(uid))
+    }
+}
+
 impl<'a> Session<'a> {
     /// Tells the collector that this user's new files belong to a list that is being sent.
     pub(super) fn begin_upload(&mut self, uid: u32) {
@@ -115,14 +135,9 @@ impl<'a> Session<'a> {
         size: u64,
         upload: Result<Upload, DepotError>,
     ) -> io::Result<Result<Option<StoredFile>, DepotError>> {
-        let admitted = upload.and_then(|upload| Ok((self.admit_upload(size, &upload)?, upload)));
-        let store = &self.depot.store;
+        let admitted = upload.and_then(|upload| self.admit_upload(size, upload));
         let mut body = (&mut self.reader).take(size);
-        let stored = admitted.and_then(|((uid, folder, room), upload)| {
-            let stored = upload.store(store, &mut room.reader(&mut body), size, uid, &folder);
-            // The user's sum then counts bytes that were not stored.
-            stored.inspect_err(|_| store.quota.allow_recount(uid))
-        });
+        let stored = admitted.and_then(|admitted| admitted.store(&mut body));
         // After a refusal or a failed write, some of the body is still unread.
         if body.limit() > 0 {
             io::copy(&mut body, &mut io::sink())?;
@@ -130,8 +145,7 @@ impl<'a> Session<'a> {
         Ok(stored)
     }
 
-    /// Charges an upload to its user, and returns that user, the folder of the user or job, and the room.
-    fn admit_upload(&mut self, size: u64, upload: &Upload) -> Result<(u32, PathBuf, Reservation<'a>), DepotError> {
+    pub(super) fn admit_upload(&mut self, size: u64, upload: Upload) -> Result<AdmittedUpload<'a>, DepotError> {
         let depot = self.depot;
         let store = &depot.store;
         let job = match self.scope {
@@ -148,7 +162,7 @@ impl<'a> Session<'a> {
                 self.caller.uid()
             }
         };
-        let is_snapshot_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
+        let is_snapshot_list = matches!((&upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
         let bytes = size.max(BLOCK_BYTES);
         let room = if is_snapshot_list && size <= list::BYTES_MAX {
             depot.make_disk_room(Demand::Whole(bytes))?;
@@ -158,7 +172,8 @@ impl<'a> Session<'a> {
         } else {
             depot.admit(uid, bytes)?
         };
-        Ok((uid, job.map_or_else(|| store.user(uid), |key| key.folder(store)), room))
+        let folder = job.map_or_else(|| store.user(uid), |key| key.folder(store));
+        Ok(AdmittedUpload { store, upload, size, uid, folder, room })
     }
 
     /// Flushes the files that were put since the last Settle and returns their names, or returns the first refusal.

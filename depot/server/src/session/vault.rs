@@ -57,12 +57,12 @@ impl Session<'_> {
         Ok((key, key.folder(&self.depot.store).join("vault").join(&object.kind)))
     }
 
-    fn object_path(&self, object: &DepotObject) -> Result<PathBuf, DepotError> {
+    pub(super) fn object_path(&self, object: &DepotObject) -> Result<PathBuf, DepotError> {
         let (_, folder) = self.kind_folder(object)?;
         Ok(folder.join(name(&object.name)?.to_string()))
     }
 
-    fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
+    pub(super) fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
         let path = self.object_path(object)?;
         self.recall_object(&path)?;
         File::open(path).map_err(|_| missing())

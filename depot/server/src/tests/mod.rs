@@ -4,6 +4,7 @@
 //! chosen situations. [`rules`] tests random ones, which it builds from [`operations`], [`kill`] and [`sent`].
 
 mod access;
+mod bulk;
 mod cases;
 mod checkpoints;
 mod copy;

@@ -8,6 +8,7 @@
 //! | `log` | the cluster's entries, each after its length in four bytes |
 //! | `quota` | the user's quota in the depot, in bytes |
 //! | `depot`, `socket` | the depot's store and its socket |
+//! | `address` | the address for bulk connections, if there is one |
 //! | `home` | the user's home, with the workspace `w` and the jobs' output `out` |
 //! | `lab/JOB.ATTEMPT` | the files of an attempt on its node |
 
@@ -87,6 +88,10 @@ impl ClusterLink for World {
 
     fn own_number(&self) -> u64 {
         1
+    }
+
+    fn own_address(&self) -> Option<String> {
+        fs::read_to_string(self.path("address")).ok()
     }
 
     fn idle_wait(&self) -> Duration {

@@ -23,6 +23,7 @@ use super::ahead::open_ahead;
 use super::image_server::ImageServer;
 use super::injected_code::{FrozenJob, KNOWS_PROCESSOR, ProcessMemory};
 use super::page_stream::PageStream;
+use crate::checkpoint::saving::in_depot;
 use crate::checkpoint::saving::salt::salt_of_frozen_job;
 use crate::checkpoint::saving::save::previous_manifest;
 use crate::checkpoint::vault::Vault;
@@ -146,6 +147,7 @@ impl PageServer {
 }
 
 fn store_early(dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64, arriving: ArrivingChunks) -> io::Result<()> {
+    in_depot::leave_jobs_network(spec);
     let vault = open_ahead(spec, TrafficClass::Normal, memory_bytes)?;
     let journal = Journal::begin(dir.path(), JournalKind::Names);
     vault.store_arriving(arriving, probe::has_idle_processor, &mut |name| journal.note(&name))

@@ -3,12 +3,16 @@
 //! They count against the user's quota, which the job's results need too. So the job keeps only its last two
 //! checkpoints, and a periodic one is skipped rather than take the share that is reserved for results.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use gpun_depot::error::DepotError;
 use gpun_depot::size;
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotNeeds, depot_ask::Ask};
+use nix::sched::{CloneFlags, setns};
+use nix::unistd::getppid;
 
 use super::retention::{newest_manifests, prune};
 use super::sizes;
@@ -20,6 +24,14 @@ use crate::sys::tree::bytes_below;
 
 pub(crate) fn uses_depot(spec: &LaunchSpec) -> bool {
     spec.sealed.is_some() && spec.has_depot()
+}
+
+/// Moves this thread of a dumper from the job's network into the supervisor's, from which bulk connections reach the depot.
+pub(crate) fn leave_jobs_network(spec: &LaunchSpec) {
+    if uses_depot(spec) {
+        let network = File::open(format!("/proc/{}/ns/net", getppid()));
+        network.and_then(|network| Ok(setns(network, CloneFlags::CLONE_NEWNET)?)).log_err();
+    }
 }
 
 /// Removes the older of the job's two checkpoints from the depot. Returns false if it has no two there.

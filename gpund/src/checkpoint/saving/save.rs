@@ -217,6 +217,7 @@ fn take_periodic_checkpoint(
         return Err(io::Error::other("the job has to leave, and has run since this dump"));
     }
 
+    in_depot::leave_jobs_network(spec);
     let stored = store(dir, &copy, at_ms, DumpUse::Again, DumpPurpose::Periodic);
     retention::prune(dir, spec, stored.is_ok());
     stored?;

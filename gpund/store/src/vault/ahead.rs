@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blake3::Hash;
 use futures_util::StreamExt;
@@ -19,7 +19,6 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::direct::VaultPeer;
 use super::draft::{ChunkPlace, drops_unwritten_pages};
-use super::link_speed::LinkSpeed;
 use super::spool::Spool;
 use super::{CHUNK_BYTES, CHUNKS, ObjectParts, Vault, VaultLocation, object_limit, run_blocking, take_room};
 
@@ -137,7 +136,8 @@ impl Drop for SpoolRoom {
 impl AheadFetch {
     /// Fetches what is announced, until the channel is closed or a chunk cannot be fetched or kept. It blocks.
     pub fn run(&self, announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
-        let vault = Vault::open_as(&self.place, TrafficClass::Background)?;
+        let mut vault = Vault::open_as(&self.place, TrafficClass::Background)?;
+        vault.backend.get_in_bulk();
         self.spool.create()?;
         vault.runtime.block_on(self.fetch_all(&vault, announcements))
     }
@@ -147,9 +147,6 @@ impl AheadFetch {
         let starts_writeback = !drops_unwritten_pages(self.spool.path()).unwrap_or(false);
         let mut backlog = Backlog::default();
         let mut running = FuturesUnordered::new();
-        let mut busy_time = Duration::ZERO;
-        let mut was_slow = false;
-        let mut link = LinkSpeed::default();
         loop {
             while running.len() < REQUESTS_MAX
                 && let Some((name, places)) = backlog.take()
@@ -157,20 +154,12 @@ impl AheadFetch {
                 running.push(self.fetch_chunk(vault, peer.as_ref(), name, places, starts_writeback));
             }
             self.is_idle.store(running.is_empty() && announcements.is_empty(), Ordering::Relaxed);
-            let busy_since = (!running.is_empty()).then(Instant::now);
             tokio::select! {
                 received = announcements.recv() => {
                     let Some(announcement) = received else { break };
                     backlog.add(announcement);
                 }
                 Some(fetched) = running.next() => fetched?,
-            }
-            busy_time += busy_since.map_or(Duration::ZERO, |since| since.elapsed());
-            link.note(vault.transferred_bytes(), busy_time);
-            let is_slow = vault.backend.is_folder() && link.is_slow();
-            if is_slow != was_slow {
-                self.spool.set_from_slow_link(is_slow);
-                was_slow = is_slow;
             }
         }
         #[expect(
@@ -229,7 +218,6 @@ async fn read_object(vault: &Vault, peer: Option<&VaultPeer>, name: &Hash) -> io
     match (vault.backend.get(CHUNKS, name, object_limit(CHUNKS)).await, peer) {
         (Err(_), Some(peer)) if vault.backend.is_folder() => {
             let object = peer.get(CHUNKS, name).await?;
-            vault.count_transfer(&object);
             vault.backend.throttle(object.len()).await?;
             Ok(object)
         }

@@ -3,9 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blake3::Hash;
+use gpun_depot::bulk::BulkConnection;
 use gpun_depot::client::{Depot, patiently};
 use gpun_depot::error::DepotError;
 use gpun_proto::background::TrafficClass;
@@ -13,6 +15,7 @@ use gpun_proto::pb::depot_object::Act;
 use gpun_proto::pb::{DepotAnswer, DepotObject, depot_ask::Ask};
 use parking_lot::Mutex;
 
+use super::CHUNKS;
 use super::error::depot_cause;
 
 /// How long a request is repeated while the depot is unreachable. It is short, because a machine's owner is waiting.
@@ -25,7 +28,17 @@ pub struct DepotObjects {
     job: u32,
     attempt: u32,
     class: TrafficClass,
-    idle_connections: Arc<Mutex<Vec<Depot>>>,
+    idle_connections: Arc<Mutex<Vec<Connection>>>,
+    /// After one failure, all chunks take the ordinary connections.
+    has_bulk_failed: Arc<AtomicBool>,
+    /// Whether chunks are fetched by bulk connections too. A reader that removes damaged objects must not set it.
+    pub(super) gets_in_bulk: bool,
+}
+
+#[derive(Debug)]
+struct Connection {
+    depot: Depot,
+    bulk: Option<BulkConnection>,
 }
 
 /// The depot's answer, and the bytes that followed it.
@@ -37,7 +50,15 @@ pub struct DepotReply {
 impl DepotObjects {
     /// Creates a client without connecting yet.
     pub fn new(socket: PathBuf, job: u32, attempt: u32, class: TrafficClass) -> Self {
-        Self { socket, job, attempt, class, idle_connections: Arc::default() }
+        Self {
+            socket,
+            job,
+            attempt,
+            class,
+            idle_connections: Arc::default(),
+            has_bulk_failed: Arc::default(),
+            gets_in_bulk: false,
+        }
     }
 
     /// Sends a request followed by `bytes`, and returns a reply whose body has at most `limit` bytes.
@@ -51,19 +72,17 @@ impl DepotObjects {
     ) -> io::Result<DepotReply> {
         let name = name.map(|name| name.as_bytes().to_vec()).unwrap_or_default();
         let request = DepotObject { act: action.into(), kind: kind.to_owned(), name, size: bytes.len() as u64 };
-        patiently(RETRY_TIMEOUT, || {
-            let mut connection = self.take_connection()?;
-            let reply = exchange(&mut connection, &request, bytes, limit);
-            // A missing object is a complete answer. After any other error, the state of the stream is unknown.
-            let is_reusable = match &reply {
-                Ok(_) => true,
-                Err(error) => matches!(depot_cause(error), Some(DepotError::Missing(_))),
-            };
-            if is_reusable {
-                self.idle_connections.lock().push(connection);
+        let suits_bulk = kind == CHUNKS && (action == Act::Put || (action == Act::Get && self.gets_in_bulk));
+        if suits_bulk && !self.has_bulk_failed.load(Ordering::Relaxed) {
+            match self.with_connection(|connection| connection.exchange_in_bulk(self.class, &request, bytes)) {
+                Err(error) if !is_missing(&error) => {
+                    tracing::debug!(%error, "cannot use a bulk connection to the depot; going on without");
+                    self.has_bulk_failed.store(true, Ordering::Relaxed);
+                }
+                reply => return reply,
             }
-            reply
-        })
+        }
+        patiently(RETRY_TIMEOUT, || self.with_connection(|connection| connection.exchange(&request, bytes, limit)))
     }
 
     /// Runs [`DepotObjects::call_blocking`] on a thread of its own.
@@ -81,18 +100,48 @@ impl DepotObjects {
         super::run_blocking(move || client.call_blocking(action, &kind, name.as_ref(), &bytes, limit)).await
     }
 
-    fn take_connection(&self) -> io::Result<Depot> {
+    fn with_connection(
+        &self,
+        exchange: impl FnOnce(&mut Connection) -> io::Result<DepotReply>,
+    ) -> io::Result<DepotReply> {
         // The pool must not stay locked while a connection is made.
         let idle = self.idle_connections.lock().pop();
-        match idle {
-            Some(connection) => Ok(connection),
-            None => Depot::for_checkpoint(&self.socket, self.job, self.attempt, self.class),
+        let mut connection = match idle {
+            Some(connection) => connection,
+            None => Connection {
+                depot: Depot::for_checkpoint(&self.socket, self.job, self.attempt, self.class)?,
+                bulk: None,
+            },
+        };
+        let reply = exchange(&mut connection);
+        // A missing object is a complete answer. After any other error, the state of the stream is unknown.
+        if reply.as_ref().err().is_none_or(is_missing) {
+            self.idle_connections.lock().push(connection);
         }
+        reply
     }
 }
 
-fn exchange(connection: &mut Depot, request: &DepotObject, bytes: &[u8], limit: u64) -> io::Result<DepotReply> {
-    let answer = connection.ask_with(Ask::Object(request.clone()), bytes)?;
-    let body = connection.body(&answer, limit)?;
-    Ok(DepotReply { answer, body })
+fn is_missing(error: &io::Error) -> bool {
+    matches!(depot_cause(error), Some(DepotError::Missing(_)))
+}
+
+impl Connection {
+    fn exchange(&mut self, request: &DepotObject, bytes: &[u8], limit: u64) -> io::Result<DepotReply> {
+        let answer = self.depot.ask_with(Ask::Object(request.clone()), bytes)?;
+        let body = self.depot.body(&answer, limit)?;
+        Ok(DepotReply { answer, body })
+    }
+
+    fn exchange_in_bulk(&mut self, class: TrafficClass, request: &DepotObject, bytes: &[u8]) -> io::Result<DepotReply> {
+        let bulk = match &mut self.bulk {
+            Some(bulk) => bulk,
+            unopened => unopened.insert(BulkConnection::open(&mut self.depot, class)?),
+        };
+        let body = match request.act() {
+            Act::Put => bulk.put(&mut self.depot, &request.name, bytes).map(|()| Vec::new())?,
+            _ => bulk.get(&mut self.depot, &request.name)?,
+        };
+        Ok(DepotReply { answer: DepotAnswer::default(), body })
+    }
 }

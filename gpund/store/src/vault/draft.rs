@@ -8,7 +8,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File, TryLockError};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -126,9 +126,9 @@ impl Draft {
     /// Returns a part of the draft, unverified, or `None` if nothing has been written there.
     pub(super) fn read(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
         let file = File::open(&self.0).ok().filter(|file| has_data_at(file, offset))?;
-        let mut contents = vec![0; length];
-        file.read_exact_at(&mut contents, offset).ok()?;
-        Some(contents)
+        // The search for data has moved the file's position to the offset.
+        let mut contents = Vec::with_capacity(length);
+        (file.take(length as u64).read_to_end(&mut contents).ok()? == length).then_some(contents)
     }
 }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use blake3::Hash;
 use futures_util::future::try_join;
@@ -17,11 +17,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_disk::Claim;
 use gpun_host::log::Discard as _;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::direct::VaultPeer;
 use super::draft::{Draft, ImageId};
 use super::error::{clearer_error, object_error};
-use super::link_speed::LinkSpeed;
 use super::list::{ChunkTarget, ContentList, NamedTargets};
 use super::object::decode_object;
 use super::secret::SecretName;
@@ -108,10 +108,8 @@ struct ChunkReader<'a> {
     peer: Option<&'a VaultPeer>,
     spool: Option<&'a Spool>,
     claim: Option<&'a Arc<Claim>>,
-    /// The spool was filled from `peer` over a slow link, which its chunks should not cross again.
-    keeps_spooled: bool,
-    began: Instant,
-    link: Mutex<LinkSpeed>,
+    /// A chunk from `peer` is written into the vault only if one of these is free, so a slow disk does not stall the link.
+    vault_writers: Semaphore,
     /// The chunks that were last written into the vault, and are still in the page cache.
     cached: Mutex<VecDeque<Hash>>,
 }
@@ -154,36 +152,31 @@ impl ChunkReader<'_> {
 
     async fn take_from_spool(&self, secret: SecretName) -> Option<Vec<u8>> {
         let spool = self.spool?.clone();
-        let object = run_blocking(move || Ok(spool.take(&secret.public_name()))).await.ok()??;
-        self.decode(secret, object, self.keeps_spooled).await.ok()
+        let name = secret.public_name();
+        let read = move || Ok(spool.take_file(&name).and_then(|file| Some((std::fs::read(&file.0).ok()?, file))));
+        let (object, file) = run_blocking(read).await.ok()??;
+        let contents = decode_object(CHUNKS, self.salt, secret, object).await.ok()?;
+        if self.peer.is_some() {
+            self.keep(name, self.vault.backend.put_file_unpaced(CHUNKS, &name, file.0.clone())).await;
+        }
+        tokio::task::spawn_blocking(move || drop(file)).await.log_err();
+        Some(contents)
     }
 
     async fn read_from_peer(&self, peer: &VaultPeer, secret: SecretName) -> io::Result<Vec<u8>> {
         let object = self.vault.ask_peer(peer, CHUNKS, secret).await?;
-        self.decode(secret, object, self.is_link_slow()).await
-    }
-
-    /// On a slow link there is time to write chunks into the vault as they arrive. That saves sending them again for
-    /// [`Vault::replicate`].
-    fn is_link_slow(&self) -> bool {
-        let mut link = self.link.lock();
-        link.note(self.vault.transferred_bytes(), self.began.elapsed());
-        link.is_slow()
-    }
-
-    /// Returns the verified contents of a chunk from another node. With `is_kept`, it also goes into the vault.
-    async fn decode(&self, secret: SecretName, object: Vec<u8>, is_kept: bool) -> io::Result<Vec<u8>> {
-        let copy = is_kept.then(|| object.clone());
+        let copy = self.vault_writers.try_acquire().map(|writer| (object.clone(), writer));
         let contents = decode_object(CHUNKS, self.salt, secret, object).await?;
-        if let Some(copy) = copy {
-            self.keep(secret.public_name(), copy).await;
+        if let Ok((copy, _writer)) = copy {
+            let name = secret.public_name();
+            self.keep(name, self.vault.backend.put_unpaced(CHUNKS, &name, copy)).await;
         }
         Ok(contents)
     }
 
-    /// Writes a verified chunk into the vault. A failure is ignored, because the restore does not need that copy.
-    async fn keep(&self, public_name: Hash, object: Vec<u8>) {
-        self.vault.backend.put_unpaced(CHUNKS, &public_name, object).await.log_err();
+    /// Has `put` store a verified chunk, so that [`Vault::replicate`] need not fetch it again. The restore does not need it.
+    async fn keep(&self, public_name: Hash, put: impl Future<Output = io::Result<()>>) {
+        put.await.log_err();
         let oldest = {
             let mut cached = self.cached.lock();
             cached.push_back(public_name);
@@ -244,22 +237,20 @@ impl Vault {
         if !named.paths.is_empty() {
             write_named(&named)?;
         }
+        let at_once = self.backend.concurrency();
         let reader = ChunkReader {
             vault: self,
             salt: list.salt,
             peer: peer.as_ref(),
             spool: request.spool.as_ref(),
             claim: request.claim.as_ref(),
-            keeps_spooled: peer.is_some() && request.spool.as_ref().is_some_and(Spool::is_from_slow_link),
-            began: Instant::now(),
-            link: Mutex::default(),
+            vault_writers: Semaphore::new(at_once),
             cached: Mutex::default(),
         };
         // The spooled chunks need only the cores, so they are unpacked while the others keep the link busy.
         let chunks = list.chunk_targets(&files, &drafts)?;
         let (spooled, others): (Vec<_>, Vec<_>) =
             chunks.into_iter().partition(|(name, targets)| reader.is_spooled(name, targets));
-        let at_once = self.backend.concurrency();
         let requests_ahead = if peer.is_some() { REQUESTS_AHEAD } else { 0 };
         let fills = try_join(reader.fill_all(spooled, at_once), reader.fill_all(others, at_once + requests_ahead));
         self.runtime.block_on(fills)?;

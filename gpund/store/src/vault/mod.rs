@@ -57,7 +57,6 @@ mod fetch;
 pub mod file_images;
 pub mod index;
 pub mod journal;
-mod link_speed;
 mod list;
 mod object;
 mod pagemap;

@@ -100,6 +100,13 @@ impl VaultBackend {
         Self { index, claim: claim.map(Arc::new), ..self }
     }
 
+    /// Sets [`DepotObjects::gets_in_bulk`].
+    pub(super) fn get_in_bulk(&mut self) {
+        if let Storage::Depot(depot) = &mut self.store {
+            depot.gets_in_bulk = true;
+        }
+    }
+
     pub(super) fn index(&self) -> Option<&JobIndex> {
         self.index.as_ref()
     }
@@ -180,22 +187,26 @@ impl VaultBackend {
         Ok(())
     }
 
-    /// Works like [`VaultBackend::put`], for an object that is in a file, and returns its size. Look it up first. A folder on the same file
+    /// Works like [`VaultBackend::put`], for an object that is in a file, and returns its size. A folder on the same file
     /// system gets a hard link, so nobody may change that file afterwards.
     pub(super) async fn put_file(&self, kind: &str, name: &Hash, file: PathBuf) -> io::Result<u64> {
         let size = fs::metadata(&file)?.len();
         self.throttle(size as usize).await?;
+        self.put_file_unpaced(kind, name, file).await.map(|()| size)
+    }
+
+    pub(super) async fn put_file_unpaced(&self, kind: &str, name: &Hash, file: PathBuf) -> io::Result<()> {
+        self.note(kind, name);
         if let Some(folder) = &self.folder {
             let source = file.clone();
             let target = folder.join(object_path(kind, name).as_ref());
             if super::run_blocking(move || link_as_new(&source, &target)).await.is_ok() {
                 self.drop_from_cache(kind, name).await;
-                return Ok(size);
+                return Ok(());
             }
         }
         let bytes = super::run_blocking(move || fs::read(file)).await?;
-        self.put_unpaced(kind, name, bytes).await?;
-        Ok(size)
+        self.put_unpaced(kind, name, bytes).await
     }
 
     /// Tells the kernel that an object in a folder need not stay in the page cache. One that was just written is sent

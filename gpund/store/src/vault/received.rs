@@ -28,7 +28,6 @@ use gpund_sys::slot::Slot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::draft::ImageId;
@@ -49,8 +48,9 @@ const WORKERS_MAX: usize = 16;
 /// The progress is written after this many chunks.
 const CHUNKS_PER_PROGRESS: usize = 32;
 
-/// While no processor is idle, one chunk is stored early in this time. That fills a link of 1 Gbit/s.
-const BUSY_INTERVAL: Duration = Duration::from_millis(8);
+/// While no processor is idle, one in this many of a dump's new chunks is stored early.
+const BUSY_DIVISOR: usize = 4;
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(8);
 
 /// Returns the folder of the received memory in a folder of images. It exists only if CRIU has sent the memory.
 pub fn folder_in(images: &Path) -> PathBuf {
@@ -352,7 +352,7 @@ impl Vault {
     /// Stores chunks while their dump is under way, so that the job's next node can fetch them. `on_chunk` gets the
     /// public name of each as soon as the vault has it. Returns when the intake is gone and all its chunks are stored.
     ///
-    /// A machine's owner waits for the dump, so new chunks are stored at a low rate except while `is_idle`.
+    /// A machine's owner waits for the dump, so only a share of the new chunks is stored except while `is_idle`.
     pub fn store_arriving(
         &self,
         arriving: ArrivingChunks,
@@ -361,13 +361,12 @@ impl Vault {
     ) -> io::Result<()> {
         let ArrivingChunks { folder, salt, known, written } = arriving;
         let writer = ChunkWriter::ahead_of_list(self, salt)?;
-        let mut turn = Instant::now();
-        let admitted = UnboundedReceiverStream::new(written).then(|secret| {
-            let is_paced = !is_idle();
-            if is_paced {
-                turn = (turn + BUSY_INTERVAL).max(Instant::now());
+        let admitted = stream::unfold((written, 0), |(mut written, count)| async move {
+            let secret = written.recv().await?;
+            while count * BUSY_DIVISOR > count + written.len() && !written.is_closed() && !is_idle() {
+                tokio::time::sleep(BUSY_POLL_INTERVAL).await;
             }
-            wait_for_turn(is_paced.then_some(turn), secret)
+            Some((secret, (written, count + 1)))
         });
         let stores = admitted.map(|secret| writer.store_received(&folder, secret));
         let known = UnboundedReceiverStream::new(known).map(Ok);
@@ -377,11 +376,4 @@ impl Vault {
         }
         Ok(())
     }
-}
-
-async fn wait_for_turn(turn: Option<Instant>, secret: SecretName) -> SecretName {
-    if let Some(turn) = turn {
-        tokio::time::sleep_until(turn).await;
-    }
-    secret
 }

@@ -16,12 +16,19 @@ use super::draft::{Draft, ImageId};
 /// The folder in a node's folder that holds the spools of all jobs.
 pub const SPOOLS_FOLDER: &str = "arrivals";
 
-/// The file in a spool that exists while its chunks come from another node over a slow link.
-const SLOW_LINK_MARK: &str = "slow-link";
-
 /// The spool of one job. Its folder need not exist.
 #[derive(Clone, Debug)]
 pub struct Spool(PathBuf);
+
+/// A file that is removed when this is dropped.
+pub(super) struct TakenFile(pub(super) PathBuf);
+
+impl Drop for TakenFile {
+    fn drop(&mut self) {
+        // The daemon removes whatever is left.
+        fs::remove_file(&self.0).log_err();
+    }
+}
 
 impl Spool {
     pub fn of(node_dir: &Path, job: u32) -> Self {
@@ -49,26 +56,18 @@ impl Spool {
 
     /// Removes an object and returns it, unverified. So a job's spool and its images do not both take memory.
     pub(super) fn take(&self, public_name: &Hash) -> Option<Vec<u8>> {
-        let file = self.file_of(public_name);
-        let object = fs::read(&file).ok()?;
-        // The daemon removes whatever is left.
-        fs::remove_file(file).log_err();
-        Some(object)
+        fs::read(&self.take_file(public_name)?.0).ok()
+    }
+
+    /// Takes an object's file, unverified. Nobody else can replace it then.
+    pub(super) fn take_file(&self, public_name: &Hash) -> Option<TakenFile> {
+        let taken = self.0.join(format!("taken-{:x}", rand::random::<u64>()));
+        fs::rename(self.file_of(public_name), &taken).ok()?;
+        Some(TakenFile(taken))
     }
 
     pub(super) fn draft(&self, image: ImageId) -> Draft {
         Draft(self.0.join(format!("draft-{:x}", image.0)))
-    }
-
-    /// Failure is ignored, because the mark only saves traffic.
-    pub(super) fn set_from_slow_link(&self, is_slow: bool) {
-        let mark = self.0.join(SLOW_LINK_MARK);
-        let changed = if is_slow { fs::write(mark, "") } else { fs::remove_file(mark) };
-        changed.log_err();
-    }
-
-    pub(super) fn is_from_slow_link(&self) -> bool {
-        self.0.join(SLOW_LINK_MARK).exists()
     }
 
     fn file_of(&self, public_name: &Hash) -> PathBuf {

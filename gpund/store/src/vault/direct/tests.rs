@@ -206,8 +206,8 @@ fn a_copy_is_postponed_only_if_the_source_waits_for_its_confirmation() {
 }
 
 #[test]
-fn a_chunk_that_came_ahead_over_a_slow_link_is_kept() {
-    for is_slow in [false, true] {
+fn a_chunk_from_another_node_is_kept() {
+    for came_ahead in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (there, saved) = store_there(dir.path());
         let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -215,14 +215,15 @@ fn a_chunk_that_came_ahead_over_a_slow_link_is_kept() {
         let (name, _) = runtime.block_on(VaultBackend::open(&there).unwrap().list(CHUNKS)).unwrap()[0];
         let spool = Spool::of(dir.path(), 7);
         spool.create().unwrap();
-        spool.put(&name, &runtime.block_on(ask(source, CHUNKS, &name)).unwrap()).unwrap();
-        spool.set_from_slow_link(is_slow);
+        if came_ahead {
+            spool.put(&name, &runtime.block_on(ask(source, CHUNKS, &name)).unwrap()).unwrap();
+        }
 
         let ours = Vault::open(&VaultLocation::folder(dir.path().join("here"))).unwrap();
         let into = tempfile::tempdir().unwrap();
         ours.unpack(&FetchRequest::new(&saved, into.path(), Some(source)).with_spool(spool), |_| Ok(())).unwrap();
         assert_eq!(fs::read(into.path().join("tmp/data")).unwrap(), b"data");
-        assert_eq!(runtime.block_on(ours.backend.written_at(CHUNKS, &name)).unwrap().is_some(), is_slow);
+        assert!(runtime.block_on(ours.backend.written_at(CHUNKS, &name)).unwrap().is_some());
     }
 }
 
