@@ -2,6 +2,7 @@
 //! itself is built with. Also lists the files of the Python package, which are embedded as they are.
 
 use std::env;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -34,12 +35,15 @@ fn list_python_package() -> Result<(), String> {
     }
     files.sort();
     let mut list = "&[\n".to_owned();
+    let mut hasher = DefaultHasher::new();
     for (name, path) in files {
+        (&name, std::fs::read(&path).map_err(|e| format!("{}: {e}", path.display()))?).hash(&mut hasher);
         // The folder is not watched, because Python writes its caches there. A new module is imported by an old one.
         println!("cargo::rerun-if-changed={}", path.display());
         list.push_str(&format!("    ({name:?}, include_bytes!({path:?})),\n"));
     }
     list.push_str("]\n");
+    println!("cargo::rustc-env=PYTHON_PACKAGE_HASH={:016x}", hasher.finish());
     std::fs::write(out.join("python_package.rs"), list).map_err(|e| format!("{}: {e}", out.display()))
 }
 

@@ -128,9 +128,12 @@ pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
 }
 
 impl NodeSettings {
-    /// Collects the settings of the node `name`, and installs `gpun-init` in the node's folder.
+    /// Collects the settings of the node `name`, and installs `gpun-init` and the Python package in the node's folder.
     pub fn new(machine: &MachineConfig, cluster_dir: &Path, name: &str, inventory: &Inventory) -> anyhow::Result<Self> {
         let node_dir = cluster_dir.join("nodes").join(name);
+        if let Err(error) = crate::container::training::install_package(&node_dir) {
+            tracing::warn!(%error, "cannot install the Python package in the node's folder; each job gets a copy");
+        }
         Ok(Self {
             node_name: name.to_owned(),
             cluster_dir: cluster_dir.to_owned(),

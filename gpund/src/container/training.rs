@@ -4,18 +4,21 @@
 //! file of the control directory that a rank had open. They belong to root, except the control directory's `reports`.
 //! What the job writes there counts towards the limit on its private folders, like `/tmp`.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::hostroot::Bind;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::launch::training::{CONTROL_DIR, PYTHON, REPORTS, SAVES, in_container};
-use crate::sys::{FileKind, Sys, ensure_dir, ensure_dirs, ignore_not_found};
+use crate::sys::{FileKind, Linux, Sys, ensure_dir, ensure_dirs, ignore_not_found};
 
 /// The files of the Python package, each with its path below `/.gpun/python`. The build script lists them.
 static PACKAGE: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/python_package.rs"));
+
+/// The folder beside `gpun-init` that holds this build's package. A supervisor may be of another build than its daemon.
+const INSTALLED_FOLDER: &str = concat!("python-", env!("PYTHON_PACKAGE_HASH"));
 
 const REPORTS_MODE: u32 = 0o700;
 const STATE_MODE: u32 = 0o700;
@@ -71,11 +74,32 @@ fn make_state_folder(sys: &dyn Sys, spec: &LaunchSpec, state: &Path) -> io::Resu
     sys.reach(state, &spec.identity)
 }
 
+/// Puts the package into a node's folder, so that a job's start need not write it.
+pub(crate) fn install_package(node_dir: &Path) -> io::Result<()> {
+    for (name, content) in PACKAGE {
+        let file = node_dir.join(INSTALLED_FOLDER).join(name);
+        if !fs::read(&file).is_ok_and(|found| found == *content) {
+            ensure_dirs(&Linux, file.parent().unwrap_or(node_dir))?;
+            ignore_not_found(fs::remove_file(&file))?;
+            let new = file.with_added_extension("new");
+            Linux.create(&new, content, 0o644, None)?;
+            Linux.set_mode(&new, 0o644)?;
+            fs::rename(new, file)?;
+        }
+    }
+    Ok(())
+}
+
 fn write_files(sys: &dyn Sys, run: &Path, spec: &LaunchSpec) -> io::Result<()> {
+    let installed = spec.init.with_file_name(INSTALLED_FOLDER);
+    // A job that may be able to change root's files gets its own.
+    let may_link = spec.identity.uid != 0 && spec.sealed.is_none() && sys.kind(&installed).is_ok();
+    ensure_dirs(sys, &run.join(PYTHON).join("gpunion"))?;
     for (name, content) in PACKAGE {
         let file = run.join(PYTHON).join(name);
-        ensure_dirs(sys, file.parent().unwrap_or(run))?;
-        sys.create(&file, content, 0o644, None)?;
+        if !may_link || sys.link(&installed.join(name), &file).is_err() {
+            sys.create(&file, content, 0o644, None)?;
+        }
     }
     if spec.mounts_training_folder() {
         ensure_dir(sys, &run.join(SAVES), 0o755, None)?;
@@ -126,6 +150,27 @@ mod tests {
         let step = LaunchSpec { part: Some("step_0".to_owned()), ..job };
         let binds = provide(&sys, &JobDir::new("/jobs/7.2/containers/step_0"), &step).unwrap();
         assert_eq!(binds, [Bind::plain(Path::new("/jobs/7.2/run/training"), Path::new("/.gpun/training"), false)]);
+    }
+
+    #[test]
+    fn jobs_share_the_installed_package_unless_they_could_change_it() {
+        use std::os::unix::fs::MetadataExt;
+
+        let node = tempfile::tempdir().unwrap();
+        let installed = node.path().join(INSTALLED_FOLDER);
+        let [(torn, _), (missing, _)] = [PACKAGE[0], PACKAGE[1]];
+        install_package(node.path()).unwrap();
+        fs::write(installed.join(torn), "torn").unwrap();
+        install_package(node.path()).unwrap();
+        fs::remove_file(installed.join(missing)).unwrap();
+        for (uid, links) in [(0, 1), (1000, 2)] {
+            let mut job = LaunchSpec { init: node.path().join("gpun-init"), ..spec() };
+            job.identity.uid = uid;
+            let run = node.path().join(uid.to_string());
+            write_files(&Linux, &run, &job).unwrap();
+            assert!(PACKAGE.iter().all(|(name, content)| fs::read(run.join(PYTHON).join(name)).unwrap() == *content));
+            assert_eq!(fs::metadata(run.join(PYTHON).join(torn)).unwrap().nlink(), links);
+        }
     }
 
     #[test]

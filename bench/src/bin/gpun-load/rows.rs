@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
@@ -62,6 +63,9 @@ pub const CLIENTS: usize = 8;
 pub const TASKS: usize = 1000;
 /// The resources that each job asks for. They are explicit because the defaults of gpunion and Slurm differ.
 pub const REQUEST: [&str; 2] = ["-n1", "--mem=100"];
+
+/// While many jobs are left, `squeue` runs less often, because it takes processor time from them.
+const PAUSE_PER_JOB: Duration = Duration::from_millis(3);
 
 /// Runs a row and prints its time in seconds: the total for all its jobs, or the median of its calls.
 /// [`Row::Describe`] prints its description instead.
@@ -149,7 +153,11 @@ impl Options {
 
     /// Waits until all jobs have ended, and checks that none has failed.
     fn wait_for_jobs(&self) -> Result<()> {
-        until("all jobs have ended", || Ok(self.list_jobs("PD,R,CG")?.is_empty()))?;
+        until("all jobs have ended", || {
+            let left = self.list_jobs("PD,R,CG")?.lines().count();
+            std::thread::sleep(PAUSE_PER_JOB * left as u32);
+            Ok(left == 0)
+        })?;
         let failed = self.list_jobs("F,NF,BF,OOM")?;
         ensure!(failed.is_empty(), "jobs have failed: {}", failed.split_whitespace().collect::<Vec<_>>().join(" "));
         Ok(())

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -29,9 +29,9 @@ use nix::fcntl::AT_FDCWD;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use rustix::fs::{AtFlags, Statx, StatxFlags, makedev, statx};
 
 use super::entry_watch::{Disk, EntryWatch, WatchedMounts};
-use super::held::fdinfo_field;
 use super::view::{ContainerView, Mount};
 use crate::container::hostroot::is_local;
 use crate::container::pin::user_sources_folder;
@@ -180,7 +180,7 @@ impl WriteWatch {
         for point in &self.points {
             let opened = raw::open_inside(root, point)?;
             mark(&self.group, MarkFlags::FAN_MARK_MOUNT, &raw::descriptor_path(&opened))?;
-            self.listed.insert(mount_id(&opened)?, ListedFolders::default());
+            self.listed.insert(status(&opened)?.stx_mnt_id, ListedFolders::default());
         }
         let flush = MarkFlags::FAN_MARK_FLUSH | MarkFlags::FAN_MARK_FILESYSTEM;
         self.group.mark(flush, MaskFlags::empty(), AT_FDCWD, Some("/"))?;
@@ -253,7 +253,12 @@ impl WriteWatch {
     /// Acts on a file that has been closed after writing. Returns a reason for doubt, if it is one.
     fn take_event(&mut self, file: BorrowedFd<'_>, namespace: &File) -> io::Result<Option<&'static str>> {
         let link = raw::descriptor_path(&file);
-        if let Some(listed) = self.listed.get_mut(&mount_id(&file)?) {
+        let status = match status(file) {
+            // A file of `/proc` can vanish while it is open.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            status => status?,
+        };
+        if let Some(listed) = self.listed.get_mut(&status.stx_mnt_id) {
             let path = fs::read_link(&link)?;
             let is_deleted = fs::metadata(&link)?.nlink() == 0;
             if !is_deleted && let Some(entry) = listed.add(&path) {
@@ -262,10 +267,10 @@ impl WriteWatch {
             return Ok(None);
         }
         // The other events are of the job's `/proc`, of a dump, or of other processes at the job's start.
-        let Ok(metadata) = fs::metadata(&link) else { return Ok(None) };
-        if (metadata.dev(), metadata.ino()) == (self.question.dev(), self.question.ino()) {
+        let device = makedev(status.stx_dev_major, status.stx_dev_minor);
+        if (device, status.stx_ino) == (self.question.dev(), self.question.ino()) {
             self.answer(namespace)?;
-        } else if Some(metadata.dev()) == self.proc_device
+        } else if Some(device) == self.proc_device
             && fs::read_link(&link)?.file_name().is_some_and(|name| name.as_bytes().starts_with(b"uid_map"))
         {
             return Ok(Some(WHY_CONTAINER));
@@ -344,10 +349,13 @@ fn mark(group: &Fanotify, scope: MarkFlags, path: &Path) -> io::Result<()> {
     Ok(group.mark(MarkFlags::FAN_MARK_ADD | scope, MaskFlags::FAN_CLOSE_WRITE, AT_FDCWD, Some(path))?)
 }
 
-fn mount_id(file: &impl AsRawFd) -> io::Result<u64> {
-    let fdinfo = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
-    let id = fdinfo_field(&fdinfo, "mnt_id:").and_then(|text| text.parse().ok());
-    id.ok_or_else(|| io::Error::other("the kernel does not name a file's mount"))
+/// Returns a file's mount, device and inode.
+fn status(file: impl AsFd) -> io::Result<Statx> {
+    let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID | StatxFlags::INO)?;
+    if status.stx_mask & StatxFlags::MNT_ID.bits() == 0 {
+        return Err(io::Error::other("the kernel does not name a file's mount"));
+    }
+    Ok(status)
 }
 
 pub(crate) fn note_doubt(dir: &JobDir, why: &str) -> io::Result<()> {
