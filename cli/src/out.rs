@@ -18,6 +18,11 @@ pub struct Out {
 }
 
 impl Out {
+    /// Returns an output that discards everything.
+    pub(crate) fn sink() -> Self {
+        Self { buffer: Vec::new(), is_reader_gone: true }
+    }
+
     pub fn text(&mut self, text: &str) {
         self.bytes(text.as_bytes());
     }

@@ -298,23 +298,23 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
 
 #[test]
 fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored() {
-    assert!(stream_memory("accept") > 20_000_000);
+    assert!(stream_memory("accept", false) > 20_000_000);
 }
 
 #[test]
-fn a_jobs_memory_passes_firewalls_that_drop_bulk_connections() {
-    assert!((1..100_000).contains(&stream_memory("drop")));
+fn a_jobs_memory_passes_firewalls_that_drop_bulk_connections_and_gpun_down_waits_for_it() {
+    assert!((1..100_000).contains(&stream_memory("drop", true)));
 }
 
 /// Moves a job between labs whose firewalls have this verdict on bulk connections. Returns what the first has sent on those.
-fn stream_memory(verdict: &str) -> u64 {
+fn stream_memory(verdict: &str, stops_first: bool) -> u64 {
     // The first packet has 52 bytes of headers, a `b` and a token.
     const MARK_BULK: &str = "meta l4proto tcp meta length 85 @th,256,8 0x62 ct mark set 7";
     let campus = start_campus(2);
     let [home, first, second, _] = &campus.0;
     for lab in [first, second] {
         let chain = format!("type filter hook output priority 0; {MARK_BULK}; ct mark 7 counter {verdict};");
-        lab.sh(User::Root, &format!("PATH=$PATH:/usr/sbin nft 'table ip lab {{ chain out {{ {chain} }}; }}'"));
+        lab.machine.run(&format!("nft table ip lab {{ chain out {{ {chain} }}; }}"));
     }
     let settings = first.dir().join("gpund.toml");
     fs::write(&settings, format!("vault_mib_s = 2\n{}", fs::read_to_string(&settings).unwrap())).unwrap();
@@ -332,9 +332,13 @@ fn stream_memory(verdict: &str) -> u64 {
     wait_until_counting_on(first, home, job);
     second.gpun("resume");
     std::thread::scope(|scope| {
-        scope.spawn(|| first.gpun("drain --now"));
+        // The drain cannot follow the job without the daemon.
+        scope.spawn(|| assert!(first.try_gpun("drain --now").code == 0 || stops_first));
         let find_drafts = format!("ls {}/nodes/*/arrivals/{job} 2> /dev/null || true", second.dir().display());
         home.wait("the next node has a draft", || second.sh(User::Root, &find_drafts).contains("draft-").then_some(()));
+        if stops_first {
+            first.gpun("down");
+        }
     });
     wait_until_counting_on(second, home, job);
 

@@ -40,7 +40,8 @@ pub use crate::former::command::down::*;
 ///
 /// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled.
 /// With --keep-jobs they keep running without their daemons, and `gpun up` finds them again. If other machines have
-/// controllers too, the cluster keeps working, and only this machine's jobs are requeued.
+/// controllers too, the cluster keeps working, and only this machine's jobs are requeued. A machine without a
+/// controller first waits until other nodes have the jobs that `gpun drain --now` has sent away.
 ///
 /// With --keep-jobs, nothing is stopped if gpunion.toml or gpund.toml has an error. Most changes of the settings need
 /// only `gpun reload`.
@@ -55,7 +56,7 @@ pub struct Options {
     /// Leave running jobs running
     #[arg(long)]
     keep_jobs: bool,
-    /// Stop even if the daemons could not start again with their files
+    /// Stop even if the daemons could not start again with their files, and do not wait for drained jobs
     #[arg(long)]
     force: bool,
     /// For systemd: like --keep-jobs, but at a shutdown the jobs are saved and moved first
@@ -110,6 +111,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
                 "cannot requeue the running jobs; use `gpun down --keep-jobs` to stop without requeuing them",
             )?,
         };
+    }
+    if !(has_running_controller || args.keep_jobs || args.service || args.force) {
+        let progress = if args.json { &mut Out::sink() } else { &mut *out };
+        for node in cluster::local_nodes(&dir).unwrap_or_default() {
+            if let Err(error) = eviction::finish_drain(&dir, &node, progress) {
+                complain(&format!("gpun down: stopping although the drain of {node} is not complete: {error:#}"));
+            }
+        }
     }
     warn_of_unsent_work(&dir);
     let stopped = stop::stop(&dir)?;

@@ -100,7 +100,8 @@ fn progress(job: &Job, before: &Job) -> Progress {
     // A later attempt was never asked, and a run that has ended shows its earlier saves.
     let has_ended_unsaved = job.state != JobState::Running && job.training_save() == before.training_save();
     if job.attempt != before.attempt || has_ended_unsaved {
-        return Progress::Waiting;
+        // A drain may have saved it meanwhile.
+        return if has_new_checkpoint(job, before) { Progress::Done(Saved::Memory) } else { Progress::Waiting };
     }
     match job.training_answer() {
         SaveAnswer::Pending => Progress::Waiting,
@@ -208,5 +209,7 @@ mod tests {
         let before = asked_job(answered);
         assert_eq!(progress(&Job { attempt: Attempt(9), ..before.clone() }, &before), Progress::Waiting);
         assert_eq!(progress(&Job { state: JobState::Pending, ..before.clone() }, &before), Progress::Waiting);
+        let drained = Job { state: JobState::Pending, checkpoint: Some(testing::checkpoint()), ..before.clone() };
+        assert_eq!(progress(&drained, &before), Progress::Done(Saved::Memory));
     }
 }

@@ -26,7 +26,10 @@ pub(crate) use self::{
     status::{drain_end_line, in_force, policy_lines, resume_lines, sending_lines},
 };
 pub use self::{socket::WhichNode, status::guests};
-use super::{handover, outbox, reach::ReachProbe};
+use super::{
+    handover, outbox,
+    reach::{Reach, ReachProbe},
+};
 use crate::{
     cluster,
     out::{Out, complain},
@@ -75,6 +78,20 @@ pub(crate) fn for_shutdown_in(dir: &Path, out: &mut Out) {
             complain(&format!("gpun down: {error:#}"));
         }
     }
+}
+
+/// Waits until other nodes have the jobs that a drain is sending away from a node, which is needed until then.
+pub(crate) fn finish_drain(dir: &Path, name: &str, out: &mut Out) -> anyhow::Result<()> {
+    let Ok(state) = look(dir, name) else { return Ok(()) };
+    let is_leaving =
+        |guest: &Guest| (guest.gone || (guest.in_the_way && state.grace_end_ms > 0)) && !guest.awaits_depot;
+    if state.taken_ms == 0
+        || !state.guests.iter().all(is_leaving)
+        || ReachProbe::start_in(dir).finish() == Reach::Silent
+    {
+        return Ok(());
+    }
+    wait_until_vacated(NodeSocket::open_in(dir, name)?, state, |guest| !guest.awaits_depot, STORE_TIMEOUT, out)
 }
 
 fn start_shutdown_drain(dir: &Path, name: &str) -> anyhow::Result<(NodeSocket, OwnerAnswer)> {

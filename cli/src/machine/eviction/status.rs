@@ -113,6 +113,10 @@ fn node_table(answer: &OwnerAnswer) -> String {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let mut lines = vec![format!("{} on this machine, {}", answer.node, lending_state(answer))];
     lines.extend(policy_lines(answer).iter().map(|line| format!("  {line}")));
+    for guest in answer.guests.iter().filter(|guest| guest.gone && !guest.in_epilog && !is_sending(guest)) {
+        lines
+            .push(format!("  The work of job {} has not reached the cluster yet; leave the machine on.", guest.job_id));
+    }
     match saving_line(answer, now_ms) {
         Some(line) => lines.push(format!("  {line}")),
         None => lines.extend(forecast_lines(answer).iter().map(|line| format!("  {line}"))),
