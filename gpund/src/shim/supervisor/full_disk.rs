@@ -21,6 +21,18 @@ pub(super) enum RanOnFullDisk {
     Warned,
 }
 
+impl RanOnFullDisk {
+    /// A sealed job's results are on that disk, so its success only counts with the warning.
+    fn puts_in_doubt(self, has_error_code: bool, signal: i32, is_sealed: bool) -> bool {
+        match (self, signal) {
+            (Self::No, _) => false,
+            (_, 0) => has_error_code || (self == Self::Unwarned && is_sealed),
+            // A failed write to a mapped file raises SIGBUS. Signals other than those of a crash were sent on purpose.
+            _ => matches!(signal, libc::SIGBUS | libc::SIGABRT | libc::SIGSEGV),
+        }
+    }
+}
+
 impl Supervisor<'_> {
     /// Warns the job's user once a full disk has room again. Returns when to call this again.
     pub(in crate::shim) fn check_disk(&mut self) -> Duration {
@@ -49,15 +61,35 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns whether the script's end does not count because of a full disk. A sealed job's results are on that disk,
-    /// so its success only counts with the warning.
+    /// Returns whether the script's end does not count because of a full disk.
     pub(super) fn may_have_lost_writes(&self, record: &ExitRecord) -> bool {
-        let has_exited = record.kind == ExitKind::Exited && record.started_ms > 0 && record.signal == 0 && !record.oom;
-        let is_in_doubt = match self.ran_on_full_disk {
-            RanOnFullDisk::No => false,
-            RanOnFullDisk::Unwarned => record.code != 0 || self.spec.sealed.is_some(),
-            RanOnFullDisk::Warned => record.code != 0,
-        };
-        has_exited && is_in_doubt && end_cause(&self.dir).is_none()
+        let has_exited = record.kind == ExitKind::Exited && record.started_ms > 0 && !record.oom;
+        has_exited
+            && self.ran_on_full_disk.puts_in_doubt(record.code != 0, record.signal.into(), self.spec.sealed.is_some())
+            && end_cause(&self.dir).is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RanOnFullDisk::{No, Unwarned, Warned};
+
+    #[test]
+    fn a_crash_on_a_full_disk_is_in_doubt_like_any_failure() {
+        // Columns: the disk, an exit code other than 0, the signal, a sealed job, and whether the end is in doubt.
+        let rows = [
+            (No, true, 0, true, false),
+            (No, false, libc::SIGBUS, false, false),
+            (Unwarned, false, libc::SIGBUS, false, true),
+            (Warned, false, libc::SIGABRT, false, true),
+            (Warned, true, 0, false, true),
+            (Unwarned, false, libc::SIGKILL, true, false),
+            (Unwarned, false, 0, true, true),
+            (Unwarned, false, 0, false, false),
+            (Warned, false, 0, true, false),
+        ];
+        for (row, (disk, has_error_code, signal, is_sealed, expected)) in rows.into_iter().enumerate() {
+            assert_eq!(disk.puts_in_doubt(has_error_code, signal, is_sealed), expected, "row {row}");
+        }
     }
 }
