@@ -1,5 +1,5 @@
 //! Measures the sizes of the node's folder and of its cache, and the room in the vault, for the machine's owner. The
-//! folders hold very many files and a file server may hang, so this is done seldom, and in the background.
+//! folders hold very many files and a file server may hang, so this is done in the background.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -12,6 +12,8 @@ use gpund_store::{data, image};
 const REST_FACTOR: u32 = 200;
 
 const REST_MIN: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 struct Measurement {
     /// `None` means that the folder could not be measured.
@@ -50,6 +52,23 @@ impl DiskUse {
         self.latest = None;
     }
 
+    /// Measures at once, and waits up to `patience` for the result. Does nothing while an earlier measurement hangs.
+    pub(crate) fn refresh(&mut self, folder: &Path, measure: fn(&Path) -> Option<u64>, patience: Duration) {
+        if self.is_measuring() {
+            return;
+        }
+        self.expire();
+        self.update(folder, measure);
+        let begun = Instant::now();
+        while self.is_measuring() && begun.elapsed() < patience {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn is_measuring(&self) -> bool {
+        self.latest.as_ref().is_some_and(|latest| latest.get().is_none())
+    }
+
     /// Takes the result of a measurement, and starts the next one of `folder` if that is due.
     pub(crate) fn update(&mut self, folder: &Path, measure: fn(&Path) -> Option<u64>) {
         if let Some(latest) = &self.latest {
@@ -73,5 +92,22 @@ impl DiskUse {
             // The next call tries again.
             self.latest = None;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refresh_has_the_current_figure_unless_a_measurement_hangs() {
+        let mut room = DiskUse::default();
+        room.refresh(Path::new("/"), |_| Some(1), Duration::MAX);
+        room.refresh(Path::new("/"), |_| Some(2), Duration::MAX);
+        assert_eq!(room.bytes(), Some(2));
+
+        room.refresh(Path::new("/"), |_| *OnceLock::new().wait(), Duration::ZERO);
+        room.refresh(Path::new("/"), |_| Some(3), Duration::MAX);
+        assert_eq!(room.bytes(), Some(2));
     }
 }

@@ -14,10 +14,12 @@ use std::{
 use anyhow::ensure;
 use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_proto::{
-    core::{NodeId, job::Job, run::PartState},
+    core::{NodeId, job::Job, run::PartState, view::JobView},
     pb,
+    quick::BlockingClient,
 };
 
+use super::reach::ask_briefly;
 use crate::{controller, out::Out};
 
 /// How long other nodes may take to fetch the checkpoints.
@@ -29,13 +31,45 @@ pub fn has_started(job: &Job) -> bool {
     job.run.as_ref().is_some_and(|run| run.parts.iter().all(|part| matches!(part, PartState::Running { .. })))
 }
 
-/// Returns whether the job's checkpoint may exist only on `node`, or the controller has not yet heard what became of
-/// the job there.
-fn needs_node(job: &Job, node: NodeId, awaited: &AwaitedCopies) -> bool {
-    let runs_there = job.run.as_ref().is_some_and(|run| run.holds(node));
+/// Returns whether the job's checkpoint may exist only on `node`.
+fn has_only_copy(job: &Job, node: NodeId, awaited: &AwaitedCopies) -> bool {
     // The checkpoint of a sealed job is in the depot.
     let saved_there = !job.spec.is_sealed() && job.checkpoint.as_ref().is_some_and(|saved| saved.node == Some(node));
-    !job.state.is_final() && (runs_there || (saved_there && (!has_started(job) || awaited.has_job(job.id.0))))
+    saved_there && (!has_started(job) || awaited.has_job(job.id.0))
+}
+
+/// Also counts a job of which the controller has not yet heard what became of it on `node`.
+fn needs_node(job: &Job, node: NodeId, awaited: &AwaitedCopies) -> bool {
+    job.run.as_ref().is_some_and(|run| run.holds(node)) || has_only_copy(job, node, awaited)
+}
+
+/// Returns the unfinished jobs for which `depends` holds with the node `name`.
+fn dependent_jobs(
+    client: &mut BlockingClient,
+    name: &str,
+    awaited: &AwaitedCopies,
+    depends: fn(&Job, NodeId, &AwaitedCopies) -> bool,
+) -> anyhow::Result<Vec<JobView>> {
+    let (nodes, _) = controller::list_nodes(client, vec![name.to_owned()])?;
+    let mut jobs = controller::list_jobs(client, &pb::ListJobsRequest::default())?.jobs;
+    jobs.retain(|view| !view.job.state.is_final() && nodes.iter().any(|own| depends(&view.job, own.node.id, awaited)));
+    Ok(jobs)
+}
+
+fn awaited_copies(dir: &Path, name: &str) -> AwaitedCopies {
+    AwaitedCopies::of(&dir.join("nodes").join(name))
+}
+
+fn id_list(jobs: &[JobView]) -> String {
+    jobs.iter().map(|view| view.job.id.0.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns a line for the owner if jobs that have left the node `name` still need it, as far as a controller tells.
+pub(crate) fn only_copy_line(dir: &Path, name: String) -> Option<String> {
+    let awaited = awaited_copies(dir, &name);
+    let jobs = ask_briefly(dir, move |client| dependent_jobs(client, &name, &awaited, has_only_copy))?;
+    let ids = id_list(&jobs.ok().filter(|jobs| !jobs.is_empty())?);
+    Some(format!("This machine may have the only copy of the checkpoint of job {ids}; leave it on."))
 }
 
 /// Waits until no job needs the node `name`, including jobs that an earlier drain has saved.
@@ -43,17 +77,15 @@ fn needs_node(job: &Job, node: NodeId, awaited: &AwaitedCopies) -> bool {
 /// Fails if no controller answers, if none of those jobs has a node, or if one is not started and copied in time.
 pub fn wait(dir: &Path, name: &str, out: &mut Out) -> anyhow::Result<()> {
     let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
-    let (nodes, _) = controller::list_nodes(&mut client, vec![name.to_owned()])?;
     let started = Instant::now();
-    let awaited = AwaitedCopies::of(&dir.join("nodes").join(name));
+    let awaited = awaited_copies(dir, name);
     let mut reported_ids = String::new();
     loop {
-        let mut jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
-        jobs.retain(|view| nodes.iter().any(|leaving| needs_node(&view.job, leaving.node.id, &awaited)));
+        let jobs = dependent_jobs(&mut client, name, &awaited, needs_node)?;
         if jobs.is_empty() {
             return Ok(());
         }
-        let ids = jobs.iter().map(|view| view.job.id.0.to_string()).collect::<Vec<_>>().join(", ");
+        let ids = id_list(&jobs);
         let is_any_uncopied = jobs.iter().any(|view| has_started(&view.job) && awaited.has_job(view.job.id.0));
         ensure!(
             !is_any_uncopied || started.elapsed() < FETCH_TIMEOUT,

@@ -192,6 +192,8 @@ fn leave_with_a_running_job(cluster: &Cluster, lab: &Lab) {
         assert_safe!(!ran.succeeded && lab.dir.exists(), "{}", ran.output);
         assert!(ran.output.contains(&format!("no other node has taken over job {job}")), "{}", ran.output);
     }
+    let status = lab.shell(0, "gpun status").output;
+    assert!(status.contains(&format!("the only copy of the checkpoint of job {job}; leave it on")), "{status}");
 
     update_n1(cluster, "state=resume");
     cluster.wait_state(job, "RUNNING");

@@ -260,6 +260,27 @@ fn a_checkpoint_is_fetched_from_behind_a_firewall() {
     move_there_and_back(&cluster);
 }
 
+#[test]
+fn a_job_says_that_it_waits_for_the_machine_that_has_its_checkpoint() {
+    let (cluster, [first, _second]) = start_two_machines();
+    cluster.sh(User::Root, "gpun drain --node n2");
+    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count.out", "--wrap", COUNT]);
+    cluster.wait_more_lines("count.out", 20);
+    cluster.sh(User::Root, "gpun drain --now --node n1");
+    cluster.wait_state(job, "PENDING");
+
+    first.cut();
+    cluster.sh(User::Root, "gpun resume --node n2");
+    let cause = "its checkpoint has to come from n1, which is not responding";
+    cluster.wait("the cause is named", || cluster.sh(ALICE, &format!("gpun why {job}")).contains(cause).then_some(()));
+
+    first.mend();
+    cluster.wait_more_lines("count.out", 20);
+    cluster.touch("stop");
+    assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+    assert_counted(&cluster.read("count.out"));
+}
+
 /// Moves a job from n1 to n2 and back, and checks that it has lost nothing.
 fn move_there_and_back(cluster: &Cluster) {
     let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count.out", "--wrap", COUNT]);

@@ -183,6 +183,7 @@ fn a_drained_job_waits_for_room_in_the_depot_unless_it_is_cancelled() {
     cluster.wait_more_lines("bob/kept", 5);
     assert_eq!(cluster.read("bob/kept").replace("runs\n", ""), "starts\n");
     assert_eq!(cluster.wait_over(cancelled), "CANCELLED");
+    cluster.wait("its output says so", || cluster.read("bob/cancelled").contains(" CANCELLED AT ").then_some(()));
 }
 
 #[test]

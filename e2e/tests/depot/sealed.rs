@@ -332,8 +332,11 @@ fn stream_memory(verdict: &str, stops_first: bool) -> u64 {
     wait_until_counting_on(first, home, job);
     second.gpun("resume");
     std::thread::scope(|scope| {
-        // The drain cannot follow the job without the daemon.
-        scope.spawn(|| assert!(first.try_gpun("drain --now").code == 0 || stops_first));
+        scope.spawn(|| {
+            // The daemon may stop before the drain has seen that the machine is free.
+            let ran = first.try_gpun("drain --now");
+            assert!(ran.code == 0 || (stops_first && !ran.out.contains(" is yours")), "{ran:?}");
+        });
         let find_drafts = format!("ls {}/nodes/*/arrivals/{job} 2> /dev/null || true", second.dir().display());
         home.wait("the next node has a draft", || second.sh(User::Root, &find_drafts).contains("draft-").then_some(()));
         if stops_first {

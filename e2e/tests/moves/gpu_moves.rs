@@ -501,9 +501,10 @@ fn two_jobs_do_not_count_on_the_same_host_memory() {
     let available_kib: u64 = available.trim_end_matches("kB").trim().parse().unwrap();
     let bytes = ((available_kib << 10) - (1 << 30)) / 8 * 5;
     for minor in [0, 1] {
-        for context in fs::read_dir(world.path(&format!("gpus/{}", uuid(minor)))).unwrap() {
-            fs::File::create(context.unwrap().path().join("mem.9")).unwrap().set_len(bytes).unwrap();
-        }
+        // The doctor's trial has left a folder, whose name a job may have too. A write would make that a live context.
+        let contexts = fs::read_dir(world.path(&format!("gpus/{}", uuid(minor)))).unwrap().flatten();
+        let newest = contexts.max_by_key(|context| context.metadata().unwrap().modified().unwrap()).unwrap();
+        fs::File::create(newest.path().join("mem.9")).unwrap().set_len(bytes).unwrap();
     }
 
     // While the driver copies the first, the second waits for its turn in vain, and is not touched.

@@ -28,6 +28,7 @@ impl Daemon {
     pub(super) fn on_owner_request(&mut self, request: OwnerRequest) {
         // An earlier event of this batch may have changed the order or the policy, and the answer must reflect that.
         self.apply_policy();
+        self.measure_vault();
         let uid = request.uid;
         let answer = match request.ask {
             Ask::Look(_) => Ok(self.owner_status()),

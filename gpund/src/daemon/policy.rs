@@ -35,7 +35,6 @@ impl Daemon {
         if self.lender.has_policy() || self.site.apart {
             self.cache_use.update(&self.site.share(), disk_use::of_cache);
         }
-        self.measure_vault();
         wait.into_iter().chain(cap_wait).min()
     }
 

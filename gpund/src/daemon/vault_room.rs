@@ -3,6 +3,7 @@
 //! Only a folder's free space is known. The checkpoints of sealed jobs go to the depot, so only their dumps count here.
 
 use std::path::Path;
+use std::time::Duration;
 
 use gpun_depot::size;
 use gpun_node::agent::Key;
@@ -16,14 +17,17 @@ const FULL_BYTES: u64 = 16 << 20;
 /// A vault is nearly full if it would have less room after the jobs were saved.
 const SPARE_BYTES: u64 = 2 << 30;
 
+/// The daemon waits this long for a file server. A later answer serves the owner's next request.
+const MEASUREMENT_WAIT: Duration = Duration::from_millis(50);
+
 const CONSEQUENCE: &str = "A job that does not fit loses its work since its last checkpoint. Make room on that disk.";
 
 impl Daemon {
-    /// Measures the vault's free space if that is due, and if the node saves jobs into a folder.
+    /// Measures the vault's free space if the node saves jobs into a folder.
     pub(super) fn measure_vault(&mut self) {
         let folder = Path::new(&self.site.means.vault.at);
         if !self.site.apart && self.site.means.criu.is_some() && folder.is_absolute() {
-            self.vault_room.update(folder, free_bytes);
+            self.vault_room.refresh(folder, free_bytes, MEASUREMENT_WAIT);
         }
     }
 

@@ -16,6 +16,7 @@ use gpun_depot::client::{is_passing, patiently};
 use gpun_depot::error::DepotError;
 use gpun_depot::training::TRAINING_FOLDER;
 use gpun_host::log::Discard as _;
+use gpun_node::phase::ExitRecord;
 use gpun_proto::pb::DepotOccasion;
 
 use super::transfers::Transfers;
@@ -23,6 +24,7 @@ pub(crate) use super::transfers::was_killed;
 use crate::checkpoint::{self, JobContents, saving::handover};
 use crate::container::data;
 use crate::container::helpers::HelperGroup;
+use crate::launch::attempts::read_record;
 use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
 use crate::launch::pending_upload::{PendingUpload, UploadMark, running_attempt};
@@ -254,6 +256,13 @@ fn while_flushing<T>(upload: &PendingUpload, send: impl FnOnce() -> T) -> T {
 /// Appends an error message from the node to the job's standard error, once no process of the job is left.
 pub(super) fn append_error(dir: &JobDir, spec: &LaunchSpec, text: &str) {
     append_line(dir, spec, &format!("{}: error: {text}", spec.signature()));
+}
+
+/// Appends Slurm's `CANCELLED` line if the job was ended without one. The depot adds the other lines about a job's end.
+pub(super) fn append_cancel_notice(dir: &JobDir, spec: &LaunchSpec, exit: &ExitRecord) {
+    if let Some(text) = read_record(dir).as_ref().and_then(|record| record.cancel_notice(exit)) {
+        append_line(dir, spec, crate::notice::expand(text).trim_end());
+    }
 }
 
 /// Ends a job's standard error with the names of the files that it has written in vain.

@@ -90,7 +90,12 @@ pub struct Record {
 impl Record {
     /// Returns the message that the job's standard error still lacks when the attempt has ended.
     pub fn end_notice(&self, exit: &ExitRecord) -> Option<&str> {
-        self.eviction_notice(exit).or_else(|| self.kill_notice(exit)).or_else(|| self.broken_move_notice(exit))
+        self.cancel_notice(exit).or_else(|| self.broken_move_notice(exit))
+    }
+
+    /// Returns Slurm's `CANCELLED` line for an attempt that could not be given it while it ran.
+    pub fn cancel_notice(&self, exit: &ExitRecord) -> Option<&str> {
+        self.eviction_notice(exit).or_else(|| self.kill_notice(exit))
     }
 
     /// Returns the message for a script that has failed by itself soon after its restore.

@@ -22,7 +22,7 @@ use crate::{
     cluster, controller, gpus,
     machine::{
         daemon::Daemon,
-        depot_copy, eviction,
+        depot_copy, eviction, handover,
         lab::{LabStanding, NO_LAB},
         reach::{Reach, ReachProbe},
         settings,
@@ -160,6 +160,12 @@ fn print_guests(out: &mut Out) -> anyhow::Result<()> {
     if has_joined() {
         let reach = ReachProbe::start().finish();
         ensure!(reach == Reach::Answers, "cannot reach a controller, so only this machine is shown");
+        let dir = cluster::dir();
+        for node in cluster::local_nodes(&dir).unwrap_or_default() {
+            if let Some(line) = handover::only_copy_line(&dir, node) {
+                out.text(&format!("{line}\n\n"));
+            }
+        }
     }
     Ok(())
 }

@@ -122,9 +122,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         let limit_s = FOLLOW_TIMEOUT.as_secs();
         hint(&format!("this command now only waits, up to {limit_s} s, to tell where the jobs go; Ctrl-C is safe"));
     }
-    let reach = node.wait_until_heard(probe)?;
-    follow(&affected, &mut node, reach, out)?;
-    print_sending_end(&state, &mut node, out)?;
+    let followed = node.wait_until_heard(probe).and_then(|reach| follow(&affected, &mut node, reach, out));
+    // The drain itself has succeeded, and the owner may have stopped the daemon since.
+    if let Err(error) = followed.and_then(|()| print_sending_end(&state, &mut node, out)) {
+        complain(&format!("gpun drain: cannot tell where the jobs go, because {error}; ask `squeue` on a login node"));
+    }
     Ok(0)
 }
 

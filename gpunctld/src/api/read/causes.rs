@@ -43,6 +43,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
         causes.extend(saved_training(state, job, why));
     }
     causes.extend(drained_by_owner(state, job));
+    causes.extend(checkpoint_source(state, job));
     causes.extend(uid_conflicts(state, job));
     causes.extend(checkpoint_gpus(state, job));
     if why.is_some_and(|why| why.verdict.reason == Reason::BadConstraints) {
@@ -315,6 +316,17 @@ fn drained_by_owner(state: &State, job: &Job) -> Option<Cause> {
     Some(text_cause(format!(
         "the owner of {name} has taken it back: the job is being moved, unless the owner lets it finish"
     )))
+}
+
+/// Names the node that has saved a plain job, if the job's restore may have to wait for it.
+fn checkpoint_source(state: &State, job: &Job) -> Option<Cause> {
+    let source = state.node(job.checkpoint.as_ref()?.node?)?;
+    let may_wait = job.run.as_ref().map_or(source.silent, |run| run.launched.is_none() && !run.holds(source.id));
+    if !may_wait || job.state.is_final() || job.spec.is_sealed() {
+        return None;
+    }
+    let silence = if source.silent { ", which is not responding" } else { "" };
+    Some(text_cause(format!("without a shared vault, its checkpoint has to come from {}{silence}", source.name)))
 }
 
 /// Names the nodes that could run a waiting job if their owners' terms allowed it.

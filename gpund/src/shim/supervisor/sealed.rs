@@ -134,6 +134,7 @@ impl Supervisor<'_> {
         {
             workspace::append_error(&self.dir, &self.spec, reason);
         }
+        workspace::append_cancel_notice(&self.dir, &self.spec, record);
         if occasion == DepotOccasion::Ended {
             workspace::append_dropped_files(&self.dir, &self.spec);
         } else if occasion == DepotOccasion::NotStarted
