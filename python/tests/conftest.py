@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gpunion import _fit, _hooks, _logs, _messages, _program
+from gpunion import _fit, _folders, _hooks, _logs, _messages, _program, _writers
 
 
 class Killed(BaseException):
@@ -27,6 +27,10 @@ class Node:
         (self.door / "reports").mkdir(parents=True)
         monkeypatch.chdir(folder)
         monkeypatch.setattr(_fit.time, "sleep", lambda _: self.while_waiting())
+        # pytest's output counts as the job's, or each save would copy it as a log.
+        inherited = [writer.path for writer in _writers.of_this_process()]
+        outputs = _folders.outputs
+        monkeypatch.setattr(_folders, "outputs", lambda door: [*outputs(door), *inherited])
 
     def kill(self):
         self.last_report = self.report()
