@@ -1,6 +1,7 @@
 //! Keeps an SSH connection while its session gives way to a waiting job, and wakes the session at the next input.
 //!
-//! Input is any piece that the job has not taken, so a key that was pressed during the save counts too.
+//! Input is any piece that the job has not taken, other than a keep-alive. So a key that was pressed during the save
+//! counts too.
 
 use std::{
     thread,
@@ -18,7 +19,7 @@ use crate::{job::session::wake, out::complain, step::follow::YieldStage};
 const KEEP_ALIVE_BYTES: usize = 52;
 
 /// A short pasted text has that size too. So a client is believed to send keep-alives only after this many in a row.
-const KEEP_ALIVES_MIN: u32 = 2;
+const KEEP_ALIVES_MIN: usize = 2;
 
 /// A client that disconnects sends a last packet, and ends within this time.
 const WAKE_DELAY: Duration = Duration::from_millis(300);
@@ -32,7 +33,7 @@ pub(super) struct SleepWatch {
     wake_at: Option<Instant>,
     keep_alives: Vec<u8>,
     /// How many of the latest pieces had the size of a keep-alive.
-    streak: u32,
+    streak: usize,
 }
 
 impl SleepWatch {
@@ -49,6 +50,15 @@ impl SleepWatch {
         }
         self.keep_alives.extend(piece);
         if waits { None } else { Some(std::mem::take(&mut self.keep_alives)) }
+    }
+
+    /// Returns true if there is input among the latest `untaken` pieces that were sent.
+    ///
+    /// A job stops reading before this process learns why, so keep-alives can be among them. A full window counts as
+    /// input, since no key is read after it.
+    fn has_input(&self, untaken: u32) -> bool {
+        let keep_alives = if self.streak > KEEP_ALIVES_MIN { self.streak } else { 0 };
+        untaken == INPUT_WINDOW || untaken as usize + self.held_bytes() / KEEP_ALIVE_BYTES > keep_alives
     }
 }
 
@@ -69,7 +79,8 @@ impl Session {
             state.is_forced = true;
             return;
         }
-        if self.options.is_passive || state.input_credit.values().all(|credit| *credit >= INPUT_WINDOW) {
+        let untaken = state.input_credit.values().map(|credit| INPUT_WINDOW.saturating_sub(*credit)).sum();
+        if self.options.is_passive || !state.sleep.has_input(untaken) {
             return;
         }
         let now = Instant::now();
@@ -115,6 +126,29 @@ mod tests {
             assert!(before.iter().all(|size| watch.hold_keep_alives(vec![0; *size], false).is_some()));
             let sent = during.iter().filter_map(|size| watch.hold_keep_alives(vec![0; *size], true));
             assert_eq!(sent.map(|piece| piece.len()).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn only_input_wakes_a_session_whenever_it_was_sent() {
+        // The columns are the sizes of the pieces that the job took, of those before the save was known, and after it.
+        let rows = [
+            (vec![36], vec![], vec![], false),
+            (vec![52, 52], vec![52], vec![52, 52], false),
+            (vec![36, 52], vec![52, 52], vec![], false),
+            (vec![52, 52], vec![36, 52], vec![52, 52, 52], true),
+            (vec![52, 52], vec![52], vec![52, 36], true),
+            (vec![36], vec![], vec![52], true),
+            (vec![52, 52], vec![52; INPUT_WINDOW as usize], vec![], true),
+        ];
+        for (row, (taken, early, late, expected)) in rows.into_iter().enumerate() {
+            let mut watch = SleepWatch::default();
+            let mut send = |sizes: Vec<usize>, is_away| {
+                sizes.into_iter().filter_map(|size| watch.hold_keep_alives(vec![0; size], is_away)).count() as u32
+            };
+            send(taken, false);
+            let untaken = send(early, false) + send(late, true);
+            assert_eq!(watch.has_input(untaken), expected, "row {row}");
         }
     }
 }
