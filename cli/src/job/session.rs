@@ -83,7 +83,7 @@ pub fn own_sessions() -> anyhow::Result<Vec<JobView>> {
 
 /// Returns the message that a job has ended, with its final state.
 pub fn ended_message(job: &Job) -> String {
-    format!("job {} has ended ({})", job.id, job_state::of(job).long)
+    format!("job {} has ended ({})", job.id, job_state::base(job.state).long)
 }
 
 /// Waits until one of the caller's jobs runs, and wakes it if it is a sleeping session.

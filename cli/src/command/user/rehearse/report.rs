@@ -137,7 +137,9 @@ fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
     let is_unsaved = training.is_some_and(|training| !training.is_complete);
     let has_resumed = training.is_some_and(|training| training.loses_nothing() && training.resumed_step.is_some());
     let flaw = match problem {
-        _ if job.state.is_failure() => return Err(format!("it ended as {} after the move", job_state::of(job).long)),
+        _ if job.state.is_failure() => {
+            return Err(format!("it ended as {} after the move", job_state::base(job.state).long));
+        }
         _ if job.continues() && is_unsaved => "only its memory was kept, which a time limit or another GPU model loses",
         _ if job.continues() => return Ok("it continued where it was"),
         Some(ProblemKind::Incomplete) => "not all of its state is back, so a move may change its result",
@@ -150,7 +152,7 @@ fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
 }
 
 fn early_end_text(job: &Job) -> String {
-    let ended = format!("it ended as {} before it had moved", job_state::of(job).long);
+    let ended = format!("it ended as {} before it had moved", job_state::base(job.state).long);
     match &job.reason_text {
         _ if job.state == JobState::Completed => format!("{ended}; a rehearsal needs a minute of work"),
         Some(reason) => format!("{ended}: {reason}"),
