@@ -306,9 +306,19 @@ fn a_job_is_warned_of_a_disk_that_filled_before_its_pause() {
 
 #[test]
 fn a_job_whose_write_fails_on_a_full_disk_runs_elsewhere() {
+    check_failed_write_runs_elsewhere("exit 1");
+}
+
+#[test]
+fn a_job_that_crashes_on_a_full_disk_runs_elsewhere() {
+    check_failed_write_runs_elsewhere("kill -BUS $$");
+}
+
+fn check_failed_write_runs_elsewhere(failure: &str) {
     let cluster = up_with_node_disk(400);
-    let script = "touch ready; until [ -e go ]; do sleep 0.05; done; head -c 1M /dev/zero > /tmp/a";
-    let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", script]);
+    let script =
+        format!("touch ready; until [ -e go ]; do sleep 0.05; done; head -c 1M /dev/zero > /tmp/a || {failure}");
+    let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", &script]);
     cluster.wait("the job runs", || cluster.read_if("ready"));
     cluster.sh(User::Root, "gpun resume --node n2");
     // Without the daemon, nothing pauses the job in time.
