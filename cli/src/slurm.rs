@@ -158,5 +158,5 @@ pub fn meta(program: &str, cluster: &str) -> Meta {
 
 /// Returns the first line of `--version` for Slurm's commands. Tools read its second word.
 pub fn slurm_version() -> String {
-    format!("slurm {SLURM_SPOKEN} (gpunion {})", env!("CARGO_PKG_VERSION"))
+    format!("slurm {SLURM_SPOKEN} (gpunion {})", gpun_host::VERSION)
 }

@@ -56,7 +56,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Run it as root on a login node; users publish there with `gpun notebook` and `gpun publish`. It needs a wildcard
 /// name in the DNS, and either a certificate for it or a web server in front that has one.
 #[derive(Parser)]
-#[command(version)]
+#[command(version = gpun_host::VERSION)]
 struct Options {
     /// The address that browsers use, such as https://*.apps.example.edu
     #[arg(long, env = "GPUN_GATE_URL")]

@@ -39,7 +39,7 @@ const NICE_VALUE: i32 = -10;
 /// nodes on the TCP address of the configuration. `gpun up` or a service manager starts it. SIGTERM stops it; jobs keep
 /// running.
 #[derive(Debug, Parser)]
-#[command(version)]
+#[command(version = gpun_host::VERSION)]
 struct Args {
     /// The cluster's folder.
     #[arg(long, value_name = "DIR", env = "GPUN_DIR", default_value = "/var/lib/gpunion")]

@@ -24,7 +24,7 @@ pub use crate::former::config::*;
 
 /// The node daemon of gpunion: runs the cluster's jobs on this machine.
 #[derive(Debug, Parser)]
-#[command(name = "gpund", version, max_term_width = 120)]
+#[command(name = "gpund", version = gpun_host::VERSION, max_term_width = 120)]
 pub struct Args {
     /// The cluster's folder
     #[arg(long, value_name = "DIR")]

@@ -12,3 +12,9 @@ pub mod gres;
 pub mod log;
 pub mod mountinfo;
 pub mod sockets;
+
+/// The version that the programs show. Only `cargo xtask package` names the commit, since each new value rebuilds them.
+pub const VERSION: &str = match option_env!("GPUN_PACKAGE_VERSION") {
+    Some(version) => version,
+    None => concat!(env!("CARGO_PKG_VERSION"), "-dev"),
+};

@@ -13,7 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from ._plain import Run as Run
 
-__version__ = "0.1.0"
+__version__ = "0.6.0"
 __all__ = ["Run", "resume"]
 
 

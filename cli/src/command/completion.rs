@@ -50,7 +50,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 fn generate_script(shell: Shell) -> String {
     let catalog = super::catalog();
     let slurm_commands: Vec<Command> = catalog.slurm.iter().map(to_clap_command).collect();
-    let gpun = catalog.gpun.version(env!("CARGO_PKG_VERSION")).subcommands(slurm_commands.clone());
+    let gpun = catalog.gpun.version(gpun_host::VERSION).subcommands(slurm_commands.clone());
     let mut script = Vec::new();
     for mut command in std::iter::once(gpun).chain(slurm_commands) {
         let name = command.get_name().to_owned();

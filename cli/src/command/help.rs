@@ -96,11 +96,9 @@ else /var/lib/gpunion. `gpun COMMAND --help` describes a command.";
 pub fn version(args: &[String]) -> u8 {
     let mut out = Out::default();
     if args.iter().any(|arg| arg == "--json") {
-        out.line(
-            &serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "slurm": slurm::SLURM_SPOKEN }).to_string(),
-        );
+        out.line(&serde_json::json!({ "version": gpun_host::VERSION, "slurm": slurm::SLURM_SPOKEN }).to_string());
     } else {
-        out.line(&format!("gpun {} (speaks Slurm {})", env!("CARGO_PKG_VERSION"), slurm::SLURM_SPOKEN));
+        out.line(&format!("gpun {} (speaks Slurm {})", gpun_host::VERSION, slurm::SLURM_SPOKEN));
     }
     out.finish(0)
 }

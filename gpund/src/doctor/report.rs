@@ -60,7 +60,7 @@ pub(super) fn describe_system(machine: &MachineConfig) -> BTreeMap<&'static str,
     let kernel = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
     let security_modules = fs::read_to_string("/sys/kernel/security/lsm").unwrap_or_default();
     BTreeMap::from([
-        ("gpund", env!("CARGO_PKG_VERSION").to_owned()),
+        ("gpund", gpun_host::VERSION.to_owned()),
         ("distribution", read_value("/etc/os-release", "PRETTY_NAME", '=')),
         ("kernel", kernel.unwrap_or_default()),
         ("security_modules", security_modules.trim().to_owned()),

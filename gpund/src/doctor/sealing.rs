@@ -51,7 +51,7 @@ struct SealingEvidence {
 impl SealingEvidence {
     fn read(machine: &MachineConfig, cluster_dir: &Path) -> Self {
         let has_route = network::default_route_interface().is_some();
-        let mut conditions = format!("version {}\nboot {}\nroute {has_route}\n", env!("CARGO_PKG_VERSION"), boot_id());
+        let mut conditions = format!("version {}\nboot {}\nroute {has_route}\n", gpun_host::VERSION, boot_id());
         for path in [machine.runtime().ok(), network::find_pasta(), find_program("nft")].into_iter().flatten() {
             if let Ok(file) = fs::metadata(&path) {
                 conditions += &format!("{} {} {}.{}\n", path.display(), file.ino(), file.ctime(), file.ctime_nsec());

@@ -49,8 +49,7 @@ impl TrialResults {
     pub(crate) fn read(node_dir: &Path, criu: Option<&Path>) -> Self {
         let kernel = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
         let criu = criu.and_then(|criu| fs::metadata(criu).ok()).map(|metadata| (metadata.len(), metadata.mtime()));
-        let software =
-            format!("{} {:?} {}", kernel.unwrap_or_default(), criu.unwrap_or_default(), env!("CARGO_PKG_VERSION"));
+        let software = format!("{} {:?} {}", kernel.unwrap_or_default(), criu.unwrap_or_default(), gpun_host::VERSION);
         Self { records: read_json(&Self::file(node_dir)).unwrap_or_default(), software, node_dir: node_dir.to_owned() }
     }
 

@@ -1,6 +1,7 @@
 //! `cargo xtask build` builds every target of every crate.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::Result;
@@ -40,10 +41,15 @@ pub const PROGRAMS: [&str; 5] = ["gpun", "gpunctld", "gpund", "gpund-shim", "gpu
 
 /// Builds only [`PROGRAMS`] and `others`, and returns the folder that contains them.
 pub fn programs(context: &Context, profile: &str, others: &[&str]) -> Result<PathBuf> {
+    shell::run(&mut command_for_programs(context, profile, others))?;
+    Ok(context.binaries(profile))
+}
+
+pub fn command_for_programs(context: &Context, profile: &str, others: &[&str]) -> Command {
     let mut command = context.cargo();
     command.args(["build", "--workspace", "--profile", profile]).args(context.locked());
-    shell::run(command.args(PROGRAMS.iter().chain(others).flat_map(|name| ["--bin", name])))?;
-    Ok(context.binaries(profile))
+    command.args(PROGRAMS.iter().chain(others).flat_map(|name| ["--bin", name]));
+    command
 }
 
 /// Builds the programs for a cluster in `dir`, and does not start it. The rest of the workspace would take two minutes more.

@@ -6,6 +6,7 @@ mod portability;
 #[cfg(test)]
 mod tests;
 mod toolchain;
+mod version;
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -80,10 +81,11 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     // Files of an earlier build must not get into the package. The first build finds no folder.
     let _ = fs::remove_dir_all(&root);
 
+    let version = version::of_clone(&context.root, env!("CARGO_PKG_VERSION"))?;
     let libraries = if std::env::consts::ARCH == conda::ARCH {
-        install_portable_programs(context, profile, &root)?
+        install_portable_programs(context, profile, &version, &root)?
     } else {
-        install_native_programs(context, profile, &root)?
+        install_native_programs(context, profile, &version, &root)?
     };
     let completion = shell::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
     install_other_files(&context.root, &root, &completion)?;
@@ -96,10 +98,10 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
 
     // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.
     let (compression, extension) = if profile == "release" { ("-Zxz", "tar.xz") } else { ("-Znone", "tar") };
-    let debian = folder.join(write_control_file(context, &root, &libraries)?);
+    let debian = folder.join(write_control_file(context, &root, &version::for_debian(&version), &libraries)?);
     let mut command = Command::new("dpkg-deb");
     shell::run(command.args(["--build", "--root-owner-group", compression]).arg(&root).arg(&debian))?;
-    let name = format!("gpunion-{}-{}", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
+    let name = format!("gpunion-{version}-{}", std::env::consts::ARCH);
     let tarball = folder.join(format!("{name}.{extension}"));
     write_tarball(context, &root, &name, &tarball)?;
     Ok(Packages { debian, tarball })
@@ -107,30 +109,32 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
 
 /// Builds the programs with the pinned toolchain, and puts them into the package together with CRIU, runc and pasta.
 /// Returns the Debian packages of the libraries that they need.
-fn install_portable_programs(context: &Context, profile: &str, root: &Path) -> Result<String> {
+fn install_portable_programs(context: &Context, profile: &str, version: &str, root: &Path) -> Result<String> {
     setup::install_packages()?;
     let mut portable = toolchain::prepare(context)?;
     let tools = toolchain::prepare_tools(context, &portable)?;
     rocksdb::prepare(&mut portable, Archive::of(profile == "release"))?;
-    install_programs(&portable, profile, root)?;
+    install_programs(&portable, profile, version, root)?;
     shell::run(Command::new("cp").arg("-R").arg(tools.join("usr")).arg(root))?;
     portability::check(&root.join(PROGRAM_DIR), &portable.target.join(PRELOAD_LIBRARY))?;
     Ok(format!("libc6 (>= {}), libuuid1", portability::GLIBC_MAX))
 }
 
 /// Works like [`install_portable_programs`] on an architecture for which nothing is pinned.
-fn install_native_programs(context: &mut Context, profile: &str, root: &Path) -> Result<String> {
+fn install_native_programs(context: &mut Context, profile: &str, version: &str, root: &Path) -> Result<String> {
     eprintln!(
         "package: no toolchain is pinned for this architecture; it needs this system's glibc, CRIU, runc and pasta"
     );
     setup::prepare(context, Archive::of(profile == "release"))?;
-    install_programs(context, profile, root)?;
+    install_programs(context, profile, version, root)?;
     let libc = shell::read(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;
     Ok(format!("libc6 (>= {}), libstdc++6", libc.split(['-', '+']).next().unwrap_or_default()))
 }
 
-fn install_programs(context: &Context, profile: &str, root: &Path) -> Result<()> {
-    let built = build::programs(context, profile, &[])?;
+fn install_programs(context: &Context, profile: &str, version: &str, root: &Path) -> Result<()> {
+    // `gpun_host::VERSION` reads the variable.
+    shell::run(build::command_for_programs(context, profile, &[]).env("GPUN_PACKAGE_VERSION", version))?;
+    let built = context.binaries(profile);
     for program in build::PROGRAMS {
         let installed = root.join(PROGRAM_DIR).join(program);
         install_file(&built.join(program), &installed, 0o755)?;
@@ -234,8 +238,7 @@ fn install_manual_pages(clone: &Path, root: &Path) -> Result<Vec<String>> {
 }
 
 /// Writes `DEBIAN/control` from its template, and returns the package's file name.
-fn write_control_file(context: &Context, root: &Path, libraries: &str) -> Result<String> {
-    let version = env!("CARGO_PKG_VERSION");
+fn write_control_file(context: &Context, root: &Path, version: &str, libraries: &str) -> Result<String> {
     let architecture = shell::read(Command::new("dpkg").arg("--print-architecture"))?;
     let text = fs::read_to_string(context.root.join("packaging/control"))?;
     let text = text

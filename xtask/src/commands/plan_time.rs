@@ -10,7 +10,7 @@ use gpun_testkit::shell;
 use super::soak::unpack_release;
 use crate::context::Context;
 
-/// The last release that planned first come, first served.
+/// Release 0.2, the last that planned first come, first served.
 const RELEASED: &str = "04f654c";
 
 const PROGRAM: &str = "gpun-plan-time";
@@ -31,7 +31,7 @@ pub fn run(context: &Context, options: &Options) -> Result<()> {
     std::fs::copy(context.root.join(&file), release.source.join(&file))?;
     let old_program = build(context, &release.source, &release.target)?;
     let new_program = build(context, &context.root, &context.target)?;
-    println!("{:<32}{RELEASED:>12}{:>12}{:>8}", "milliseconds for a plan", "this tree", "ratio");
+    println!("{:<32}{:>12}{:>12}{:>8}", "milliseconds for a plan", "0.2", "this tree", "ratio");
     for _ in 0..options.rounds {
         let old_timings = measure(&old_program)?;
         let new_timings = measure(&new_program)?;

@@ -1,4 +1,4 @@
-//! Checks that the manifests, the lock file, the list of dependencies and the changelog agree with each other.
+//! Checks that the manifests, the lock file, the list of dependencies, the changelog and the Python package agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +8,7 @@ use super::{Files, Finding};
 
 const DEPENDENCY_LIST: &str = "docs/dev/dependencies.md";
 const CHANGELOG: &str = "CHANGELOG.md";
+const PYTHON_PACKAGE: &str = "python/gpunion/__init__.py";
 const DEPENDENCY_KINDS: &[&str] = &["dependencies", "dev-dependencies", "build-dependencies"];
 
 /// The direct dependencies that may appear in the lock file in more than one version, each with the reason.
@@ -40,7 +41,9 @@ fn check_with_exceptions(files: &Files, exceptions: &[(&str, &str)]) -> Vec<Find
     }
     found.extend(check_documented(files, &third_party));
     found.extend(check_single_versions(files, &third_party, exceptions));
-    found.extend(check_changelog(files, &workspace));
+    let version = workspace.get("package").and_then(|package| string_field(package, "version")).unwrap_or_default();
+    found.extend(check_changelog(files, version));
+    found.extend(check_python_version(files, version));
     found
 }
 
@@ -143,8 +146,7 @@ fn check_single_versions(files: &Files, names: &BTreeSet<String>, exceptions: &[
 }
 
 /// Checks that the changelog has a heading for the workspace's version.
-fn check_changelog(files: &Files, workspace: &Table) -> Vec<Finding> {
-    let version = workspace.get("package").and_then(|package| string_field(package, "version")).unwrap_or_default();
+fn check_changelog(files: &Files, version: &str) -> Vec<Finding> {
     let Some(changes) = files.get(CHANGELOG) else {
         return vec![file_finding(CHANGELOG, "is missing: it tells users what changes for them".to_owned())];
     };
@@ -153,6 +155,14 @@ fn check_changelog(files: &Files, workspace: &Table) -> Vec<Finding> {
         return Vec::new();
     }
     vec![file_finding(CHANGELOG, format!("has no heading {heading}, the workspace's version"))]
+}
+
+fn check_python_version(files: &Files, version: &str) -> Option<Finding> {
+    let line = format!("__version__ = \"{version}\"");
+    if files.get(PYTHON_PACKAGE).is_some_and(|source| source.contains(&line)) {
+        return None;
+    }
+    Some(file_finding(PYTHON_PACKAGE, format!("is missing {line}, the workspace's version")))
 }
 
 fn string_field<'a>(value: &'a Value, key: &str) -> Option<&'a str> {
@@ -185,6 +195,7 @@ mod tests {
             ("Cargo.lock", LOCK),
             (DEPENDENCY_LIST, "| crate | why |\n| --- | --- |\n| `serde` | data |\n"),
             (CHANGELOG, "# Changelog\n\n## [0.1.0] - unreleased\n"),
+            (PYTHON_PACKAGE, "__version__ = \"0.1.0\"\n"),
         ];
         rows.map(|(path, text)| (path.to_owned(), text.to_owned())).into()
     }
@@ -199,6 +210,7 @@ mod tests {
         for (path, from, to, word) in [
             ("Cargo.toml", "serde = \"1\"", "serde = \"1\"\nrand = \"1\"", "no crate uses"),
             ("Cargo.toml", "0.1.0", "0.2.0", "has no heading ## [0.2.0]"),
+            (PYTHON_PACKAGE, "0.1.0", "0.2.0", "is missing __version__"),
             ("Cargo.toml", "[workspace]", "[workspace", "invalid TOML"),
             ("a/Cargo.toml", "[lints]\nworkspace = true\n", "", "lints"),
             ("a/Cargo.toml", "[dependencies]", "[dependencies]\nlibc = \"0.2\"", "libc names a version of its own"),

@@ -1,6 +1,7 @@
 //! `gpun machines` lists the machines of the cluster, or removes one.
 
 use std::{
+    collections::BTreeMap,
     thread,
     time::{Duration, Instant},
 };
@@ -70,12 +71,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let members = client.show_members(&pb::ShowMembersRequest {})?;
     // A leader of an earlier version does not know this request. The versions are then left out.
     let contacts = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default();
+    let releases = releases(&mut client, &contacts);
     if args.json {
-        out.line(&as_json(&members, &contacts).to_string());
+        out.line(&as_json(&members, &contacts, &releases).to_string());
         return Ok(0);
     }
     if args.action.is_none() {
-        list(&members.machines, &contacts, out);
+        list(&members.machines, &contacts, &releases, out);
         out.flush();
     }
     report_waiting(&members.waiting_deliveries);
@@ -94,14 +96,40 @@ fn wait_for_handovers(client: &mut BlockingClient, machine: &str) -> anyhow::Res
     Ok(())
 }
 
-fn list(machines: &[pb::Machine], contacts: &pb::ShowContactReply, out: &mut Out) {
+/// Returns the release of each machine that the leader has heard from, by the machine's name.
+fn releases(client: &mut BlockingClient, contacts: &pb::ShowContactReply) -> BTreeMap<String, String> {
+    // `private_data` may hide the nodes from this user. The releases are then left out.
+    let (views, _) = controller::list_nodes(client, Vec::new()).unwrap_or_default();
+    let mut releases = BTreeMap::new();
+    for view in &views {
+        if let Some(contact) = contacts.nodes.get(&view.node.name) {
+            let release = release_of(&view.node.inventory.version, contact.version);
+            releases.insert(view.node.name.clone(), release.to_owned());
+        }
+    }
+    releases
+}
+
+/// Returns a node's release. All before 0.6 report 0.1.0, and differ only in the version of entries that they read.
+fn release_of(reported: &str, entry_version: u32) -> &str {
+    match (reported, entry_version) {
+        ("0.1.0", 12) => "0.2",
+        ("0.1.0", 20) => "0.3",
+        ("0.1.0", 31) => "0.4",
+        ("0.1.0", 33) => "0.5",
+        _ => reported,
+    }
+}
+
+fn list(machines: &[pb::Machine], contacts: &pb::ShowContactReply, releases: &BTreeMap<String, String>, out: &mut Out) {
     let name_width = machines.iter().map(|machine| machine.name.len()).max().unwrap_or(0).max("NAME".len());
-    out.line(&format!("{:<name_width$} {:<10} {:<19} VERSION", "NAME", "ROLE", "SINCE"));
+    out.line(&format!("{:<name_width$} {:<10} {:<19} VERSION RELEASE", "NAME", "ROLE", "SINCE"));
     let zone = crate::zone::local();
     for machine in machines {
         let since = moment::show((machine.since_ms / 1000) as i64, 0, &zone, &moment::Style::Standard);
         let version = contacts.nodes.get(&machine.name).map_or("-".to_owned(), |contact| contact.version.to_string());
-        out.line(&format!("{:<name_width$} {:<10} {since} {version}", machine.name, machine.role));
+        let release = printable(releases.get(&machine.name).map_or("-", String::as_str));
+        out.line(&format!("{:<name_width$} {:<10} {since} {version:<7} {release}", machine.name, machine.role));
     }
 }
 
@@ -123,14 +151,39 @@ fn report_waiting(jobs: &[pb::WaitingDelivery]) {
     }
 }
 
-fn as_json(members: &pb::ShowMembersReply, contacts: &pb::ShowContactReply) -> serde_json::Value {
+fn as_json(
+    members: &pb::ShowMembersReply,
+    contacts: &pb::ShowContactReply,
+    releases: &BTreeMap<String, String>,
+) -> serde_json::Value {
     let machines = members.machines.iter().map(|machine| {
         let version = contacts.nodes.get(&machine.name).map(|contact| contact.version);
-        json!({"name": machine.name, "role": machine.role, "since_ms": machine.since_ms, "version": version})
+        json!({
+            "name": machine.name, "role": machine.role, "since_ms": machine.since_ms, "version": version,
+            "release": releases.get(&machine.name),
+        })
     });
     let waiting = members.waiting_deliveries.iter().map(|job| {
         let pb::WaitingDelivery { job_id, user, folder, machine, is_stranded } = job;
         json!({"job": job_id, "user": user, "folder": folder, "machine": machine, "is_stranded": is_stranded})
     });
     json!({"machines": Vec::from_iter(machines), "waiting_deliveries": Vec::from_iter(waiting)})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_that_report_one_number_are_told_apart() {
+        for (reported, entry_version, release) in [
+            ("0.1.0", 31, "0.4"),
+            ("0.1.0", 33, "0.5"),
+            ("0.1.0", 25, "0.1.0"),
+            ("0.6.0", 33, "0.6.0"),
+            ("0.6.0-dev.900+1a2b3c4d", 33, "0.6.0-dev.900+1a2b3c4d"),
+        ] {
+            assert_eq!(release_of(reported, entry_version), release);
+        }
+    }
 }

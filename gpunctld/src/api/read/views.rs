@@ -173,7 +173,7 @@ pub fn cluster_view(state: &State, about: &ControllerInfo, now: TimeMs) -> Clust
     more.extend(state.machines().announcement().map(|text| (ClusterView::ANNOUNCEMENT.to_owned(), text.to_owned())));
     ClusterView {
         settings: state.settings().clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: gpun_host::VERSION.to_owned(),
         host: about.host.clone(),
         started: about.started,
         next_job: state.next_job().0.max(state.settings().first_job_id),

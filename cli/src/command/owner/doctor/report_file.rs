@@ -77,7 +77,7 @@ impl ReportFile {
     }
 
     fn write(&self, mut report: Value) -> anyhow::Result<()> {
-        report["gpun"] = env!("CARGO_PKG_VERSION").into();
+        report["gpun"] = gpun_host::VERSION.into();
         self.secrets.remove_from_report(&mut report);
         gpun_host::file::replace(&self.path, format!("{report:#}\n").as_bytes(), 0o644)
             .with_context(|| format!("cannot write {}", self.path.display()))
