@@ -42,6 +42,16 @@ impl Metadata {
         members
     }
 
+    pub fn is_member(&self, package_id: &str) -> bool {
+        array_field(&self.0, "workspace_members").any(|member| member == package_id)
+    }
+
+    /// Returns whether a member's manifest names this version of a package.
+    pub fn is_direct_dependency(&self, package_id: &str) -> bool {
+        let members = array_field(&self.0["resolve"], "nodes").filter(|node| self.is_member(string_field(node, "id")));
+        members.flat_map(|node| array_field(node, "dependencies")).any(|dependency| dependency == package_id)
+    }
+
     /// Returns all crates that are not ours, including those that only tests or other systems need.
     pub fn dependencies(&self) -> Vec<Dependency> {
         let mut dependencies = Vec::new();
@@ -80,12 +90,12 @@ impl Metadata {
 }
 
 /// Returns the string under `key`, or an empty string if `key` holds no string.
-fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
+pub fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns the elements of the array under `key`, or no elements if `key` holds no array.
-fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+pub fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value.get(key).and_then(Value::as_array).into_iter().flatten()
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clap::Args;
 use gpun_testkit::shell;
 
@@ -112,7 +112,10 @@ pub fn unpack_release(context: &Context, commit: &str) -> Result<ReleaseTree> {
     let archive = target.join("source.tar");
     let source = target.join("source");
     std::fs::create_dir_all(&source)?;
-    shell::run(Command::new("git").current_dir(&context.root).args(["archive", commit, "-o"]).arg(&archive))?;
+    let mut git = Command::new("git");
+    shell::run(git.current_dir(&context.root).args(["archive", commit, "-o"]).arg(&archive)).with_context(|| {
+        format!("cannot read release {commit}: use a git clone with its history, as after `git fetch --unshallow`")
+    })?;
     shell::run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
     Ok(ReleaseTree { source, target })
 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 
 use super::build::EVERYTHING;
-use super::{book, build, check, ci, demo, setup};
+use super::{book, build, check, ci, demo, released, setup};
 use crate::context::Context;
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
@@ -33,6 +33,7 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     parts.run("book", || book::run(context));
     let mut tally = Tally::default();
     if parts.run("build", || build::everything(context, "dev")) {
+        parts.run("last release", || released::check(context, released::LAST_RELEASE));
         parts.run("demo", || demo::test(context));
         parts.run("tests", || run_tests(context, runner::nextest(context, "default").args(EVERYTHING), &mut tally));
         // nextest cannot run doc tests.
