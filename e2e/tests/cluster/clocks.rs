@@ -70,7 +70,7 @@ fn plant_in_vault(vault: &Path, folder: &str, age_s: u64) -> PathBuf {
     let path = vault.join(format!("{folder}/aa/{}", "a".repeat(64)));
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     // Read as a list, these bytes name no chunk.
-    fs::write(&path, [0; 4]).unwrap();
+    fs::write(&path, [&1_u32.to_le_bytes()[..], &[0; 32]].concat()).unwrap();
     fs::File::open(&path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(age_s)).unwrap();
     path
 }

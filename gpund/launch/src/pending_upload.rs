@@ -1,13 +1,13 @@
 //! The files of a sealed job's ended attempt, while they are on their way to the depot.
 //!
-//! When an attempt ends, its workspace, home and output are moved into a *pending upload* in the node's outbox. The
+//! When an attempt ends, its files and output are moved into a *pending upload* in the node's outbox. The
 //! attempt's own folder can then be removed and its CPUs and GPUs given to others. The pending upload stays until the
 //! depot has all of it.
 //!
 //! | name in a pending upload | contents |
 //! | --- | --- |
 //! | `parcel.json` | [`UploadLabel`] |
-//! | `workspace/`, `home/`, `stdout`, `stderr` | the job's files |
+//! | `workspace/`, `home/`, `upper/`, `stdout`, `stderr` | the job's files |
 //! | the name of a [`DepotOccasion`] | empty; says how the attempt ended, and its time says when |
 //! | `synced`, `waits`, `abandoned` | empty; see [`UploadMark`] |
 //! | others | the notes of [`gpun_depot::attempt`] |
@@ -21,7 +21,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use gpun_depot::attempt::{AttemptFiles, OUTBOX_FOLDER, SealedAttempt, WAITS_MARK};
+use gpun_depot::attempt::{AttemptFiles, IMAGE_LAYER, OUTBOX_FOLDER, SealedAttempt, WAITS_MARK};
 use gpun_proto::pb::DepotOccasion;
 use gpund_sys::{ignore_not_found, tree};
 use serde::{Deserialize, Serialize};
@@ -102,8 +102,18 @@ impl PendingUpload {
 
     /// Returns the pending uploads in a node's outbox.
     pub fn all(node_dir: &Path) -> Vec<Self> {
-        let entries = fs::read_dir(node_dir.join(OUTBOX_FOLDER)).into_iter().flatten().flatten();
-        entries.map(|entry| Self(entry.path())).collect()
+        let outbox = node_dir.join(OUTBOX_FOLDER);
+        let mut uploads = Vec::new();
+        let listed = fs::read_dir(&outbox).and_then(|entries| {
+            for entry in entries {
+                uploads.push(Self(entry?.path()));
+            }
+            Ok(())
+        });
+        if let Err(error) = ignore_not_found(listed) {
+            tracing::error!(path = %outbox.display(), %error, "cannot read the outbox; results wait until it is repaired");
+        }
+        uploads
     }
 
     /// Returns whether a node's outbox is over its limit, and has a pending upload of this user.
@@ -161,7 +171,7 @@ impl PendingUpload {
         let upload = Self::unpacked(dir);
         File::create(upload.0.join(occasion.as_str_name()))?;
         if occasion != DepotOccasion::NotStarted {
-            let folders = [dir.workspace(), dir.path().join("home")];
+            let folders = [dir.workspace(), dir.path().join("home"), dir.path().join(IMAGE_LAYER)];
             for path in folders.into_iter().chain(dir.streams()) {
                 ignore_not_found(fs::rename(&path, upload.0.join(path.file_name().unwrap_or_default())))?;
             }

@@ -24,7 +24,7 @@ impl Daemon {
     pub(super) fn remove_leftovers(&self) {
         let places = NodePlaces { cgroup_parent: self.site.cgroup_parent(), runc_root: self.site.runc_root() };
         let known = self.node.ledger.keys().into_iter().map(|key| format!("job_{key}")).collect();
-        slot::release(|folder| folder.starts_with(&self.site.node_dir) && !folder.exists());
+        slot::release(|folder| folder.starts_with(&self.site.node_dir) && matches!(folder.try_exists(), Ok(false)));
         match recover::sweep(&Linux, &places, &known) {
             Ok(removed) => {
                 for what in &removed {
@@ -75,8 +75,11 @@ fn remove_folder(folder: &Path) {
 
 /// Removes an attempt's checkpoints from the vault if its job is over, or has two newer ones.
 fn release_checkpoints(dir: &JobDir, cause: Option<Cause>) -> io::Result<()> {
-    let Ok(spec) = dir.read_launch() else { return Ok(()) };
-    let Ok(Some(exit)) = dir.read_exit() else { return Ok(()) };
+    let spec = match dir.read_launch() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read?,
+    };
+    let Some(exit) = dir.read_exit()? else { return Ok(()) };
     // The checkpoints of a sealed job are removed by its next node, and with the job.
     if spec.sealed.is_some() {
         return Ok(());

@@ -16,7 +16,7 @@ use rand::seq::SliceRandom;
 
 use super::Daemon;
 use crate::checkpoint::vault::index::JobIndex;
-use crate::checkpoint::vault::{Vault, VaultLocation};
+use crate::checkpoint::vault::{Vault, VaultLocation, is_unreachable};
 
 const ASK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -115,7 +115,10 @@ fn remove_all(place: &VaultLocation, node_dir: &Path, removals: Vec<Removal>) ->
             Ok(false) => drop(still_needed.insert(job, needed)),
             Err(error) => {
                 tracing::warn!(job, %error, "cannot remove the checkpoints of a job that has left; retrying later");
-                break;
+                // A list that cannot be read must not hold up the jobs that do not depend on it.
+                if is_unreachable(&error) {
+                    break;
+                }
             }
         }
     }

@@ -15,5 +15,6 @@ pub mod criu_images;
 pub mod data;
 mod former;
 pub mod image;
+mod listing;
 pub mod room;
 pub mod vault;

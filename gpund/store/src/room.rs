@@ -1,6 +1,5 @@
 //! Claims room on the node's disks for a job, and removes what gives way to it. [`gpun_disk`] has the rules.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use gpund_launch::spec::LaunchSpec;
 use gpund_sys::tree::{self, bytes_below};
 
 use crate::image::{self, collect};
+use crate::listing::{candidates_in, or_kept};
 use crate::vault::index::JobIndex;
 use crate::vault::spool::SPOOLS_FOLDER;
 use crate::vault::{Vault, VaultLocation};
@@ -46,11 +46,12 @@ impl NodeStores {
 
     fn remove_cache(&self, place: &Path) -> io::Result<bool> {
         if is_same_disk(&self.node_dir, place) {
-            let mut spools = fs::read_dir(self.node_dir.join(SPOOLS_FOLDER)).into_iter().flatten().flatten();
             // A job's own spool shrinks as fast as its restore writes.
             let own_name = self.job.unwrap_or(0).to_string();
-            if let Some(spool) = spools.find(|spool| spool.file_name() != own_name.as_str()) {
-                return tree::remove(&spool.path()).map(|()| true);
+            for spool in candidates_in(&self.node_dir.join(SPOOLS_FOLDER)) {
+                if !spool.ends_with(&own_name) && or_kept(&spool, tree::remove(&spool)).is_some() {
+                    return Ok(true);
+                }
             }
         }
         let store = image::store(&self.node_dir.join(SHARE));

@@ -14,7 +14,7 @@ use gpun_proto::pb::{DepotNeeds, depot_ask::Ask};
 use nix::sched::{CloneFlags, setns};
 use nix::unistd::getppid;
 
-use super::retention::{newest_manifests, prune};
+use super::retention::{needed_manifests, newest_manifests, prune};
 use super::sizes;
 use crate::checkpoint::vault::Vault;
 use crate::launch::folder::JobDir;
@@ -39,7 +39,7 @@ pub(crate) fn give_up_older(dir: &JobDir, spec: &LaunchSpec) -> io::Result<bool>
     if !uses_depot(spec) || newest_manifests(dir, spec, 2).len() < 2 {
         return Ok(false);
     }
-    Vault::open(&spec.means.vault)?.keep_only(&newest_manifests(dir, spec, 1))?;
+    Vault::open(&spec.means.vault)?.keep_only(&needed_manifests(dir, spec, 1)?)?;
     Ok(true)
 }
 

@@ -309,7 +309,7 @@ pub(crate) fn manifest_of(outcome: Leaving) -> Option<String> {
     }
 }
 
-fn result_file(dir: &JobDir) -> PathBuf {
+pub(super) fn result_file(dir: &JobDir) -> PathBuf {
     dir.path().join("saved.json")
 }
 

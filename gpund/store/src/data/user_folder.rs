@@ -12,7 +12,8 @@ use gpun_depot::client::names;
 use gpun_host::log::Discard as _;
 use gpund_sys::{Linux, Sys, ignore_not_found};
 
-use super::{cache_folder, create_private_folders, entries_of};
+use super::{cache_folder, create_private_folders};
+use crate::listing::{candidates_in, or_kept, read_folder, unreadable};
 
 const FILES: &str = "files";
 const INCOMING: &str = "incoming";
@@ -49,14 +50,14 @@ impl UserFolder {
     }
 
     pub fn all(store: &Path) -> Vec<Self> {
-        entries_of(&users_folder(store)).map(|entry| Self(entry.path())).collect()
+        candidates_in(&users_folder(store)).into_iter().map(Self).collect()
     }
 
     pub(super) fn create(&self) -> io::Result<()> {
         [FILES, INCOMING, PINS].iter().try_for_each(|name| create_private_folders(&self.0.join(name)))
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 
@@ -92,9 +93,9 @@ impl UserFolder {
         fs::metadata(self.0.join(PINS))?.modified()
     }
 
-    fn stored(&self) -> impl Iterator<Item = (fs::DirEntry, Metadata)> + use<> {
-        let entries = entries_of(&self.0.join(FILES)).chain(entries_of(&self.0.join(INCOMING)));
-        entries.filter_map(|entry| entry.metadata().ok().map(|meta| (entry, meta)))
+    fn stored(&self) -> impl Iterator<Item = (PathBuf, Metadata)> + use<> {
+        let paths = candidates_in(&self.0.join(FILES)).into_iter().chain(candidates_in(&self.0.join(INCOMING)));
+        paths.filter_map(|path| or_kept(&path, fs::symlink_metadata(&path)).map(|meta| (path, meta)))
     }
 
     pub(super) fn measure(&self) -> u64 {
@@ -102,23 +103,23 @@ impl UserFolder {
     }
 
     /// Removes the loose contents that are not held, and for whose last use `is_due` returns true. Returns the space
-    /// that has become free.
+    /// that has become free. Nothing is removed unless all pins can be read.
     pub fn remove_loose(&self, is_due: impl Fn(SystemTime) -> bool) -> io::Result<u64> {
         let against_new_pins = match File::open(self.0.join(PINS)) {
             // The folder is just being made.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-            other => other?,
+            other => other.map_err(|error| unreadable(&self.0.join(PINS), error))?,
         };
         against_new_pins.lock()?;
         let held = self.held_names()?;
         let mut freed_bytes = 0;
-        for (entry, meta) in self.stored() {
-            let file_name = entry.file_name();
+        for (path, meta) in self.stored() {
+            let file_name = path.file_name().unwrap_or_default();
             let Some(name) = file_name.to_string_lossy().get(..NAME_DIGITS).and_then(Digest::from_hex) else {
                 continue;
             };
             if meta.nlink() == 1 && !held.contains(&name) && is_due(last_use(&meta)) {
-                ignore_not_found(fs::remove_file(entry.path()))?;
+                ignore_not_found(fs::remove_file(&path))?;
                 freed_bytes += allocated_bytes(&meta);
             }
         }
@@ -128,23 +129,24 @@ impl UserFolder {
     /// Reads the pins, and removes those whose process has ended.
     fn held_names(&self) -> io::Result<HashSet<Digest>> {
         let mut held = HashSet::new();
-        for entry in fs::read_dir(self.0.join(PINS))? {
-            let path = entry?.path();
-            let mut file = match File::open(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                other => other?,
-            };
-            match file.try_lock() {
-                Ok(()) => ignore_not_found(fs::remove_file(&path))?,
-                Err(TryLockError::WouldBlock) => {
-                    let mut bytes = Vec::new();
-                    io::copy(&mut file, &mut bytes)?;
-                    held.extend(names(&bytes));
-                }
-                Err(TryLockError::Error(error)) => return Err(error),
-            }
+        for pin in read_folder(&self.0.join(PINS))? {
+            ignore_not_found(read_pin(&pin, &mut held)).map_err(|error| unreadable(&pin, error))?;
         }
         Ok(held)
+    }
+}
+
+fn read_pin(path: &Path, held: &mut HashSet<Digest>) -> io::Result<()> {
+    let mut file = File::open(path)?;
+    match file.try_lock() {
+        Ok(()) => fs::remove_file(path),
+        Err(TryLockError::WouldBlock) => {
+            let mut bytes = Vec::new();
+            io::copy(&mut file, &mut bytes)?;
+            held.extend(names(&bytes));
+            Ok(())
+        }
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 

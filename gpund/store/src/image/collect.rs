@@ -4,6 +4,9 @@
 //! use files of its layers for as long as its supervisor lives. A collector needs the exclusive lock, so it never
 //! removes a layer that a job is using. The tree of a data folder is treated like a layer, and takes with it the
 //! contents that nothing else needs.
+//!
+//! A layer whose use file cannot be read stays, and so do the contents of a user whose pins cannot. That is logged, and
+//! holds up nothing else.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -16,6 +19,7 @@ use gpund_sys::layer::is_at;
 use gpund_sys::tree;
 
 use crate::data::{self, user_folder::UserFolder};
+use crate::listing::{or_kept, read_folder, unreadable};
 
 /// File systems note the time of a change less exactly than the clock tells it, but within this.
 const FILE_TIME_SLACK: Duration = Duration::from_secs(2);
@@ -58,24 +62,23 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
     let mut removed = Collected::default();
     let layers = store.join("layers");
     for name in layer_names(&layers)? {
-        if last_used(&layers, &name).is_ok_and(|time| expiry.is_old(time)) && remove_if_unused(&layers, &name)? {
+        if last_used(&layers, &name).is_some_and(|time| expiry.is_old(time)) && remove_if_unused(&layers, &name) {
             removed.layers.push(name);
         }
-    }
-    for name in sorted_names(&layers)? {
-        remove_if_leftover(&layers, &name, expiry)?;
     }
     let trees = data::trees_folder(store);
     for name in layer_names(&trees)? {
-        if last_used(&trees, &name).is_ok_and(|time| expiry.is_old(time)) && remove_tree(store, &name)?.is_some() {
+        if last_used(&trees, &name).is_some_and(|time| expiry.is_old(time)) && remove_tree(store, &name).is_some() {
             removed.layers.push(name);
         }
     }
-    for name in sorted_names(&trees)? {
-        remove_if_leftover(&trees, &name, expiry)?;
+    for folder in [&layers, &trees] {
+        for name in sorted_names(folder)? {
+            or_kept(&folder.join(&name), remove_if_leftover(folder, &name, expiry));
+        }
     }
     for user in UserFolder::all(store) {
-        user.remove_loose(|time| expiry.is_old(time))?;
+        remove_loose(&user, |time| expiry.is_old(time));
     }
     let records = store.join("refs");
     for name in sorted_names(&records)? {
@@ -89,9 +92,19 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
     Ok(removed)
 }
 
-/// Returns the time of the layer's use file, or of the layer itself if it has none.
-fn last_used(layers: &Path, name: &str) -> io::Result<SystemTime> {
-    fs::metadata(use_file(layers, name)).or_else(|_| fs::metadata(layers.join(name)))?.modified()
+/// Returns the time of the layer's use file, or of the layer itself if it has none. `None` means that it is unknown.
+fn last_used(layers: &Path, name: &str) -> Option<SystemTime> {
+    let use_file = use_file(layers, name);
+    let metadata = match fs::metadata(&use_file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => fs::metadata(layers.join(name)),
+        found => found,
+    };
+    or_kept(&use_file, metadata.and_then(|metadata| metadata.modified()))
+}
+
+/// Returns the space that has become free.
+fn remove_loose(user: &UserFolder, is_due: impl Fn(SystemTime) -> bool) -> u64 {
+    or_kept(user.path(), user.remove_loose(is_due)).unwrap_or(0)
 }
 
 /// Something in the store that is removed as a whole to make room.
@@ -107,14 +120,14 @@ fn removables(store: &Path) -> io::Result<Vec<Removable>> {
     let mut found = Vec::new();
     let layers = store.join("layers");
     for name in layer_names(&layers)? {
-        found.push((last_used(&layers, &name).ok(), Removable::Layer(name)));
+        found.extend(last_used(&layers, &name).map(|time| (time, Removable::Layer(name))));
     }
     let trees = data::trees_folder(store);
     for name in layer_names(&trees)? {
-        found.push((last_used(&trees, &name).ok(), Removable::Tree(name)));
+        found.extend(last_used(&trees, &name).map(|time| (time, Removable::Tree(name))));
     }
     for user in UserFolder::all(store) {
-        found.push((user.last_used().ok(), Removable::LooseContents(user)));
+        found.extend(or_kept(user.path(), user.last_used()).map(|time| (time, Removable::LooseContents(user))));
     }
     found.sort_by_key(|(last_used, _)| *last_used);
     Ok(found.into_iter().map(|(_, removable)| removable).collect())
@@ -164,7 +177,8 @@ pub(crate) fn remove_until(store: &Path, max_bytes: u64) -> io::Result<StoreUsag
     let unlimited = tree::DiskUsage { bytes: u64::MAX, files: u64::MAX };
     let mut sizes = HashMap::new();
     for name in layer_names(&layers)? {
-        if let Ok(Some(usage)) = tree::measure(&layers.join(&name), unlimited) {
+        let layer = layers.join(&name);
+        if let Some(Some(usage)) = or_kept(&layer, tree::measure(&layer, unlimited)) {
             sizes.insert(name, usage.bytes);
         }
     }
@@ -176,14 +190,14 @@ pub(crate) fn remove_until(store: &Path, max_bytes: u64) -> io::Result<StoreUsag
         let freed_data_bytes = match removable {
             Removable::Layer(name) => {
                 if let Some(bytes) = sizes.get(&name)
-                    && remove_if_unused(&layers, &name)?
+                    && remove_if_unused(&layers, &name)
                 {
                     usage.layer_bytes -= bytes;
                 }
                 0
             }
-            Removable::Tree(name) => remove_tree(store, &name)?.unwrap_or(0),
-            Removable::LooseContents(user) => user.remove_loose(|_| true)?,
+            Removable::Tree(name) => remove_tree(store, &name).unwrap_or(0),
+            Removable::LooseContents(user) => remove_loose(&user, |_| true),
         };
         usage.data_bytes = usage.data_bytes.saturating_sub(freed_data_bytes);
     }
@@ -206,12 +220,11 @@ fn remove_least_needed(store: &Path) -> io::Result<bool> {
     if remove_unfinished(&data::trees_folder(store))? || remove_unfinished(&layers)? {
         return Ok(true);
     }
-    // Another process may be removing the same things, so after an error the next one is tried.
     for removable in removables(store)? {
         let is_removed = match removable {
-            Removable::Layer(name) => remove_if_unused(&layers, &name).unwrap_or(false),
-            Removable::Tree(name) => matches!(remove_tree(store, &name), Ok(Some(_))),
-            Removable::LooseContents(user) => user.remove_loose(|_| true).is_ok_and(|freed_bytes| freed_bytes > 0),
+            Removable::Layer(name) => remove_if_unused(&layers, &name),
+            Removable::Tree(name) => remove_tree(store, &name).is_some(),
+            Removable::LooseContents(user) => remove_loose(&user, |_| true) > 0,
         };
         if is_removed {
             return Ok(true);
@@ -235,17 +248,17 @@ fn remove_unfinished(folder: &Path) -> io::Result<bool> {
 }
 
 /// Removes the tree of a data folder with the contents that it leaves loose, and returns the space that they took.
-/// Returns `None` if it is in use.
-fn remove_tree(store: &Path, name: &str) -> io::Result<Option<u64>> {
+/// Returns `None` if it stays.
+fn remove_tree(store: &Path, name: &str) -> Option<u64> {
     let trees = data::trees_folder(store);
     let own_bytes = data::own_bytes_of_tree(&trees.join(name));
     let begun = SystemTime::now() - FILE_TIME_SLACK;
-    if !remove_if_unused(&trees, name)? {
-        return Ok(None);
+    if !remove_if_unused(&trees, name) {
+        return None;
     }
     // The loss of a link counts as a content's last use.
-    let freed_bytes = UserFolder::of_tree(store, name).remove_loose(|last_use| last_use >= begun)?;
-    Ok(Some(own_bytes.saturating_add(freed_bytes)))
+    let freed_bytes = remove_loose(&UserFolder::of_tree(store, name), |last_use| last_use >= begun);
+    Some(own_bytes.saturating_add(freed_bytes))
 }
 
 /// Removes the entry `name` if an interrupted launch or collection has left it beside the layers.
@@ -262,7 +275,7 @@ fn remove_if_leftover(layers: &Path, name: &str, expiry: Expiry) -> io::Result<(
             tree::remove(&path)?;
             fs::remove_file(&use_file)
         }
-        "used" if !layers.join(stem).exists() && expiry.is_old_file(&path) => {
+        "used" if !layers.join(stem).try_exists()? && expiry.is_old_file(&path) => {
             if try_lock_exclusive(&path)?.is_some() {
                 fs::remove_file(&path)?;
             }
@@ -274,7 +287,8 @@ fn remove_if_leftover(layers: &Path, name: &str, expiry: Expiry) -> io::Result<(
 
 /// Locks a use file exclusively. Returns `None` if somebody holds it, or has removed it meanwhile.
 fn try_lock_exclusive(use_file: &Path) -> io::Result<Option<File>> {
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(use_file)?;
+    let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(use_file);
+    let file = opened.map_err(|error| unreadable(use_file, error))?;
     match file.try_lock() {
         Ok(()) if is_at(&file, use_file) => Ok(Some(file)),
         Ok(()) | Err(TryLockError::WouldBlock) => Ok(None),
@@ -282,8 +296,12 @@ fn try_lock_exclusive(use_file: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Removes a layer and returns true, unless it is in use.
-fn remove_if_unused(layers: &Path, name: &str) -> io::Result<bool> {
+/// Removes a layer and returns true, unless it is in use or that cannot be known.
+fn remove_if_unused(layers: &Path, name: &str) -> bool {
+    or_kept(&layers.join(name), lock_and_remove(layers, name)).unwrap_or(false)
+}
+
+fn lock_and_remove(layers: &Path, name: &str) -> io::Result<bool> {
     let use_file = use_file(layers, name);
     let Some(_lock) = try_lock_exclusive(&use_file)? else { return Ok(false) };
     // The layer is renamed first, so that nobody ever finds half of it.
@@ -303,13 +321,9 @@ fn layer_names(layers: &Path) -> io::Result<Vec<String>> {
 
 /// Returns the names in a folder. A missing folder counts as empty.
 fn sorted_names(dir: &Path) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
     let mut names = Vec::new();
-    for entry in entries {
-        names.push(entry?.file_name().to_string_lossy().into_owned());
+    for path in read_folder(dir)? {
+        names.push(path.file_name().unwrap_or_default().to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)
@@ -407,6 +421,43 @@ mod tests {
             assert!(!layers.join(name).exists(), "{name}");
         }
         assert!(!remove_least_needed(temp.path()).unwrap());
+    }
+
+    #[test]
+    fn what_has_an_unreadable_use_file_or_pin_stays_and_holds_up_nothing_else() {
+        let damages: [fn(&Path) -> io::Result<()>; 2] =
+            [|path| fs::create_dir(path), |path| std::os::unix::fs::symlink(path, path)];
+        let collectors: [fn(&Path); 3] = [
+            |store| drop(collect(store, SystemTime::now() + 2 * DAY, DAY).unwrap()),
+            |store| shrink(store, 0).unwrap(),
+            |store| while remove_least_needed(store).unwrap() {},
+        ];
+        for (damage, collector) in damages.into_iter().flat_map(|damage| collectors.map(|each| (damage, each))) {
+            let temp = store(&["damaged", "whole"]);
+            let content = "a".repeat(64);
+            let files = [
+                "layers/damaged/file".to_owned(),
+                "layers/whole/file".to_owned(),
+                "data/trees/3-damaged/file".to_owned(),
+                "data/trees/3-whole/file".to_owned(),
+                format!("data/users/1/files/{content}"),
+                format!("data/users/2/files/{content}"),
+            ]
+            .map(|file| temp.path().join(file));
+            for file in &files {
+                fs::create_dir_all(file.parent().unwrap()).unwrap();
+                fs::write(file, [1; 8192]).unwrap();
+            }
+            for folder in ["data/users/1/holds", "data/users/2/holds"] {
+                fs::create_dir(temp.path().join(folder)).unwrap();
+            }
+            fs::write(temp.path().join("data/trees/3-damaged/bytes"), "8192").unwrap();
+            for root in ["layers/.damaged.used", "data/trees/.3-damaged.used", "data/users/1/holds/pin"] {
+                damage(&temp.path().join(root)).unwrap();
+            }
+            collector(temp.path());
+            assert_eq!(files.map(|file| file.exists()), [true, false, true, false, true, false]);
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ use blake3::Hash;
 use parking_lot::Mutex;
 
 use super::{CHUNKS, LISTS};
+use crate::listing::candidates_in;
 
 const FOLDER: &str = "stored";
 
@@ -87,8 +88,8 @@ pub struct JobIndex {
 impl JobIndex {
     /// Returns the jobs of which the node has an index.
     pub fn jobs(node_dir: &Path) -> Vec<u32> {
-        let entries = fs::read_dir(node_dir.join(FOLDER)).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+        let indexes = candidates_in(&node_dir.join(FOLDER));
+        indexes.iter().filter_map(|index| index.file_name()?.to_str()?.parse().ok()).collect()
     }
 
     /// Returns the folder into which the node's jobs have stored. `None` means that none has, or that it is a bucket.

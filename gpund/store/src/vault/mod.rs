@@ -33,6 +33,7 @@
 //! # Invariants
 //!
 //! - A list is written only after its chunks are durable, and [`Vault::store`] returns only after the list is.
+//! - Nothing is removed by a sweep or a pruning that cannot read a list on which it depends. Only `NotFound` means absent.
 //! - A job's chunks are pruned only while none of its writers on this node is at work (see `index`).
 //! - A sweep removes a chunk only if no list refers to it and it is older than a day. A writer relies on an existing
 //!   chunk only if the job's previous list refers to it or it is younger than half a day. So neither needs a lock.

@@ -9,7 +9,7 @@ use super::direct::VaultPeer;
 use super::error::{clearer_error, object_error};
 use super::list::ContentList;
 use super::secret::SecretName;
-use super::{CHUNK_BYTES, LISTS, Vault, run_blocking};
+use super::{CHUNK_BYTES, LISTS, Vault, is_unreachable, run_blocking};
 
 /// The size of the longest list that is read, which describes a checkpoint of some terabytes.
 pub(super) const LIST_BYTES_MAX: u64 = 1 << 30;
@@ -107,11 +107,20 @@ impl Vault {
     /// Returns the public names in the header of a list: those of its chunks, and one or two that name no chunk. A list
     /// that the vault lacks has none.
     pub(super) async fn references_of(&self, list: &Hash) -> io::Result<Vec<Hash>> {
-        match self.backend.get(LISTS, list, LIST_BYTES_MAX).await {
-            Ok(mut object) => Ok(ObjectParts::split(&mut object)?.references),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        let read = self.backend.get(LISTS, list, LIST_BYTES_MAX).await;
+        let error = match read.and_then(|mut object| Ok(ObjectParts::split(&mut object)?.references)) {
+            // Each list refers to something, but a power cut may leave zeros in its place.
+            Ok(references) if references.is_empty() => damaged(),
+            Ok(references) => return Ok(references),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) if is_unreachable(&error) => return Err(error),
+            Err(error) => error,
+        };
+        let why = format!(
+            "cannot read the checkpoint {}: {error}; no chunk that it may need is removed until you repair or delete it",
+            self.backend.location_of(LISTS, list)
+        );
+        Err(io::Error::new(error.kind(), why))
     }
 }
 

@@ -30,6 +30,8 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use super::depot::DepotObjects;
 use super::error::Unreachable;
 use super::index::JobIndex;
+use super::{CHUNKS, LISTS, SWEEP_MARKS, TRIALS};
+use crate::listing::{read_folder, unreadable};
 
 /// Each object that is being worked on takes up to 2 MiB of memory.
 const OBJECTS_AT_ONCE_MAX: usize = 64;
@@ -121,6 +123,15 @@ impl VaultBackend {
     /// Returns whether the vault is a folder, which other nodes may not share.
     pub fn is_folder(&self) -> bool {
         self.folder.is_some()
+    }
+
+    /// Says where an operator finds an object.
+    pub(super) fn location_of(&self, kind: &str, name: &Hash) -> String {
+        match (&self.folder, &self.store) {
+            (Some(folder), _) => folder.join(object_path(kind, name).as_ref()).display().to_string(),
+            (None, Storage::Objects(_)) => format!("{} in the vault's bucket", object_path(kind, name)),
+            (None, Storage::Depot(_)) => format!("vault/{kind}/{name} in the job's folder in the depot"),
+        }
     }
 
     pub(super) fn folder(&self) -> Option<&std::path::Path> {
@@ -255,6 +266,13 @@ impl VaultBackend {
     /// Returns all objects of a kind, and when each was written. The depot does not say when, so its objects count as
     /// new.
     pub async fn list(&self, kind: &str) -> io::Result<Vec<(Hash, SystemTime)>> {
+        // `object_store` leaves out the files of a folder that it cannot examine.
+        if let Some(folder) = &self.folder {
+            let kind_folder = folder.join(kind);
+            let files = super::run_blocking(move || stored_files(&kind_folder)).await?;
+            let named = files.iter().filter_map(|(file, written)| Some((name_of_file(file)?, *written)));
+            return Ok(named.collect());
+        }
         match &self.store {
             Storage::Objects(store) => {
                 let objects: Vec<_> = store.list(Some(&Path::from(kind))).try_collect().await.map_err(to_io_error)?;
@@ -279,10 +297,12 @@ impl VaultBackend {
 
     /// Works like [`VaultBackend::flush`], but in a folder only for these objects. The disk may have gigabytes of other
     /// unwritten data, such as the dumps of other jobs, for which this job should not wait. The depot flushes the job's
-    /// lists for that kind, and otherwise all its objects and the contents that they name.
+    /// lists for that kind, and otherwise all its objects and the contents that they name. It confirms a list only if
+    /// it has its chunks.
     pub(super) async fn flush_objects(&self, kind: &str, names: &[Hash]) -> io::Result<()> {
         if let Storage::Depot(depot) = &self.store {
-            return depot.call(Act::Settle, kind, None, Vec::new(), 0).await.map(drop);
+            let list = names.first().filter(|_| kind == LISTS);
+            return depot.call(Act::Settle, kind, list, Vec::new(), 0).await.map(drop);
         }
         let Some(folder) = &self.folder else { return self.flush() };
         let mut paths: BTreeSet<PathBuf> = BTreeSet::new();
@@ -298,14 +318,12 @@ impl VaultBackend {
     /// writing.
     pub fn remove_partial_files(&self, is_old: impl Fn(SystemTime) -> bool) -> io::Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
-        for kind_folder in fs::read_dir(folder)?.flatten() {
-            for prefix_folder in readable_entries(kind_folder.path()) {
-                for file in readable_entries(prefix_folder.path()) {
-                    // `object_store` writes to `NAME#N`, and then renames the file.
-                    let is_partial = file.file_name().to_string_lossy().contains('#');
-                    if is_partial && file.metadata()?.modified().is_ok_and(&is_old) {
-                        fs::remove_file(file.path())?;
-                    }
+        for kind in [CHUNKS, LISTS, TRIALS, SWEEP_MARKS] {
+            for (file, written) in stored_files(&folder.join(kind))? {
+                // `object_store` writes to `NAME#N`, and then renames the file.
+                let is_partial = file.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'#'));
+                if is_partial && is_old(written) {
+                    ignore_not_found(fs::remove_file(file))?;
                 }
             }
         }
@@ -367,9 +385,27 @@ fn name_and_time(object: &ObjectMeta) -> Option<(Hash, SystemTime)> {
     Some((name, object.last_modified.into()))
 }
 
-/// Returns the entries of a folder. One that cannot be read counts as empty.
-fn readable_entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
-    fs::read_dir(folder).into_iter().flatten().flatten()
+fn name_of_file(file: &std::path::Path) -> Option<Hash> {
+    Hash::from_hex(file.file_name()?.as_encoded_bytes()).ok()
+}
+
+/// Returns all files in the folder of a kind, and when each was written.
+fn stored_files(kind_folder: &std::path::Path) -> io::Result<Vec<(PathBuf, SystemTime)>> {
+    let mut files = Vec::new();
+    for prefix_folder in read_folder(kind_folder)? {
+        // A file server or its clients may add files of their own.
+        if prefix_folder.file_name().is_none_or(|name| name.len() != 2) {
+            continue;
+        }
+        for file in read_folder(&prefix_folder)? {
+            match fs::metadata(&file).and_then(|metadata| metadata.modified()) {
+                Ok(written) => files.push((file, written)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(unreadable(&file, error)),
+            }
+        }
+    }
+    Ok(files)
 }
 
 fn to_io_error(error: object_store::Error) -> io::Error {

@@ -73,19 +73,21 @@ impl Vault {
     }
 
     /// Removes the lists that `is_obsolete` selects by public name and time of writing. Returns the chunks that the
-    /// other lists refer to.
+    /// other lists refer to. If one of those cannot be read, an obsolete one may be its job's last, so all stay.
     pub(super) async fn remove_lists(
         &self,
         is_obsolete: impl Fn(&Hash, SystemTime) -> bool,
     ) -> io::Result<HashSet<Hash>> {
         let mut referenced = HashSet::new();
+        let mut obsolete = Vec::new();
         for (list, written) in self.backend.list(LISTS).await? {
             if is_obsolete(&list, written) {
-                self.backend.delete(LISTS, &list).await?;
-                continue;
+                obsolete.push(list);
+            } else {
+                referenced.extend(self.references_of(&list).await?);
             }
-            referenced.extend(self.references_of(&list).await?);
         }
+        self.delete_all(LISTS, obsolete.iter()).await?;
         Ok(referenced)
     }
 

@@ -110,3 +110,45 @@ fn the_checkpoint_from_which_a_job_continues_never_gives_way() {
     assert!(vault.remove_older(&shared.index("n1").unwrap()).unwrap());
     assert!(shared.is_whole(&older) && !shared.is_whole(&newer));
 }
+
+#[test]
+fn nothing_is_removed_while_a_list_cannot_be_read() {
+    let shared = SharedVault(tempfile::tempdir().unwrap());
+    let saved = [b"ab", b"ac"].map(|contents| shared.store("n1", contents, true));
+    let vault = shared.open();
+    vault.prune(&shared.index("n1").unwrap(), &saved).unwrap();
+    shared.store("n1", b"x", false);
+    let index = shared.index("n1").unwrap();
+    let newest = PathBuf::from(vault.backend.location_of(LISTS, &SecretName::parse(&saved[1]).unwrap().public_name()));
+    let aside = shared.0.path().join("aside");
+    let sweep = || {
+        gpund_sys::tree::remove(&shared.0.path().join("vault").join(SWEEP_MARKS)).unwrap();
+        vault.sweep(SystemTime::now() + Duration::from_secs(2 * 86_400))
+    };
+    let link_loop: fn(&Path) -> io::Result<()> = |path| std::os::unix::fs::symlink(path, path);
+    let rows: [(&Path, fn(&Path) -> io::Result<()>); 8] = [
+        (&newest, |path| fs::write(path, "")),
+        (&newest, |path| fs::write(path, [0; 200])),
+        (&newest, |path| fs::write(path, [3, 0, 0, 0, 7])),
+        (&newest, |path| fs::create_dir(path)),
+        (&newest, link_loop),
+        (newest.parent().unwrap(), link_loop),
+        (newest.parent().unwrap(), |path| fs::write(path, "")),
+        (newest.ancestors().nth(2).unwrap(), |path| fs::write(path, "")),
+    ];
+    for (row, (root, damage)) in rows.into_iter().enumerate() {
+        fs::rename(root, &aside).unwrap();
+        damage(root).unwrap();
+        let told = sweep().unwrap_err().to_string();
+        assert!(told.contains(root.to_str().unwrap()), "row {row}: {told}");
+        assert!(vault.keep_only(&saved[1..]).is_err(), "row {row}");
+        assert!(vault.prune(&index, &saved[1..]).is_err(), "row {row}");
+        assert!(vault.remove_leftovers(&index).is_err(), "row {row}");
+        assert!(!vault.remove_older(&index).unwrap_or(false), "row {row}");
+        fs::remove_file(root).or_else(|_| fs::remove_dir(root)).unwrap();
+        fs::rename(&aside, root).unwrap();
+        assert_eq!(shared.chunk_count(), 4, "row {row}");
+    }
+    assert_eq!(sweep().unwrap(), 1);
+    assert!(saved.iter().all(|manifest| shared.is_whole(manifest)));
+}
