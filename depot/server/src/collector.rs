@@ -5,26 +5,28 @@
 //!
 //! Data folders cost the most to send again. In a full quota they give way last, and the longest unused first. What
 //! gives way on a full disk is decided in [`super::disk`].
+//!
+//! None of a user's sent files is removed unless all that could name it has been read ([`super::stoppages`]).
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashSet},
-    fs,
-    io::{self, ErrorKind},
-    path::{Path, PathBuf},
+    fs, io,
+    path::Path,
     time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, State, job::Job};
-use gpun_depot::{KEPT_FOR, client::name, data::hashes, error::DepotError};
-use gpun_host::file::ignore_not_found;
+use gpun_depot::{KEPT_FOR, data::hashes, error::DepotError};
+use gpun_host::{file::ignore_not_found, log::Discard as _};
 
 use super::{
     Depot,
     data::DataRecord,
     jobs::{JobFiles, JobKey},
     returned,
-    store::{SUBMISSION_WAIT, UNUSED, YOUNG, age, entries, name_of, visit_list},
+    stoppages::Collector,
+    store::{SUBMISSION_WAIT, UNUSED, YOUNG, age, name_of, read_folder, read_list_name, visit_whole_list},
 };
 use crate::clock_now;
 
@@ -81,26 +83,32 @@ impl Sweep {
 }
 
 impl Depot {
-    /// Removes the unneeded files of all users, and the leftovers of interrupted writes.
+    /// Removes the unneeded files of all users, and the leftovers of interrupted writes. A failure holds up no other
+    /// user, and the first is returned.
     pub(super) fn sweep(&self, state: &State) -> Result<(), DepotError> {
         let mut sealed: BTreeMap<u32, Vec<&Job>> = BTreeMap::new();
         for job in state.jobs().filter(|job| job.spec.is_sealed()) {
             sealed.entry(job.owner.uid).or_default().push(job);
         }
-        for uid in self.store.users() {
-            self.remove_jobs_of_former_holders(state, uid)?;
-            self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), self.new_sweep(uid, SweepDepth::Routine))?;
+        let mut result = self.remove_interrupted_writes().map_err(DepotError::from);
+        for uid in self.users_to_sweep()? {
+            let of_former_holders = self.remove_jobs_of_former_holders(state, uid);
+            let jobs = sealed.remove(&uid).unwrap_or_default();
+            let swept = self.sweep_user(uid, &jobs, self.new_sweep(uid, SweepDepth::Routine));
+            result = result.and(of_former_holders).and(swept);
         }
-        self.remove_interrupted_writes()?;
         self.jobs.forget_all_but(state);
-        Ok(())
+        result
+    }
+
+    pub(super) fn users_to_sweep(&self) -> io::Result<Vec<u32>> {
+        self.store.stoppages.note(Collector::AllUsers, self.store.users())
     }
 
     pub(super) fn remove_interrupted_writes(&self) -> io::Result<()> {
-        for path in entries(&self.store.unfinished()).filter(|path| age(path) > YOUNG) {
-            ignore_not_found(fs::remove_file(path))?;
-        }
-        Ok(())
+        let removed = read_folder(&self.store.unfinished())
+            .and_then(|paths| paths.iter().filter(|path| age(path) > YOUNG).try_for_each(|path| remove_file(path)));
+        self.store.stoppages.note(Collector::InterruptedWrites, removed)
     }
 
     pub(super) fn new_sweep(&self, uid: u32, depth: SweepDepth) -> Sweep {
@@ -110,36 +118,44 @@ impl Depot {
 
     /// Returns how many bytes a user may still store. If that is less than `wanted`, what can be spared is removed
     /// first. The caller must not hold a job's lock, because the sweep takes those of all of the user's jobs.
-    pub(super) fn quota_room(&self, uid: u32, wanted: u64) -> Result<u64, DepotError> {
+    pub(super) fn quota_room(&self, uid: u32, wanted: u64) -> u64 {
         self.quota_room_beside(uid, wanted, 0)
     }
 
     /// Like [`Depot::quota_room`], for a caller that also wants `reserved` bytes to stay free. Data that was used
     /// lately does not give way to those, or each job with large data would drive it out by its own end.
-    pub(super) fn quota_room_beside(&self, uid: u32, wanted: u64, reserved: u64) -> Result<u64, DepotError> {
+    pub(super) fn quota_room_beside(&self, uid: u32, wanted: u64, reserved: u64) -> u64 {
         let quota = &self.store.quota;
         if quota.used(uid).is_none() {
             quota.count(uid, &self.store.user(uid));
         }
         let with_reserve = wanted.saturating_add(reserved);
         if !quota.has_room(uid, with_reserve) && quota.begin_recount(uid) {
-            let state = self.cluster.state();
-            let jobs = sealed_jobs_of(&state, uid);
-            let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
-            self.sweep_user(uid, &jobs, sweep)?;
-            for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
-                // Folders may share their contents, so only a sweep shows what is gained. Doubling bounds the sweeps.
-                let mut count = 1;
-                while bytes <= quota.limit()
-                    && !quota.has_room(uid, bytes)
-                    && self.forget_spare_data(uid, &jobs, sweep, unused_min, count)?
-                {
-                    self.sweep_user(uid, &jobs, sweep)?;
-                    count *= 2;
+            // The room that is left may be used although the collector has stopped, which has been logged.
+            self.make_quota_room(uid, wanted, with_reserve).log_err();
+        }
+        quota.limit().saturating_sub(quota.used(uid).unwrap_or(0))
+    }
+
+    fn make_quota_room(&self, uid: u32, wanted: u64, with_reserve: u64) -> Result<(), DepotError> {
+        let quota = &self.store.quota;
+        let state = self.cluster.state();
+        let jobs = sealed_jobs_of(&state, uid);
+        let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
+        self.sweep_user(uid, &jobs, sweep)?;
+        for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
+            // Folders may share their contents, so only a sweep shows what is gained. Doubling bounds the sweeps.
+            let mut count = 1;
+            while bytes <= quota.limit() && !quota.has_room(uid, bytes) {
+                let forgotten = self.forget_spare_data(uid, &jobs, sweep, unused_min, count);
+                if !self.store.stoppages.note(Collector::User(uid), forgotten)? {
+                    break;
                 }
+                self.sweep_user(uid, &jobs, sweep)?;
+                count *= 2;
             }
         }
-        Ok(quota.limit().saturating_sub(quota.used(uid).unwrap_or(0)))
+        Ok(())
     }
 
     /// Removes the records of up to `count` data folders that may give way, the longest unused first. Returns false if
@@ -154,7 +170,7 @@ impl Depot {
     ) -> io::Result<bool> {
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
-        let mut spare = DataRecord::all(&self.store, uid);
+        let mut spare = DataRecord::all(&self.store, uid)?;
         spare.retain(|record| record.unused_for() >= unused_min && may_give_way(record, jobs, sweep));
         spare.sort_by_cached_key(|record| Reverse(record.unused_for()));
         let has_any = !spare.is_empty();
@@ -166,7 +182,7 @@ impl Depot {
 
     /// Counts bytes against a user's quota. The caller must not hold a job's lock.
     pub(super) fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
-        self.quota_room(uid, bytes.saturating_sub(overdraft))?;
+        self.quota_room(uid, bytes.saturating_sub(overdraft));
         self.store.quota.charge(uid, bytes, overdraft)
     }
 
@@ -174,36 +190,47 @@ impl Depot {
     pub(super) fn sweep_user(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
+        let removed = self.remove_unneeded(uid, jobs, sweep);
+        self.store.quota.count(uid, &self.store.user(uid));
+        self.store.stoppages.note(Collector::User(uid), removed)
+    }
+
+    fn remove_unneeded(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
         let folder = self.store.user(uid);
         let mut lists = self.sweep_jobs(uid, jobs, sweep)?;
-        for latest in entries(&folder.join("latest")) {
+        for latest in read_folder(&folder.join("latest"))? {
             if age(&latest) > sweep.keeps_latest_for() {
-                ignore_not_found(fs::remove_file(latest))?;
-            } else if let Ok(bytes) = fs::read(latest) {
-                lists.extend(name(&bytes));
+                remove_file(&latest)?;
+            } else if let Some((list, _)) = read_list_name(&latest)? {
+                lists.insert(list);
             }
         }
-        for pin in entries(&folder.join("pins")) {
+        for pin in read_folder(&folder.join("pins"))? {
             if age(&pin) > sweep.keeps_pins_for()
                 || (sweep.depth != SweepDepth::Routine && has_served(&pin, jobs, sweep))
             {
-                ignore_not_found(fs::remove_file(pin))?;
+                remove_file(&pin)?;
             } else {
                 lists.extend(name_of(&pin));
             }
         }
+        let mut sent_files = read_folder(&folder.join("files"))?;
+        sent_files.extend(read_folder(&folder.join("partial"))?);
         // A user's lists may name any number of contents that do not exist, so only the stored ones are held in memory.
-        let mut unnamed: HashSet<Digest> = sent_files(&folder).filter_map(|file| name_of(&file)).collect();
+        let mut unnamed: HashSet<Digest> = sent_files.iter().filter_map(|file| name_of(file)).collect();
         self.sweep_data(uid, jobs, sweep, &mut lists, &mut unnamed)?;
-        self.spare_lists(uid, lists, &mut unnamed)?;
-        for file in sent_files(&folder) {
+        for list in lists {
+            unnamed.remove(&list);
+            visit_whole_list(&self.store.file(uid, list), |content| {
+                unnamed.remove(&content);
+            })?;
+        }
+        for file in sent_files {
             if name_of(&file).is_none_or(|name| unnamed.contains(&name)) && age(&file) > sweep.keeps_unnamed_for() {
-                ignore_not_found(fs::remove_file(file))?;
+                remove_file(&file)?;
             }
         }
-        returned::remove_unused(&self.store, uid)?;
-        self.store.quota.count(uid, &folder);
-        Ok(())
+        Ok(returned::remove_unused(&self.store, uid)?)
     }
 
     /// Removes the records of data folders that are long unused, and adds the data lists that stay to `lists`. Takes
@@ -226,17 +253,18 @@ impl Depot {
                 lists.extend(of_job);
             }
         }
-        for record in DataRecord::all(&self.store, uid) {
+        for record in DataRecord::all(&self.store, uid)? {
             match record.list() {
-                Some(list) if needed.contains(&list) => record.mark_used()?,
+                Ok(Some(list)) if needed.contains(&list) => record.mark_used()?,
                 _ if record.unused_for() > UNUSED => record.remove()?,
-                Some(list) => {
+                Err(error) => return Err(error),
+                Ok(Some(list)) => {
                     lists.insert(list);
                 }
                 // A running upload has made young what it needs. Its hashes also name the folder's former contents.
-                None if sweep.depth != SweepDepth::Routine && record.sent_ago() <= sweep.upload_age() => {}
-                None => {
-                    for name in hashes::contents(&record.hashes()) {
+                Ok(None) if sweep.depth != SweepDepth::Routine && record.sent_ago() <= sweep.upload_age() => {}
+                Ok(None) => {
+                    for name in hashes::contents(&record.read_hashes()?) {
                         unnamed.remove(&name);
                     }
                 }
@@ -250,7 +278,9 @@ impl Depot {
     /// need.
     fn sweep_jobs(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<BTreeSet<Digest>, DepotError> {
         let mut lists = BTreeSet::new();
-        let mut stored: BTreeSet<JobKey> = self.jobs.keys_of(uid).into_iter().collect();
+        let mut stored: BTreeSet<JobKey> = self.jobs.keys_of(uid)?.into_iter().collect();
+        // Each folder is swept whatever becomes of the others.
+        let mut result = Ok(());
         for job in jobs {
             lists.extend(job.spec.image.as_ref().filter(|image| image.is_sent).map(|image| image.digest));
             let sent = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
@@ -260,10 +290,13 @@ impl Depot {
                 continue;
             }
             if has_folder {
-                let base = self.jobs.with_job(job, |files| Ok(files.needed_base()))?;
-                if let Some(base) = base {
-                    lists.insert(base);
-                    lists.extend(sent);
+                match self.jobs.with_job(job, |files| needed_base(files)) {
+                    Ok(Some(base)) => {
+                        lists.insert(base);
+                        lists.extend(sent);
+                    }
+                    Ok(None) => {}
+                    Err(error) => result = result.and(Err(error)),
                 }
             } else {
                 lists.extend(sent);
@@ -273,26 +306,10 @@ impl Depot {
         let resumed: BTreeSet<_> =
             jobs.iter().filter_map(|job| job.spec.resume.as_ref()).map(|resume| resume.job).collect();
         for key in stored.into_iter().filter(|key| !resumed.contains(&key.id)) {
-            lists.extend(self.jobs.with(key, sweep_forgotten_job)?);
+            let swept = self.jobs.with(key, sweep_forgotten_job);
+            result = result.and(swept.map(|base| lists.extend(base)));
         }
-        Ok(lists)
-    }
-
-    /// Takes these lists, and all contents in them, out of `unnamed`.
-    fn spare_lists(&self, uid: u32, lists: BTreeSet<Digest>, unnamed: &mut HashSet<Digest>) -> io::Result<()> {
-        for name in lists {
-            unnamed.remove(&name);
-            let visited = visit_list(&self.store.file(uid, name), |content| {
-                unnamed.remove(&content);
-            });
-            match visited {
-                Ok(()) => {}
-                // A submission may name a list that was never sent, or a file that is not a list.
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        result.map(|()| lists)
     }
 }
 
@@ -300,9 +317,9 @@ pub(super) fn sealed_jobs_of(state: &State, uid: u32) -> Vec<&Job> {
     state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed()).map(|job| &**job).collect()
 }
 
-/// Returns the paths of the whole and the partial files in a user's folder.
-fn sent_files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    entries(&folder.join("files")).chain(entries(&folder.join("partial")))
+fn remove_file(path: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(path))
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot remove {}: {error}", path.display())))
 }
 
 pub(super) fn may_read_data(job: &Job) -> bool {
@@ -315,7 +332,12 @@ pub(super) fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> 
     if sent_ago <= sweep.upload_age() {
         return false;
     }
-    let Some(list) = record.list() else { return true };
+    let list = match record.list() {
+        Ok(Some(list)) => list,
+        Ok(None) => return true,
+        // The next sweep reports it.
+        Err(_) => return false,
+    };
     let mut was_submitted = false;
     for job in jobs.iter().filter(|job| job.spec.data_folders().iter().any(|folder| folder.list == list)) {
         if may_read_data(job) {
@@ -342,12 +364,20 @@ fn was_submitted_within(job: &Job, time: Duration) -> bool {
 fn sweep_forgotten_job(files: &mut JobFiles) -> Result<Option<Digest>, DepotError> {
     // A young folder's job may be newer than the state, or this member may still be catching up.
     if age(&files.folder) <= YOUNG {
-        return Ok(files.needed_base());
+        return needed_base(files);
     }
-    if files.must_be_kept() && files.record_age() < KEPT_FOR {
-        files.remove_vault()?;
-        return Ok(files.needed_base());
+    if files.record_age() < KEPT_FOR {
+        let base = needed_base(files)?;
+        if files.must_be_kept() {
+            files.remove_vault()?;
+            return Ok(base);
+        }
     }
     files.remove_all()?;
     Ok(None)
+}
+
+fn needed_base(files: &JobFiles) -> Result<Option<Digest>, DepotError> {
+    files.check_whole()?;
+    Ok(files.needed_base())
 }

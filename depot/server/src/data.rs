@@ -31,7 +31,7 @@ use gpun_depot::{
 use gpun_host::file::{self, ignore_not_found};
 use gpun_proto::pb::{DepotContent, FileList};
 
-use super::store::{BlobStore, age, copy_and_hash, entries, in_folder, touch};
+use super::store::{BlobStore, age, copy_and_hash, in_folder, read_folder, read_if_present, read_list_name, touch};
 
 /// The depot's record of one of a user's data folders.
 pub struct DataRecord(PathBuf);
@@ -41,8 +41,8 @@ impl DataRecord {
         Self(store.user(uid).join(format!("data/{}", blake3::hash(folder))))
     }
 
-    pub fn all(store: &BlobStore, uid: u32) -> Vec<Self> {
-        entries(&store.user(uid).join("data")).map(Self).collect()
+    pub fn all(store: &BlobStore, uid: u32) -> io::Result<Vec<Self>> {
+        Ok(read_folder(&store.user(uid).join("data"))?.into_iter().map(Self).collect())
     }
 
     fn latest_path(&self) -> PathBuf {
@@ -57,20 +57,17 @@ impl DataRecord {
         self.0.exists()
     }
 
-    /// Returns the folder's list and its fingerprint, if the last upload has reached its end.
-    fn latest(&self) -> Option<(Digest, Vec<u8>)> {
-        let bytes = fs::read(self.latest_path()).ok()?;
-        let (list, fingerprint) = bytes.split_first_chunk::<32>()?;
-        Some((Digest(*list), fingerprint.to_vec()))
-    }
-
-    pub fn list(&self) -> Option<Digest> {
-        self.latest().map(|(list, _)| list)
+    /// Returns the folder's list, if the last upload has reached its end.
+    pub fn list(&self) -> io::Result<Option<Digest>> {
+        Ok(read_list_name(&self.latest_path())?.map(|(list, _)| list))
     }
 
     /// Returns the folder's list if it was made from a scan with this fingerprint.
     pub fn list_with(&self, fingerprint: &[u8]) -> Option<Digest> {
-        let (list, recorded) = self.latest()?;
+        let latest = read_list_name(&self.latest_path());
+        let latest =
+            latest.inspect_err(|error| tracing::warn!(%error, "cannot use a data folder's record; replacing it"));
+        let (list, recorded) = latest.ok()??;
         (!recorded.is_empty() && recorded == fingerprint).then_some(list)
     }
 
@@ -116,7 +113,13 @@ impl DataRecord {
 
     /// Returns the hashes. If they cannot be read, the next upload only reads its files again.
     pub fn hashes(&self) -> Vec<u8> {
-        fs::read(self.hashes_path()).unwrap_or_default()
+        let read = self.read_hashes();
+        read.inspect_err(|error| tracing::warn!(%error, "continuing without a data folder's hashes"))
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn read_hashes(&self) -> io::Result<Vec<u8>> {
+        Ok(read_if_present(&self.hashes_path(), fs::read)?.unwrap_or_default())
     }
 
     /// Appends hashes, and begins anew once a client would refuse them all as too long.

@@ -25,6 +25,7 @@
 //! | [`returned`] | the paths that jobs have returned to each folder |
 //! | [`data`] | users' data folders, and uploads that have broken off |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
+//! | [`stoppages`] | the collectors that cannot read what is needed, and so remove nothing |
 //! | [`removal`] | the deletion of all files of a person |
 //! | [`disk`] | the room on the disk, and what gives way when it is short |
 //! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
@@ -48,6 +49,7 @@ mod removal;
 mod returned;
 mod session;
 pub mod settings;
+mod stoppages;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -293,17 +295,14 @@ impl Depot {
                 if is_watch_due && let Err(error) = depot.watch_disk(for_images) {
                     tracing::warn!(%error, "cannot measure the depot's disk; retrying later");
                 }
-                if is_sweep_due && let Err(error) = depot.sweep_with_images(&state) {
-                    tracing::warn!(%error, "cannot remove unused files from the depot");
+                if is_sweep_due {
+                    depot.sweep(&state).warn_err("cannot remove all unused files from the depot; retrying later");
+                    // Its stoppage has been logged.
+                    depot.images.sweep(&state).log_err();
                 }
             });
             checked.await.warn_err("the depot's check of its jobs has failed; retrying later");
         }
-    }
-
-    fn sweep_with_images(&self, state: &State) -> Result<(), DepotError> {
-        self.sweep(state)?;
-        Ok(self.images.sweep(state)?)
     }
 
     /// Reports on images, overdue jobs and handovers. After an error, the next check finds the same news again.

@@ -16,7 +16,7 @@ pub use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::{error::DepotError, size};
 use parking_lot::Mutex;
 
-use super::store::entries;
+use super::store::read_folder;
 
 /// The shortest time between two counts of a user's folder.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -118,7 +118,10 @@ pub fn bytes_below(top: &Path) -> u64 {
     while let Some(path) = pending.pop() {
         let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
         if metadata.is_dir() {
-            pending.extend(entries(&path));
+            match read_folder(&path) {
+                Ok(paths) => pending.extend(paths),
+                Err(error) => tracing::debug!(%error, "cannot measure a folder in the depot; counting the rest"),
+            }
         } else if super::jobs::is_stream(&path) {
             sum += metadata.len().min(metadata.blocks() * 512);
         } else if metadata.nlink() == 1 || linked.insert(metadata.ino()) {

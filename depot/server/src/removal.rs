@@ -6,7 +6,7 @@ use gpun_core::{Digest, State, job::Job};
 use gpun_depot::error::DepotError;
 use gpun_host::file::ignore_not_found;
 
-use crate::{Depot, jobs::JobContext, store::entries};
+use crate::{Depot, jobs::JobContext, store::read_folder};
 
 impl Depot {
     pub(crate) fn remove_person(&self, uid: u32, name: &str) -> Result<(), DepotError> {
@@ -18,12 +18,12 @@ impl Depot {
         }
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
-        for key in self.jobs.keys_of(uid) {
+        for key in self.jobs.keys_of(uid)? {
             self.jobs.with(key, |files| Ok(files.remove_all()?))?;
         }
         // The empty folder stays, because the copy is pruned only for users who have one.
         let folder = self.store.user(uid);
-        for part in entries(&folder) {
+        for part in read_folder(&folder)? {
             ignore_not_found(if part.is_dir() { fs::remove_dir_all(part) } else { fs::remove_file(part) })?;
         }
         self.images.withdraw_grants(uid)?;
@@ -46,7 +46,7 @@ impl Depot {
     /// former primary, or from a node that was still sending.
     pub(crate) fn remove_jobs_of_former_holders(&self, state: &State, uid: u32) -> Result<(), DepotError> {
         let Some(removed) = state.holder_removed(uid) else { return Ok(()) };
-        for key in self.jobs.keys_of(uid) {
+        for key in self.jobs.keys_of(uid)? {
             if key.submitted <= removed && JobContext::new(state, key, &self.settings).job.is_none() {
                 self.jobs.with(key, |files| Ok(files.remove_all()?))?;
             }

@@ -19,7 +19,7 @@ use gpun_depot::list;
 use gpun_host::file::{self, ignore_not_found};
 use gpun_proto::pb::{FileEntry, FileList};
 
-use super::store::{BlobStore, UNUSED, age, entries, in_folder, touch};
+use super::store::{BlobStore, UNUSED, age, in_folder, read_folder, touch};
 
 const NAME_START: &str = "in";
 
@@ -106,7 +106,7 @@ pub fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<Fil
     let own_name = record_name(folder);
     let mut found: HashSet<Vec<u8>> = HashSet::new();
     let mut bytes = 0;
-    for file in entries(&records_folder(store, uid)) {
+    for file in read_folder(&records_folder(store, uid))? {
         match name_of_record(&file) {
             Some(name) if name.starts_with(&own_name) || own_name.starts_with(name) => ignore_not_found(touch(&file))?,
             None if file.extension().is_none() => {}
@@ -127,7 +127,7 @@ pub fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<Fil
 }
 
 pub fn remove_unused(store: &BlobStore, uid: u32) -> io::Result<()> {
-    for file in entries(&records_folder(store, uid)) {
+    for file in read_folder(&records_folder(store, uid))? {
         let lifetime = if name_of_record(&file).is_some() { REMEMBERED_FOR } else { UNUSED };
         if age(&file) > lifetime {
             ignore_not_found(fs::remove_file(file))?;

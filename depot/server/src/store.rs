@@ -38,6 +38,7 @@ use super::{
     copy::Recall,
     disk::{Disk, account::UserRoom},
     quota::Quota,
+    stoppages::Stoppages,
 };
 
 /// How long a file that nothing refers to is kept. A younger one may belong to a list that is being sent, or to a job
@@ -72,6 +73,7 @@ pub struct BlobStore {
     pub disk: Disk,
     pub quota: Quota,
     pub recall: Recall,
+    pub(crate) stoppages: Stoppages,
     /// A file with an earlier time may have been through a power cut.
     opened: SystemTime,
     user_locks: Mutex<BTreeMap<u32, Arc<Mutex<()>>>>,
@@ -115,9 +117,48 @@ pub fn in_folder<T>(path: &Path, act: impl Fn() -> io::Result<T>) -> io::Result<
     }
 }
 
-/// Returns the paths in a folder. A folder that is missing or cannot be read counts as empty.
+/// Calls `read` with a path. Returns `None` only if nothing is there, and names the path in any other error.
+pub(crate) fn read_if_present<'a, T>(
+    path: &'a Path,
+    read: impl FnOnce(&'a Path) -> io::Result<T>,
+) -> io::Result<Option<T>> {
+    match read(path) {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(unreadable(path, &error)),
+    }
+}
+
+pub(crate) fn unreadable(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+}
+
+pub(crate) fn damaged(path: &Path) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()))
+}
+
+/// Returns the paths in a folder. A missing folder counts as empty, but one that cannot be read does not.
+pub(crate) fn read_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let Some(entries) = read_if_present(folder, fs::read_dir)? else { return Ok(Vec::new()) };
+    let paths: io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
+    paths.map_err(|error| unreadable(folder, &error))
+}
+
+/// Returns the paths in a folder, and none for anything else.
+#[cfg(test)]
 pub fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+    read_folder(folder).unwrap_or_default().into_iter()
+}
+
+/// Reads a file that begins with the name of a list, and returns that name and the rest. These files are not flushed,
+/// so an empty one names no list.
+pub(crate) fn read_list_name(path: &Path) -> io::Result<Option<(Digest, Vec<u8>)>> {
+    let bytes = read_if_present(path, fs::read)?.unwrap_or_default();
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let (list, rest) = bytes.split_first_chunk().ok_or_else(|| damaged(path))?;
+    Ok(Some((Digest(*list), rest.to_vec())))
 }
 
 /// Parses the last part of a path as the hash that names its contents.
@@ -136,16 +177,41 @@ pub fn touch(path: &Path) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::now())
 }
 
-/// Reads a list of files, and checks it.
+/// Reads a stored list of files, and checks it.
 pub fn read_list(path: &Path) -> io::Result<FileList> {
     let mut bytes = Vec::new();
     File::open(path)?.take(list::BYTES_MAX).read_to_end(&mut bytes)?;
-    list::decode(&bytes)
+    let list = list::decode(&bytes)?;
+    check_name(path, blake3::hash(&bytes))?;
+    Ok(list)
+}
+
+/// A list that is cut off after an entry still decodes, so only its hash shows that it is whole.
+fn check_name(path: &Path, hash: blake3::Hash) -> io::Result<()> {
+    if name_of(path) == Some(Digest(hash.into())) { Ok(()) } else { Err(damaged(path)) }
 }
 
 /// Calls `visit` with the name of each content in a stored list. Unlike [`read_list`], this takes little memory.
 pub fn visit_list(path: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
     list::visit_contents(BufReader::new(File::open(path)?), visit)
+}
+
+/// Works like [`visit_list`] for a collector: it succeeds only if it has visited all that the file has ever named.
+///
+/// A submission may name a list that was never sent, or a file that is not a list. Those name nothing.
+pub(crate) fn visit_whole_list(path: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
+    let Some(file) = read_if_present(path, File::open)? else { return Ok(()) };
+    let mut hasher = blake3::Hasher::new();
+    let length =
+        io::copy(&mut file.take(list::BYTES_MAX + 1), &mut hasher).map_err(|error| unreadable(path, &error))?;
+    if length > list::BYTES_MAX {
+        return Ok(());
+    }
+    check_name(path, hasher.finalize())?;
+    match visit_list(path, visit) {
+        Err(error) if error.kind() != ErrorKind::InvalidData => Err(unreadable(path, &error)),
+        _ => Ok(()),
+    }
 }
 
 /// Copies exactly `bytes` of a stream, and adds them to a hash.
@@ -181,6 +247,7 @@ impl BlobStore {
             root,
             quota: Quota::new(user_max),
             recall: Recall::default(),
+            stoppages: Stoppages::default(),
             opened: SystemTime::now(),
             user_locks: Mutex::default(),
             writes: Mutex::default(),
@@ -201,8 +268,9 @@ impl BlobStore {
     }
 
     /// Returns the uids of all users who have a folder.
-    pub fn users(&self) -> Vec<u32> {
-        entries(&self.root.join("users")).filter_map(|path| path.file_name()?.to_str()?.parse().ok()).collect()
+    pub fn users(&self) -> io::Result<Vec<u32>> {
+        let folders = read_folder(&self.root.join("users"))?;
+        Ok(folders.iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok()).collect())
     }
 
     pub fn user(&self, uid: u32) -> PathBuf {
@@ -328,7 +396,10 @@ impl BlobStore {
     }
 
     pub(super) fn remove_discarded(&self) {
-        for path in entries(&self.unfinished()).filter(|path| path.extension().is_some_and(|end| end == DISCARDED)) {
+        // The sweep of interrupted writes reads this folder too, and tells the operator.
+        let listed = read_folder(&self.unfinished());
+        let paths = listed.inspect_err(|error| tracing::debug!(%error, "cannot list the discarded files"));
+        for path in paths.iter().flatten().filter(|path| path.extension().is_some_and(|end| end == DISCARDED)) {
             ignore_not_found(fs::remove_file(path)).warn_err("cannot remove a discarded file from the depot");
         }
     }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     jobs::{JobKey, RECORD_FILE, RecordForCopy, has_attempt},
-    store::entries,
+    store::read_folder,
 };
 
 /// A path that changed less than this ago may change again without getting another time. Some file systems count in
@@ -83,7 +83,7 @@ impl ChangeScan<'_> {
     }
 
     fn add_job_folders(&mut self, job: JobKey, folder: &Path) -> io::Result<()> {
-        for path in entries(&folder.join("vault")).chain([folder.join("files")]) {
+        for path in read_folder(&folder.join("vault"))?.into_iter().chain([folder.join("files")]) {
             self.add_folder(path, Some(job))?;
         }
         Ok(())
@@ -117,7 +117,7 @@ impl CopySession<'_> {
 
     fn scan_user(&self, uid: u32, scan: &mut ChangeScan<'_>) -> io::Result<()> {
         let store = &self.depot.store;
-        for job in self.depot.jobs.keys_of(uid) {
+        for job in self.depot.jobs.keys_of(uid)? {
             let folder = job.folder(store);
             if !scan.has_changed(&folder.join(RECORD_FILE))? {
                 scan.add_job_folders(job, &folder)?;

@@ -3,7 +3,8 @@
 //! An object is removed only by the second pruning that finds it unneeded. A whole pass runs between the two, so no
 //! record in the copy names it. The delay also lets the session notice a folder that is just being lost.
 //!
-//! A file may also be missing from the depot by accident. So the copy keeps each file that a job still needs.
+//! A file may also be missing from the depot by accident. So the copy keeps each file that a job still needs, and
+//! each that a job may need whose lists cannot be read.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -11,22 +12,43 @@ use std::{
 };
 
 use gpun_core::{Digest, State};
-use gpun_host::log::Discard as _;
+use gpun_depot::error::DepotError;
 
 use super::{layout::CopiedObject, pass::UserMemory, remote::in_parallel, session::CopySession};
 use crate::{
     Depot,
     jobs::{JobContext, JobKey},
-    store::visit_list,
+    store::visit_whole_list,
 };
 
 /// Tells which of a user's objects a job still needs. Lists are read only when a question depends on them.
 struct JobNeeds<'a> {
     depot: &'a Depot,
     state: &'a State,
-    sent: Option<HashSet<Digest>>,
-    /// `None` for a job whose lists cannot be read. It may need any of its contents.
-    contents: BTreeMap<JobKey, Option<HashSet<Digest>>>,
+    sent: Option<NeededNames>,
+    contents: BTreeMap<JobKey, NeededNames>,
+}
+
+enum NeededNames {
+    Only(HashSet<Digest>),
+    /// A list cannot be read.
+    Any,
+}
+
+impl NeededNames {
+    fn of(read: Result<HashSet<Digest>, DepotError>) -> Self {
+        read.map(Self::Only).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell which files a job needs; keeping them all in the depot's copy");
+            Self::Any
+        })
+    }
+
+    fn contains(&self, name: Digest) -> bool {
+        match self {
+            Self::Only(names) => names.contains(&name),
+            Self::Any => true,
+        }
+    }
 }
 
 impl JobNeeds<'_> {
@@ -34,7 +56,7 @@ impl JobNeeds<'_> {
         let depot = self.depot;
         let state = self.state;
         if let CopiedObject::Sent(uid, name) = object {
-            return self.sent.get_or_insert_with(|| sent_for_jobs(depot, state, uid)).contains(&name);
+            return self.sent.get_or_insert_with(|| NeededNames::of(sent_for_jobs(depot, state, uid))).contains(name);
         }
         let (CopiedObject::Contents(key, _) | CopiedObject::Checkpoint(key)) = object else { return false };
         let context = JobContext::new(state, key, &depot.settings);
@@ -44,13 +66,14 @@ impl JobNeeds<'_> {
         }
         let CopiedObject::Contents(_, name) = object else { return false };
         let named = self.contents.entry(key);
-        let named = named.or_insert_with(|| depot.jobs.with(key, |files| files.named_contents(context)).ok());
-        named.as_ref().is_none_or(|named| named.contains(&name))
+        let named =
+            named.or_insert_with(|| NeededNames::of(depot.jobs.with(key, |files| files.named_contents(context))));
+        named.contains(name)
     }
 }
 
 /// Returns the lists and contents that a user has sent for jobs which have not ended.
-fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> HashSet<Digest> {
+fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> Result<HashSet<Digest>, DepotError> {
     let mut lists = BTreeSet::new();
     for job in state.jobs().filter(|job| job.owner.uid == uid && !job.state.is_final()) {
         lists.extend(job.spec.workspace.as_ref().and_then(|workspace| workspace.list));
@@ -61,15 +84,12 @@ fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> HashSet<Digest> {
     for name in lists {
         sent.insert(name);
         let path = depot.store.file(uid, name);
-        if depot.store.has_or_recalls(&path) {
-            // A submission may name a file that is not a list.
-            visit_list(&path, |content| {
-                sent.insert(content);
-            })
-            .log_err();
-        }
+        depot.store.recall_lost(&path)?;
+        visit_whole_list(&path, |content| {
+            sent.insert(content);
+        })?;
     }
-    sent
+    Ok(sent)
 }
 
 impl CopySession<'_> {

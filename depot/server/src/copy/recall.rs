@@ -153,7 +153,7 @@ impl RecallRun {
         })?;
         self.check(check_lease)?;
         depot.store.flush_all()?;
-        for uid in depot.store.users() {
+        for uid in depot.store.users()? {
             depot.store.quota.count(uid, &depot.store.user(uid));
         }
         Ok(())

@@ -142,9 +142,14 @@ impl<'a> CopySession<'a> {
         let mut token_problem = None;
         while self.check().is_ok() {
             let now = clock_now();
-            self.queue_new_users(listed);
-            listed = Some(now);
-            self.report(now, token_problem.as_ref());
+            match self.queue_new_users(listed) {
+                Ok(()) => {
+                    listed = Some(now);
+                    self.report(now, token_problem.as_ref());
+                }
+                // A user may be unknown, so the copy does not count as complete.
+                Err(error) => self.copier.set_problem(Some(error.to_string())),
+            }
             if token_problem.is_some() || token_checked.elapsed() > TOKEN_CHECK_INTERVAL {
                 let token = self.token.lock();
                 token_problem = self.check_tokens(*token).err().map(|error| error.to_string());
@@ -155,14 +160,15 @@ impl<'a> CopySession<'a> {
     }
 
     /// `listed` is when the users were last listed. One who is new had no files then.
-    fn queue_new_users(&self, listed: Option<TimeMs>) {
+    fn queue_new_users(&self, listed: Option<TimeMs>) -> io::Result<()> {
         let mut progress = self.progress.lock();
-        for uid in self.depot.store.users() {
+        for uid in self.depot.store.users()? {
             progress.entry(uid).or_insert_with(|| {
                 self.queue.lock().push_front(QueuedUser::new(uid));
                 UserProgress { complete: listed, problem: None }
             });
         }
+        Ok(())
     }
 
     fn report(&self, listed: TimeMs, token_problem: Option<&String>) {

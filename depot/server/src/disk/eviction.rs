@@ -6,14 +6,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::ErrorKind,
+    io::{self, ErrorKind},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, State, job::Job};
-use gpun_depot::{client::name, data::hashes, error::DepotError};
+use gpun_depot::{data::hashes, error::DepotError};
 use gpun_host::file::ignore_not_found;
 
 use super::{
@@ -25,7 +25,8 @@ use crate::{
     collector::{Sweep, SweepDepth, may_give_way, sealed_jobs_of},
     data::DataRecord,
     jobs::{JobContext, JobKey},
-    store::{age, entries, visit_list},
+    stoppages::Collector,
+    store::{age, read_folder, read_list_name, visit_list},
 };
 
 /// After a search for room has failed, the next waits this many times as long as it took, but at most [`PAUSE_MAX`].
@@ -47,6 +48,8 @@ enum SentFolder {
 }
 
 /// The files of some users, or of all and the images. A failure is logged, and keeps nothing else from giving way.
+///
+/// The caches of a collector that has stopped are no holdings, because removing their records would free nothing.
 struct DepotContents<'a> {
     depot: &'a Depot,
     /// `None` means everybody.
@@ -58,7 +61,7 @@ impl Depot {
     /// caller must not hold a user's or a job's lock.
     pub(crate) fn admit(&self, uid: u32, bytes: u64) -> Result<Reservation<'_>, DepotError> {
         // The quota comes first, so that others' files give way only to what this user may store.
-        if self.quota_room(uid, bytes)? < bytes {
+        if self.quota_room(uid, bytes) < bytes {
             return Err(self.store.quota.refusal());
         }
         loop {
@@ -152,10 +155,13 @@ impl Contents for DepotContents<'_> {
 
     fn holdings(&mut self) -> Vec<Holding<HoldingId>> {
         let state = self.depot.cluster.state();
+        let stoppages = &self.depot.store.stoppages;
         let mut holdings = Vec::new();
         for uid in self.uids() {
             let jobs = sealed_jobs_of(&state, uid);
-            holdings.extend(self.sent_holdings(uid, &jobs));
+            if !stoppages.is_stopped(Collector::User(uid)) {
+                log_failure(self.sent_holdings(uid, &jobs).map(|sent| holdings.extend(sent)));
+            }
             for job in jobs.iter().filter(|job| job.holds_resources()) {
                 log_failure(self.previous_round(job).map(|round| holdings.extend(round)));
             }
@@ -163,10 +169,12 @@ impl Contents for DepotContents<'_> {
                 log_failure(self.older_checkpoint(job).map(|older| holdings.extend(older)));
             }
         }
-        if self.only_uid.is_none() {
-            for Holding { id, worth, unused_for, bytes } in self.depot.images.holdings(&state) {
-                holdings.push(Holding { id: HoldingId::Image(id), worth, unused_for, bytes });
-            }
+        if self.only_uid.is_none() && !stoppages.is_stopped(Collector::Images) {
+            log_failure(self.depot.images.holdings(&state).map(|images| {
+                for Holding { id, worth, unused_for, bytes } in images {
+                    holdings.push(Holding { id: HoldingId::Image(id), worth, unused_for, bytes });
+                }
+            }));
         }
         holdings
     }
@@ -197,25 +205,26 @@ impl Contents for DepotContents<'_> {
 
 impl DepotContents<'_> {
     fn uids(&self) -> Vec<u32> {
-        let mut uids = self.depot.store.users();
+        // A failure has been logged.
+        let mut uids = self.depot.users_to_sweep().unwrap_or_default();
         uids.retain(|uid| self.only_uid.is_none_or(|only| only == *uid));
         uids
     }
 
-    fn sent_holdings(&self, uid: u32, jobs: &[&Job]) -> Vec<Holding<HoldingId>> {
+    fn sent_holdings(&self, uid: u32, jobs: &[&Job]) -> io::Result<Vec<Holding<HoldingId>>> {
         let store = &self.depot.store;
         let sweep = self.depot.new_sweep(uid, SweepDepth::DiskShort);
-        let data = DataRecord::all(store, uid).into_iter().map(SentFolder::Data);
-        let workspaces = entries(&store.user(uid).join("latest")).map(SentFolder::Workspace);
+        let data = DataRecord::all(store, uid)?.into_iter().map(SentFolder::Data);
+        let workspaces = read_folder(&store.user(uid).join("latest"))?.into_iter().map(SentFolder::Workspace);
         let mut holdings = Vec::new();
         for folder in data.chain(workspaces) {
             if self.is_spare(uid, &folder, jobs, sweep) {
                 let unused_for = folder.unused_for();
-                let bytes = folder.bytes(&store.user(uid));
+                let bytes = folder.bytes(&store.user(uid))?;
                 holdings.push(Holding { id: HoldingId::Sent(uid, folder), worth: Worth::Cache, unused_for, bytes });
             }
         }
-        holdings
+        Ok(holdings)
     }
 
     /// Returns true if no job needs a folder, and none is about to be submitted with it.
@@ -223,7 +232,12 @@ impl DepotContents<'_> {
         if let SentFolder::Data(record) = folder {
             return may_give_way(record, jobs, sweep);
         }
-        let Some(list) = folder.list() else { return true };
+        let list = match folder.list() {
+            Ok(Some(list)) => list,
+            Ok(None) => return true,
+            // The next sweep reports it.
+            Err(_) => return false,
+        };
         let mut waiting = jobs.iter().filter(|job| !job.state.is_final());
         let is_of_job = waiting.any(|job| job.spec.workspace.as_ref().is_some_and(|sent| sent.list == Some(list)));
         folder.unused_for() > sweep.upload_age() && !is_of_job && !self.depot.store.pin(uid, list).exists()
@@ -281,10 +295,10 @@ impl DepotContents<'_> {
 }
 
 impl SentFolder {
-    fn list(&self) -> Option<Digest> {
+    fn list(&self) -> io::Result<Option<Digest>> {
         match self {
             Self::Data(record) => record.list(),
-            Self::Workspace(latest) => name(&fs::read(latest).ok()?).ok(),
+            Self::Workspace(latest) => Ok(read_list_name(latest)?.map(|(list, _)| list)),
         }
     }
 
@@ -295,8 +309,8 @@ impl SentFolder {
         }
     }
 
-    fn bytes(&self, user_folder: &Path) -> u64 {
-        match (self.list(), self) {
+    fn bytes(&self, user_folder: &Path) -> io::Result<u64> {
+        Ok(match (self.list()?, self) {
             (Some(list), _) => bytes_of_list(user_folder, list),
             // The upload has broken off.
             (None, Self::Data(record)) => {
@@ -304,7 +318,7 @@ impl SentFolder {
                 contents.into_iter().map(|content| bytes_of_content(user_folder, content)).sum()
             }
             (None, Self::Workspace(_)) => 0,
-        }
+        })
     }
 }
 

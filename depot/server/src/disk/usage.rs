@@ -24,7 +24,7 @@ impl Depot {
     pub(crate) fn usage(&self, only_uid: Option<u32>) -> Result<DepotUsage, DepotError> {
         let state = self.cluster.state();
         let mut users = Vec::new();
-        for uid in only_uid.map_or_else(|| self.store.users(), |uid| vec![uid]) {
+        for uid in only_uid.map_or_else(|| self.store.users(), |uid| Ok(vec![uid]))? {
             let jobs = self.largest_jobs(&state, uid);
             users.push(DepotUserUsage { uid, bytes: bytes_below(&self.store.user(uid)), jobs });
         }
@@ -47,7 +47,9 @@ impl Depot {
 
     fn largest_jobs(&self, state: &State, uid: u32) -> Vec<DepotJobUsage> {
         let mut by_id: BTreeMap<JobId, DepotJobUsage> = BTreeMap::new();
-        for key in self.jobs.keys_of(uid) {
+        let keys = self.jobs.keys_of(uid);
+        let keys = keys.inspect_err(|error| tracing::debug!(%error, "cannot measure a user's jobs in the depot"));
+        for key in keys.unwrap_or_default() {
             let has_ended = JobContext::new(state, key, &self.settings).has_ended();
             let bytes = bytes_below(&key.folder(&self.store));
             by_id.insert(key.id, DepotJobUsage { job_id: key.id.0, bytes, sent_bytes: 0, has_ended });

@@ -19,7 +19,7 @@ use gpun_host::file;
 use super::{ImageStore, routes::Access};
 use crate::{
     registry::{ImageError, Login, digest_of},
-    store::{entries, in_folder, name_of},
+    store::{in_folder, read_folder},
 };
 
 /// Most repositories that are asked whether they show a blob to everyone. After that, the blob is fetched again.
@@ -63,7 +63,9 @@ impl ImageStore {
     /// Returns whether a blob is stored, and a repository that has delivered it shows it to everyone.
     pub(super) fn is_public_blob(&self, blob: Digest) -> bool {
         let Ok(stored) = fs::metadata(self.blob_path(blob)) else { return false };
-        let repositories = entries(&self.deliveries_folder(blob)).filter_map(|path| read_repository(&path));
+        let deliveries = read_folder(&self.deliveries_folder(blob));
+        let deliveries = deliveries.inspect_err(|error| tracing::warn!(%error, "fetching a stored blob again"));
+        let repositories = deliveries.iter().flatten().filter_map(|path| read_repository(path));
         repositories.take(PUBLIC_CHECKS_MAX).any(|name| self.confirm_public_blob(&name, blob, stored.len()).is_ok())
     }
 
@@ -82,7 +84,7 @@ impl ImageStore {
         if done.exists() {
             return Ok(());
         }
-        for image in entries(&self.store.images().join("pins")).filter_map(|path| name_of(&path)) {
+        for image in self.recorded_images()? {
             let Ok(record) = self.read_record(image) else { continue };
             let Ok(name) = Name::parse(&record.name) else { continue };
             for (blob, _) in record.blobs() {

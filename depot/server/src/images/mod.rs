@@ -51,7 +51,8 @@ use super::{
     disk::account::{Holding, Worth},
     registry::{Cause, HttpClient, ImageError, Login, Repository},
     settings::{CurrentSettings, Settings},
-    store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, age, entries, name_of, touch},
+    stoppages::Collector,
+    store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, age, damaged, name_of, read_folder, read_if_present, touch},
 };
 
 /// How long the beginning of a blob is kept after its last byte has arrived.
@@ -179,7 +180,7 @@ impl ImageStore {
     }
 
     pub(crate) fn withdraw_grants(&self, uid: u32) -> io::Result<()> {
-        for image in entries(&self.store.images().join("grants")) {
+        for image in read_folder(&self.store.images().join("grants"))? {
             file::ignore_not_found(fs::remove_file(image.join(uid.to_string())))?;
         }
         Ok(())
@@ -207,10 +208,26 @@ impl ImageStore {
     }
 
     fn read_record(&self, image: Digest) -> io::Result<ImageRecord> {
-        let Ok(bytes) = fs::read(self.record_path(image)) else {
+        let path = self.record_path(image);
+        let Some(bytes) = read_if_present(&path, fs::read)? else {
             return Err(io::Error::new(ErrorKind::NotFound, "the depot does not have the image: submit the job again"));
         };
-        ImageRecord::decode(&*bytes).map_err(io::Error::other)
+        match ImageRecord::decode(&*bytes) {
+            // An empty file decodes too, but each image has blobs.
+            Ok(record) if !record.blobs.is_empty() => Ok(record),
+            _ => Err(damaged(&path)),
+        }
+    }
+
+    /// Returns the blobs by which an image's size is judged. Its record expires like any other if it cannot be read,
+    /// and until then [`ImageStore::remove_garbage`] reports it.
+    fn recorded_blobs(&self, image: Digest) -> Vec<(Digest, u64)> {
+        self.read_record(image).map(|record| record.blobs().collect()).unwrap_or_default()
+    }
+
+    /// Returns the images that have a record.
+    fn recorded_images(&self) -> io::Result<Vec<Digest>> {
+        Ok(read_folder(&self.store.images().join("pins"))?.iter().filter_map(|path| name_of(path)).collect())
     }
 
     /// Returns the blobs of an image that the repository of `name` has yet to deliver.
@@ -242,11 +259,10 @@ impl ImageStore {
         Ok(record.blobs().map(|(blob, _)| blob).collect())
     }
 
-    /// Pins a job's image again if the depot has lost it. The user's login is not at hand, so this works only for an
-    /// image that everyone may use.
+    /// Pins a job's image again if the depot has lost its record, or cannot read it. The user's login is not at hand,
+    /// so this works only for an image that everyone may use.
     fn pin_if_lost(self: &Arc<Self>, state: &State, job: &Job, image: Digest) -> Result<(), ImageError> {
-        let is_lost = self.open(job.owner.uid, image).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        if !is_lost {
+        if self.read_record(image).is_ok() {
             return Ok(());
         }
         let submitted = parse_name(job.spec.container_image.as_deref().unwrap_or_default())?;
@@ -355,13 +371,18 @@ impl ImageStore {
     /// Images are counted from the most recently used one on. Those that fit into `images_gib` stay for [`UNUSED`]
     /// after their last use, and the others only for [`YOUNG`].
     pub fn sweep(&self, state: &State) -> io::Result<()> {
+        let swept = self.remove_expired(state).and_then(|()| self.remove_garbage(YOUNG, PARTIAL_LIFETIME));
+        self.store.stoppages.note(Collector::Images, swept)
+    }
+
+    fn remove_expired(&self, state: &State) -> io::Result<()> {
         let named: BTreeSet<Digest> = state.jobs().filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
         let mut kept_blobs = HashSet::new();
         let mut kept_bytes = 0_u64;
         let mut lately_pinned = BTreeSet::new();
-        for ImageUsage { unused_for, image } in self.images_by_last_use(&named) {
-            let record = self.read_record(image).unwrap_or_default();
-            let added: Vec<_> = record.blobs().filter(|(blob, _)| !kept_blobs.contains(blob)).collect();
+        for ImageUsage { unused_for, image } in self.images_by_last_use(&named)? {
+            let mut added = self.recorded_blobs(image);
+            added.retain(|(blob, _)| !kept_blobs.contains(blob));
             let bytes_with_image = kept_bytes.saturating_add(total_size(added.iter().copied()));
             let lifetime = if bytes_with_image > self.settings.get().images_bytes() { YOUNG } else { UNUSED };
             if unused_for.is_some_and(|unused_for| unused_for > lifetime) {
@@ -378,11 +399,11 @@ impl ImageStore {
             let image = name::sha256(&source.version);
             download.is_running || image.is_some_and(|image| named.contains(&image) || lately_pinned.contains(&image))
         });
-        self.remove_garbage(YOUNG, PARTIAL_LIFETIME)
+        Ok(())
     }
 
     /// Returns the images, each with what its loss would cost.
-    pub fn holdings(&self, state: &State) -> Vec<Holding<Digest>> {
+    pub fn holdings(&self, state: &State) -> io::Result<Vec<Holding<Digest>>> {
         let jobs = state.jobs().filter(|job| may_read_data(job));
         let mut needed: BTreeSet<Digest> = jobs.filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
         for (source, download) in &self.transient.lock().downloads {
@@ -391,24 +412,30 @@ impl ImageStore {
             }
         }
         let mut holdings = Vec::new();
-        for ImageUsage { unused_for, image } in self.images_by_last_use(&needed) {
+        for ImageUsage { unused_for, image } in self.images_by_last_use(&needed)? {
             let unused_for = unused_for.unwrap_or_default();
             let worth = if unused_for > SUBMISSION_WAIT { Worth::Cache } else { Worth::Needed };
-            let record = self.read_record(image).unwrap_or_default();
-            let bytes = total_size(record.blobs().filter(|(blob, _)| self.blob_path(*blob).exists()));
+            let bytes =
+                total_size(self.recorded_blobs(image).into_iter().filter(|(blob, _)| self.blob_path(*blob).exists()));
             holdings.push(Holding { id: image, worth, unused_for, bytes });
         }
-        holdings
+        Ok(holdings)
     }
 
     /// Removes those of these images that are caches, and all garbage, because the disk is short of room.
     pub fn remove_spare(&self, state: &State, images: &[Digest]) -> io::Result<()> {
-        for holding in self.holdings(state) {
+        let removed = self.remove_caches(state, images);
+        let swept = removed.and_then(|()| self.remove_garbage(SUBMISSION_WAIT, SUBMISSION_WAIT));
+        self.store.stoppages.note(Collector::Images, swept)
+    }
+
+    fn remove_caches(&self, state: &State, images: &[Digest]) -> io::Result<()> {
+        for holding in self.holdings(state)? {
             if holding.worth == Worth::Cache && images.contains(&holding.id) {
                 self.remove_record(holding.id)?;
             }
         }
-        self.remove_garbage(SUBMISSION_WAIT, SUBMISSION_WAIT)
+        Ok(())
     }
 
     fn remove_record(&self, image: Digest) -> io::Result<()> {
@@ -416,13 +443,18 @@ impl ImageStore {
         file::ignore_not_found(fs::remove_file(self.record_path(image)))
     }
 
-    /// Removes the blobs and names that no image needs, and the beginnings of blobs that no download continues.
+    /// Removes the blobs and names that no image needs, and the beginnings of blobs that no download continues. Nothing
+    /// is removed unless all records can be read.
     fn remove_garbage(&self, blob_lifetime: Duration, partial_lifetime: Duration) -> io::Result<()> {
         let mut needed = HashSet::new();
-        for image in entries(&self.store.images().join("pins")).filter_map(|path| name_of(&path)) {
-            needed.extend(self.read_record(image).unwrap_or_default().blobs().map(|(blob, _)| blob));
+        for image in self.recorded_images()? {
+            match self.read_record(image) {
+                Ok(record) => needed.extend(record.blobs().map(|(blob, _)| blob)),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
         }
-        for path in entries(&self.blobs_folder()) {
+        for path in read_folder(&self.blobs_folder())? {
             let is_needed = name_of(&path).is_some_and(|blob| needed.contains(&blob));
             // A young blob may be a manifest whose record has not been written yet.
             if !is_needed && age(&path) > blob_lifetime {
@@ -432,7 +464,7 @@ impl ImageStore {
                 file::ignore_not_found(fs::remove_file(path))?;
             }
         }
-        for path in entries(&self.partial_folder()) {
+        for path in read_folder(&self.partial_folder())? {
             // The lock keeps a download from claiming the blob while its file is removed.
             let transient = self.transient.lock();
             let is_claimed = transient.claimed_blobs.values().any(|partial| *partial == path);
@@ -440,19 +472,18 @@ impl ImageStore {
                 file::ignore_not_found(fs::remove_file(path))?;
             }
         }
-        self.tags.sweep(|image| self.record_path(image).exists())
+        self.tags.sweep(|image| self.record_path(image).try_exists())
     }
 
     /// Returns all images: first those that jobs name, then the others from the most recently used one on.
-    fn images_by_last_use(&self, named: &BTreeSet<Digest>) -> Vec<ImageUsage> {
+    fn images_by_last_use(&self, named: &BTreeSet<Digest>) -> io::Result<Vec<ImageUsage>> {
         let mut usages = Vec::new();
-        for path in entries(&self.store.images().join("pins")) {
-            let Some(image) = name_of(&path) else { continue };
-            let unused_for = if named.contains(&image) { None } else { Some(age(&path)) };
+        for image in self.recorded_images()? {
+            let unused_for = if named.contains(&image) { None } else { Some(age(&self.record_path(image))) };
             usages.push(ImageUsage { unused_for, image });
         }
         usages.sort_unstable_by_key(|usage| (usage.unused_for, usage.image));
-        usages
+        Ok(usages)
     }
 }
 

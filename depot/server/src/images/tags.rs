@@ -15,7 +15,7 @@ use gpun_depot::name::Name;
 use gpun_host::file::{self, ignore_not_found};
 use gpun_host::log::Discard as _;
 
-use crate::store::{entries, in_folder};
+use crate::store::{in_folder, read_folder};
 
 /// The users who may rely on a remembered name.
 #[derive(Clone, Copy)]
@@ -71,10 +71,16 @@ impl TagStore {
     }
 
     /// Forgets the names of the images that the depot does not have any more.
-    pub fn sweep(&self, has_image: impl Fn(Digest) -> bool) -> io::Result<()> {
-        for repository in entries(&self.folder).flat_map(|owner| entries(&owner)) {
-            for path in entries(&repository) {
-                if read_tag(&path).is_some_and(|tag| !has_image(tag.image)) {
+    pub fn sweep(&self, has_image: impl Fn(Digest) -> io::Result<bool>) -> io::Result<()> {
+        let mut repositories = Vec::new();
+        for owner in read_folder(&self.folder)? {
+            repositories.extend(read_folder(&owner)?);
+        }
+        for repository in repositories {
+            for path in read_folder(&repository)? {
+                if let Some(tag) = read_tag(&path)
+                    && !has_image(tag.image)?
+                {
                     ignore_not_found(fs::remove_file(path))?;
                 }
             }

@@ -1,4 +1,4 @@
-//! Removes the older of a job's two checkpoints when the disk is short of room.
+//! Checks that a job's checkpoint is whole, and removes the older of its two when the disk is short of room.
 //!
 //! The depot cannot read a checkpoint, but its list begins with the names of its objects. The job's node may be writing
 //! a third meanwhile. It asks for the time of each object that it relies on, which marks that object as in use.
@@ -19,7 +19,7 @@ use gpun_proto::vault::{CHUNKS, LISTS, public_name};
 use super::{JobContext, JobFiles};
 use crate::{
     quota::bytes_below,
-    store::{age, entries, touch},
+    store::{age, read_folder, read_if_present, touch, unreadable},
 };
 
 /// A checkpoint of which the depot has a later one.
@@ -57,6 +57,39 @@ impl JobFiles {
         Ok(metadata)
     }
 
+    /// Fails unless the depot has each chunk and pin that a list refers to.
+    ///
+    /// The refusal is `Unavailable`, because a node of any version then stores its dump again, with what is lacking.
+    pub(crate) fn check_list(&self, list: &Path) -> Result<(), DepotError> {
+        let mut lacking = Ok(0_u64);
+        // The last name is the hash of the list's removal token, so each is checked only when another follows.
+        let mut previous = None;
+        visit_references(list, |name| {
+            if let Some(object) = previous.replace(name)
+                && let Ok(count) = lacking
+            {
+                lacking = self.has_object(object).map(|has_it| count + u64::from(!has_it));
+            }
+        })?;
+        match lacking? {
+            0 => Ok(()),
+            count => Err(DepotError::Unavailable(format!("the depot lacks {count} of the checkpoint's parts"))),
+        }
+    }
+
+    /// An empty chunk, as a power cut leaves it, is removed. Some released nodes would otherwise rely on it again.
+    fn has_object(&self, name: Digest) -> io::Result<bool> {
+        for kind in [CHUNKS, PINS] {
+            let path = self.objects_folder(kind).join(name.to_string());
+            match read_if_present(&path, fs::metadata)? {
+                Some(object) if object.is_file() && object.len() > 0 => return Ok(true),
+                Some(object) if object.is_file() => ignore_not_found(fs::remove_file(&path))?,
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
     pub fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
         let Some(newest) = &job.checkpoint else { return Ok(None) };
         let Some(older) = &newest.before else { return Ok(None) };
@@ -74,7 +107,7 @@ impl JobFiles {
                 }
             }
         })?;
-        for other in entries(&self.objects_folder(LISTS)).filter(|other| *other != list) {
+        for other in read_folder(&self.objects_folder(LISTS))?.into_iter().filter(|other| *other != list) {
             visit_references(&other, |name| drop(own_objects.remove(&name)))?;
         }
         Ok(Some(OlderCheckpoint { list, own_objects }))
@@ -100,10 +133,18 @@ impl JobFiles {
 }
 
 /// Visits the names at the beginning of a list. A lent machine has written it, so their count is not relied on.
-fn visit_references(list: &Path, mut visit: impl FnMut(Digest)) -> io::Result<()> {
+fn visit_references(list: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
+    read_references(list, visit).map_err(|error| unreadable(list, &error))
+}
+
+fn read_references(list: &Path, mut visit: impl FnMut(Digest)) -> io::Result<()> {
     let mut reader = BufReader::new(File::open(list)?);
     let mut count = [0; 4];
     reader.read_exact(&mut count)?;
+    // Each list has a name, but a power cut may leave zeros in its place.
+    if count == [0; 4] {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged"));
+    }
     for _ in 0..u32::from_le_bytes(count) {
         let mut name = [0; 32];
         reader.read_exact(&mut name)?;

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     quota::{BLOCK_BYTES, bytes_below},
-    store::{entries, in_folder, name_of, read_list},
+    store::{in_folder, name_of, read_folder, read_list},
 };
 
 /// The conclusions from a job's lists. The plan is kept in memory, because a sync agent asks every second.
@@ -272,6 +272,7 @@ impl JobFiles {
 
     /// Returns the lists that the record refers to, and the contents that it needs.
     pub fn named_contents(&self, context: JobContext<'_>) -> Result<HashSet<Digest>, DepotError> {
+        self.check_whole()?;
         let needed = self.lists().needed_contents(&self.record, context.has_ended())?;
         let lists = lists_of(&self.record).into_iter().filter_map(|list| name(list).ok());
         Ok(needed.into_iter().map(|(content, _)| content).chain(lists).collect())
@@ -304,7 +305,7 @@ impl JobFiles {
     pub(super) fn adopt(&self, name: Digest) -> io::Result<()> {
         let own = self.own_path(name);
         let of_user = self.store.file(self.key.uid, name);
-        if own.exists() || !of_user.exists() {
+        if own.exists() || !of_user.try_exists()? {
             return Ok(());
         }
         in_folder(&own, || fs::hard_link(&of_user, &own).or_else(|_| fs::copy(&of_user, &own).map(drop)))
@@ -381,13 +382,14 @@ impl JobFiles {
         self.save()?;
 
         let mut removable: HashSet<Digest> = match garbage {
-            Garbage::All => entries(&self.folder.join("files")).filter_map(|path| name_of(&path)).collect(),
+            Garbage::All => read_folder(&self.folder.join("files"))?.iter().filter_map(|path| name_of(path)).collect(),
             Garbage::Delivered => list::contents(&delivered).collect(),
             Garbage::NamedIn(named) => list::contents(&*self.lists().get(&named.0)?).collect(),
         };
         removable.retain(|content| !kept.contains(content));
+        self.spare_for_damaged_record(&mut removable)?;
         if !self.record.is_released {
-            self.spare_pinned(&mut removable)?;
+            self.spare_pinned(&mut removable);
         }
         for content in removable {
             self.remove_contents(content)?;

@@ -130,7 +130,8 @@ impl JobFiles {
         if may_repeat {
             self.add_note("the depot was restored from its copy, so a part of the output may appear twice");
         }
-        self.save()
+        self.save()?;
+        self.forget_damaged_record()
     }
 }
 

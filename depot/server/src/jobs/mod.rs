@@ -17,6 +17,7 @@ mod changes;
 mod checkpoints;
 mod contents;
 mod copied;
+mod damage;
 mod delivery;
 mod lost;
 mod other_folder;
@@ -35,8 +36,7 @@ mod training;
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, ErrorKind},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -65,7 +65,7 @@ use self::{
 };
 use super::{
     settings::CurrentSettings,
-    store::{BlobStore, age, entries, in_folder},
+    store::{BlobStore, age, in_folder, read_folder},
 };
 
 pub const RECORD_FILE: &str = "note";
@@ -173,14 +173,10 @@ pub struct JobFiles {
 }
 
 impl JobFiles {
-    /// Reads a job's record. A record that is missing or cannot be decoded counts as empty.
+    /// Reads a job's record. A record that is missing or [damaged](damage) counts as empty.
     fn load(store: Arc<BlobStore>, key: JobKey) -> io::Result<Self> {
         let folder = key.folder(&store);
-        let mut record = match fs::read(folder.join(RECORD_FILE)) {
-            Ok(bytes) => JobRecord::decode(&*bytes).unwrap_or_default(),
-            Err(error) if error.kind() == ErrorKind::NotFound => JobRecord::default(),
-            Err(error) => return Err(error),
-        };
+        let mut record = damage::read_record(key, &folder)?;
         record.migrate(unix_ms().saturating_sub(age(&folder.join(RECORD_FILE)).as_millis() as u64));
         Ok(Self { key, folder, store, record, activity: JobActivity::default(), plan: None })
     }
@@ -317,11 +313,11 @@ impl JobTable {
     }
 
     /// Returns the jobs of a user that have a folder, in the order of their numbers.
-    pub fn keys_of(&self, uid: u32) -> Vec<JobKey> {
-        let folders = entries(&self.store.user(uid).join("jobs"));
-        let mut keys: Vec<JobKey> = folders.filter_map(|folder| JobKey::parse(uid, &folder)).collect();
+    pub fn keys_of(&self, uid: u32) -> io::Result<Vec<JobKey>> {
+        let folders = read_folder(&self.store.user(uid).join("jobs"))?;
+        let mut keys: Vec<JobKey> = folders.iter().filter_map(|folder| JobKey::parse(uid, folder)).collect();
         keys.sort_unstable();
-        keys
+        Ok(keys)
     }
 
     /// Wakes a user's sync agents and pulls that wait.

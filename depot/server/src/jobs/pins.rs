@@ -10,7 +10,7 @@
 use std::{
     collections::HashSet,
     fs::{self, File},
-    io::{self, ErrorKind, Read},
+    io::{self, Read},
     path::{Path, PathBuf},
 };
 
@@ -18,21 +18,21 @@ use gpun_core::Digest;
 use gpun_depot::{
     attempt::{ContentPin, PINS},
     error::DepotError,
+    list,
 };
 use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 
 use super::{JobContext, JobFiles, contents::Garbage};
+use crate::store::{damaged, name_of, read_folder, read_if_present};
 
 /// Reads a pin. Returns `None` if the depot does not have it.
 fn read_pin(path: &Path) -> io::Result<Option<ContentPin>> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
-    let mut bytes = Vec::new();
-    file.take(ContentPin::BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(Some(ContentPin::from_bytes(bytes)))
+    read_if_present(path, |path| {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(ContentPin::BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(ContentPin::from_bytes(bytes))
+    })
 }
 
 impl JobFiles {
@@ -69,9 +69,12 @@ impl JobFiles {
     /// Returns the files with the contents that the job's checkpoints name.
     pub(crate) fn pinned_files(&self) -> Result<Vec<PathBuf>, DepotError> {
         let mut pinned = HashSet::new();
-        self.visit_pinned(|content| {
-            pinned.insert(content);
-        })?;
+        // A damaged pin of an earlier checkpoint must not keep the next from being flushed.
+        for path in self.pin_paths()? {
+            if let Some(pin) = read_pin(&path)? {
+                pinned.extend(pin.contents().map(|(content, _)| content));
+            }
+        }
         let sent = self.sent_contents();
         Ok(pinned.into_iter().map(|content| self.pinned_path(content, &sent)).collect())
     }
@@ -80,40 +83,53 @@ impl JobFiles {
         if sent.contains(&content) { self.locate(content) } else { self.own_path(content) }
     }
 
-    /// Takes the contents that a checkpoint names out of `unneeded`.
-    pub(super) fn spare_pinned(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
-        if unneeded.is_empty() {
-            return Ok(());
-        }
-        self.visit_pinned(|content| {
-            unneeded.remove(&content);
-        })
+    fn pin_paths(&self) -> io::Result<Vec<PathBuf>> {
+        read_folder(&self.objects_folder(PINS))
     }
 
-    fn visit_pinned(&self, mut visit: impl FnMut(Digest)) -> io::Result<()> {
-        // A folder that cannot be read must not count as empty.
-        let pins = match fs::read_dir(self.objects_folder(PINS)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            listed => listed?,
-        };
-        for entry in pins {
-            let Some(pin) = read_pin(&entry?.path())? else { continue };
+    /// Takes the contents that a checkpoint names out of `unneeded`, and all if that cannot be known.
+    ///
+    /// This does not fail, because a power cut may tear a pin, and the job's snapshots must go on until its node removes
+    /// or replaces that pin.
+    pub(super) fn spare_pinned(&self, unneeded: &mut HashSet<Digest>) {
+        if !unneeded.is_empty()
+            && let Err(error) = self.spare_named_in_pins(unneeded)
+        {
+            tracing::warn!(job = %self.key.id, %error, "keeping all of a job's files until its checkpoint is replaced");
+            unneeded.clear();
+        }
+    }
+
+    fn spare_named_in_pins(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
+        for path in self.pin_paths()? {
+            let Some(pin) = read_pin(&path)? else { continue };
+            if name_of(&path) != Some(pin.name()) {
+                return Err(damaged(&path));
+            }
             for (content, _) in pin.contents() {
-                visit(content);
+                unneeded.remove(&content);
             }
         }
         Ok(())
     }
 
     /// Links the base's contents that a checkpoint names into the job's folder. Call it before the base is replaced.
-    pub(super) fn adopt_pinned(&self) -> io::Result<()> {
-        let sent = self.sent_contents();
+    pub(super) fn adopt_pinned(&self) -> Result<(), DepotError> {
+        if self.pin_paths()?.is_empty() {
+            return Ok(());
+        }
+        let sent: HashSet<Digest> = match self.lists().get(&self.record.base) {
+            Ok(base) => list::contents(&base).collect(),
+            // A new copy replaces a base that the depot has lost.
+            Err(DepotError::Missing(_)) => return Ok(()),
+            Err(error) => return Err(error),
+        };
         let mut unpinned = sent.clone();
-        self.spare_pinned(&mut unpinned)?;
+        self.spare_pinned(&mut unpinned);
         for content in sent.difference(&unpinned) {
             self.adopt(*content)?;
         }
-        ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))
+        Ok(ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?)
     }
 
     /// Removes the contents that only a deleted pin has kept.

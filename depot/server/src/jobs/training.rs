@@ -124,7 +124,7 @@ impl JobTable {
         }
         let folder = format!("{TRAINING_FOLDER}/{}", resume.origin);
         let is_candidate = |key: &JobKey| (resume.origin..=resume.job).contains(&key.id);
-        for key in self.keys_of(job.owner.uid).into_iter().rev().filter(is_candidate) {
+        for key in self.keys_of(job.owner.uid)?.into_iter().rev().filter(is_candidate) {
             let Some(saves) = self.with(key, |files| Ok(files.saves_in(folder.as_bytes())))? else { continue };
             self.with_job(job, |files| files.take_saves(&saves))?;
             return self.with(key, |files| files.drop_saves(JobContext::new(state, key, settings)));

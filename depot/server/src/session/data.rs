@@ -100,7 +100,7 @@ impl Session<'_> {
         if wanted > 0 {
             store.quota.allow_recount(uid);
         }
-        let in_quota = self.depot.quota_room(uid, wanted)?;
+        let in_quota = self.depot.quota_room(uid, wanted);
         if wanted > in_quota {
             return Ok(DepotNeeds { room: in_quota, holders: self.depot.quota_holders(uid), ..DepotNeeds::default() });
         }

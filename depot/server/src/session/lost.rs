@@ -51,7 +51,7 @@ impl Session<'_> {
         let mut shown = DepotCopyState {
             disk: disk.inspect_err(|error| tracing::debug!(%error, "cannot measure the depot's disk")).ok(),
             keeper: self.depot.cluster.own_number(),
-            is_empty: self.depot.store.users().is_empty(),
+            is_empty: self.depot.store.users().is_ok_and(|users| users.is_empty()),
             ..DepotCopyState::default()
         };
         if let Some(copier) = &self.depot.copier {

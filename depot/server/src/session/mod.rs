@@ -261,7 +261,7 @@ impl Session<'_> {
             Ask::Jobs(name) => Reply::with_message(&self.statuses(&name)?),
             Ask::Discard(job_id) => self.discard(job_id)?.into(),
             Ask::Usage(users) => Reply::with_message(&self.depot.usage(users.uid)?),
-            Ask::Free(users) => Reply::with_message(&self.free(users.uid)),
+            Ask::Free(users) => Reply::with_message(&self.free(users.uid)?),
             Ask::RemovePerson(person) => self.depot.remove_person(person.uid, &person.name)?.into(),
             Ask::Image(digest) => self.open_image(name(&digest)?)?.into(),
             Ask::Begin(begin) => self.begin_in_version_20(&begin)?.into(),

@@ -397,7 +397,7 @@ impl Session<'_> {
     /// Returns the room of a user. If `wanted` bytes do not fit beside the share of results, things give way first.
     fn free_room(&self, uid: u32, wanted: u64) -> Result<UserRoom, DepotError> {
         let store = &self.depot.store;
-        let in_quota = self.depot.quota_room_beside(uid, wanted, UserRoom::results_share(store.quota.limit()))?;
+        let in_quota = self.depot.quota_room_beside(uid, wanted, UserRoom::results_share(store.quota.limit()));
         self.depot.make_disk_room(Demand::Parts(UserRoom::with_results_share(wanted.min(in_quota))))?;
         Ok(store.user_room(uid)?)
     }

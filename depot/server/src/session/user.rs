@@ -1,7 +1,7 @@
 //! Handles the requests of users: images, the folders that they send, and the work of their sync agents and pulls.
 
 use std::{
-    fs,
+    fs, io,
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -115,7 +115,7 @@ impl Session<'_> {
         if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid == uid && job.spec.is_sealed()) {
             return Ok(JobKey::of(job));
         }
-        let stored = self.depot.jobs.keys_of(uid).into_iter().rfind(|key| key.id.0 == job_id);
+        let stored = self.depot.jobs.keys_of(uid)?.into_iter().rfind(|key| key.id.0 == job_id);
         match stored {
             // A record of version 20 does not say where the job's folder is.
             Some(key) if self.depot.jobs.with(key, |files| Ok(!files.label().is_empty()))? => Ok(key),
@@ -330,7 +330,7 @@ impl Session<'_> {
     /// `ARRAY_TASK`. An empty name selects all ended jobs that still have files in the depot or on a node.
     pub(super) fn statuses(&self, job_name: &str) -> Result<DepotJobStatuses, DepotError> {
         let state = self.depot.cluster.state();
-        let mut keys = self.depot.jobs.keys_of(self.caller.uid());
+        let mut keys = self.depot.jobs.keys_of(self.caller.uid())?;
         // A job that has not begun has no folder, and is found only in the state.
         if let Some(number) = job_name.split('_').next()
             && let Ok(job_id) = number.parse()
@@ -351,13 +351,19 @@ impl Session<'_> {
         Ok(statuses)
     }
 
-    /// Removes the caches of one user, or of everybody and the images, and returns how much that has freed.
-    pub(super) fn free(&self, only_uid: Option<u32>) -> DepotSize {
+    /// Removes the caches of one user, or of everybody and the images, and returns how much that has freed. Fails if a
+    /// collector has stopped.
+    pub(super) fn free(&self, only_uid: Option<u32>) -> Result<DepotSize, DepotError> {
         let store = &self.depot.store;
         let folder = only_uid.map_or_else(|| store.root().to_owned(), |uid| store.user(uid));
         let before = bytes_below(&folder);
         self.depot.remove_caches(only_uid);
-        DepotSize { size: before.saturating_sub(bytes_below(&folder)) }
+        let size = before.saturating_sub(bytes_below(&folder));
+        let stoppages = store.stoppages.describe(only_uid);
+        if stoppages.is_empty() {
+            return Ok(DepotSize { size });
+        }
+        Err(io::Error::other(format!("freed {}, but {}", gpun_depot::size(size), stoppages.join("\n"))).into())
     }
 
     pub(super) fn discard(&mut self, job_id: u32) -> Result<(), DepotError> {

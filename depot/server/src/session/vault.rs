@@ -1,12 +1,10 @@
 //! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them,
 //! except for the names at the beginning of each list, and for the pins, which name the contents that it must keep.
+//!
+//! A list is stored only if the depot has all that it refers to. That is checked again when a node names the list in its
+//! flush, which released nodes do not.
 
-use std::{
-    fs::{self, File},
-    io,
-    path::{Path, PathBuf},
-    time::SystemTime,
-};
+use std::{fs::File, io, path::PathBuf, time::SystemTime};
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{attempt::PINS, client::name, error::DepotError};
@@ -19,7 +17,7 @@ use super::{Reply, Session, Upload, missing};
 use crate::{
     jobs::JobKey,
     quota::bytes_below,
-    store::{entries, name_of},
+    store::{name_of, read_folder, read_if_present},
 };
 
 impl Session<'_> {
@@ -32,7 +30,7 @@ impl Session<'_> {
             },
             Act::Put => {
                 let upload = self.object_path(object).map(Upload::Object);
-                self.receive(object.size, upload)?.map(|_| Reply::default())
+                self.receive(object.size, upload)?.and_then(|_| self.accept_object(object)).map(Reply::from)
             }
             Act::Delete => self.delete_object(object).map(Reply::from),
             Act::List => self.list_objects(object),
@@ -65,12 +63,32 @@ impl Session<'_> {
     pub(super) fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
         let path = self.object_path(object)?;
         self.recall_object(&path)?;
-        File::open(path).map_err(|_| missing())
+        // A node removes the chunks of a list that is missing, so no other failure may pass for that.
+        read_if_present(&path, File::open)?.ok_or_else(missing)
     }
 
     fn list_objects(&self, object: &DepotObject) -> Result<Reply, DepotError> {
         let (_, folder) = self.kind_folder(object)?;
-        Ok(Reply::with_names(entries(&folder).filter_map(|path| name_of(&path))))
+        Ok(Reply::with_names(read_folder(&folder)?.iter().filter_map(|path| name_of(path))))
+    }
+
+    /// Removes a list that has just been stored, unless it is whole. It is checked only now, because from now on none
+    /// of its chunks gives way.
+    fn accept_object(&self, object: &DepotObject) -> Result<(), DepotError> {
+        if object.kind == LISTS
+            && let Err(refusal) = self.check_list(object)
+        {
+            self.delete_object(object)?;
+            return Err(refusal);
+        }
+        Ok(())
+    }
+
+    fn check_list(&self, list: &DepotObject) -> Result<(), DepotError> {
+        let (key, _) = self.kind_folder(list)?;
+        let path = self.object_path(list)?;
+        let checked = self.depot.jobs.with(key, |files| files.check_list(&path));
+        checked.inspect_err(|error| tracing::warn!(job = %key.id, %error, "refusing a checkpoint that is not whole"))
     }
 
     fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
@@ -78,10 +96,13 @@ impl Session<'_> {
         let mut files = Vec::new();
         // A node flushes a list after all that it refers to. For any other kind, all files of checkpoints are flushed.
         if object.kind == LISTS {
-            files.extend(paths_in(&folder)?);
+            if !object.name.is_empty() {
+                self.check_list(object)?;
+            }
+            files.extend(read_folder(&folder)?);
         } else {
-            for kind_folder in paths_in(&key.folder(&self.depot.store).join("vault"))? {
-                files.extend(paths_in(&kind_folder)?);
+            for kind_folder in read_folder(&key.folder(&self.depot.store).join("vault"))? {
+                files.extend(read_folder(&kind_folder)?);
             }
             let job = self.running_sealed(&self.depot.cluster.state())?;
             files.extend(self.depot.jobs.with_job(&job, |job_files| job_files.pinned_files())?);
@@ -124,14 +145,6 @@ impl Session<'_> {
             lengths: vec![metadata.len()],
             ..DepotAnswer::default()
         })
-    }
-}
-
-/// Returns the paths in a folder. A missing folder counts as empty, but one that cannot be read does not.
-fn paths_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed?.map(|entry| Ok(entry?.path())).collect(),
     }
 }
 

@@ -105,7 +105,9 @@ fn a_machine_that_expects_a_job_only_reads_its_chunks() {
     let inventory = Box::new(Inventory { expects_jobs: true, ..lab });
     world.apply(Command::RegisterNode { name: "another".to_owned(), inventory });
     let is_allowed = |machine, number, act: Act, kind: &str| {
-        let bytes: &[u8] = if act == Act::Put { b"object" } else { b"" };
+        // As a list, these bytes have only the name that belongs to no chunk.
+        let list = [&1_u32.to_le_bytes()[..], &[0; 32]].concat();
+        let bytes: &[u8] = if act == Act::Put { &list } else { b"" };
         let object =
             DepotObject { act: act.into(), kind: kind.to_owned(), name: vec![1; 32], size: bytes.len() as u64 };
         world.with_depot_for(Some(machine), || {

@@ -1,4 +1,4 @@
-//! Tests which parts of a job's checkpoints give way on a full disk.
+//! Tests which checkpoints the depot confirms, and which of their parts give way on a full disk.
 
 use std::{
     fs::File,
@@ -6,13 +6,21 @@ use std::{
 };
 
 use gpun_core::{Digest, JobId, TimeMs, checkpoint::Checkpoint, command::JobEvent, spec::JobSpec};
-use gpun_depot::attempt::SealedAttempt;
+use gpun_depot::{
+    attempt::{PINS, SealedAttempt},
+    error::DepotError,
+};
 use gpun_proto::{
     pb::{DepotObject, depot_ask::Ask, depot_object::Act},
     vault::{CHUNKS, LISTS, public_name},
 };
 
-use super::{outliving::checkpoint, pins::as_node, world::World};
+use super::{
+    outliving::checkpoint,
+    pins::as_node,
+    unreadable::{Damage, EMPTY, TORN},
+    world::World,
+};
 use crate::{disk::account::Demand, jobs::JobKey, store::entries};
 
 /// Returns whether the depot has served the request.
@@ -25,14 +33,21 @@ fn list_name(number: u8) -> [u8; 32] {
     public_name(&[number; 32])
 }
 
+/// Returns a list that refers to these objects, and ends with the hash of its removal token.
+fn list_of(objects: &[u8]) -> Vec<u8> {
+    let mut list = (objects.len() as u32 + 1).to_le_bytes().to_vec();
+    for object in objects.iter().chain(&[u8::MAX]) {
+        list.extend([*object; 32]);
+    }
+    list
+}
+
 /// Stores a list and its chunks, and makes all objects of the job a minute older.
 fn store(world: &World, attempt: &SealedAttempt, number: u8, chunks: &[u8]) {
-    let mut list = (chunks.len() as u32).to_le_bytes().to_vec();
     for chunk in chunks {
-        list.extend([*chunk; 32]);
         assert!(ask(world, attempt, Act::Put, CHUNKS, [*chunk; 32], b"memory"));
     }
-    assert!(ask(world, attempt, Act::Put, LISTS, list_name(number), &list));
+    assert!(ask(world, attempt, Act::Put, LISTS, list_name(number), &list_of(chunks)));
     let folder = JobKey::of(&world.job(JobId(attempt.job_id))).folder(&world.open_depot().store);
     for path in entries(&folder.join("vault")).flat_map(|kind| entries(&kind)) {
         let file = File::open(path).unwrap();
@@ -78,4 +93,76 @@ fn a_deleted_chunk_is_gone_at_once_and_its_blocks_give_way() {
     let depot = world.open_depot();
     depot.make_disk_room(Demand::Parts(u64::MAX)).unwrap();
     assert_eq!(entries(&depot.store.unfinished()).count(), 0);
+}
+
+/// Sends a request about the lists. A released node names no list in its flush.
+fn ask_lists(world: &World, attempt: &SealedAttempt, act: Act, name: &[u8], bytes: &[u8]) -> Result<(), DepotError> {
+    let object = DepotObject { act: act.into(), kind: LISTS.to_owned(), name: name.to_vec(), size: bytes.len() as u64 };
+    as_node(world, attempt, |client| Ok(client.ask_with(Ask::Object(object), bytes).map(drop)?))
+}
+
+#[test]
+fn a_list_is_confirmed_only_if_the_depot_has_all_that_it_refers_to() {
+    let (_temp, world) = World::create();
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    for (kind, name, bytes) in [(CHUNKS, 10, "memory"), (CHUNKS, 11, "memory"), (CHUNKS, 12, ""), (PINS, 20, "pin")] {
+        assert!(ask(&world, &attempt, Act::Put, kind, [name; 32], bytes.as_bytes()));
+    }
+    let rows = [
+        (list_of(&[10, 11, 20]), "stored"),
+        (list_of(&[10]), "stored"),
+        (list_of(&[13, 10]), "lacking"),
+        (list_of(&[10, 13]), "lacking"),
+        (list_of(&[10, 12]), "lacking"),
+        (list_of(&[10, 11])[..40].to_vec(), "refused"),
+        (vec![0; 100], "refused"),
+        (Vec::new(), "refused"),
+    ];
+    for (number, (list, expected)) in (0..).zip(rows) {
+        let outcome = match ask_lists(&world, &attempt, Act::Put, &list_name(number), &list) {
+            Ok(()) => "stored",
+            Err(DepotError::Unavailable(_)) => "lacking",
+            Err(_) => "refused",
+        };
+        assert_eq!(outcome, expected, "row {number}");
+        for act in [Act::Head, Act::Settle] {
+            let is_confirmed = ask_lists(&world, &attempt, act, &list_name(number), &[]).is_ok();
+            assert_eq!(is_confirmed, expected == "stored", "row {number}: {act:?}");
+        }
+    }
+    assert!(!ask(&world, &attempt, Act::Head, CHUNKS, [12; 32], &[]), "the node must send the empty chunk again");
+
+    // A list that has lost a chunk since is not confirmed again, and holds up no other.
+    assert!(ask(&world, &attempt, Act::Delete, CHUNKS, [11; 32], &[]));
+    let names = [&list_name(0)[..], &list_name(1), &[]];
+    assert_eq!(names.map(|name| ask_lists(&world, &attempt, Act::Settle, name, &[]).is_ok()), [false, true, true]);
+}
+
+#[test]
+fn a_list_that_cannot_be_read_is_not_missing_and_keeps_the_older_checkpoint() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    for (number, chunks) in [(1, &[10, 11][..]), (2, &[10])] {
+        store(&world, &attempt, number, chunks);
+        let saved = Checkpoint { manifest: Digest([number; 32]), at: TimeMs(number.into()), ..checkpoint() };
+        world.report(&attempt, JobEvent::Saved(saved));
+    }
+    let vault = JobKey::of(&world.job(job)).folder(&world.open_depot().store).join("vault");
+    let newest = vault.join(format!("{LISTS}/{}", Digest(list_name(2))));
+    let count_after_filling = || {
+        world.open_depot().make_disk_room(Demand::Parts(u64::MAX)).unwrap();
+        entries(&vault.join(CHUNKS)).count()
+    };
+    for damage in [EMPTY, TORN, Damage::Folder, Damage::LinkLoop] {
+        damage.during(&newest, &world.folder, || assert_eq!(count_after_filling(), 2, "{damage:?}"));
+    }
+    for (path, act) in [(newest, Act::Get), (vault.join(LISTS), Act::List)] {
+        Damage::LinkLoop.during(&path, &world.folder, || {
+            let answer = ask_lists(&world, &attempt, act, &list_name(2), &[]);
+            assert!(matches!(answer, Err(DepotError::Io(_))), "{act:?}: {answer:?}");
+        });
+    }
+    assert_eq!(count_after_filling(), 1);
 }

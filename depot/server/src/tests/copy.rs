@@ -20,7 +20,10 @@ use gpun_depot::{
 };
 use gpun_proto::pb::{DepotObject, DepotOccasion, depot_ask::Ask, depot_object::Act as ObjectAct};
 
-use super::world::{World, write};
+use super::{
+    unreadable::{Damage, EMPTY, TORN},
+    world::{World, write},
+};
 use crate::{
     ClusterLink, Depot,
     copy::{Copier, QueuedUser, UserMemory},
@@ -329,4 +332,29 @@ fn only_the_folder_that_the_primary_writes_is_verified_as_the_copy() {
             Settings { copy: Some(world.path(folder).to_string_lossy().into_owned()), ..Settings::default() };
         assert_eq!(crate::verify_copy(&settings, primary).is_ok(), passes, "{folder}, {primary:?}");
     }
+}
+
+#[test]
+fn the_copy_keeps_all_that_a_list_which_cannot_be_read_may_name() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), "input", "input");
+    let job = world.submit(JobSpec::default());
+    synchronise(&world, 0);
+    let list = world.open_depot().store.file(0, world.job(job).spec.workspace.as_ref().unwrap().list.unwrap());
+    let [input, garbage] = ["input", "garbage"].map(|text| format!("users/0/files/{}", blake3::hash(text.as_bytes())));
+    let kept_by_pruning = || {
+        as_primary(&world, |depot, copier| {
+            let session = copier.open(depot, FIRST_PRIMARY).unwrap();
+            let mut memory = UserMemory::new(0);
+            session.prune_user(&mut memory).unwrap();
+            session.prune_user(&mut memory).unwrap();
+        });
+        [&input, &garbage].map(|key| world.path("copy").join(key).exists())
+    };
+    fs::remove_file(world.path("depot").join(&input)).unwrap();
+    write(&world.path("copy"), &garbage, "garbage");
+    for damage in [EMPTY, TORN, Damage::Folder] {
+        damage.during(&list, &world.folder, || assert_eq!(kept_by_pruning(), [true, true], "{damage:?}"));
+    }
+    assert_eq!(kept_by_pruning(), [true, false]);
 }

@@ -305,7 +305,7 @@ fn the_collector_spares_what_a_long_upload_has_sent() {
     let depot = world.open_depot();
     depot.uploads.lock().push(FolderUpload { uid: 0, started: Instant::now() - YOUNG * 3 });
     depot.sweep(&world.state()).unwrap();
-    depot.quota_room(0, u64::MAX).unwrap();
+    depot.quota_room(0, u64::MAX);
     assert!(file.exists());
     depot.uploads.lock().clear();
     depot.sweep(&world.state()).unwrap();

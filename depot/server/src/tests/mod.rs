@@ -18,4 +18,5 @@ mod rules;
 mod sent;
 mod successors;
 mod training;
+pub(crate) mod unreadable;
 mod world;

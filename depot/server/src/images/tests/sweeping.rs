@@ -9,6 +9,7 @@ use super::{BOB, TestSite, assert_mentions, set_age};
 use crate::{
     images::{ImageRecord, PARTIAL_LIFETIME},
     store::{SUBMISSION_WAIT, UNUSED, YOUNG, entries, in_folder},
+    tests::unreadable::{Damage, EMPTY, TORN},
 };
 
 fn write_aged(path: PathBuf, bytes: &[u8], age: Duration) {
@@ -77,4 +78,33 @@ fn names_are_removed_with_their_image_and_unfinished_blobs_after_a_day() {
     assert_eq!(entries(&images.store.images().join("tags/everyone")).count(), 1);
     site.registry.refuse("/", 503, "maintenance");
     assert_eq!(["old:1", "new:1"].map(|name| site.pin(BOB, name).is_ok()), [false, true]);
+}
+
+#[test]
+fn no_blob_is_removed_while_a_record_cannot_be_read() {
+    let site = TestSite::new();
+    let images = &site.images;
+    let pushed = site.registry.push("app:1", &[b"layer"], &[]);
+    site.fetch(BOB, "app:1");
+    let garbage = images.blob_path(Digest([9; 32]));
+    write_aged(garbage.clone(), b"", YOUNG);
+    for blob in entries(&images.blobs_folder()) {
+        set_age(&blob, YOUNG * 2);
+    }
+    let record = images.record_path(pushed.digest);
+    let records = images.store.images().join("pins");
+    let of_record = [EMPTY, TORN, Damage::Folder, Damage::LinkLoop].map(|damage| (&record, damage));
+    for (root, damage) in of_record.into_iter().chain([(&records, TORN), (&records, Damage::LinkLoop)]) {
+        damage.during(root, site.folder.path(), || {
+            assert!(images.sweep(&State::default()).is_err(), "{damage:?}");
+            assert!(images.remove_spare(&State::default(), &[]).is_err(), "{damage:?}");
+            assert_mentions(&images.store.stoppages.describe(None).concat(), &["images", root.to_str().unwrap()]);
+        });
+        assert!(garbage.exists() && images.open(BOB.uid, pushed.digest).is_ok(), "{damage:?}");
+    }
+
+    // A damaged record that no job names expires like any other.
+    write_aged(record, b"", UNUSED * 2);
+    images.sweep(&State::default()).unwrap();
+    assert!(!garbage.exists() && images.store.stoppages.describe(None).is_empty());
 }
