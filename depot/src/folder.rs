@@ -42,8 +42,12 @@ pub(crate) struct OpenFolder(File);
 /// An entry as it was found on disk. A file's `content` is still empty.
 pub(crate) struct ScannedEntry {
     pub(crate) entry: FileEntry,
+    pub(crate) inode: Inode,
     changed_s: i64,
 }
+
+/// The numbers of a file's device and inode.
+pub(crate) type Inode = (u64, u64);
 
 /// What one folder holds, sorted by name.
 #[derive(Default)]
@@ -141,7 +145,7 @@ impl ScannedEntry {
     /// Describes the file at `location` under the name `path`. Returns `None` for a pipe, a socket or a device.
     pub(crate) fn new(path: Vec<u8>, location: &Path, metadata: &Metadata) -> io::Result<Option<Self>> {
         let mut entry = FileEntry { path, mode: metadata.mode() & 0o777, ..FileEntry::default() };
-        let modified_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
+        let modified_ns = modified_ns(metadata);
         if metadata.is_dir() {
             entry.set_kind(Kind::Folder);
             entry.modified_ns = modified_ns;
@@ -155,7 +159,7 @@ impl ScannedEntry {
         } else {
             return Ok(None);
         }
-        Ok(Some(Self { entry, changed_s: metadata.ctime() }))
+        Ok(Some(Self { entry, inode: inode(metadata), changed_s: metadata.ctime() }))
     }
 
     pub(crate) fn is_folder(&self) -> bool {
@@ -176,6 +180,14 @@ impl ScannedEntry {
         let stamp = if self.is_settled(now_s) { self.entry.stamp } else { 0 };
         FileEntry { stamp, ..self.entry }
     }
+}
+
+pub(crate) fn inode(metadata: &Metadata) -> Inode {
+    (metadata.dev(), metadata.ino())
+}
+
+pub(crate) fn modified_ns(metadata: &Metadata) -> i64 {
+    metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec())
 }
 
 /// Returns a number other than 0 that changes when a file is written, renamed or replaced.

@@ -11,7 +11,8 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_proto::pb::{
-    DepotContent, DepotContents, DepotLacking, DepotSize, FileEntry, FileList, depot_ask::Ask, file_entry::Kind,
+    DepotContent, DepotContents, DepotLacking, DepotPatch, DepotSize, FileEntry, FileList, depot_ask::Ask,
+    file_entry::Kind,
 };
 
 use crate::{
@@ -20,6 +21,9 @@ use crate::{
     list,
     send::Progress,
 };
+
+/// The size of the blocks of a [`DepotPatch`].
+pub const PATCH_BLOCK_BYTES: u64 = 1 << 20;
 
 /// Any number of files on their way to the depot, each under a key of the caller's.
 ///
@@ -46,6 +50,12 @@ impl<'a, K> Upload<'a, K> {
     pub(crate) fn put_list(&mut self, key: K, list: &[u8]) -> io::Result<()> {
         let size = list.len() as u64;
         self.begin_file(key)?.write_file(Ask::PutList(DepotSize { size }), size, list)
+    }
+
+    /// Sends a file as the blocks in which it differs from one that the depot has.
+    pub(crate) fn put_patch(&mut self, key: K, patch: DepotPatch, blocks: impl Read) -> io::Result<()> {
+        let size = patch.size;
+        self.begin_file(key)?.write_file(Ask::PutPatch(patch), size, blocks)
     }
 
     /// Waits until all files are on the depot's disk, and returns their names.

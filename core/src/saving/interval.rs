@@ -46,7 +46,7 @@ enum Exposure {
 
 /// Returns the periodic copies of a sealed job's workspace, given the interval that the job or its partition names.
 ///
-/// By default the copies replace checkpoints, at their interval. A copy does not pause the job, so a computed
+/// By default the copies replace checkpoints, at their interval. A copy hardly pauses the job, so a computed
 /// interval is the shortest. Nobody has asked for those copies, so they change nothing in the working folder.
 fn workspace_interval(named_s: Option<u64>, exposure: Exposure) -> Option<WorkspaceInterval> {
     match (named_s, exposure) {

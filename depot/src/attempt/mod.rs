@@ -2,6 +2,9 @@
 //!
 //! All state is in files, so any process may continue what a killed one has begun.
 
+mod blocks;
+mod image_layer;
+mod open_files;
 mod pin;
 mod round;
 mod running;
@@ -26,14 +29,17 @@ use gpun_proto::pb::{
 use prost::Message;
 
 pub(crate) use self::scan::list_results;
-pub use self::{
-    pin::{ContentPin, PINS},
-    round::is_log_name,
-    training::TrainingFolder,
-};
 use self::{
+    blocks::{SentVersionList, SentVersions, Spool},
     scan::{FileFate, JobFolder, JobScan, ScanOrder},
     snapshot::SnapshotUpload,
+};
+pub use self::{
+    image_layer::path_in_image,
+    open_files::is_log_name,
+    pin::{ContentPin, PINS},
+    round::RunningJob,
+    training::TrainingFolder,
 };
 use crate::{
     client::{Depot, name},
@@ -70,6 +76,12 @@ const BASE_FILE: &str = "base";
 
 /// In [`AttemptFiles::notes`]: the names of the contents of files that were unpacked or hashed, by their stamps.
 const INDEX_FILE: &str = "index";
+
+/// In [`AttemptFiles::notes`]: a [`SentVersionList`].
+const SENT_FILE: &str = "sent-blocks";
+
+/// The name of [`AttemptFiles::image_layer`].
+pub const IMAGE_LAYER: &str = "upper";
 
 /// The paths of an attempt's files on its node.
 #[derive(Debug, Clone)]
@@ -110,6 +122,24 @@ impl AttemptFiles {
     /// end, or has not been asked.
     pub fn ticket(&self) -> Option<DepotAttempt> {
         DepotAttempt::decode(&*fs::read(self.notes.join(TICKET_FILE)).ok()?).ok().filter(|ticket| ticket.job_id > 0)
+    }
+
+    /// Returns the upper folder of the overlay of the job's image, which may not exist.
+    pub fn image_layer(&self) -> PathBuf {
+        self.workspace.with_file_name(IMAGE_LAYER)
+    }
+
+    /// Returns true if the job has written more into its image than caches and installed packages.
+    pub fn has_results_in_image(&self) -> bool {
+        let Ok(top) = OpenFolder::open(&self.image_layer()) else { return false };
+        let mut scan = JobScan::without_mount_points(self.mount_points());
+        scan.add(&ScanOrder {
+            top: &top,
+            folder: JobFolder::Image,
+            sent: &HashSet::new(),
+            last_fate: FileFate::Withheld,
+        });
+        !scan.files.is_empty()
     }
 
     fn write_note(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -172,8 +202,8 @@ impl SealedAttempt {
         Ok(())
     }
 
-    /// Begins an attempt that starts from the job's files, and creates its workspace and home for that owner. Neither
-    /// may exist.
+    /// Begins an attempt that starts from the job's files, and creates its workspace, its home and the layer of its
+    /// image for that owner. None of them may exist.
     pub fn start(&self, owner: (u32, u32)) -> Result<(), DepotError> {
         self.start_with_cache(owner, None)
     }
@@ -183,26 +213,32 @@ impl SealedAttempt {
         let mut depot = self.connect()?;
         let start = self.announce(&mut depot, Vec::new(), cache)?;
         let mut index = FileList::default();
+        if !start.workspace.is_empty() {
+            let files = list::decode(&receive_list(&mut depot, cache, name(&start.workspace)?)?)?;
+            unpack_with_cache(&mut depot, cache, &files, &self.files.workspace, owner)?;
+            add_unpacked(&mut index, &self.files.workspace, &files)?;
+        }
         // The home bypasses the cache, because another lab has listed it and the depot checks its names only in a Get.
-        let folders = [(&start.workspace, &self.files.workspace, cache), (&start.home, &self.files.home, None)];
-        for (list_name, into, cache) in folders {
-            if !list_name.is_empty() {
-                let files = list::decode(&receive_list(&mut depot, cache, name(list_name)?)?)?;
-                unpack_with_cache(&mut depot, cache, &files, into, owner)?;
-                add_unpacked(&mut index, into, &files)?;
+        if !start.home.is_empty() {
+            let lists = image_layer::split(list::fetch(&mut depot, name(&start.home)?)?);
+            for (files, into) in lists.iter().zip([&self.files.home, &self.files.image_layer()]) {
+                unpack_with_cache(&mut depot, None, files, into, owner)?;
+                add_unpacked(&mut index, into, files)?;
             }
         }
         Ok(self.files.write_note(INDEX_FILE, &index.encode_to_vec())?)
     }
 
-    /// Returns the paths of the plain files that the snapshot of a checkpoint has: those in the workspace and the home,
-    /// without caches and environments.
+    /// Returns the paths of the plain files that the snapshot of a checkpoint has: those in the workspace, the home
+    /// and the image, without caches and environments.
     pub fn snapshot_paths(&self) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
+        let image_layer = self.files.image_layer();
         for file in self.scan(&DepotAdmission::default(), 0)?.scan.files {
             let top = match file.folder {
                 JobFolder::Workspace => &self.files.workspace,
                 JobFolder::Home => &self.files.home,
+                JobFolder::Image => &image_layer,
             };
             if file.entry.kind() == Kind::File {
                 paths.push(top.join(list::as_path(file.path_on_disk())));
@@ -241,14 +277,14 @@ impl SealedAttempt {
         }
         let output = send_output(&mut depot, &self.files.open_streams()?, &admission.lengths)?;
         let mut upload = self.scan(&admission, output.unsent)?;
-        let index = fs::read(self.files.notes.join(INDEX_FILE)).unwrap_or_default();
-        upload.hash_files(&FileList::decode(&*index).unwrap_or_default());
-        // A checkpoint's files are a copy, whose stamps are of no use later. A failed write is ignored, because
-        // the index only saves hashing the files again.
-        if occasion != DepotOccasion::Checkpoint {
+        self.find_bases(&mut upload, &mut depot)?;
+        upload.hash_files(&self.files.read_note(INDEX_FILE));
+        // A checkpoint's files are a copy, whose stamps are of no use later. A job that is pulled may go on writing
+        // through a mapping, which changes no stamp. A failed write is ignored, because the index only saves hashing.
+        if !matches!(occasion, DepotOccasion::Checkpoint | DepotOccasion::Requested) {
             self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
         }
-        let snapshot = upload.send(&mut depot)?;
+        let snapshot = self.send_snapshot(&mut upload, &mut depot)?;
         Ok(if is_whole(&snapshot) {
             DepositOutcome::Complete
         } else if upload.has_sent_files || output.sent > 0 {
@@ -258,9 +294,22 @@ impl SealedAttempt {
         })
     }
 
+    fn find_bases(&self, upload: &mut SnapshotUpload, depot: &mut Depot) -> Result<(), DepotError> {
+        upload.find_bases(depot, self.files.read_note::<SentVersionList>(SENT_FILE).versions)
+    }
+
+    fn send_snapshot(&self, upload: &mut SnapshotUpload, depot: &mut Depot) -> Result<DepotSnapshot, DepotError> {
+        let snapshot = upload.send(depot)?;
+        let sent = SentVersionList { versions: upload.take_sent_versions() };
+        // Without the note, the next snapshot sends whole files.
+        self.files.write_note(SENT_FILE, &sent.encode_to_vec()).log_err();
+        Ok(snapshot)
+    }
+
     fn scan(&self, admission: &DepotAdmission, unsent_output: u64) -> io::Result<SnapshotUpload> {
         let workspace = OpenFolder::open(&self.files.workspace)?;
         let home = if_present(OpenFolder::open(&self.files.home))?;
+        let image = if_present(OpenFolder::open(&self.files.image_layer()))?;
         // A power cut may have left the copy empty or torn.
         let base = fs::read(self.files.notes.join(BASE_FILE)).ok().filter(|base| list::decode(base).is_ok());
         let base_list = list::decode(base.as_deref().unwrap_or_default())?;
@@ -269,19 +318,25 @@ impl SealedAttempt {
         let mut scan = JobScan::without_mount_points(self.files.mount_points());
         scan.training_state = self.files.training_state();
         scan.add(&ScanOrder { top: &workspace, folder: JobFolder::Workspace, sent: &sent, last_fate });
-        if let Some(top) = &home {
-            scan.add(&ScanOrder { top, folder: JobFolder::Home, sent: &HashSet::new(), last_fate: FileFate::Withheld });
+        for (top, folder) in [(&home, JobFolder::Home), (&image, JobFolder::Image)] {
+            if let Some(top) = top {
+                scan.add(&ScanOrder { top, folder, sent: &HashSet::new(), last_fate: FileFate::Withheld });
+            }
         }
         Ok(SnapshotUpload {
             scan,
             workspace,
             home,
+            image,
+            sent: SentVersions::new(),
+            spool: Spool::in_folder(&self.files.notes),
             base,
             quota: admission.quota,
             unsent_output,
             has_sent_files: false,
             round: None,
             changing: Vec::new(),
+            changed_before_read: Vec::new(),
             lacking: HashSet::new(),
             is_disk_short: false,
         })

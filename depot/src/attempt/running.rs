@@ -1,7 +1,6 @@
 //! Moves files between the depot and an attempt while its processes run: periodic snapshots, and pushes from home.
 
 use std::{
-    collections::HashSet,
     fs::{self, File},
     io,
     path::Path,
@@ -9,15 +8,15 @@ use std::{
 
 use gpun_host::log::Discard as _;
 use gpun_proto::pb::{
-    DepotAdmission, DepotNothing, DepotOccasion, DepotPushOrder, DepotPushOutcome, DepotUnsentFile, FileList,
-    depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
+    DepotAdmission, DepotNothing, DepotOccasion, DepotPushOrder, DepotPushOutcome, DepotUnsentFile,
+    depot_admission::Verdict, depot_ask::Ask,
 };
 use prost::Message;
 
 use super::{
     AttemptFiles, DepositOutcome, INDEX_FILE, SealedAttempt, is_whole,
-    round::{RoundReader, Versions, fingerprint},
-    scan::{JobFile, JobFolder, JobScan, shown_path, shown_path_of},
+    round::{RoundNote, RoundReader, RunningJob, changed_paths, fingerprint},
+    scan::shown_path_of,
     snapshot::{RoundFacts, SnapshotUpload},
 };
 use crate::{
@@ -27,17 +26,22 @@ use crate::{
     merge::{JobProcesses, PushOrder, WrittenFiles, merge_into_job},
 };
 
-/// In [`AttemptFiles::notes`]: the text files that were busy in the last periodic round, as a [`FileList`].
-const BUSY_FILE: &str = "busy";
+/// In [`AttemptFiles::notes`]: a [`RoundNote`].
+const ROUND_FILE: &str = "round";
+
+/// In [`AttemptFiles::notes`]: paths in the image that hold no results, each ended by a zero byte.
+const NO_RESULTS_FILE: &str = "no-results";
 
 /// In [`AttemptFiles::notes`]: the shown paths at which data folders are mounted, each ended by a zero byte.
 const MOUNT_POINTS_FILE: &str = "mount-points";
 
-/// Whether a round sends its snapshot although no file has changed since the last.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum UnchangedFiles {
-    Skip,
-    Send,
+/// A job that cannot be paused. Its rounds are complete only if no file changes while they are read.
+pub(super) struct UnpausedJob<'a>(pub(super) &'a JobProcesses<'a>);
+
+impl RunningJob for UnpausedJob<'_> {
+    fn processes(&self) -> Vec<i32> {
+        self.0()
+    }
 }
 
 /// How a round has ended.
@@ -64,9 +68,26 @@ impl AttemptFiles {
         if note.is_empty() { Ok(()) } else { self.write_note(MOUNT_POINTS_FILE, &note) }
     }
 
+    /// Notes the absolute paths that hold no results if they are in the job's image, such as those of its caches.
+    pub fn note_no_results(&self, paths: &[&Path]) -> io::Result<()> {
+        let mut note = Vec::new();
+        for path in paths.iter().filter(|path| path.is_absolute()) {
+            note.extend(path.components().as_path().as_os_str().as_encoded_bytes());
+            note.push(0);
+        }
+        self.write_note(NO_RESULTS_FILE, &note)
+    }
+
+    /// Returns the shown paths that a scan leaves out.
     pub(super) fn mount_points(&self) -> Vec<Vec<u8>> {
-        let note = fs::read(self.notes.join(MOUNT_POINTS_FILE)).unwrap_or_default();
-        note.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect()
+        let notes =
+            [MOUNT_POINTS_FILE, NO_RESULTS_FILE].map(|name| fs::read(self.notes.join(name)).unwrap_or_default());
+        notes.concat().split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect()
+    }
+
+    /// Returns true if the last round has met a file that was changing, so that the next should follow soon.
+    pub fn is_round_incomplete(&self) -> bool {
+        self.read_note::<RoundNote>(ROUND_FILE).incomplete_since_ms > 0
     }
 
     /// Waits until no other process sends or changes the attempt's files, and keeps it so while the file is open.
@@ -77,26 +98,28 @@ impl AttemptFiles {
     }
 
     /// Reads a note that only saves work, and so may be missing or torn.
-    fn read_list_note(&self, name: &str) -> FileList {
-        FileList::decode(&*fs::read(self.notes.join(name)).unwrap_or_default()).unwrap_or_default()
+    pub(super) fn read_note<M: Message + Default>(&self, name: &str) -> M {
+        M::decode(&*fs::read(self.notes.join(name)).unwrap_or_default()).unwrap_or_default()
     }
 }
 
 impl SealedAttempt {
-    /// Sends a periodic snapshot, in which no file is half written. See [`super::round`].
+    /// Like [`SealedAttempt::deposit_instant`], for a job that cannot be paused.
     pub fn deposit_round(&self, processes: &JobProcesses<'_>) -> Result<DepositOutcome, DepotError> {
-        Ok(match self.run_round(processes, UnchangedFiles::Skip)? {
+        self.deposit_instant(&UnpausedJob(processes))
+    }
+
+    /// Sends a periodic snapshot, which has the job's files as they are at one instant.
+    pub fn deposit_instant(&self, job: &dyn RunningJob) -> Result<DepositOutcome, DepotError> {
+        Ok(match self.run_round(job, None)? {
             RoundEnd::NotWanted => DepositOutcome::Postponed,
             RoundEnd::Unchanged | RoundEnd::Sent { is_whole: true, .. } => DepositOutcome::Complete,
             RoundEnd::Sent { is_whole: false, .. } => DepositOutcome::Partial,
         })
     }
 
-    pub(super) fn run_round(
-        &self,
-        processes: &JobProcesses<'_>,
-        unchanged: UnchangedFiles,
-    ) -> Result<RoundEnd, DepotError> {
+    /// `save` is the shown path of a training's state folder, if the round is for a save in that.
+    pub(super) fn run_round(&self, job: &dyn RunningJob, save: Option<&[u8]>) -> Result<RoundEnd, DepotError> {
         let _lock = self.files.lock()?;
         let mut depot = Depot::connect(&self.socket)?;
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
@@ -106,51 +129,43 @@ impl SealedAttempt {
             return Ok(RoundEnd::NotWanted);
         }
         let mut upload = self.scan(&admission, 0)?;
-        // A file that was half written during the scan is still open now, or has changed since.
-        let written = WrittenFiles::of(&processes());
-        // A job that was killed has closed its files whether they were complete or not.
-        if processes().is_empty() {
-            return Ok(RoundEnd::NotWanted);
-        }
-        let mut facts = RoundFacts { fingerprint: fingerprint(&upload.scan, &written), ..RoundFacts::default() };
-        let is_unchanged = !facts.fingerprint.is_empty() && facts.fingerprint == admission.fingerprint;
-        if is_unchanged && unchanged == UnchangedFiles::Skip {
+        let written = WrittenFiles::of(&job.processes());
+        let seen = fingerprint(&upload.scan, &written);
+        if save.is_none() && !seen.is_empty() && seen == admission.fingerprint && !job.processes().is_empty() {
             depot.ask(Ask::Unchanged(DepotNothing {}))?;
             return Ok(RoundEnd::Unchanged);
         }
-        upload.changing = new_paths(&upload.scan, &self.scan(&admission, 0)?.scan);
-        facts.may_lack_files = !upload.changing.is_empty();
-        upload.round = Some(facts);
+        self.find_bases(&mut upload, &mut depot)?;
+        let mut reader =
+            RoundReader::new(job, save, self.files.read_note(INDEX_FILE), self.files.read_note(ROUND_FILE));
+        reader.prepare(&upload, &written);
 
-        let seen_before = self.files.read_list_note(BUSY_FILE).entries.into_iter();
-        let mut reader = RoundReader {
-            written: &written,
-            fetch_deposited: &|| self.fetch_versions(&admission),
-            deposited: None,
-            seen_before: seen_before.map(|entry| (entry.path.clone(), entry)).collect(),
-            seen: FileList::default(),
-        };
-        reader.read_files(&mut upload, &self.files.read_list_note(INDEX_FILE))?;
-        self.files.write_note(BUSY_FILE, &reader.seen.encode_to_vec()).log_err();
-        self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
-        let snapshot = upload.send(&mut depot)?;
-        Ok(RoundEnd::Sent { upload: Box::new(upload), is_whole: is_whole(&snapshot) })
-    }
-
-    /// Fetches the files of the depot's latest snapshot.
-    fn fetch_versions(&self, admission: &DepotAdmission) -> io::Result<Versions> {
-        let mut depot = self.connect()?;
-        let mut versions = Versions::new();
-        for (folder, list_name) in [(JobFolder::Workspace, &admission.restart), (JobFolder::Home, &admission.home)] {
-            if list_name.is_empty() {
-                continue;
-            }
-            let entries = list::fetch(&mut depot, name(list_name)?)?.entries.into_iter();
-            for entry in entries.filter(|entry| entry.kind() == Kind::File) {
-                versions.insert(shown_path(folder, &entry.path), entry);
-            }
+        let mut scanned = Ok(Vec::new());
+        let was_paused = job.while_paused(&mut || {
+            scanned = self.scan(&admission, 0).map(|instant| {
+                upload.scan = instant.scan;
+                let entries = upload.scan.entries();
+                let written = WrittenFiles::of(&job.processes());
+                upload.round =
+                    Some(RoundFacts { fingerprint: fingerprint(&upload.scan, &written), ..Default::default() });
+                reader.capture(&mut upload, &written);
+                entries
+            });
+        });
+        let scanned = scanned?;
+        // A job that was killed has closed its files whether they were complete or not.
+        if job.processes().is_empty() {
+            return Ok(RoundEnd::NotWanted);
         }
-        Ok(versions)
+        if !was_paused {
+            upload.changing.extend(changed_paths(&scanned, &self.scan(&admission, 0)?.scan.entries()));
+        }
+        drop(scanned);
+        reader.read_rest(&mut upload, was_paused)?;
+        self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
+        let snapshot = self.send_snapshot(&mut upload, &mut depot)?;
+        self.files.write_note(ROUND_FILE, &reader.finish(&upload).encode_to_vec()).log_err();
+        Ok(RoundEnd::Sent { upload: Box::new(upload), is_whole: is_whole(&snapshot) })
     }
 
     /// Merges the changes that the job's user has pushed into the workspace, with the rights of `owner`.
@@ -192,11 +207,4 @@ impl SealedAttempt {
         let order = PushOrder { workspace: &self.files.workspace, owner, before: &before, after: &after, processes };
         merge_into_job(&order, &mut source)
     }
-}
-
-/// Returns the shown paths that only the second scan has. The first may then have missed both names of a renamed file.
-fn new_paths(first: &JobScan, second: &JobScan) -> Vec<Vec<u8>> {
-    let known: HashSet<(u8, &[u8])> = first.files.iter().map(|file| (file.folder as u8, file.path_on_disk())).collect();
-    let new = second.files.iter().filter(|file| !known.contains(&(file.folder as u8, file.path_on_disk())));
-    new.map(JobFile::shown_path).collect()
 }

@@ -13,8 +13,12 @@ use std::{
 use gpun_proto::pb::{DepotUnsentFile, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
+use super::{
+    blocks::Blocks,
+    image_layer::{IMAGE_FOLDER, is_installed},
+};
 use crate::{
-    folder::{OpenFolder, ScannedEntry, unix_time_s},
+    folder::{Inode, OpenFolder, ScannedEntry, unix_time_s},
     ignore_rules::IgnoreRules,
     list,
     training::{is_training_path, is_unfinished_save},
@@ -24,8 +28,8 @@ use crate::{
 /// The deepest folder that is entered, in bytes of its path.
 const DEEPEST_BYTES: usize = 16 << 10;
 
-/// The bytes that the name of its contents and its framing add to a scanned entry.
-const ENTRY_OVERHEAD_BYTES: u64 = 40;
+/// The most bytes that the name of its contents, its framing and [`IMAGE_FOLDER`] add to a scanned entry.
+const ENTRY_OVERHEAD_BYTES: u64 = 52;
 
 /// Folders in a job's home that hold only downloads, compiled code, installed packages or an editor's own state.
 const HOME_CACHES: [&str; 26] = [
@@ -77,6 +81,8 @@ pub(super) enum FileFate {
 pub(super) enum JobFolder {
     Workspace,
     Home,
+    /// See [`super::image_layer`].
+    Image,
 }
 
 /// A file, folder or link of a job.
@@ -88,9 +94,23 @@ pub(super) struct JobFile {
     long_path: Option<Vec<u8>>,
     /// See [`ScannedEntry::is_settled`].
     pub(super) is_settled: bool,
+    pub(super) inode: Inode,
+    /// A round has found the file open for writing.
+    pub(super) is_open: bool,
+    /// The contents, if they were read for this snapshot.
+    pub(super) blocks: Option<Blocks>,
 }
 
 impl JobFile {
+    fn new(entry: FileEntry, folder: JobFolder, fate: FileFate) -> Self {
+        Self { entry, folder, fate, long_path: None, is_settled: false, inode: (0, 0), is_open: false, blocks: None }
+    }
+
+    pub(super) fn set_blocks(&mut self, blocks: Blocks) {
+        self.entry.content = blocks.name();
+        self.blocks = Some(blocks);
+    }
+
     pub(super) fn path_on_disk(&self) -> &[u8] {
         self.long_path.as_deref().unwrap_or(&self.entry.path)
     }
@@ -106,6 +126,7 @@ pub(super) fn shown_path(folder: JobFolder, path: &[u8]) -> Vec<u8> {
     match folder {
         JobFolder::Workspace => path.to_vec(),
         JobFolder::Home => list::join_path(b"~", path),
+        JobFolder::Image => [b"/", path].concat(),
     }
 }
 
@@ -127,7 +148,7 @@ pub(super) struct JobScan {
     pub(super) environments: Vec<Vec<u8>>,
     list_bytes: u64,
     has_long_paths: Vec<JobFolder>,
-    /// The shown paths at which the job has data folders.
+    /// The shown paths at which the job has data folders, and those in its image that hold no results.
     mount_points: Vec<Vec<u8>>,
     /// The shown path of the training's state folder. It is `None` for a job without `--checkpoint=training`.
     pub(super) training_state: Option<Vec<u8>>,
@@ -158,7 +179,7 @@ impl JobScan {
     /// Adds one of the job's folders. Results are visited first, so that the limits of a list cut off what matters least.
     pub(super) fn add(&mut self, order: &ScanOrder<'_>) {
         let now_s = unix_time_s();
-        let fate = if order.folder == JobFolder::Home { FileFate::Withheld } else { FileFate::Returned };
+        let fate = if order.folder == JobFolder::Workspace { FileFate::Returned } else { FileFate::Withheld };
         let mut pending: [Vec<PendingFolder>; 3] = Default::default();
         pending[fate as usize].push(PendingFolder { path: Vec::new(), fate, rules: IgnoreRules::default() });
         while let Some(mut folder) = pending.iter_mut().find_map(Vec::pop) {
@@ -173,7 +194,8 @@ impl JobScan {
                 folder.rules = with_ignore_file(order.top, &folder);
             }
             for scanned in entries {
-                if scanned.is_folder() && self.is_made_mount_point(order, &scanned.entry.path) {
+                let may_be_mount_point = scanned.is_folder() || order.folder == JobFolder::Image;
+                if may_be_mount_point && self.is_made_mount_point(order, &scanned.entry.path) {
                     continue;
                 }
                 if self.is_own_training(order, &scanned.entry.path) && is_unfinished_save(&scanned.entry.path) {
@@ -186,7 +208,28 @@ impl JobScan {
                 }
             }
         }
-        self.drop_folders_of_mount_points(order);
+        match order.folder {
+            JobFolder::Workspace | JobFolder::Home => self.drop_folders_of_mount_points(order),
+            JobFolder::Image => self.drop_empty_folders_of_image(),
+        }
+    }
+
+    /// Returns the entries under their shown paths.
+    pub(super) fn entries(&self) -> Vec<(Vec<u8>, FileEntry)> {
+        self.files.iter().map(|file| (file.shown_path(), file.entry.clone())).collect()
+    }
+
+    /// Removes the folders without files, such as those that the node has made for its mounts.
+    fn drop_empty_folders_of_image(&mut self) {
+        let mut filled = HashSet::new();
+        for file in &self.files {
+            if file.folder == JobFolder::Image && file.entry.kind() != Kind::Folder {
+                filled.extend(list::ancestors(&file.entry.path).map(<[u8]>::to_vec));
+            }
+        }
+        self.files.retain(|file| {
+            file.folder != JobFolder::Image || file.entry.kind() != Kind::Folder || filled.contains(&file.entry.path)
+        });
     }
 
     /// True for a path in the folder of saved trainings, if the job saves one.
@@ -231,6 +274,10 @@ impl JobScan {
         if parent.fate == FileFate::Regenerable || order.sent.contains(path) {
             return parent.fate;
         }
+        if order.folder == JobFolder::Image {
+            let is_installed = is_installed(order.top, path, scanned.is_folder());
+            return if is_installed { FileFate::Regenerable } else { FileFate::Withheld };
+        }
         if is_protected(scanned.name()) || self.is_own_training(order, path) {
             return FileFate::Withheld;
         }
@@ -260,12 +307,20 @@ impl JobScan {
             self.refuse(order, entry, fate, "the job has too many files");
             return false;
         }
-        if entry.path.len() > DEEPEST_BYTES || entry.content.len() > list::PATH_MAX {
+        if order.folder == JobFolder::Home && entry.path == IMAGE_FOLDER.as_bytes() {
+            self.refuse(order, entry, fate, "its name is reserved");
+            return false;
+        }
+        let longest = match order.folder {
+            JobFolder::Workspace | JobFolder::Home => DEEPEST_BYTES,
+            JobFolder::Image => list::PATH_MAX - IMAGE_FOLDER.len() - 1,
+        };
+        if entry.path.len() > longest || entry.content.len() > list::PATH_MAX {
             self.refuse(order, entry, fate, "its path is too long");
             return false;
         }
         let is_settled = scanned.is_settled(now_s);
-        let file = JobFile { entry: entry.clone(), folder: order.folder, fate, long_path: None, is_settled };
+        let file = JobFile { is_settled, inode: scanned.inode, ..JobFile::new(entry.clone(), order.folder, fate) };
         if entry.path.len() <= list::PATH_MAX {
             self.push(file);
         } else if entry.kind() == Kind::File && fate != FileFate::Regenerable {
@@ -296,8 +351,7 @@ impl JobScan {
     }
 
     fn push_folder(&mut self, folder: JobFolder, path: &[u8]) {
-        let entry = list::folder_entry(path);
-        self.push(JobFile { entry, folder, fate: FileFate::Withheld, long_path: None, is_settled: false });
+        self.push(JobFile::new(list::folder_entry(path), folder, FileFate::Withheld));
     }
 
     fn refuse(&mut self, order: &ScanOrder<'_>, entry: &FileEntry, fate: FileFate, problem: &str) {

@@ -3,7 +3,8 @@
 //! The node hashes the files that it does not know from its index, sends the lists, and learns which contents the depot lacks and
 //! how much room there is. It sends those that fit, first results, then a training's state, then other files, and small
 //! before large. The snapshot names only files that the depot has, and counts the others as unsent. So a broken round
-//! loses nothing, and the next continues where it stopped.
+//! loses nothing, and the next continues where it stopped. Of a large file that an earlier snapshot has sent, only the
+//! changed blocks are sent.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -16,14 +17,18 @@ use gpun_proto::pb::{
 };
 use prost::Message;
 
-use super::scan::{FileFate, JobFile, JobFolder, JobScan};
+use super::{
+    blocks::{Blocks, SentVersion, SentVersions, Spool},
+    image_layer,
+    scan::{FileFate, JobFile, JobFolder, JobScan},
+};
 use crate::{
-    client::Depot,
+    client::{Depot, NAMES_MAX},
     error::DepotError,
     folder::{OpenFolder, is_unchanged},
     list::{self, BLOCK_BYTES},
     training::{TRAINING_FOLDER, is_unfinished_save},
-    upload::Upload,
+    upload::{PATCH_BLOCK_BYTES, Upload},
 };
 
 /// How many unsent files, and how many environments, a snapshot names.
@@ -35,6 +40,11 @@ pub(super) struct SnapshotUpload {
     pub(super) workspace: OpenFolder,
     /// `None` if the job has no home of its own.
     pub(super) home: Option<OpenFolder>,
+    /// The upper folder of the image's overlay, if there is one.
+    pub(super) image: Option<OpenFolder>,
+    /// The versions against which the depot takes patches.
+    pub(super) sent: SentVersions,
+    pub(super) spool: Spool,
     /// The node's copy of the list that was sent from home.
     pub(super) base: Option<Vec<u8>>,
     pub(super) quota: u64,
@@ -42,8 +52,10 @@ pub(super) struct SnapshotUpload {
     pub(super) has_sent_files: bool,
     /// `None` unless the snapshot is a periodic one.
     pub(super) round: Option<RoundFacts>,
-    /// The shown paths that a periodic snapshot lacks because the job was writing or creating them.
+    /// The shown paths that a periodic snapshot does not have as they were at its instant.
     pub(super) changing: Vec<Vec<u8>>,
+    /// Those of them that were whole at that instant.
+    pub(super) changed_before_read: Vec<Vec<u8>>,
     /// The contents that had no room. [`SnapshotUpload::send`] fills this in.
     pub(super) lacking: HashSet<Vec<u8>>,
     /// Those lack room on the depot's disk, and not in the user's quota.
@@ -63,7 +75,6 @@ pub(super) enum MissingFile<'a> {
 pub(super) struct RoundFacts {
     pub(super) fingerprint: Vec<u8>,
     pub(super) held: DepotUnsent,
-    pub(super) may_lack_files: bool,
 }
 
 /// Names of contents, in the form that entries have.
@@ -93,9 +104,16 @@ impl SnapshotUpload {
     }
 
     fn hash(&self, file: &mut JobFile) -> io::Result<()> {
+        let opened = self.open(file)?;
+        if file.entry.size > PATCH_BLOCK_BYTES
+            && let Ok(blocks) = Blocks::read(&opened, file.entry.size)
+        {
+            file.set_blocks(blocks);
+            return Ok(());
+        }
         let mut hasher = blake3::Hasher::new();
         // A running job may append or truncate meanwhile, and the size must be that of the hashed bytes.
-        hasher.update_reader(self.open(file)?.take(file.entry.size))?;
+        hasher.update_reader(opened.take(file.entry.size))?;
         file.entry.size = hasher.count();
         file.entry.content = hasher.finalize().as_bytes().to_vec();
         Ok(())
@@ -105,6 +123,7 @@ impl SnapshotUpload {
         let top = match file.folder {
             JobFolder::Workspace => &self.workspace,
             JobFolder::Home => self.home.as_ref().ok_or(ErrorKind::NotFound)?,
+            JobFolder::Image => self.image.as_ref().ok_or(ErrorKind::NotFound)?,
         };
         top.open_file(file.path_on_disk())
     }
@@ -113,9 +132,43 @@ impl SnapshotUpload {
     pub(super) fn hold_back(&mut self, file: &JobFile) {
         if let Some(round) = &mut self.round {
             count_unsent(&mut round.held, unsent_file(file, ""));
-            round.may_lack_files = true;
             self.changing.push(file.shown_path());
         }
+    }
+
+    pub(super) fn hold_back_changed(&mut self, file: &JobFile) {
+        self.hold_back(file);
+        self.changed_before_read.push(file.shown_path());
+    }
+
+    /// Asks the depot which of the versions that earlier snapshots have sent it still has.
+    pub(super) fn find_bases(&mut self, depot: &mut Depot, versions: Vec<SentVersion>) -> Result<(), DepotError> {
+        if versions.is_empty() {
+            return Ok(());
+        }
+        let asked = versions.iter().take(NAMES_MAX).flat_map(|version| version.content.clone()).collect();
+        let found = match depot.ask(Ask::FindBases(asked)).map_err(DepotError::from) {
+            Err(DepotError::UnknownRequest) => return Ok(()),
+            answer => content_names(&answer?.names),
+        };
+        for version in versions.into_iter().filter(|version| found.contains(&version.content)) {
+            self.sent.insert(version.shown_path.clone(), version);
+        }
+        Ok(())
+    }
+
+    /// Returns the versions of large files that the depot has after the snapshot was sent.
+    pub(super) fn take_sent_versions(&mut self) -> Vec<SentVersion> {
+        let mut versions: Vec<SentVersion> = self.changing.iter().filter_map(|path| self.sent.remove(path)).collect();
+        for file in self.scan.files.iter().filter(|file| file.entry.size > PATCH_BLOCK_BYTES) {
+            let path = file.shown_path();
+            let earlier = self.sent.remove(&path);
+            let latest = file.blocks.as_ref().and_then(|blocks| blocks.as_sent(path));
+            let has_arrived =
+                |sent: &SentVersion| sent.content == file.entry.content && !is_unsent(file, &self.lacking);
+            versions.extend(latest.filter(has_arrived).or(earlier));
+        }
+        versions
     }
 
     /// Returns the files whose contents the next round need not read again. Stamps identify them, so paths are left out.
@@ -134,7 +187,7 @@ impl SnapshotUpload {
         let mut sent_lists = ContentNames::new();
         let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
         let needs: DepotNeeds = depot.call(Ask::Needs(candidate.clone()))?;
-        let mut lacking = content_names(&needs);
+        let mut lacking = content_names(&needs.names);
         self.is_disk_short = needs.is_disk_short;
         let chosen = choose(&self.scan, &lacking, &needs, self.quota);
         match self.put_files(depot, &chosen, &mut lacking) {
@@ -142,7 +195,7 @@ impl SnapshotUpload {
             Err(DepotError::NoRoom(_)) => {
                 let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
                 let needs: DepotNeeds = depot.call(Ask::Needs(candidate))?;
-                let before = std::mem::replace(&mut lacking, content_names(&needs));
+                let before = std::mem::replace(&mut lacking, content_names(&needs.names));
                 self.has_sent_files |= lacking.len() < before.len();
                 self.is_disk_short = needs.is_disk_short;
             }
@@ -156,8 +209,10 @@ impl SnapshotUpload {
         snapshot.unsent_output = self.unsent_output;
         snapshot.environments = self.scan.environments.iter().take(NAMED_MAX).cloned().collect();
         if let Some(round) = self.round.take() {
-            snapshot.fingerprint = round.fingerprint;
-            snapshot.may_lack_files = round.may_lack_files;
+            snapshot.may_lack_files = !self.changing.is_empty();
+            if !snapshot.may_lack_files {
+                snapshot.fingerprint = round.fingerprint;
+            }
             snapshot.held = (round.held.files > 0).then_some(round.held);
         }
         self.lacking = lacking;
@@ -195,11 +250,22 @@ impl SnapshotUpload {
             if is_periodic {
                 changed.insert(file.entry.content.clone());
             }
-            let Ok(opened) = self.open(file) else { continue };
-            let size = file.entry.size.min(opened.metadata()?.len());
-            // The zeros keep the connection usable if the job truncates the file. Its name then differs.
-            let padding = io::repeat(0).take(if is_periodic { size } else { 0 });
-            upload.put((index, size), size, opened.chain(padding))?;
+            let opened = self.open(file).ok();
+            let size = match &opened {
+                _ if is_periodic => file.entry.size,
+                Some(opened) => file.entry.size.min(opened.metadata()?.len()),
+                None => continue,
+            };
+            if let Some(blocks) = file.blocks.as_ref().filter(|_| size == file.entry.size) {
+                match blocks.to_send(opened, self.sent.get(&file.shown_path()), &self.spool) {
+                    (Some(patch), bytes) => upload.put_patch((index, size), patch, bytes)?,
+                    (None, bytes) => upload.put((index, size), size, bytes)?,
+                }
+            } else if let Some(opened) = opened {
+                // The zeros keep the connection usable if the job truncates the file. Its name then differs.
+                let padding = io::repeat(0).take(if is_periodic { size } else { 0 });
+                upload.put((index, size), size, opened.chain(padding))?;
+            }
         }
         for ((index, size), name) in upload.finish()? {
             let entry = &mut self.scan.files[index].entry;
@@ -213,7 +279,7 @@ impl SnapshotUpload {
         }
         for file in std::mem::take(&mut self.scan.files) {
             if file.entry.kind() == Kind::File && changed.contains(&file.entry.content) {
-                self.hold_back(&file);
+                self.hold_back_changed(&file);
             } else {
                 self.scan.files.push(file);
             }
@@ -229,12 +295,14 @@ impl SnapshotUpload {
         sent: &mut ContentNames,
     ) -> io::Result<DepotSnapshot> {
         let mut upload = Upload::new(depot);
+        let workspace = |last_fate| self.list(JobFolder::Workspace, last_fate, lacking).encode_to_vec();
+        let [home, image] = [JobFolder::Home, JobFolder::Image].map(|top| self.list(top, FileFate::Withheld, lacking));
         let mut snapshot = DepotSnapshot {
-            results: put_list(&mut upload, &self.list(JobFolder::Workspace, FileFate::Returned, lacking), sent)?,
-            workspace: put_list(&mut upload, &self.list(JobFolder::Workspace, FileFate::Withheld, lacking), sent)?,
-            restart: put_list(&mut upload, &self.list(JobFolder::Workspace, FileFate::Regenerable, lacking), sent)?,
-            home: put_list(&mut upload, &self.list(JobFolder::Home, FileFate::Withheld, lacking), sent)?,
-            taken_ms: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
+            results: put_list(&mut upload, &workspace(FileFate::Returned), sent)?,
+            workspace: put_list(&mut upload, &workspace(FileFate::Withheld), sent)?,
+            restart: put_list(&mut upload, &workspace(FileFate::Regenerable), sent)?,
+            home: put_list(&mut upload, &image_layer::join(home, image).encode_to_vec(), sent)?,
+            taken_ms: unix_ms(),
             ..DepotSnapshot::default()
         };
         if let Some(base) = &self.base {
@@ -244,15 +312,15 @@ impl SnapshotUpload {
         Ok(snapshot)
     }
 
-    /// Encodes the list of one folder, up to a fate.
-    fn list(&self, folder: JobFolder, last_fate: FileFate, lacking: &ContentNames) -> Vec<u8> {
+    /// Returns the list of one folder, up to a fate.
+    fn list(&self, folder: JobFolder, last_fate: FileFate, lacking: &ContentNames) -> FileList {
         let mut list = FileList::default();
         for file in &self.scan.files {
             if file.folder == folder && file.fate <= last_fate && !is_unsent(file, lacking) {
                 list.entries.push(file.entry.clone());
             }
         }
-        list.encode_to_vec()
+        list
     }
 
     fn unsent(&self, fate: FileFate, lacking: &ContentNames) -> Option<DepotUnsent> {
@@ -274,8 +342,12 @@ fn is_committed_in(folder: &[u8], path: &[u8]) -> bool {
     !is_unfinished_save(inside.as_os_str().as_encoded_bytes())
 }
 
-fn content_names(needs: &DepotNeeds) -> ContentNames {
-    crate::client::names(&needs.names).map(|name| name.0.to_vec()).collect()
+pub(super) fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+}
+
+fn content_names(packed: &[u8]) -> ContentNames {
+    crate::client::names(packed).map(|name| name.0.to_vec()).collect()
 }
 
 fn put_list(upload: &mut Upload<'_, ()>, encoded: &[u8], sent: &mut ContentNames) -> io::Result<Vec<u8>> {

@@ -6,7 +6,8 @@ use gpun_proto::pb::{DepotOccasion, file_entry::Kind};
 
 use super::{
     AttemptFiles, SealedAttempt,
-    running::{RoundEnd, UnchangedFiles},
+    round::RunningJob,
+    running::{RoundEnd, UnpausedJob},
     scan::{is_in_home_cache, shown_path_of},
     snapshot::{MissingFile, SnapshotUpload},
 };
@@ -91,14 +92,19 @@ impl SealedAttempt {
         Ok(())
     }
 
+    /// Like [`SealedAttempt::deposit_save`], for a job that cannot be paused.
+    pub fn deposit_training(&self, folder: &TrainingFolder, processes: &JobProcesses<'_>) -> Result<(), DepotError> {
+        self.deposit_save(folder, &UnpausedJob(processes))
+    }
+
     /// Sends a periodic snapshot, and succeeds only if the job can start again from all that `folder` holds.
     ///
     /// The text of an error says why the save does not count.
-    pub fn deposit_training(&self, folder: &TrainingFolder, processes: &JobProcesses<'_>) -> Result<(), DepotError> {
+    pub fn deposit_save(&self, folder: &TrainingFolder, job: &dyn RunningJob) -> Result<(), DepotError> {
         let save_count = self.training_save_count() + 1;
         self.files.write_note(SAVE_COUNT_FILE, save_count.to_string().as_bytes())?;
         for _ in 0..ROUNDS_MAX {
-            let RoundEnd::Sent { upload, .. } = self.run_round(processes, UnchangedFiles::Send)? else {
+            let RoundEnd::Sent { upload, .. } = self.run_round(job, Some(&folder.shown_path))? else {
                 return Err(DepotError::Denied("the job has left its node before the save was sent".to_owned()));
             };
             match upload.first_missing_in(&folder.shown_path) {

@@ -45,11 +45,10 @@ use gpun_proto::pb::{DepotDiversion, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
 pub(crate) use self::{
-    compare::hash_range,
     decision::has_one_record_per_line,
     into_job::{PushOrder, merge_into_job},
     kept::keep_output,
-    writers::WrittenFiles,
+    writers::{WriteAccess, WrittenFiles},
 };
 pub use self::{diversions::Diversions, from_home::push, into_job::differs, writers::JobProcesses};
 use self::{

@@ -56,6 +56,7 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         (Call::UseOwnFiles, Ask::Job(pb::DepotJob { job_id: 9999, attempt: 0 })),
         (Call::MoveJobFiles, Ask::Job(pb::DepotJob { job_id: 9999, attempt: 1 })),
         (Call::MoveJobFiles, Ask::SpareRoom(0)),
+        (Call::MoveJobFiles, Ask::FindBases(vec![0; 32])),
         (Call::MoveJobFiles, Ask::OpenBulk(false)),
         (Call::MoveJobFiles, Ask::PutChunk(pb::DepotChunk::default())),
         (Call::MoveJobFiles, Ask::GetChunk(vec![0; 32])),

@@ -42,10 +42,12 @@ impl ShimClient {
     /// Sends a request, and returns its sequence number.
     pub fn send(&mut self, act: ShimCommand) -> io::Result<u64> {
         self.seq += 1;
-        let mut line = serde_json::to_vec(&Request { seq: self.seq, act })?;
-        line.push(b'\n');
-        self.reader.get_mut().write_all(&line)?;
+        self.send_line(&serde_json::to_vec(&Request { seq: self.seq, act })?)?;
         Ok(self.seq)
+    }
+
+    pub fn send_line(&mut self, line: &[u8]) -> io::Result<()> {
+        self.reader.get_mut().write_all(&[line, b"\n"].concat())
     }
 
     /// Waits for the next event. Returns `None` once the supervisor has closed the connection.

@@ -3,6 +3,7 @@
 mod control_files;
 pub mod hooks;
 pub mod recover;
+mod round_pause;
 pub mod socket;
 mod spool_sender;
 mod spool_target;

@@ -9,6 +9,7 @@ use gpun_host::log::Discard as _;
 use gpun_node::shimlink::{Event, KnownExits, Request, ShimCommand};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::round_pause::{PAUSE, RESUME};
 use super::supervisor::Supervisor;
 use crate::launch::folder::JobDir;
 use crate::sys::{self, Sys, ignore_not_found};
@@ -19,11 +20,12 @@ const INPUT_MAX: usize = 64 << 10;
 /// How long an epilog waits for the controller to record the script's end.
 const EPILOG_WAIT: Duration = Duration::from_secs(10);
 
-/// A connection from gpund, in non-blocking mode.
+/// A connection from gpund or from a round, in non-blocking mode.
 struct Client {
     stream: UnixStream,
     /// The start of a line that is not complete yet.
     input: Vec<u8>,
+    has_paused_job: bool,
 }
 
 impl Client {
@@ -171,7 +173,7 @@ fn accept(listener: &UnixListener, clients: &mut Vec<Client>, supervisor: &Super
         if stream.set_nonblocking(true).is_err() {
             continue;
         }
-        let mut client = Client { stream, input: Vec::new() };
+        let mut client = Client { stream, input: Vec::new(), has_paused_job: false };
         if supervisor.has_ended() || client.send_all(&supervisor.greeting()).is_ok() {
             clients.push(client);
         }
@@ -189,11 +191,26 @@ fn broadcast(clients: &mut Vec<Client>, supervisor: &mut Supervisor<'_>) {
 fn serve(supervisor: &mut Supervisor<'_>, clients: &mut Vec<Client>) {
     clients.retain_mut(|client| {
         let Some(lines) = client.read_lines() else { return false };
-        lines.iter().all(|line| client.send(&answer(supervisor, line)).is_ok())
+        lines.iter().all(|line| {
+            let event = answer(supervisor, line, client);
+            client.send(&event).is_ok()
+        })
     });
+    if !clients.iter().any(|client| client.has_paused_job) {
+        supervisor.end_round_pause();
+    }
 }
 
-fn answer(supervisor: &mut Supervisor<'_>, line: &[u8]) -> Event {
+fn answer(supervisor: &mut Supervisor<'_>, line: &[u8], client: &mut Client) -> Event {
+    if line == PAUSE {
+        let error = supervisor.pause_for_round().err();
+        client.has_paused_job = error.is_none();
+        return Event::Done { seq: 0, error, usage: None };
+    }
+    if line == RESUME {
+        let has_lasted = std::mem::take(&mut client.has_paused_job) && supervisor.end_round_pause();
+        return Event::Done { seq: 0, error: (!has_lasted).then(|| "the pause has ended early".into()), usage: None };
+    }
     let Request { seq, act } = match serde_json::from_slice(line) {
         Ok(request) => request,
         Err(error) => return Event::Done { seq: 0, error: Some(format!("not a request: {error}")), usage: None },

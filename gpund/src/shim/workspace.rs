@@ -19,6 +19,7 @@ use gpun_host::log::Discard as _;
 use gpun_node::phase::ExitRecord;
 use gpun_proto::pb::DepotOccasion;
 
+use super::round_pause::PausableJob;
 use super::transfers::Transfers;
 pub(crate) use super::transfers::was_killed;
 use crate::checkpoint::{self, JobContents, saving::handover};
@@ -53,7 +54,7 @@ const TRAINING_DEPOT_WAIT: Duration = Duration::from_secs(15);
 /// A pending upload that takes longer to send is flushed to the node's disk meanwhile.
 const FLUSH_AFTER: Duration = Duration::from_secs(1);
 
-fn attempt_in(dir: &JobDir) -> io::Result<SealedAttempt> {
+pub(super) fn attempt_in(dir: &JobDir) -> io::Result<SealedAttempt> {
     Ok(running_attempt(dir, &dir.read_launch()?, dir.path()))
 }
 
@@ -83,6 +84,9 @@ fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
     let attempt = attempt_in(dir)?;
     let data: Vec<&Path> = spec.data_folders().iter().map(|folder| folder.path.as_path()).collect();
     attempt.files.note_mount_points(&data, spec.work_dir.as_path(), spec.identity.home.as_path())?;
+    let mut no_results = data::named_caches(&spec.env);
+    no_results.extend(spec.mounts.iter().map(|mount| mount.target.as_path()));
+    attempt.files.note_no_results(&no_results)?;
     if let Some(training) = &spec.training {
         attempt.files.note_training(training.state.as_path(), spec.work_dir.as_path(), spec.identity.home.as_path())?;
     }
@@ -94,6 +98,7 @@ fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
         // An earlier try may have left a part of the files.
         tree::remove(&attempt.files.workspace)?;
         tree::remove(&attempt.files.home)?;
+        tree::remove(&attempt.files.image_layer())?;
         Ok(attempt.start_with_cache(slot.user(), Some(&cache))?)
     })
 }
@@ -148,9 +153,7 @@ pub fn give_back(dir: &JobDir) -> io::Result<()> {
 
 /// Sends a periodic snapshot of a running job's files.
 pub fn send_round(dir: &JobDir) -> io::Result<()> {
-    let cgroups = Cgroups::detect(&Linux)?;
-    let group = dir.read_launch()?.cgroup();
-    attempt_in(dir)?.deposit_round(&|| cgroups.processes(&Linux, &group))?;
+    attempt_in(dir)?.deposit_instant(&PausableJob::new(dir, &dir.read_launch()?)?)?;
     Ok(())
 }
 
@@ -185,11 +188,9 @@ pub fn send_training(dir: &JobDir, state: &Path) -> io::Result<()> {
     HelperGroup::Large.join(dir)?;
     let spec = dir.read_launch()?;
     let folder = locate_training(&spec, state)?;
-    let cgroups = Cgroups::detect(&Linux)?;
-    let group = spec.cgroup();
     let attempt = running_attempt(dir, &spec, dir.path());
-    let processes = || cgroups.processes(&Linux, &group);
-    match patiently(TRAINING_DEPOT_WAIT, || Ok(attempt.deposit_training(&folder, &processes)?)) {
+    let job = PausableJob::new(dir, &spec)?;
+    match patiently(TRAINING_DEPOT_WAIT, || Ok(attempt.deposit_save(&folder, &job)?)) {
         Err(error) if is_passing(&error) => Err(io::Error::other(format!("it has not reached the depot: {error}"))),
         sent => sent,
     }

@@ -76,7 +76,7 @@ enum Verb {
     ///
     /// The exit status is 1 if some are still on the job's node.
     Pull {
-        /// Also fetch files that .gpunignore excludes, that the job wrote into its home, or that lost attempts left
+        /// Also fetch files that .gpunignore excludes, that the job wrote outside its workspace, or that lost attempts left
         #[arg(long)]
         all: bool,
         /// The job as squeue names it: 17, 17_2 for a task, or an array's number for all its tasks

@@ -60,7 +60,8 @@ impl JobFiles {
         }
         let has_home_files = self.record.snapshot.as_ref().is_some_and(|snapshot| !snapshot.home.is_empty());
         // An older checkpoint lacks the latest snapshot, and a node of version 20 does not fetch the job's home.
-        let has_latest_state = if is_resumed { job.continues() } else { start.promises_snapshot || !has_home_files };
+        let gets_latest_files = !self.record.restarts_from_older && (start.promises_snapshot || !has_home_files);
+        let has_latest_state = if is_resumed { job.continues() } else { gets_latest_files };
         if !has_latest_state {
             self.record.has_gone_back |= is_resumed && !self.record.delivered.is_empty();
             self.archive_snapshot()?;

@@ -79,7 +79,7 @@ pub struct JobRecord {
     /// When the latest periodic snapshot was deposited, in Unix milliseconds.
     #[prost(uint64, tag = "60")]
     pub round_ms: u64,
-    /// When a periodic snapshot last had room for all files; 0 means never.
+    /// When a periodic snapshot last had all files; 0 means never.
     #[prost(uint64, tag = "61")]
     pub whole_round_ms: u64,
     /// The files that the latest periodic snapshot has replaced or deleted.
@@ -111,6 +111,9 @@ pub struct JobRecord {
     pub recalled_attempt: u32,
     #[prost(message, optional, tag = "71")]
     pub other_folder: Option<OtherFolder>,
+    /// The snapshot lacks files, so its `restart` and `home` are those of an earlier one.
+    #[prost(bool, tag = "72")]
+    pub restarts_from_older: bool,
 }
 
 /// The last pull went into a folder that is not proven to be the job's own.

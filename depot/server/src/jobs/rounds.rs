@@ -1,11 +1,12 @@
 //! Keeps the periodic snapshots of a running job, which are called *rounds*.
 //!
-//! The depot tells the node the interval, and the node keeps the time. A round leaves out the files that the job is
-//! writing, and those without room. The depot puts their earlier versions in their place, and since one of them may
-//! replace a file that the job has deleted, such a round deletes nothing.
+//! The depot tells the node the interval, and the node keeps the time. A round has the job's files as they were at one
+//! instant, unless it is *incomplete*: it leaves out files that the job was saving, or that have no room. For the user's
+//! folder, the depot then puts their earlier versions in their place, and deletes nothing. But the job would start
+//! again from the last complete round, because that mixture has never existed.
 //!
 //! The files that the latest round has replaced are kept too, while there is room. If the job starts again and cannot
-//! use the latest files, because the round fell between two that belong together, its user can pull those.
+//! use the latest files, because it was between two that belong together, its user can pull those.
 //!
 //! A pull takes half-written files too. So the node sends a round before it, and the job would start again from that.
 //!
@@ -32,7 +33,7 @@ use super::{
     contents::{Garbage, ListReader, not_at_home, target_rules},
     record::{EarlierFiles, JobRecord, snapshot_of_results},
     status::first_and_more,
-    target::{only_in, targets, with_older_entries},
+    target::{is_setting, only_in, shown_home_path, targets, with_older_entries},
     unix_ms,
 };
 
@@ -148,6 +149,12 @@ impl JobFiles {
             return None;
         }
         let node = self.node_of(self.record.snapshot_attempt)?;
+        if self.record.restarts_from_older {
+            return Some(format!(
+                "attempt {attempt} started with the last whole copy of its files, because the latest that {node} had \
+                 sent lacked some"
+            ));
+        }
         let age = age_text(self.record.round_ms);
         Some(format!("attempt {attempt} started with the files that {node} had last sent, {age} before that start"))
     }
@@ -167,7 +174,10 @@ impl JobFiles {
             && let Some(first) = held.first.first()
         {
             let files = first_and_more(&first.path, held.files);
-            lines.push(format!("it was writing {files} at the last try, which therefore deleted nothing either"));
+            lines.push(format!(
+                "it was writing {files} at the last try, which therefore deleted nothing, and is no copy to start \
+                 again from"
+            ));
         }
         lines
     }
@@ -182,7 +192,8 @@ pub(super) fn add_round(
 ) -> Result<(), DepotError> {
     let older = record.snapshot.clone().unwrap_or_else(|| snapshot_of_results(record.delivered_list().to_vec(), 0));
     let has_unsent = record.find_attempt(attempt).is_some_and(|attempt| attempt.unsent().next().is_some());
-    if has_unsent || snapshot.may_lack_files {
+    let is_incomplete = has_unsent || snapshot.may_lack_files;
+    if is_incomplete {
         let has_whole_training = snapshot.has_whole_training;
         let pairs = [
             (&mut snapshot.results, &older.results),
@@ -200,11 +211,17 @@ pub(super) fn add_round(
             *list_name = lists.add_derived(completed);
         }
     }
+    // The node reports a training's save as done once that is whole, and the leader then relies on it.
+    record.restarts_from_older = is_incomplete && !snapshot.has_whole_training;
+    if record.restarts_from_older {
+        keep_restart(lists, record, snapshot)?;
+    }
+    let older = DepotSnapshot { restart: record.restart_list().to_vec(), ..older };
     let mut in_workspace = saved_files(&*lists.get(&older.restart)?, &*lists.get(&snapshot.restart)?);
     in_workspace.retain(|file| !record.saves_training || !is_training_path(&file.path));
     let in_home = saved_files(&*lists.get(&older.home)?, &*lists.get(&snapshot.home)?);
-    // Nearly every program writes settings into hidden paths of its home.
-    record.has_saved_itself |= !in_workspace.is_empty() || in_home.iter().any(|file| !file.path.starts_with(b"."));
+    record.has_saved_itself |=
+        !in_workspace.is_empty() || in_home.iter().any(|file| !is_setting(&shown_home_path(&file.path)));
 
     let latest = lists.get(&snapshot.workspace)?;
     let base = lists.get(&record.base)?;
@@ -217,8 +234,26 @@ pub(super) fn add_round(
         record.previous_round = Some(EarlierFiles { attempt, list: lists.add_derived(replaced), is_round: true });
     }
     record.round_ms = unix_ms();
-    if !has_unsent {
+    if !has_unsent && !record.restarts_from_older {
         record.whole_round_ms = record.round_ms;
+    }
+    Ok(())
+}
+
+/// Makes the job start from the same files after `snapshot` as before it.
+pub(super) fn keep_restart(
+    lists: &mut ListReader<'_>,
+    record: &JobRecord,
+    snapshot: &mut DepotSnapshot,
+) -> Result<(), DepotError> {
+    if let Some(older) = &record.snapshot {
+        snapshot.restart.clone_from(&older.restart);
+        snapshot.home.clone_from(&older.home);
+    } else {
+        // The list that was sent from home is among the user's files, and a snapshot's lists must be the job's own.
+        let base = FileList::clone(&*lists.get(&record.base)?);
+        snapshot.restart = lists.add_derived(base);
+        snapshot.home.clear();
     }
     Ok(())
 }
@@ -237,12 +272,12 @@ fn saved_files(older: &FileList, latest: &FileList) -> Vec<FileEntry> {
 }
 
 impl JobRecord {
-    /// Returns the latest snapshot if `ticket` is a pull's, and a whole round has come just before it.
-    pub(super) fn round_before_pull(&self, ticket: DepositTicket) -> Option<&DepotSnapshot> {
-        let age = Duration::from_millis(unix_ms().saturating_sub(self.whole_round_ms));
-        let is_recent = age < ticket.opened.elapsed() + ROUND_BEFORE_PULL_MAX;
-        let is_pull = ticket.occasion == DepotOccasion::Requested && ticket.attempt == self.snapshot_attempt;
-        if is_pull && is_recent { self.snapshot.as_ref() } else { None }
+    /// Returns true if `ticket` is a pull's, and the job has rounds or one has come just before it.
+    pub(super) fn has_round_before_pull(&self, context: JobContext<'_>, ticket: DepositTicket) -> bool {
+        let age = Duration::from_millis(unix_ms().saturating_sub(self.round_ms));
+        let is_recent =
+            age < ticket.opened.elapsed() + ROUND_BEFORE_PULL_MAX && ticket.attempt == self.snapshot_attempt;
+        ticket.occasion == DepotOccasion::Requested && (is_recent || context.interval().is_some())
     }
 
     pub(super) fn is_from_round(&self) -> bool {

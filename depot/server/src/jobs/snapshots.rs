@@ -18,8 +18,8 @@ use super::{
     contents::{Garbage, ListReader, target_rules},
     output::output_files,
     record::{AttemptRecord, EarlierFiles, JobRecord, is_last, snapshot_of_results},
-    rounds::add_round,
-    target::{only_in, targets, with_older_entries},
+    rounds::{add_round, keep_restart},
+    target::{only_in, targets},
     unix_ms,
 };
 
@@ -303,28 +303,18 @@ fn record_with(
     }
     if ticket.occasion == DepotOccasion::Periodic {
         add_round(lists, &mut record, ticket.attempt, &mut snapshot)?;
-    } else if let Some(round) = record.round_before_pull(ticket) {
-        snapshot.restart.clone_from(&round.restart);
+    } else if record.has_round_before_pull(context, ticket) {
+        let pulled_home = snapshot.home.clone();
+        keep_restart(lists, &record, &mut snapshot)?;
         // The snapshot has one list of the job's home, which `pull --all` needs as it is now.
-        if !record.wants_all {
-            snapshot.home.clone_from(&round.home);
+        if record.wants_all {
+            snapshot.home = pulled_home;
         }
-    } else if is_partial && !context.has_ended() {
-        // A restart takes the older version of a file whose latest had no room.
-        let mut older = FileList::clone(&*lists.get(record.restart_list())?);
-        if record.saves_training && !snapshot.has_whole_training {
-            // The earlier save is the only one to start from. It has other paths than the one without room, in a folder
-            // that the user may have chosen. So nothing counts as deleted, as after a round that lacks files.
-            if let Some(before) = &record.snapshot {
-                let home = with_older_entries(&*lists.get(&snapshot.home)?, &*lists.get(&before.home)?);
-                snapshot.home = lists.add_derived(home);
-            }
-        } else if let Some(unsent) = record.find_attempt(ticket.attempt).and_then(unsent_paths) {
-            // The job has deleted the other entries that its snapshot lacks.
-            older.entries.retain(|entry| unsent.contains(entry.path.as_slice()));
+    } else {
+        record.restarts_from_older = is_partial && !context.has_ended();
+        if record.restarts_from_older {
+            keep_restart(lists, &record, &mut snapshot)?;
         }
-        let restart = with_older_entries(&*lists.get(&snapshot.restart)?, &older);
-        snapshot.restart = lists.add_derived(restart);
     }
     if is_last(ticket.occasion) {
         record.previous_round.take_if(|previous| previous.attempt == ticket.attempt);
@@ -362,19 +352,6 @@ pub(super) fn add_earlier(
         record.holds_files = true;
     }
     Ok(())
-}
-
-/// Returns the paths of an attempt's unsent files, if its record has all of them in full.
-fn unsent_paths(attempt: &AttemptRecord) -> Option<HashSet<&[u8]>> {
-    let mut paths = HashSet::new();
-    for unsent in attempt.unsent() {
-        let has_cut_path = unsent.first.iter().any(|file| file.path.len() >= TEXT_MAX_BYTES);
-        if has_cut_path || unsent.files > unsent.first.len() as u64 {
-            return None;
-        }
-        paths.extend(unsent.first.iter().map(|file| file.path.as_slice()));
-    }
-    Some(paths)
 }
 
 /// Returns the number of an attempt's unsent files, and the bytes of its unsent output.

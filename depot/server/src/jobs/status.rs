@@ -137,13 +137,14 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
         WithheldReason::LongPath => "its path is too long (`pull --all` gives it a shorter one)".to_owned(),
         WithheldReason::Training => "it is the state of its training".to_owned(),
         WithheldReason::InHome => format!("it is outside the workspace (`pull --all` puts it into job-{label}.home)"),
+        WithheldReason::InImage => format!("it is outside the workspace (`pull --all` puts it into job-{label}.image)"),
         WithheldReason::PreviousRound => format!(
             "it is from the copy before the one with which the job started again (`pull --all` puts it into \
              job-{label}.previous-round)"
         ),
         WithheldReason::Earlier(run) => {
             let origin = if run.is_round {
-                "which sent it after the checkpoint that the job went back to"
+                "which sent it after the copy or the checkpoint that the job went back to"
             } else {
                 "an earlier run of the job"
             };
@@ -199,14 +200,16 @@ impl JobFiles {
         Ok(lines)
     }
 
-    /// Returns a warning if `attempt` starts from a snapshot that lacks files which are still on the previous node.
+    /// Returns a warning if `attempt` starts from older files, because some of the latest are still on the previous
+    /// node.
     pub(super) fn incomplete_start_line(&self, attempt: u32) -> Option<String> {
         let earlier =
             self.record.find_attempt(self.record.snapshot_attempt).filter(|earlier| earlier.number < attempt)?;
         let first = earlier.unsent().flat_map(|unsent| &unsent.first).next()?;
         let count = earlier.unsent().fold(0_u64, |sum, unsent| sum.saturating_add(unsent.files));
+        let how = if self.record.restarts_from_older { "from the last whole copy of its files, and so " } else { "" };
         Some(format!(
-            "attempt {attempt} started without the latest version of {}, which {} could not send: {}",
+            "attempt {attempt} started {how}without the latest version of {}, which {} could not send: {}",
             first_and_more(&first.path, count),
             earlier.node,
             self.why_unsent(first, earlier)

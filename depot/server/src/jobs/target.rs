@@ -7,6 +7,7 @@
 //! | in `.git` or `.ssh` | waits | comes, with `job-7.git` in place of `.git` |
 //! | in `.gpun-training`, with `--checkpoint=training` | waits, and puts off no deletion | comes, but only the latest state |
 //! | in the job's home | waits | comes into `job-7.home/` |
+//! | in the job's image | waits | comes into `job-7.image/` |
 //! | of an attempt that the job did not continue from | waits | comes into `job-7.attempt-1/` |
 //! | replaced by the last periodic snapshot before a restart | waits | comes into `job-7.previous-round/` |
 //! | a link that may lead out | is named | is named |
@@ -18,6 +19,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use gpun_depot::{
+    attempt::path_in_image,
     list::{self, NAME_MAX, PATH_MAX},
     training::{TRAINING_FOLDER, is_training_path},
     walk::{LONG_PATHS_FOLDER, is_protected},
@@ -84,6 +86,7 @@ pub enum WithheldReason {
     /// The file belongs to the saved state of the job's training.
     Training,
     InHome,
+    InImage,
     /// The job did not continue from this attempt.
     Earlier(EarlierRun),
     PreviousRound,
@@ -92,7 +95,7 @@ pub enum WithheldReason {
 /// A file that waits for `gpun workspace pull --all`.
 pub struct WithheldFile {
     pub reason: WithheldReason,
-    /// The path as the job knew it. A path in the job's home begins with `~/`.
+    /// The path as the job knew it. A path in the job's home begins with `~/`, and one in its image with `/`.
     pub path: Vec<u8>,
     /// The length of the start of `path` that names the outermost folder which is withheld, or else of all of it.
     pub top_length: usize,
@@ -164,10 +167,17 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     Targets { automatic: automatic.finish(), complete: list.finish(), withheld, unsafe_links, postponed }
 }
 
-/// Returns true for a hidden path in the job's home. Nearly every program writes settings there, and nobody moves data
-/// there.
-fn is_setting(path: &[u8]) -> bool {
-    path.starts_with(b"~/.")
+/// Returns true for a hidden path in a home. Nearly every program writes settings there, and nobody moves data there.
+pub fn is_setting(path: &[u8]) -> bool {
+    path.starts_with(b"~/.") || path.starts_with(b"/root/.")
+}
+
+/// Returns a path in the list of a job's home as the job knew it.
+pub fn shown_home_path(path: &[u8]) -> Vec<u8> {
+    match path_in_image(path) {
+        Some(inside) => [b"/", inside].concat(),
+        None => list::join_path(b"~", path),
+    }
 }
 
 /// Returns a list with the entries of `older` that it lacks, as far as their folders exist.
@@ -277,16 +287,21 @@ impl CompleteTarget<'_> {
         self.add(entry, &[], withheld);
     }
 
-    /// Adds the files of the job's home. Its empty folders are of no use.
+    /// Adds the files of the job's home and image. Their empty folders are of no use.
     fn add_home(&mut self, home: &FileList) {
-        let folder = self.own_name("home");
         for entry in home.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
-            let path = list::join_path(b"~", &entry.path);
+            let (folder, reason, inside) = match path_in_image(&entry.path) {
+                // Such a link only leads the job to its data or its workspace.
+                Some(_) if entry.kind() == Kind::Link && !list::stays_inside(entry) => continue,
+                Some(inside) => ("image", WithheldReason::InImage, inside),
+                None => ("home", WithheldReason::InHome, entry.path.as_slice()),
+            };
+            let path = shown_home_path(&entry.path);
             let top_length = list::ancestors(&path).nth(1).unwrap_or(&path).len();
             self.add(
-                entry,
-                &folder,
-                WithheldFile { reason: WithheldReason::InHome, path, top_length, size: entry.size },
+                &FileEntry { path: inside.to_vec(), ..entry.clone() },
+                &self.own_name(folder),
+                WithheldFile { reason, path, top_length, size: entry.size },
             );
         }
     }

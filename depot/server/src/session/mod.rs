@@ -14,6 +14,7 @@ mod data;
 mod handover;
 mod lost;
 mod node;
+mod patch;
 mod push;
 mod rights;
 mod upload;
@@ -271,6 +272,7 @@ impl Session<'_> {
             Ask::Append(more) => self.append(&more)?.into(),
             Ask::Attempt(attempt) => Reply::with_message(&self.open_deposit(attempt)?),
             Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),
+            Ask::FindBases(packed_names) => Reply::with_names(self.find_bases(&packed_names)?),
             Ask::Deposit(snapshot) => self.deposit(&snapshot)?.into(),
             Ask::Held(pin) => Reply::with_message(&self.check_pin(name(&pin)?)?),
             Ask::Unchanged(_) => self.deposit_nothing()?.into(),
@@ -283,6 +285,7 @@ impl Session<'_> {
             Ask::OpenBulk(is_background) => Reply::with_message(&self.offer_bulk(is_background)?),
             Ask::Put(_)
             | Ask::PutList(_)
+            | Ask::PutPatch(_)
             | Ask::PutChunk(_)
             | Ask::GetChunk(_)
             | Ask::PutContent(_)

@@ -429,7 +429,7 @@ impl Session<'_> {
         })
     }
 
-    fn deposit_scope(&self) -> Result<(JobKey, DepositTicket), DepotError> {
+    pub(super) fn deposit_scope(&self) -> Result<(JobKey, DepositTicket), DepotError> {
         match self.scope {
             SessionScope::Deposit(key, ticket) => Ok((key, ticket)),
             _ => Err(denied("the connection is not admitted for a snapshot")),

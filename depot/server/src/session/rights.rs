@@ -51,6 +51,8 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
         | Ask::Held(_)
         | Ask::Attempt(_)
         | Ask::Needs(_)
+        | Ask::FindBases(_)
+        | Ask::PutPatch(_)
         | Ask::Deposit(_)
         | Ask::Unchanged(_)
         | Ask::TakePush(_)

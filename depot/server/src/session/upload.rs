@@ -10,9 +10,9 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::{client::NAMES_MAX, error::DepotError, list};
-use gpun_proto::pb::{DepotContent, depot_ask::Ask};
+use gpun_proto::pb::{DepotContent, DepotPatch, depot_ask::Ask};
 
-use super::{Session, SessionScope, denied};
+use super::{Session, SessionScope, denied, patch::PatchedFile};
 use crate::{
     FolderUpload,
     disk::{Reservation, account::Demand},
@@ -31,6 +31,8 @@ pub(super) enum Upload {
     File,
     /// The list of a snapshot, which may exceed the quota.
     List,
+    /// The blocks in which a file differs from one of the job's.
+    Patch(DepotPatch),
     /// One of the caller's own files, whose name is known beforehand. It is flushed with the list that names it.
     Resumable(DepotContent),
     /// A part of a checkpoint, which is stored at this path and not by its contents.
@@ -49,6 +51,7 @@ impl Upload {
         match ask {
             Ask::Put(file) => Some((Self::File, file.size)),
             Ask::PutList(list) => Some((Self::List, list.size)),
+            Ask::PutPatch(patch) => Some((Self::Patch(patch.clone()), patch.size)),
             Ask::PutContent(rest) => Some((Self::Resumable(rest.clone()), rest.size.saturating_sub(rest.offset))),
             _ => None,
         }
@@ -66,7 +69,7 @@ impl Upload {
         let (new, path, name) = match self {
             Self::Resumable(content) => return store.receive_content(uid, &content, body).map(|()| None),
             Self::Object(path) => (store.receive_object(body, size).inspect(NewFile::start_writeback)?, path, None),
-            Self::File | Self::List => {
+            Self::File | Self::List | Self::Patch(_) => {
                 let (new, name) = store.receive(body, size)?;
                 (new, folder.join(format!("files/{name}")), Some(name))
             }
@@ -91,7 +94,11 @@ pub(super) struct AdmittedUpload<'a> {
 impl AdmittedUpload<'_> {
     pub(super) fn store(self, body: &mut impl Read) -> Result<Option<StoredFile>, DepotError> {
         let Self { store, upload, size, uid, folder, room } = self;
-        let stored = upload.store(store, &mut room.reader(body), size, uid, &folder);
+        let stored = match &upload {
+            Upload::Patch(patch) => PatchedFile::open(&folder, patch, body)
+                .and_then(|mut patched| upload.store(store, &mut room.reader(&mut patched), size, uid, &folder)),
+            _ => upload.store(store, &mut room.reader(body), size, uid, &folder),
+        };
         // The user's sum then counts bytes that were not stored.
         stored.inspect_err(|_| store.quota.allow_recount(uid))
     }
@@ -148,6 +155,10 @@ impl<'a> Session<'a> {
     pub(super) fn admit_upload(&mut self, size: u64, upload: Upload) -> Result<AdmittedUpload<'a>, DepotError> {
         let depot = self.depot;
         let store = &depot.store;
+        let size = match &upload {
+            Upload::Patch(patch) => self.deposit_scope().map(|_| patch.file_size)?,
+            _ => size,
+        };
         let job = match self.scope {
             SessionScope::User => None,
             _ if matches!(upload, Upload::Resumable(_)) => None,

@@ -141,7 +141,7 @@ fn results_of_several_times_the_quota_come_home_and_then_do_not_count() {
 }
 
 #[test]
-fn a_restart_without_a_file_is_announced_and_brings_no_deleted_file_back() {
+fn a_job_whose_files_did_not_all_fit_starts_from_the_whole_ones_before_and_is_told() {
     let (_temp, world) = World::create();
     world.set_quota(200_000);
     write(&world.workspace(), "input", "1");
@@ -157,9 +157,12 @@ fn a_restart_without_a_file_is_announced_and_brings_no_deleted_file_back() {
     world.end(&first, EndKind::Released);
 
     let second = world.start();
-    assert_eq!(["input", "done", "model"].map(|name| read(&second.files.workspace, name)), ["", "1", "old"]);
+    assert_eq!(["input", "done", "model"].map(|name| read(&second.files.workspace, name)), ["1", "", "old"]);
     finish(&world, &second);
-    assert!(world.output().contains("attempt 2 started without the latest version of \"model\""), "{}", world.output());
+    let said = "started from the last whole copy of its files, and so without the latest version of \"model\"";
+    assert!(world.output().contains(said), "{}", world.output());
+    world.with_depot(|| world.pull(&second, PullScope::All)).unwrap();
+    assert_eq!(read(&world.workspace(), "job-1.attempt-1/done"), "1");
     assert_eq!(read(&world.path("home/.local/state/gpunion/kept/job-1-output"), "out"), "of an earlier job");
 }
 

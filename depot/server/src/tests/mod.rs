@@ -10,6 +10,7 @@ mod checkpoints;
 mod copy;
 mod data;
 mod handover;
+mod instants;
 mod kill;
 mod operations;
 mod outliving;

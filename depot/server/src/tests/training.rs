@@ -101,7 +101,7 @@ fn the_next_attempt_has_the_last_committed_save_and_nothing_of_it_comes_home() {
     assert!(!workspace.join(".gpun-training").exists());
     fs::remove_file(workspace.join("deleted")).unwrap();
 
-    // A file that is always open keeps rounds from deleting anything but old saves.
+    // A file that is always open belongs to the same instant as the save.
     write(workspace, "database", [0]);
     let database = File::options().write(true).open(workspace.join("database")).unwrap();
     for step in [10, 20] {
@@ -116,7 +116,7 @@ fn the_next_attempt_has_the_last_committed_save_and_nothing_of_it_comes_home() {
     assert_eq!(saves(&next.files.workspace), ["20"]);
 
     // The state waits in the depot, and puts off no deletion at home.
-    fs::remove_file(next.files.workspace.join("deleted")).unwrap();
+    assert!(next.files.workspace.join("database").exists() && !next.files.workspace.join("deleted").exists());
     deposit(&world, &next, STATE).unwrap();
     world.with_depot(|| world.run_sync_agent()).unwrap();
     assert!(!home.join("deleted").exists() && !home.join(STATE).exists());

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use gpun_depot::attempt::IMAGE_LAYER;
 use gpun_disk::Claim;
 use gpun_host::log::Discard as _;
 
@@ -19,6 +20,7 @@ use super::sizes;
 use crate::checkpoint::vault::Vault;
 use crate::checkpoint::vault::received::{ChunkIntake, KnownChunks};
 use crate::launch::folder::JobDir;
+use crate::launch::pending_upload::running_attempt;
 use crate::launch::spec::LaunchSpec;
 
 /// The node reads or changes the files in the copies of these folders.
@@ -40,7 +42,9 @@ pub(super) struct FolderCopy<'a> {
 impl<'a> FolderCopy<'a> {
     /// Call it while the job still runs, because it may wait for the vault.
     pub(super) fn prepare(dir: &'a JobDir, spec: &'a LaunchSpec) -> Self {
-        let candidates = private_folders_in(dir.path()).filter(|name| !NEEDED_AS_FILES.contains(name));
+        let has_results = spec.sealed.is_some() && running_attempt(dir, spec, dir.path()).files.has_results_in_image();
+        let is_needed = |name: &&str| NEEDED_AS_FILES.contains(name) || (*name == IMAGE_LAYER && has_results);
+        let candidates = private_folders_in(dir.path()).filter(|name| !is_needed(name));
         let large = sizes::copy_sizes(dir, candidates).filter(|(_, bytes)| *bytes >= CAPTURED_FROM_BYTES);
         let captured: Vec<_> = large.map(|(name, _)| name).collect();
         let known = KnownChunks::default();

@@ -33,7 +33,7 @@ pub(crate) fn describe_dropped_files(dir: &JobDir, spec: &LaunchSpec) -> Vec<Str
 }
 
 /// Returns the folders that a job's variables name as caches.
-fn named_caches(env: &[RawText]) -> Vec<&Path> {
+pub(crate) fn named_caches(env: &[RawText]) -> Vec<&Path> {
     let mut caches = Vec::new();
     for entry in env {
         for name in CACHE_VARIABLES {

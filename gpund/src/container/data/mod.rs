@@ -5,4 +5,4 @@ mod dropped;
 pub(super) mod environment;
 pub(super) mod mounts;
 
-pub(crate) use self::dropped::describe_dropped_files;
+pub(crate) use self::dropped::{describe_dropped_files, named_caches};

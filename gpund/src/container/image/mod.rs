@@ -254,7 +254,7 @@ fn mount_layers(
     image: &Image,
 ) -> Result<PathBuf, PrepareError> {
     let rootfs = dir.bundle().join("rootfs");
-    let upper = dir.path().join("upper");
+    let upper = dir.path().join(gpun_depot::attempt::IMAGE_LAYER);
     let layers = store.layers_folder();
     let lower = topmost_first(image.layers.iter().map(|layer| layer_name(&layer.diff_id)));
     if lower.len() > LAYERS_MAX && spec.sealed.is_some() {

@@ -110,6 +110,7 @@ impl Supervisor<'_> {
             DumpPurpose::Checkpoint => ShimMode::Keep,
             DumpPurpose::Eviction => ShimMode::Dump,
         };
+        self.end_round_pause();
         handover::reset(&self.dir).map_err(|error| format!("cannot prepare its dump: {error}"))?;
         let pid = self.in_network(|| self.spawn_shim(mode, &[within_s.to_string()])).map_err(|error| error.reason)?;
         self.child = Some(WorkingChild { pid, task: ChildTask::Dump(purpose) });

@@ -19,6 +19,9 @@ use crate::sys::process::hold_init;
 impl Supervisor<'_> {
     /// Carries out a command. Only [`ShimCommand::Usage`] returns a value.
     pub fn act(&mut self, command: ShimCommand) -> Result<Option<Usage>, String> {
+        if !matches!(command, ShimCommand::Usage | ShimCommand::AskTraining(_)) {
+            self.end_round_pause();
+        }
         match command {
             ShimCommand::Usage => return Ok(Some(self.cgroups.usage(self.sys, &self.spec.cgroup()))),
             ShimCommand::Kill | ShimCommand::Signal { signal: libc::SIGKILL, to: Target::All } => self.kill()?,

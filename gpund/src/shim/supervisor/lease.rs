@@ -92,6 +92,7 @@ impl Supervisor<'_> {
                 && self.lease.has_ended(&kept, now_ms, || no_controller_runs(&kept))
                 && self.lease.paused_ms.is_none()
             {
+                self.end_round_pause();
                 has_paused = self.try_pause();
                 if has_paused {
                     self.note_pause(true);

@@ -44,6 +44,8 @@ pub(super) struct Sidecars {
     /// The pid of the process that sends the job's output to the depot.
     uploader: Option<i32>,
     checks: u32,
+    /// See [`crate::shim::round_pause`].
+    is_paused_for_round: bool,
 }
 
 impl Sidecars {
@@ -112,6 +114,28 @@ impl Supervisor<'_> {
             self.sidecars.uploader = self.spawn_shim(ShimMode::Courier, &[]).ok();
         }
         CHECK_INTERVAL
+    }
+
+    /// Freezes the job for a round, unless something else may have frozen it.
+    pub(in crate::shim) fn pause_for_round(&mut self) -> Result<(), String> {
+        let is_paused = self.frozen_ms.is_some() || self.lease.paused_ms.is_some() || self.sidecars.is_paused_for_round;
+        let is_worked_on = self.child.is_some() || self.parking.is_some() || self.dumped_ms.is_some();
+        let is_frozen = self.cgroups.is_frozen(self.sys, &self.spec.cgroup());
+        if !self.is_running() || self.is_killed || is_paused || is_worked_on || is_frozen {
+            return Err("it is paused, or being saved".into());
+        }
+        self.sidecars.is_paused_for_round = true;
+        self.cgroups.freeze(self.sys, &self.spec.cgroup(), true).map_err(|error| error.to_string())
+    }
+
+    /// Thaws a job that is paused for a round, and returns true if it was. Call it before the job is frozen, saved or
+    /// signalled.
+    pub(in crate::shim) fn end_round_pause(&mut self) -> bool {
+        let was_paused = std::mem::take(&mut self.sidecars.is_paused_for_round);
+        if was_paused && self.is_running() {
+            self.cgroups.freeze(self.sys, &self.spec.cgroup(), false).warn_err("cannot resume the job after a round");
+        }
+        was_paused
     }
 
     /// Moves the files of a sealed job, of which no process is left, into the node's outbox. The daemon sends them from

@@ -1,0 +1,105 @@
+//! Sorts what a job has written into its image, such as `/scratch/ana/run`, from what it has installed there.
+//!
+//! Those files are in the upper folder of the image's overlay. They travel in the list of the job's home, below
+//! [`IMAGE_FOLDER`], so a depot of any version keeps them.
+
+use std::path::Path;
+
+use gpun_proto::pb::{FileEntry, FileList};
+
+use super::scan::is_in_home_cache;
+use crate::{folder::OpenFolder, list};
+
+/// The folder in the list of a job's home that has the files of its image.
+pub const IMAGE_FOLDER: &str = ".gpun-image";
+
+/// The paths in an image that belong to its system, its package manager or the node.
+const SYSTEM_PATHS: [&str; 34] = [
+    ".gpun",
+    ".singularity.d",
+    "bin",
+    "boot",
+    "dev",
+    "etc",
+    "lib",
+    "lib32",
+    "lib64",
+    "libx32",
+    "nix",
+    "proc",
+    "run",
+    "sbin",
+    "sys",
+    "tmp",
+    "usr/bin",
+    "usr/include",
+    "usr/lib",
+    "usr/lib32",
+    "usr/lib64",
+    "usr/libexec",
+    "usr/local",
+    "usr/sbin",
+    "usr/share",
+    "var/backups",
+    "var/cache",
+    "var/lib",
+    "var/lock",
+    "var/log",
+    "var/mail",
+    "var/run",
+    "var/spool",
+    "var/tmp",
+];
+
+/// The folders that hold downloads or packages wherever they are.
+const PACKAGE_FOLDERS: [&str; 5] = [".cache", "__pycache__", "dist-packages", "node_modules", "site-packages"];
+
+/// True if a path in the image is a cache, or holds installed programs.
+pub(super) fn is_installed(top: &OpenFolder, path: &[u8], is_folder: bool) -> bool {
+    let relative = list::as_path(path);
+    if SYSTEM_PATHS.iter().any(|system| relative == Path::new(system))
+        || relative.strip_prefix("root").is_ok_and(is_in_home_cache)
+    {
+        return true;
+    }
+    let has_package_name = PACKAGE_FOLDERS.iter().any(|name| relative.ends_with(name));
+    is_folder && (has_package_name || top.is_environment(path) || has_python_packages(top, path))
+}
+
+/// True for an environment of the image to which packages were added. Its own marks are in a lower layer.
+fn has_python_packages(top: &OpenFolder, path: &[u8]) -> bool {
+    let libraries = top.scan(&list::join_path(path, b"lib")).unwrap_or_default();
+    libraries
+        .iter()
+        .filter(|library| library.name().starts_with(b"python"))
+        .any(|python| matches!(top.find_subfolder(&list::join_path(&python.entry.path, b"site-packages")), Ok(Some(_))))
+}
+
+/// Returns the path in the image that a path in the list of a job's home stands for, without the first slash.
+pub fn path_in_image(path: &[u8]) -> Option<&[u8]> {
+    path.strip_prefix(IMAGE_FOLDER.as_bytes())?.strip_prefix(b"/")
+}
+
+/// Splits the checked list of a job's home into the lists of the home itself and of the image.
+pub(super) fn split(list: FileList) -> [FileList; 2] {
+    let [mut home, mut image]: [FileList; 2] = Default::default();
+    for entry in list.entries {
+        if let Some(path) = path_in_image(&entry.path).map(<[u8]>::to_vec) {
+            image.entries.push(FileEntry { path, ..entry });
+        } else if entry.path != IMAGE_FOLDER.as_bytes() {
+            home.entries.push(entry);
+        }
+    }
+    [home, image]
+}
+
+/// The reverse of [`split`].
+pub(super) fn join(mut home: FileList, image: FileList) -> FileList {
+    if !image.entries.is_empty() {
+        home.entries.push(list::folder_entry(IMAGE_FOLDER.as_bytes()));
+    }
+    for entry in image.entries {
+        home.entries.push(FileEntry { path: list::join_path(IMAGE_FOLDER.as_bytes(), &entry.path), ..entry });
+    }
+    home
+}
