@@ -50,6 +50,39 @@ def deleted() -> None:
     assert Path("/dev/shm/kept").read_bytes() == data
 
 
+def list_folder(folder: Path, count: int) -> None:
+    """Stay in the middle of a listing. The C library reads about a thousand names ahead."""
+    folder.mkdir()
+    names = [str(number) for number in range(count)]
+    for name in names:
+        (folder / name).touch()
+    with os.scandir(folder) as entries:
+        seen = [next(entries).name]
+        wait()
+        seen += [entry.name for entry in entries]
+    assert sorted(seen) == sorted(names)
+
+
+def listing() -> None:
+    list_folder(Path("/tmp/names"), 50)
+
+
+def shared_listing() -> None:
+    list_folder(Path("/dev/shm/names"), 50)
+
+
+def long_listing() -> None:
+    list_folder(Path("/dev/shm/names"), 3000)
+
+
+def private_database() -> None:
+    base = sqlite3.connect("/tmp/base.db")
+    base.execute("CREATE TABLE t(x)")
+    wait()
+    base.execute("INSERT INTO t VALUES (1)")
+    base.commit()
+
+
 def release(lock: Lock) -> None:
     lock.release()
 

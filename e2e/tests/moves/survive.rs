@@ -98,7 +98,7 @@ fn deleted_files_semaphores_and_connections_move_with_their_job() {
     // The program `outside` downloads from this server.
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     fs::write(cluster.work().join("port"), server.local_addr().unwrap().port().to_string()).unwrap();
-    let kinds = ["deleted", "semaphore", "linked", "ring", "connections", "outside"];
+    let kinds = ["deleted", "semaphore", "linked", "ring", "connections", "outside", "listing", "shared_listing"];
     let jobs = kinds.map(|kind| start_program(&cluster, kind, &[]));
     let mut download = server.accept().unwrap().0;
     download.write_all(b"the first half").unwrap();
@@ -119,6 +119,8 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
     assert!(cluster.read_if("io_uring-there").is_some(), "a job that is never saved must have io_uring");
     let spread = start_program(&cluster, "wait", &["-N2"]);
     let saved = start_program(&cluster, "deleted", &["-e", "errors"]);
+    let listing = start_program(&cluster, "long_listing", &[]);
+    let database = start_program(&cluster, "private_database", &[]);
     let refused = cluster.run(ALICE, "gpun", &["checkpoint", "--wait", &spread.to_string()]);
     assert!(refused.code == 1 && refused.err.contains("it runs on several nodes"), "{refused:?}");
 
@@ -142,6 +144,15 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
         );
     }
 
+    // These two would not find their copied files as they have left them.
+    let differing =
+        [(listing, "long_listing", "middle of listing"), (database, "private_database", "journal_mode=WAL")];
+    for (job, kind, why) in differing {
+        wait_for_second_start(&cluster, kind);
+        cluster.wait(&format!("{kind} is told why"), || cluster.read(kind).contains(why).then_some(()));
+        assert_contains_in_order(&gpun(&cluster, &format!("why {job}")), &[why]);
+    }
+
     // The third job continues, and is told so on its standard error only.
     assert_eq!(finish(&cluster, saved, "deleted", 1).notices, "", "a notice has reached the standard output");
     assert_contains_in_order(&cluster.read("errors"), &["*** JOB", "continues on n", "taken back by the owner"]);
@@ -150,6 +161,9 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
         &list_attempts(&cluster, saved)[0],
         &["n1|PREEMPTED|", "; 0 s of its work lost; it continues"],
     );
+    for (job, kind, _) in differing {
+        finish(&cluster, job, kind, 2);
+    }
 }
 
 #[test]

@@ -17,7 +17,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use super::files::carried::{self, CarriedFile};
+use super::files::databases;
 use super::files::held::OpenFiles;
+use super::files::listings::{self, OpenListing};
 use super::files::local_writes::LocalWrites;
 use super::files::view::{ContainerView, is_of_kernel};
 use super::files::written::{self, WrittenFile};
@@ -66,7 +68,15 @@ struct CheckpointNotes {
     shared_devices: Vec<PathBuf>,
     /// The usage of the job's tasks so far. CRIU does not restore the kernel's counters.
     used: JobCounters,
+    listings: Vec<OpenListing>,
+    /// See [`databases`].
+    databases: Vec<RawText>,
 }
+
+/// The job would not find its copied files as it has left them.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct CopyDiffers(String);
 
 /// Returns the counters of the script and of the steps that still run. Those of ended steps have been reported.
 fn carried_usage(dir: &JobDir) -> JobCounters {
@@ -92,7 +102,7 @@ pub fn record(
     raise_descriptor_limit()?;
     let images = dir.images();
     let view = ContainerView::read(dir, spec)?;
-    let init_pid = dir.read_running()?.map_or(0, |running| running.init_pid);
+    let (init_pid, started_ms) = dir.read_running()?.map_or((0, 0), |running| (running.init_pid, running.started_ms));
     let open = OpenFiles::scan(pids, init_pid, &view)?;
     if open.files.values().any(|file| spool::contains(file.name.as_path())) {
         return Err(io::Error::other("its training is in the middle of a save"));
@@ -108,6 +118,8 @@ pub fn record(
         seen_folders: lost_folders::record(dir, spec, &root, &view)?,
         shared_devices: spec.limits.shared_devices.iter().map(|device| device.path.clone()).collect(),
         used: carried_usage(dir),
+        listings: listings::record(pids, &view, started_ms, deadline)?,
+        databases: databases::find(&open, &view, spec),
     };
     if matches!(spec.root, Root::Host { .. }) {
         record_search_paths(dir, spec, pids, &root, &view)?;
@@ -165,7 +177,7 @@ fn record_written_files(
 /// sockets stay open in this process, for CRIU to inherit.
 ///
 /// # Errors
-/// The job cannot continue on this node, or on any if the error wraps [`written::FilesChanged`].
+/// The job cannot continue on this node, or on any if the error wraps [`written::FilesChanged`] or [`CopyDiffers`].
 pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     raise_descriptor_limit()?;
     let images = dir.images();
@@ -185,6 +197,7 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     };
     usage::write_earlier(dir, &notes.used)?;
     optional::remove_absent_mounts(&images, &view, &notes.shared_devices)?;
+    let differences = fit_to_copies(&notes, &mut files, &view, spec)?;
     let unfollowed = notes.local_writes.check(dir, spec, &view)?;
     ports::adapt(&mut files, spec)?;
     let not_redirected = match &notes.first_addresses {
@@ -194,7 +207,7 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     let rolled_back = written::roll_back(&notes.written, &view, spec)?;
     // A sealed job's notes come from another lab, which must not learn what this machine has.
     let lost = if spec.sealed.is_some() { None } else { lost_folders::notice(&notes.seen_folders, dir, spec, &view) };
-    for notice in rolled_back.into_iter().chain(lost).chain(unfollowed).chain(not_redirected) {
+    for notice in rolled_back.into_iter().chain(lost).chain(unfollowed).chain(not_redirected).chain(differences) {
         let mut notice_file = File::options().append(true).create(true).open(dir.notice())?;
         writeln!(notice_file, "{}: {notice}", spec.signature())?;
     }
@@ -206,6 +219,29 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     files.write(&images.join(FILES_IMAGE))?;
     remaps.write(&images.join(REMAPS_IMAGE))?;
     write_restore_options(dir, &sockets, &mount_options)
+}
+
+/// Lets the job's listings continue. Fails if one cannot, or if the job could no longer write to a database.
+///
+/// A session cannot start again, and would lose everything. It continues, and the notices for it are returned.
+fn fit_to_copies(
+    notes: &CheckpointNotes,
+    files: &mut Image,
+    view: &ContainerView,
+    spec: &LaunchSpec,
+) -> io::Result<Vec<String>> {
+    let mut differences: Vec<String> = notes.databases.iter().take(1).map(databases::explain).collect();
+    if let Some(folder) = listings::restore(&notes.listings, files, view)?.first() {
+        differences.push(format!(
+            "it was in the middle of listing {:?}, whose order does not survive the move; read the whole listing first, \
+             as with `sorted(os.listdir(…))`",
+            folder.as_path()
+        ));
+    }
+    match differences.first() {
+        Some(why) if !spec.moves.session => Err(io::Error::other(CopyDiffers(why.clone()))),
+        _ => Ok(differences),
+    }
 }
 
 /// Returns the file with CRIU's options for this restore, which name the inherited sockets. They cannot be among the

@@ -79,6 +79,16 @@ impl HeldFile {
     pub fn open(&self, view: &ContainerView) -> io::Result<File> {
         view.open_pinned(&pin(&self.link)?, File::options().read(true))
     }
+
+    /// Opens a file on the node's own disk for reading. A sealed job's user has no rights there under its own id.
+    pub(crate) fn open_as_root(&self) -> io::Result<File> {
+        let pinned = pin(&self.link)?;
+        // A job that runs may have put a pipe in its place, whose opening would block.
+        if !pinned.metadata()?.is_file() {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        File::open(crate::sys::raw::descriptor_path(&pinned))
+    }
 }
 
 impl OpenFiles {

@@ -15,14 +15,18 @@ use crate::checkpoint::PRIVATE_FOLDERS;
 use crate::container::editors;
 use crate::container::pin::user_sources_folder;
 use crate::launch::folder::JobDir;
-use crate::launch::spec::LaunchSpec;
+use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::identity::Identity;
 use crate::sys::{as_user, raw};
+
+pub(crate) const SHARED_MEMORY: &str = "/dev/shm";
 
 /// The file system as a job sees it. The sources of its mounts exist only in the supervisor's mount namespace.
 pub struct ContainerView {
     /// In the order of mounting, so a later one covers an earlier one.
     mounts: Vec<Mount>,
+    /// The root file system, if it is an image's.
+    image_root: Option<PathBuf>,
     /// The mount sources whose files are part of a checkpoint.
     private_sources: Vec<PathBuf>,
     user: Identity,
@@ -32,6 +36,13 @@ pub struct ContainerView {
 #[derive(Deserialize)]
 struct BundleConfig {
     mounts: Vec<Mount>,
+    #[serde(default)]
+    root: BundleRoot,
+}
+
+#[derive(Default, Deserialize)]
+struct BundleRoot {
+    path: PathBuf,
 }
 
 /// A mount of the container.
@@ -58,7 +69,7 @@ pub(crate) fn is_of_kernel(path: &Path) -> bool {
 impl ContainerView {
     /// Reads the mounts of the container that is prepared in `dir`.
     pub fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
-        let BundleConfig { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
+        let BundleConfig { mounts, root } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
         let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.path().join(name)).collect();
         let has_editors = dir.path().join(editors::FOLDER).exists();
         for Mount { source, .. } in &mounts {
@@ -67,7 +78,8 @@ impl ContainerView {
                 private_sources.push(source.clone());
             }
         }
-        Ok(Self { mounts, private_sources, user: spec.identity.clone() })
+        let image_root = matches!(spec.root, Root::Image(_)).then(|| dir.bundle().join(root.path));
+        Ok(Self { mounts, image_root, private_sources, user: spec.identity.clone() })
     }
 
     /// Returns whether something is mounted at `path`. The container's root does not count as a mount.
@@ -106,6 +118,29 @@ impl ContainerView {
     /// Returns whether the file is shared with the machine, and so is not part of a checkpoint.
     pub fn is_shared(&self, path: &Path) -> bool {
         self.locate_shared(path).is_some()
+    }
+
+    /// Returns the source of the mount that holds a file of which the next node gets a copy, and the file's path below
+    /// that source. These are the files of the image, of data folders and of the job's private folders.
+    fn locate_copied<'a>(&'a self, path: &'a Path) -> Option<(&'a Path, &'a Path)> {
+        match self.mounts.iter().rfind(|mount| path.starts_with(&mount.destination)) {
+            Some(mount) if self.private_sources.contains(&mount.source) && !is_of_kernel(path) => {
+                Some((&mount.source, path.strip_prefix(&mount.destination).ok()?))
+            }
+            Some(_) => None,
+            None => Some((self.image_root.as_deref()?, path.strip_prefix("/").ok()?)),
+        }
+    }
+
+    pub(crate) fn is_copied(&self, path: &Path) -> bool {
+        path.starts_with(SHARED_MEMORY) || self.locate_copied(path).is_some()
+    }
+
+    /// Returns an `O_PATH` descriptor of a copied file. No link is followed below the mount's source.
+    pub(crate) fn pin_copied(&self, path: &Path) -> io::Result<File> {
+        let (source, below) = self.locate_copied(path).ok_or(io::ErrorKind::NotFound)?;
+        let source = pin(source)?;
+        if below.as_os_str().is_empty() { Ok(source) } else { raw::open_below(&source, below, 0) }
     }
 
     /// Returns an `O_PATH` descriptor of a shared file. No link is followed below the mount's source.
@@ -176,7 +211,7 @@ impl ContainerView {
     #[cfg(test)]
     pub(crate) fn with_shared_folder(destination: &str, source: &Path) -> Self {
         let mounts = vec![Mount { destination: destination.into(), source: source.into(), options: Vec::new() }];
-        Self { mounts, private_sources: Vec::new(), user: crate::container::tests::spec().identity }
+        Self { mounts, image_root: None, private_sources: Vec::new(), user: crate::container::tests::spec().identity }
     }
 
     pub fn as_user<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
@@ -234,6 +269,7 @@ mod tests {
         ];
         let mounts = mounts.map(|(at, source)| mount(at, Path::new(source))).into();
         let view = ContainerView {
+            image_root: None,
             mounts,
             private_sources: vec!["/job/tmp".into()],
             user: crate::container::tests::spec().identity,
@@ -265,8 +301,12 @@ mod tests {
         symlink("open", at("link")).unwrap();
         symlink(".", at("folder")).unwrap();
         let mounts = vec![mount("/data", shared.path())];
-        let view =
-            ContainerView { mounts, private_sources: Vec::new(), user: crate::container::tests::spec().identity };
+        let view = ContainerView {
+            mounts,
+            image_root: None,
+            private_sources: Vec::new(),
+            user: crate::container::tests::spec().identity,
+        };
         // Each row has a name, whether it is opened for writing, and whether that succeeds.
         let rows = [
             ("open", false, true),

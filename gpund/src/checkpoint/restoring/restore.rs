@@ -223,7 +223,8 @@ pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32,
         }
         Err(error) => error,
     };
-    let is_outdated = error.get_ref().is_some_and(|cause| cause.is::<FilesChanged>());
+    let is_outdated =
+        error.get_ref().is_some_and(|cause| cause.is::<FilesChanged>() || cause.is::<notes::CopyDiffers>());
     let code = if is_outdated {
         EXIT_OUTDATED
     } else if is_shortage(&error) {

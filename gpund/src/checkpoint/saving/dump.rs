@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 
 use super::timing::DumpSize;
 use super::unsavable::ObstacleRemover;
-use crate::checkpoint::files::view::ContainerView;
+use crate::checkpoint::files::{databases, held::OpenFiles, listings, view::ContainerView};
 use crate::checkpoint::gpu::MoveError;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::vault::{file_images, received};
@@ -153,6 +153,7 @@ pub(crate) fn dump_into(
         in_depot::make_room(dir, &spec, memory_bytes.saturating_add(sizes::private_bytes(dir))).map_err(cannot_save)?;
     }
 
+    await_restorable_files(dir, &spec, &cgroups, purpose, deadline)?;
     obstacles.end_processes_in_other_namespaces()?;
     x11::announce_dump(dir, purpose == DumpPurpose::Leaving)?;
     let mut paused_steps =
@@ -163,6 +164,29 @@ pub(crate) fn dump_into(
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
     timer.record(&spec, Stage::Dump, Volume { bytes: image_bytes(dir)?, transferred_bytes: written_bytes(dir)? });
     Ok(paused_steps)
+}
+
+/// Gives the running job a moment to finish its listings. Fails if it has to leave and could not continue from its dump,
+/// so that it gets its signals instead. A periodic dump is still of use, for the copy of the job's files.
+fn await_restorable_files(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    cgroups: &Cgroups,
+    purpose: DumpPurpose,
+    deadline: Instant,
+) -> io::Result<()> {
+    let view = ContainerView::read(dir, spec)?;
+    let pids = || cgroups.processes(&Linux, &spec.cgroup());
+    listings::wait_for_ends(&pids, &view, deadline);
+    // The scan of a running job may fail. The restore checks again.
+    if purpose == DumpPurpose::Leaving
+        && !spec.moves.session
+        && let Ok(open) = OpenFiles::scan(&pids(), 0, &view)
+        && let Some(database) = databases::find(&open, &view, spec).first()
+    {
+        return Err(cannot_save(databases::explain(database)));
+    }
+    Ok(())
 }
 
 /// Returns whether the job leaves only to sleep or to return to an earlier node, which is not worth a risk to its work.
