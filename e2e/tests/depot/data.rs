@@ -65,7 +65,7 @@ fn cached_data_is_private_unchangeable_and_kept_within_the_owners_cap() {
     let campus = start_campus(1);
     let [home, lab, ..] = &campus.0;
     check_no_job_changes_the_cache(home);
-    check_equal_files_are_separate(home);
+    check_equal_files_are_separate_and_names_sorted(home);
     check_only_its_user_gets_the_data(home, lab);
     check_conda_is_activated_once(home);
     check_cap_spares_what_runs(home, lab);
@@ -95,11 +95,14 @@ fn check_no_job_changes_the_cache(home: &Site) {
     assert_eq!(home.sh(ALICE, "cat hub/*"), "weights\nold\n");
 }
 
-fn check_equal_files_are_separate(home: &Site) {
+fn check_equal_files_are_separate_and_names_sorted(home: &Site) {
     home.sh(ALICE, "mkdir equal; echo lr=1 | tee equal/one > equal/two; touch -d @1000 equal/*");
-    let script = "stat -c %h ../equal/*; cp -a ../equal /tmp; echo lr=2 > /tmp/equal/two; cat /tmp/equal/one";
+    home.sh(ALICE, "mkdir -p equal/many/25; cd equal/many; touch $(seq 400) +first 25/b 25/a");
+    let script = "stat -c %h ../equal/one ../equal/two; cp -a ../equal /tmp; echo lr=2 > /tmp/equal/two
+        cat /tmp/equal/one; cd ../equal/many; find . -maxdepth 1; find 25";
+    let sorted = home.sh(ALICE, "cd equal/many; find . -maxdepth 1 | LC_ALL=C sort");
     for data in ["--data=../equal", "--data=../equal:scratch"] {
-        assert_eq!(output_of(home, data, script), "1\n1\nlr=1\n", "{data}");
+        assert_eq!(output_of(home, data, script), format!("1\n1\nlr=1\n{sorted}25\n25/a\n25/b\n"), "{data}");
     }
 }
 

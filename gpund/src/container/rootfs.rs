@@ -128,7 +128,7 @@ pub(super) fn from_image(
         env: mounted.env,
         work_dir: mounted.work_dir,
         stdio: mounted.stdio,
-        warning: None,
+        warning: data::mounts::order_warning(sys, dir, spec),
     })
 }
 

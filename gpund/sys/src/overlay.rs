@@ -31,8 +31,9 @@ pub const METACOPY_LAYER: &str = "attributes";
 /// With these options the upper folder holds every changed file in full, whatever the kernel's defaults are.
 const WHOLE_FILES: &str = "redirect_dir=off,metacopy=off,index=off";
 
-/// With these options files may have [`METACOPY`], and a change of owner or name copies no contents.
-const ATTRIBUTES_ONLY: &str = "metacopy=on,index=off";
+/// With these options files may have [`METACOPY`], and a change of owner or name copies no contents. All files have
+/// one device number, even if the layers are on several file systems.
+const ATTRIBUTES_ONLY: &str = "metacopy=on,index=off,xino=on";
 
 fn options_of(overlay: &Overlay) -> &'static str {
     if overlay.lower.first().is_some_and(|layer| layer == METACOPY_LAYER) { ATTRIBUTES_ONLY } else { WHOLE_FILES }

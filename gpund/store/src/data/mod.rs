@@ -12,12 +12,14 @@
 //! | `users/UID/incoming/NAME` | a content that is being fetched, and is never trusted |
 //! | `users/UID/pins/RANDOM` | the names of contents that the collector spares while this file is locked |
 //! | `users/UID/turn`, `queue` | the locks by which the user's fetches take turns |
-//! | `trees/UID-LIST-2/root` | a complete tree. Use files and leftovers are named as those of layers |
-//! | `trees/UID-LIST-2/attributes` | the layer above it, with each file's mode and time |
-//! | `trees/UID-LIST-2/bytes` | the space that the tree takes besides its contents |
+//! | `trees/UID-LIST-3/root` | a complete tree. Use files and leftovers are named as those of layers |
+//! | `trees/UID-LIST-3/attributes` | the layer above it, with each file's mode and time |
+//! | `trees/UID-LIST-3/order` | the image of the layer below both, which sorts the names |
+//! | `trees/UID-LIST-3/bytes` | the space that the tree takes besides its contents |
 //! | `used` | at least the space that the store takes, so that few fetches have to measure it |
 
 mod contents;
+mod order;
 mod room;
 #[cfg(test)]
 mod tests;

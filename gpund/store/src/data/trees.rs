@@ -2,13 +2,13 @@
 //!
 //! A tree is two layers of an overlay. In the lower one, each file is a hard link to its content. The upper one gives
 //! each file an inode of its own, with its mode and time and without contents. Otherwise `cp -a` would link equal files
-//! together, and `gzip` would refuse them all.
+//! together, and `gzip` would refuse them all. A third layer, below both, sorts the names ([`order`]).
 //!
 //! A tree is made under a temporary name, and renamed once it is on the disk.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
-use std::io;
+use std::io::{self, BufWriter};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,12 +28,15 @@ use gpund_sys::{Linux, Sys, set_xattr, tree};
 use super::contents::{Content, wrong_size};
 use super::room::{BLOCK_BYTES, Room, in_blocks};
 use super::user_folder::UserFolder;
-use super::{Cache, OpenDepot, trees_folder};
+use super::{Cache, OpenDepot, order, trees_folder};
 use crate::image::fetch::AheadOrder;
 use crate::image::{self, IMAGE_PERCENT, collect, sync_file_system};
 
 /// The subfolder of a tree's folder that holds the user's files.
 pub const ROOT: &str = "root";
+
+/// The file in a tree's folder with the EROFS image of its lowest layer.
+pub const ORDER_IMAGE: &str = "order";
 
 /// The file in a tree's folder for [`own_bytes_of_tree`].
 const OWN_BYTES_FILE: &str = "bytes";
@@ -101,9 +104,9 @@ pub(crate) fn own_bytes_of_tree(folder: &Path) -> u64 {
 }
 
 impl Cache {
-    /// The trees of earlier versions lack the suffix and the upper layer, and are left to the collector.
+    /// The trees of earlier versions have another suffix and lack a layer. They are left to the collector.
     fn tree_name(&self, list: Digest) -> String {
-        format!("{}-{list}-2", self.uid)
+        format!("{}-{list}-3", self.uid)
     }
 
     pub fn tree_folder(&self, list: Digest) -> PathBuf {
@@ -198,6 +201,8 @@ impl TreeBuilder<'_> {
             }
         }
         unpack::date_folders(files, &layers[0])?;
+        let image = BufWriter::new(File::create_new(into.join(ORDER_IMAGE))?);
+        order::write_image(files, image, |bytes| self.take_own(bytes))?;
         fs::write(into.join(OWN_BYTES_FILE), self.own_bytes.to_string())?;
         sync_file_system(into)
     }

@@ -5,6 +5,7 @@
 #![allow(unsafe_code)]
 
 mod file;
+mod loop_device;
 mod mount;
 mod notify;
 mod process;
@@ -17,7 +18,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-pub use self::{file::*, mount::*, notify::*, process::*, socket::*, terminal::*, user::*};
+pub use self::{file::*, loop_device::*, mount::*, notify::*, process::*, socket::*, terminal::*, user::*};
 
 /// Turns the negative result of a failed call into its error.
 fn check(result: libc::c_int) -> io::Result<libc::c_int> {
