@@ -7,6 +7,8 @@
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
+use gpun_testkit::disk::{FileSystem, OwnDisk};
+
 use crate::{Cluster, Leftovers, Machine, Network};
 
 /// The top folder of the repository.
@@ -68,9 +70,11 @@ pub fn matches(shown: &str, printed: &str) -> bool {
     glob::Pattern::new(&parts.join("*").replace("**", "*")).expect(shown).matches(&normalise(printed))
 }
 
-/// A guide's machines. Each has its own address, host name, users and `/var/lib/gpunion`.
+/// A guide's machines. Each has its own address, host name, users and disk, which holds its `/var/lib/gpunion`.
 pub struct GuideMachines {
-    /// A script of `e2e/guides` must fill its work folder.
+    /// They are mounted in `folders`, and so must be dropped first.
+    _disks: Vec<OwnDisk>,
+    /// A script of `e2e/guides` must fill its work folder, in which each machine's disk has the machine's name.
     pub folders: Cluster,
     /// The machines by their names.
     pub machines: BTreeMap<&'static str, Machine>,
@@ -85,7 +89,9 @@ impl GuideMachines {
     pub fn new(names: &[&'static str], after_join: &'static str) -> Self {
         let network = Network::new();
         let machines = names.iter().zip(1..).map(|(name, number)| (*name, network.plug(number))).collect();
-        Self { folders: Cluster::empty(), machines, after_join, invitation: String::new() }
+        let folders = Cluster::empty();
+        let mount = |name| OwnDisk::mount(&folders.work().join(name), FileSystem::Ext4).expect("root may mount");
+        Self { _disks: names.iter().map(mount).collect(), folders, machines, after_join, invitation: String::new() }
     }
 
     fn command(&self, machine: &str, user: &str, line: &str) -> Command {

@@ -17,7 +17,7 @@ fn prepare_machines(hardware: &Path) -> GuideMachines {
     let folders = &pilot.folders;
     folders.sh(User::Root, &format!("'{CLONE}/e2e/guides/prepare' '{CLONE}' {:?} {hardware:?}", program(".")));
     let image = folders.build_image("system", "{}", &["cp -R ../../image/. .".to_owned()]);
-    fs::rename(image, folders.work().join("head/home/system.tar")).unwrap();
+    fs::copy(image, folders.work().join("head/home/system.tar")).unwrap();
     pilot
 }
 

@@ -3,6 +3,7 @@
 //! This crate is internal. It drives the built programs and links none of our crates, so it compiles in seconds.
 
 mod cluster;
+pub mod disk;
 mod namespaces;
 pub mod processes;
 pub mod shell;

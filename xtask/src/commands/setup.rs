@@ -194,6 +194,11 @@ pub fn install_pdsh() -> Result<()> {
     install_missing(&[Package { name: "pdsh", presence: Presence::Program("pdsh"), purpose: "DeepSpeed calls it" }])
 }
 
+/// Installs `mkfs.xfs` for `cargo xtask survive`.
+pub fn install_xfsprogs() -> Result<()> {
+    install_missing(&[Package { name: "xfsprogs", presence: Presence::Program("mkfs.xfs"), purpose: "a lab has XFS" }])
+}
+
 /// Installs Podman for `cargo xtask survive`.
 pub fn install_podman() -> Result<()> {
     install_missing(&[Package { name: "podman", presence: Presence::Program("podman"), purpose: "it runs in a job" }])

@@ -16,7 +16,7 @@ use gpun_testkit::{Cluster, shell};
 use xtask::clients;
 use xtask::context::Context;
 
-use super::gpu_cluster::GpuCluster;
+use super::gpu_cluster::{GpuCluster, remove_earlier_run};
 use super::training_job::TrainingJob;
 use super::{USER, make_python_image};
 
@@ -36,9 +36,7 @@ pub(super) fn run(context: &Context, gpun: &Path, packages: &Path, dir: &Path) -
     println!("\n==> {DESCRIPTION}");
     // The doubles are compiled against NVIDIA's headers.
     clients::prepare(context)?;
-    if dir.exists() {
-        fs::remove_dir_all(dir)?;
-    }
+    remove_earlier_run(gpun, dir)?;
     let programs = context.root.join("e2e/programs");
     let cluster = GpuCluster::prepare(gpun, dir, &context.root.join("e2e/gpu"))?;
 
@@ -50,10 +48,8 @@ pub(super) fn run(context: &Context, gpun: &Path, packages: &Path, dir: &Path) -
 
     let undisturbed = Project::create(&cluster.home, dir.join("undisturbed"), &programs, &image)?;
     let chained = Project::create(&cluster.home, dir.join("chained"), &programs, &image)?;
-    let result = cluster.start().and_then(|()| compare_runs(&cluster, &undisturbed, &chained));
-    let stopped = cluster.stop();
-    result.with_context(|| format!("the chain has failed; its output and logs are in {}", dir.display()))?;
-    stopped
+    let result = cluster.run(|| compare_runs(&cluster, &undisturbed, &chained));
+    result.with_context(|| format!("the chain has failed; its output and logs are in {}", dir.display()))
 }
 
 fn compare_runs(cluster: &GpuCluster, undisturbed: &Project, chained: &Project) -> Result<()> {
@@ -82,18 +78,18 @@ fn compare_runs(cluster: &GpuCluster, undisturbed: &Project, chained: &Project) 
 /// recovered.
 fn cut_power(cluster: &GpuCluster, job: &TrainingJob) -> Result<&'static str> {
     job.wait_for_next_epoch()?;
-    cluster.home.run_gpun(&["checkpoint", "--wait", &job.id])?;
+    cluster.home.run_gpun(&["checkpoint", "--wait", job.id()])?;
     job.wait_for_next_epoch()?;
-    let lab = cluster.lab_of(&job.id)?;
+    let lab = cluster.lab_of(job.id())?;
     lab.power_off()?;
     job.wait_until_completed()?;
     lab.power_on()?;
 
-    let last_move = job.last_move()?;
+    let last_move = job.sealed.last_move()?;
     if last_move["course"] == "starts_again" {
         return Ok("starts again");
     }
-    ensure!(last_move["course"] == "goes_back", "job {} did not go back to its checkpoint: {last_move}", job.id);
+    ensure!(last_move["course"] == "goes_back", "job {} did not go back to its checkpoint: {last_move}", job.id());
     job.check_both_gpus_were_used()?;
     Ok("goes back to its checkpoint")
 }
@@ -127,7 +123,7 @@ impl<'a> Project<'a> {
         sbatch.current_dir(&self.folder).uid(USER).gid(USER).env_remove("HOME");
         sbatch.arg("--container-image").arg(self.image);
         if let Some(earlier) = after {
-            sbatch.arg(format!("--dependency=afterok:{}", earlier.id));
+            sbatch.arg(format!("--dependency=afterok:{}", earlier.id()));
         }
         sbatch.arg("train.sh").arg(format!("--epochs={}", epochs.end())).args(program_options);
         TrainingJob::submit(self.home, &mut sbatch, epochs)

@@ -49,7 +49,7 @@ pub(super) fn run(site: &MoveSite, programs: &[&FrontEnd], sources: &Path, tools
     shell::run(Command::new(scripts.join("install")).arg(tools))?;
 
     println!("\n| program | result |\n| --- | --- |");
-    let plan = ClusterPlan { kind: JobKind::Plain, link: LinkSpeed::Unshaped, storage: Storage::HostDisk };
+    let plan = ClusterPlan { kind: JobKind::Plain, link: LinkSpeed::Unshaped, storage: Storage::OwnDisks };
     let mut failures = 0;
     for FrontEnd { name, description } in programs {
         let outcome = site.with_prepared_cluster(plan, name_machines_and_user, |cluster| {

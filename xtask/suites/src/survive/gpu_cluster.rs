@@ -1,5 +1,5 @@
 //! Runs a cluster on this machine whose GPUs belong to two labs. Each lab joins with `gpun invite --apart`, and has a
-//! folder and a daemon of its own.
+//! disk and a daemon of its own.
 //!
 //! The GPUs are the test doubles of `e2e/gpu/`. Their *world* is the folder that describes the hardware.
 
@@ -10,9 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use gpun_testkit::disk::{FileSystem, OwnDisk, remove_with_disks};
 use gpun_testkit::{Cluster, processes, shell};
 
-use super::USER;
+use super::linked_cluster::stop_leftover_cluster;
+use super::{LAB_FILE_SYSTEMS, USER};
 
 const LAB_NAMES: [&str; 2] = ["lab1", "lab2"];
 const DRIVER_VERSION: &str = "595.45.04";
@@ -72,8 +74,20 @@ impl GpuCluster {
         Ok(fs::set_permissions(copy.join("gpus"), Permissions::from_mode(0o777))?)
     }
 
-    pub fn start(&self) -> Result<()> {
-        fs::create_dir(&self.home.dir)?;
+    /// Gives each machine a disk, starts the daemons, and calls `scenario`. Afterwards only the logs are left, in
+    /// `MACHINE.logs`.
+    pub fn run(&self, scenario: impl FnOnce() -> Result<()>) -> Result<()> {
+        let mut disks = vec![OwnDisk::mount(&self.home.dir, FileSystem::Ext4)?];
+        for (lab, file_system) in self.labs.iter().zip(LAB_FILE_SYSTEMS) {
+            disks.push(OwnDisk::mount(&lab.cluster.dir, file_system)?);
+        }
+        let result = self.start().and_then(|()| scenario());
+        let stopped = self.stop();
+        drop(disks);
+        result.and(stopped)
+    }
+
+    fn start(&self) -> Result<()> {
         fs::write(self.home.dir.join("gpunion.toml"), HOME_SETTINGS)?;
         fs::write(self.home.dir.join("gpund.toml"), "find_gpus = false\n")?;
         self.home.run_gpun(&["up"])?;
@@ -89,14 +103,14 @@ impl GpuCluster {
         Ok(())
     }
 
-    /// Stops all daemons and removes the labs' folders, except for their logs. It also works after a failed start.
-    pub fn stop(&self) -> Result<()> {
+    /// Stops all daemons, and keeps their logs. It also works after a failed start.
+    fn stop(&self) -> Result<()> {
         // A lab that leaves would save the jobs that still run after a failure.
         let mut result = self.home.run_gpun(&["scancel", &format!("--user={USER}")]).map(drop);
         for lab in &self.labs {
             result = result.and(lab.leave());
         }
-        result.and(self.home.down())
+        result.and(self.home.down()).and(keep_logs(&self.home))
     }
 
     /// Returns the lab on which a job runs.
@@ -116,7 +130,6 @@ impl GpuCluster {
 
 impl LabMachine {
     fn join(&self, invitation: &str, settings: &str, size: &[&str]) -> Result<()> {
-        fs::create_dir(&self.cluster.dir)?;
         fs::write(self.cluster.dir.join("gpund.toml"), settings)?;
         self.cluster.run_gpun(&[&["join", invitation, "--name", self.name], size].concat())?;
         Ok(())
@@ -136,18 +149,26 @@ impl LabMachine {
     }
 
     fn leave(&self) -> Result<()> {
-        let logs = self.cluster.dir.join("log");
-        if !logs.exists() {
+        if !self.cluster.dir.join("log").exists() {
             return Ok(());
         }
-        fs::rename(logs, self.cluster.dir.with_extension("logs"))?;
-        self.cluster.run_gpun(&["leave", "--force"])?;
+        let kept = keep_logs(&self.cluster);
+        self.cluster.run_gpun(&["leave", "--force"]).and(kept)
+    }
+
+    /// Takes the machine back, and lends it again once its job has left.
+    pub fn drain(&self) -> Result<()> {
+        self.take_back()?;
+        self.lend()
+    }
+
+    /// Drains the machine as its owner does, and waits until its jobs have left.
+    pub fn take_back(&self) -> Result<()> {
+        print!("{}", self.cluster.run_gpun(&["drain", "--now"])?);
         Ok(())
     }
 
-    /// Takes the machine back as its owner does, and lends it again once its job has left.
-    pub fn drain(&self) -> Result<()> {
-        print!("{}", self.cluster.run_gpun(&["drain", "--now"])?);
+    pub fn lend(&self) -> Result<()> {
         self.cluster.run_gpun(&["resume"])?;
         Ok(())
     }
@@ -167,6 +188,17 @@ impl LabMachine {
         self.cluster.run_gpun(&["up"])?;
         Ok(())
     }
+}
+
+/// Copies a machine's logs from its disk to the host's.
+fn keep_logs(machine: &Cluster) -> Result<()> {
+    shell::run(Command::new("cp").arg("-R").arg(machine.dir.join("log")).arg(machine.dir.with_extension("logs")))
+}
+
+/// Stops the daemons that an interrupted run has left in `dir`, and removes that folder with its disks.
+pub(super) fn remove_earlier_run(gpun: &Path, dir: &Path) -> Result<()> {
+    stop_leftover_cluster(gpun, dir)?;
+    remove_with_disks(dir)
 }
 
 fn driver_root(world: &Path, machine_name: &str) -> PathBuf {

@@ -9,14 +9,18 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
+use gpun_testkit::disk::{FileSystem, LARGE_DISK_GIB};
 use gpun_testkit::wait::wait_until;
 use gpun_testkit::{processes, shell};
 
 use super::machine::{LinkSpeed, Machine, Network};
-use super::{DrainReport, USER, link_usual_libraries, make_python_image};
+use super::{DrainReport, LAB_FILE_SYSTEMS, USER, link_usual_libraries, make_python_image};
 
 /// The folders in which a machine keeps jobs and checkpoints.
 const STORAGE_FOLDERS: &str = "nodes vault depot";
+
+/// The size of each disk of [`Storage::SmallDisks`].
+const SMALL_DISK_GIB: u64 = 4;
 
 /// The owner's grace. It is long enough that a slow move is measured and not cut short.
 const GRACE: &str = "1800s";
@@ -41,9 +45,13 @@ impl JobKind {
 /// The place of a machine's [`STORAGE_FOLDERS`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Storage {
+    /// Only for times that are compared with a baseline on the host's disk, because a loop device caches and copies
+    /// everything twice.
     HostDisk,
-    /// A file system for each machine, which [`LinkedCluster::fill_disk`] can fill.
-    OwnDisk,
+    /// A disk for each machine, which only that machine sees. The labs have [`LAB_FILE_SYSTEMS`].
+    OwnDisks,
+    /// Like `OwnDisks`, but all have ext4 and [`LinkedCluster::fill_disk`] can fill them.
+    SmallDisks,
 }
 
 #[derive(Clone, Copy)]
@@ -119,7 +127,7 @@ impl MoveSite {
 }
 
 /// Stops the daemons that an interrupted run has left in `dir`.
-fn stop_leftover_cluster(gpun: &Path, dir: &Path) -> Result<()> {
+pub(super) fn stop_leftover_cluster(gpun: &Path, dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let folder = entry?.path();
         if folder.join("gpunion.toml").is_file() {
@@ -184,11 +192,14 @@ impl LinkedCluster<'_> {
     fn start(&self, prepare: impl FnOnce(&LinkedCluster) -> Result<()>) -> Result<()> {
         fs::create_dir_all(self.work_folder())?;
         std::os::unix::fs::chown(self.work_folder(), Some(USER), Some(USER))?;
-        for machine in self.machines() {
+        let [first_lab, second_lab] = LAB_FILE_SYSTEMS;
+        for (machine, file_system) in self.machines().into_iter().zip([first_lab, second_lab, FileSystem::Ext4]) {
             fs::create_dir(self.folder(machine))?;
             self.write_node_settings(machine, &[&self.work_folder()])?;
-            if self.plan.storage == Storage::OwnDisk {
-                self.mount_own_disk(machine)?;
+            match self.plan.storage {
+                Storage::HostDisk => {}
+                Storage::OwnDisks => self.mount_own_disk(machine, file_system, LARGE_DISK_GIB)?,
+                Storage::SmallDisks => self.mount_own_disk(machine, FileSystem::Ext4, SMALL_DISK_GIB)?,
             }
         }
         prepare(self)?;
@@ -218,15 +229,14 @@ impl LinkedCluster<'_> {
         shell::run(machine.command("sh").args(["-ec", &script]).arg(self.folder(machine)))
     }
 
-    fn mount_own_disk(&self, machine: &Machine) -> Result<()> {
-        let script = format!(
-            "truncate -s 4G disk.img; mkfs.ext4 -q -m 0 disk.img; mkdir disk; mount -o loop disk.img disk; rm disk.img
-             for name in {STORAGE_FOLDERS}; do mkdir $name disk/$name; mount --bind disk/$name $name; done"
-        );
+    fn mount_own_disk(&self, machine: &Machine, file_system: FileSystem, size_gib: u64) -> Result<()> {
+        file_system.mount_new(machine.command("mount"), &self.folder(machine).join("disk"), size_gib)?;
+        let script =
+            format!("for name in {STORAGE_FOLDERS}; do mkdir $name disk/$name; mount --bind disk/$name $name; done");
         self.run_in_folder(machine, &script)
     }
 
-    /// Takes all free space of a machine that has [`Storage::OwnDisk`].
+    /// Takes all free space of a machine that has [`Storage::SmallDisks`].
     pub fn fill_disk(&self, machine: &Machine) -> Result<()> {
         // On ext4, `fallocate` keeps the blocks that it got before it failed.
         self.run_in_folder(

@@ -16,7 +16,8 @@ use gpun_testkit::shell;
 use gpun_testkit::wait::wait_until;
 use xtask::context::Context;
 
-use super::gpu_cluster::{GpuCluster, LabMachine};
+use super::gpu_cluster::{GpuCluster, LabMachine, remove_earlier_run};
+use super::sealed_job::SealedJob;
 use super::training::PROGRAMS_DIR;
 use super::{STEPS_BEFORE_DRAIN, TestSite, USER, link_usual_libraries, make_python_image};
 
@@ -63,9 +64,7 @@ pub(super) fn select(filter: &str) -> Vec<&'static Student> {
 /// Runs the rows in a cluster of its own, prints a table, and fails unless all hold. `dir` is emptied first.
 pub(super) fn run(context: &Context, site: &TestSite, students: &[&Student], dir: &Path) -> Result<()> {
     println!("\n==> main job");
-    if dir.exists() {
-        fs::remove_dir_all(dir)?;
-    }
+    remove_earlier_run(&site.cluster.gpun, dir)?;
     let image_root = dir.join("image-root");
     let image = dir.join("python.tar");
     link_usual_libraries(&image_root)?;
@@ -74,10 +73,8 @@ pub(super) fn run(context: &Context, site: &TestSite, students: &[&Student], dir
 
     let cluster = GpuCluster::without_gpus(&site.cluster.gpun, dir);
     let campus = Campus { cluster, repository: &context.root, dir, image, packages: site.import_folder()? };
-    let result = campus.cluster.start().and_then(|()| campus.run_rows(students));
-    let stopped = campus.cluster.stop();
-    result.with_context(|| format!("not all hold; their folders and logs are in {}", dir.display()))?;
-    stopped
+    let result = campus.cluster.run(|| campus.run_rows(students));
+    result.with_context(|| format!("not all hold; their folders and logs are in {}", dir.display()))
 }
 
 struct Campus<'a> {
@@ -87,18 +84,6 @@ struct Campus<'a> {
     image: PathBuf,
     /// The folder with PyTorch and transformers.
     packages: PathBuf,
-}
-
-struct Job {
-    id: String,
-    folder: PathBuf,
-}
-
-impl Job {
-    fn output(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.folder.join(format!("slurm-{}.out", self.id))).unwrap_or_default())
-            .into()
-    }
 }
 
 impl Campus<'_> {
@@ -111,7 +96,7 @@ impl Campus<'_> {
         }
         // The second lab has no PyTorch until now, so all jobs have started on the first.
         for job in &jobs {
-            self.wait_for_output(job, |output| count_steps(output) >= STEPS_BEFORE_DRAIN)?;
+            job.wait_until("takes steps", || count_steps(&job.output()) >= STEPS_BEFORE_DRAIN)?;
         }
         self.offer_packages(second_lab)?;
         first_lab.drain()?;
@@ -132,14 +117,14 @@ impl Campus<'_> {
     }
 
     /// Follows a drained job to its end, runs the second job, and returns what the table says of them.
-    fn finish_row(&self, student: &Student, first: &Job) -> Result<String> {
+    fn finish_row(&self, student: &Student, first: &SealedJob) -> Result<String> {
         // The script does not begin again after the drain if the job's memory was restored.
         for run in 2..=LAST_RUN {
-            self.wait_for_output(first, |output| output.contains(&format!("run {run} begins")))?;
+            first.wait_until("starts again", || first.output().contains(&format!("run {run} begins")))?;
         }
-        self.wait_until_completed(first)?;
+        first.wait_until_completed()?;
         let second = self.submit(&first.folder, &SECOND_ARGUMENTS)?;
-        self.wait_until_completed(&second)?;
+        second.wait_until_completed()?;
         let steps = count_steps(&second.output());
         ensure!(steps == SECOND_JOB_STEPS, "job {} has taken {steps} steps instead of those of two epochs", second.id);
 
@@ -195,31 +180,11 @@ impl Campus<'_> {
         read_results(&folder)
     }
 
-    fn submit(&self, folder: &Path, arguments: &[&str]) -> Result<Job> {
+    fn submit(&self, folder: &Path, arguments: &[&str]) -> Result<SealedJob<'_>> {
         let mut sbatch = self.cluster.home.command(&["sbatch", "--parsable", "--constraint=torch"])?;
         sbatch.current_dir(folder).uid(USER).gid(USER).env_remove("HOME");
         sbatch.arg("--container-image").arg(&self.image).args(OPTIONS).arg("train.sh").args(arguments);
-        Ok(Job { id: shell::read(&mut sbatch)?.trim().to_owned(), folder: folder.to_owned() })
-    }
-
-    fn has_ended(&self, job: &Job) -> Result<bool> {
-        Ok(!self.cluster.home.run_gpun(&["squeue", "--noheader", "--format=%i"])?.lines().any(|id| id == job.id))
-    }
-
-    fn wait_for_output(&self, job: &Job, is_far_enough: impl Fn(&str) -> bool) -> Result<()> {
-        wait_until(&format!("job {} gets further", job.id), || {
-            let has_ended = self.has_ended(job)?;
-            let output = job.output();
-            ensure!(!has_ended || is_far_enough(&output), "job {} has ended early:\n{output}", job.id);
-            Ok(is_far_enough(&output).then_some(()))
-        })
-    }
-
-    fn wait_until_completed(&self, job: &Job) -> Result<()> {
-        wait_until(&format!("job {} ends", job.id), || Ok(self.has_ended(job)?.then_some(())))?;
-        let shown = self.cluster.home.run_gpun(&["scontrol", "show", "job", &job.id])?;
-        ensure!(shown.contains("JobState=COMPLETED"), "job {} has not completed:\n{shown}{}", job.id, job.output());
-        Ok(())
+        SealedJob::submit(&self.cluster.home, &mut sbatch)
     }
 }
 

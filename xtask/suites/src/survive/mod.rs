@@ -3,7 +3,7 @@
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
 //! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
-//! [`servers`], [`training`] and [`lab_training`].
+//! [`science`], [`servers`], [`training`] and [`lab_training`].
 
 mod bench;
 mod chain;
@@ -20,6 +20,8 @@ mod pages_job;
 mod project;
 mod proof;
 mod sampler;
+mod science;
+mod sealed_job;
 mod servers;
 mod training;
 mod training_job;
@@ -35,6 +37,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use gpun_testkit::Cluster;
+use gpun_testkit::disk::{FileSystem, OwnDisk, remove_with_disks};
 use gpun_testkit::shell::{self, is_root, on_path};
 use gpun_testkit::wait::wait_until;
 use xtask::clients::PYTHON;
@@ -50,7 +53,8 @@ pub struct Options {
     /// behind a campus login, `main job` for students' programs that are drained and pass their time limit,
     /// `between machines` for programs that notice a move, `two labs` for sharded trainings, `large state` for the
     /// cost of saving a training of 2 GB, or of `--mib`,
-    /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key
+    /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key,
+    /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -68,6 +72,9 @@ pub struct Options {
 
 /// The uid and gid of `nobody`, who runs the jobs.
 const USER: u32 = 65534;
+
+/// The file systems of the two machines between which jobs move.
+const LAB_FILE_SYSTEMS: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
 
 /// The number of steps that a program must have printed before its node is drained.
 const STEPS_BEFORE_DRAIN: usize = 5;
@@ -209,7 +216,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         || !servers.is_empty();
     let students = main_job::select(filter);
     let has_main_job = !students.is_empty();
-    let has_scenario = has_chain || has_main_job || has_project || has_notebook;
+    let science_rows = science::select(filter);
+    let has_science = !science_rows.is_empty();
+    let has_scenario = has_science || has_chain || has_main_job || has_project || has_notebook;
     ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;
@@ -222,6 +231,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         setup::for_tests(context, Archive::Quick)?;
         build::cluster(context, &options.profile, &dir.join("cluster"))?
     };
+    setup::install_xfsprogs()?;
     let site = TestSite {
         cluster,
         packages: dir.join("packages"),
@@ -243,6 +253,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
             containers::prepare(&site.apptainer, &site.work.join("python.tar"))?;
         }
         site.write_settings()?;
+        let _disks = site.mount_node_disks()?;
         containers::start_cluster(&site.cluster, &["--cpus", "8", "--mem", "16000"])?;
         if has_programs {
             result = site.run_programs(filter);
@@ -279,6 +290,10 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     }
     if has_project {
         result = result.and(project::run(context, &site.cluster.gpun, &dir.join("conda"), &dir.join("project")));
+    }
+    if has_science {
+        let conda = dir.join("science-conda");
+        result = result.and(science::run(&site.cluster.gpun, &programs, &science_rows, &conda, &dir.join("science")));
     }
     if has_notebook {
         if options.programs.is_none() {
@@ -335,7 +350,7 @@ impl TestSite {
     /// Empties the cluster's folder and the work folder, and puts the program and the image there.
     fn prepare(&self, programs: &Path) -> Result<()> {
         for folder in [&self.cluster.dir, &self.work] {
-            let _ = fs::remove_dir_all(folder);
+            remove_with_disks(folder)?;
             fs::create_dir_all(folder)?;
         }
         fs::create_dir_all(&self.models)?;
@@ -350,6 +365,12 @@ impl TestSite {
         writable.retain(|folder| folder.is_dir());
         fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {writable:?}\n"))?;
         Ok(())
+    }
+
+    /// Gives each node's folder a disk. The nodes share the vault and the work folder.
+    fn mount_node_disks(&self) -> Result<Vec<OwnDisk>> {
+        let folders = ["nodes/n1", "nodes/n2"].map(|folder| self.cluster.dir.join(folder));
+        folders.iter().zip(LAB_FILE_SYSTEMS).map(|(folder, file_system)| OwnDisk::mount(folder, file_system)).collect()
     }
 
     /// Starts a shell line as the jobs' user, in a new folder called `name`.

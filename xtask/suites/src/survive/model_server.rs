@@ -38,7 +38,7 @@ openssl req -x509 -newkey ed25519 -nodes -keyout apps.key -out apps.pem -subj /C
 pub(super) fn run(site: &TestSite, moves: &MoveSite, sources: &Path) -> Result<()> {
     let mut download = Command::new(site.packages.join("bin/python"));
     shell::output(download.args(["-c", DOWNLOAD_PROGRAM, MODEL]).env("HF_HUB_CACHE", &site.models))?;
-    let plan = ClusterPlan { kind: JobKind::Plain, link: LinkSpeed::Gigabit, storage: Storage::HostDisk };
+    let plan = ClusterPlan { kind: JobKind::Plain, link: LinkSpeed::Gigabit, storage: Storage::OwnDisks };
     print_table([(DESCRIPTION, plan)].into_iter(), &moves.dir, |plan| {
         moves.with_prepared_cluster(
             plan,

@@ -14,7 +14,7 @@ use gpun_testkit::shell;
 use xtask::clients;
 use xtask::context::Context;
 
-use super::gpu_cluster::GpuCluster;
+use super::gpu_cluster::{GpuCluster, remove_earlier_run};
 use super::training_job::TrainingJob;
 use super::{USER, install_from_conda_forge, link_usual_libraries, make_python_image};
 
@@ -42,17 +42,13 @@ pub(super) fn run(context: &Context, gpun: &Path, conda: &Path, dir: &Path) -> R
     // The doubles are compiled against NVIDIA's headers.
     clients::prepare(context)?;
     install_from_conda_forge(conda, &CONDA_PACKAGES)?;
-    if dir.exists() {
-        fs::remove_dir_all(dir)?;
-    }
+    remove_earlier_run(gpun, dir)?;
     let cluster = GpuCluster::prepare(gpun, dir, &context.root.join("e2e/gpu"))?;
     let student = Student { cluster: &cluster, home: dir.join("student"), conda, image: make_image(&cluster, dir)? };
     student.create_home(&context.root)?;
 
-    let result = cluster.start().and_then(|()| student.run_project()).and_then(|()| student.run_example());
-    let stopped = cluster.stop();
-    result.with_context(|| format!("a project has failed; its output and logs are in {}", dir.display()))?;
-    stopped
+    let result = cluster.run(|| student.run_project().and_then(|()| student.run_example()));
+    result.with_context(|| format!("a project has failed; its output and logs are in {}", dir.display()))
 }
 
 fn make_image(cluster: &GpuCluster, dir: &Path) -> Result<PathBuf> {

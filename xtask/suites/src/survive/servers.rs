@@ -104,7 +104,7 @@ pub(super) fn run(site: &MoveSite, programs: &[Program], sources: &Path, tools: 
     if !programs.is_empty() {
         println!("\n| program | through a drain |\n| --- | --- |");
     }
-    let plan = ClusterPlan { kind: JobKind::Plain, link: LinkSpeed::Gigabit, storage: Storage::HostDisk };
+    let plan = ClusterPlan { kind: JobKind::Plain, link: LinkSpeed::Gigabit, storage: Storage::OwnDisks };
     let mut failures = 0;
     for &program in programs {
         let outcome = site.with_cluster(plan, |cluster| {

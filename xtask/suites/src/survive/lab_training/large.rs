@@ -8,7 +8,7 @@ use gpun_testkit::shell;
 use gpun_testkit::wait::wait_until;
 
 use super::super::bench::{Selection, median, sync_disks};
-use super::super::linked_cluster::{JobKind, LinkedCluster};
+use super::super::linked_cluster::{JobKind, LinkedCluster, Storage};
 use super::super::pages_job::now;
 use super::super::training::numbers_after;
 use super::LabSite;
@@ -39,7 +39,7 @@ pub(super) fn measure(site: &LabSite, kind: JobKind, selection: &Selection) -> R
     let mib = selection.mib.first().copied().unwrap_or(DEFAULT_MIB);
     let mut rounds = Vec::new();
     for _ in 0..selection.rounds.unwrap_or(DEFAULT_ROUNDS) {
-        rounds.push(site.with_cluster(kind, |cluster| take_round(site, cluster, mib))?);
+        rounds.push(site.with_cluster(kind, Storage::HostDisk, |cluster| take_round(site, cluster, mib))?);
     }
     let show = |seconds: fn(&Round) -> f64| {
         let ratio = median(rounds.iter().map(|round| seconds(round) / round.plain_save_s));

@@ -59,8 +59,12 @@ impl LabSite<'_> {
         ensure!(shell::on_path("bindfs"), "the labs' slow shared folder needs bindfs: install that package");
         fs::create_dir_all(&self.site.models)?;
         print_table(rows.iter().copied(), &self.moves.dir, |test| match test {
-            LabTest::Drained(training) => self.with_cluster(JobKind::Plain, |cluster| training.check(self, cluster)),
-            LabTest::Launcher => self.with_cluster(JobKind::Plain, |cluster| launcher::check(self, cluster)),
+            LabTest::Drained(training) => {
+                self.with_cluster(JobKind::Plain, Storage::OwnDisks, |cluster| training.check(self, cluster))
+            }
+            LabTest::Launcher => {
+                self.with_cluster(JobKind::Plain, Storage::OwnDisks, |cluster| launcher::check(self, cluster))
+            }
             LabTest::Large(kind) => large::measure(self, kind, selection),
         })
     }
@@ -75,8 +79,13 @@ impl LabSite<'_> {
         self.repository.join(PROGRAMS_DIR)
     }
 
-    fn with_cluster<T>(&self, kind: JobKind, scenario: impl FnOnce(&LinkedCluster) -> Result<T>) -> Result<T> {
-        let plan = ClusterPlan { kind, link: LinkSpeed::Gigabit, storage: Storage::HostDisk };
+    fn with_cluster<T>(
+        &self,
+        kind: JobKind,
+        storage: Storage,
+        scenario: impl FnOnce(&LinkedCluster) -> Result<T>,
+    ) -> Result<T> {
+        let plan = ClusterPlan { kind, link: LinkSpeed::Gigabit, storage };
         self.moves.with_prepared_cluster(
             plan,
             |cluster| self.prepare(cluster),

@@ -75,7 +75,7 @@ impl Trial {
     /// Returns what became of the job.
     fn run(self, site: &MoveSite) -> Result<&'static str> {
         // The shaped link makes a transfer last long enough to be disturbed.
-        let plan = ClusterPlan { kind: self.kind, link: LinkSpeed::Gigabit, storage: Storage::OwnDisk };
+        let plan = ClusterPlan { kind: self.kind, link: LinkSpeed::Gigabit, storage: Storage::SmallDisks };
         site.with_cluster(plan, |cluster| {
             let job = PagesJob::start(cluster, &format!("churn {JOB_MIB}"), JOB_MIB)?;
             let mut most_instances = 0;
