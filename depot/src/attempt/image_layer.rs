@@ -14,7 +14,7 @@ use crate::{folder::OpenFolder, list};
 pub const IMAGE_FOLDER: &str = ".gpun-image";
 
 /// The paths in an image that belong to its system, its package manager or the node.
-const SYSTEM_PATHS: [&str; 34] = [
+const SYSTEM_PATHS: [&str; 32] = [
     ".gpun",
     ".singularity.d",
     "bin",
@@ -42,13 +42,29 @@ const SYSTEM_PATHS: [&str; 34] = [
     "usr/share",
     "var/backups",
     "var/cache",
-    "var/lib",
     "var/lock",
-    "var/log",
     "var/mail",
     "var/run",
     "var/spool",
     "var/tmp",
+];
+
+/// How the names begin that installing packages leaves in `/var/lib` and `/var/log`. Others may be a program's results.
+const PACKAGE_STATE: [&str; 14] = [
+    "alternatives",
+    "apk",
+    "apt",
+    "dnf",
+    "dpkg",
+    "faillog",
+    "fontconfig",
+    "hawkey",
+    "lastlog",
+    "pam",
+    "rpm",
+    "systemd",
+    "ucf",
+    "yum",
 ];
 
 /// The folders that hold downloads or packages wherever they are.
@@ -61,6 +77,9 @@ pub(super) fn is_installed(top: &OpenFolder, path: &[u8], is_folder: bool) -> bo
         || relative.strip_prefix("root").is_ok_and(is_in_home_cache)
     {
         return true;
+    }
+    if let (b"var/lib" | b"var/log", name) = list::split_path(path) {
+        return PACKAGE_STATE.iter().any(|start| name.starts_with(start.as_bytes()));
     }
     let has_package_name = PACKAGE_FOLDERS.iter().any(|name| relative.ends_with(name));
     is_folder && (has_package_name || top.is_environment(path) || has_python_packages(top, path))

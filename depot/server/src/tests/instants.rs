@@ -242,6 +242,8 @@ fn results_in_the_image_are_named_and_kept_and_what_was_installed_is_not() {
         ("srv/ana/score", true),
         ("usr/src/app/score", true),
         ("root/score", true),
+        ("var/lib/ana/score", true),
+        ("var/log/dpkg.log", false),
         ("scratch/hf/model", false),
         ("scratch/ana/.cache/a", false),
         ("scratch/env/pyvenv.cfg", false),
