@@ -21,6 +21,7 @@
 //! | [`id`], [`mod@unit`], [`index_set`], [`shared`] | ids, units, sets of numbers and shared values |
 //! | [`spec`], [`layout`], [`dependency`], [`need`] | a job's request, and the nodes that satisfy it |
 //! | [`demand`], [`capacity`], [`node_search`], [`name_order`] | what a request takes of one node and of several, and the order of nodes |
+//! | [`local_folder`] | the nodes that have the folder of a plain job |
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
 //! | [`node`], [`gpu`], [`cuda`], [`lending`] | nodes, their GPUs and drivers, and their owners' terms |
@@ -80,7 +81,8 @@ use log::change;
 pub use log::{command, mirror, outcome, version};
 use placement::lots;
 pub use placement::{
-    capacity, demand, need, node_search, preempt, prefetch, priority, queue, share, shortage, slice, tenant,
+    capacity, demand, local_folder, need, node_search, preempt, prefetch, priority, queue, share, shortage, slice,
+    tenant,
 };
 pub use reporting::{gpu_history, gpu_use, history, stats, task_usage, view};
 pub use requests::{advice, bounds, dependency, depot, footprint, handover, layout, long_parts, project, spec};

@@ -15,6 +15,7 @@ mod graces;
 mod handovers;
 mod hooks;
 mod lasting;
+mod local_folders;
 mod projects;
 mod recurring;
 mod resuming;
@@ -124,6 +125,7 @@ fn entries() -> Vec<Entry> {
         resumes_trainings: false,
         saves_max: None,
         expects_jobs: false,
+        disks: None,
         data_bytes_max: None,
     };
     let full = JobSpec {
@@ -646,6 +648,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, slices::commands()),
         entry(5002, handovers::commands(&act, &submit)),
         entry(5002, unused_sessions::commands()),
+        entry(5002, local_folders::commands(&submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -15,6 +15,7 @@
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
 //! | [`training`] | which files are the saved state of a training |
 //! | [`sync_agent`], [`merge`] | a job's output and files arrive in its user's folder |
+//! | [`location`], [`local_folder`] | which storage is behind a path |
 //! | `sandbox` | confines a user without a shell account to her home; internal |
 //! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
 
@@ -34,6 +35,7 @@ mod git_index;
 mod ignore_rules;
 pub mod image_file;
 pub mod list;
+pub mod local_folder;
 pub mod location;
 pub mod merge;
 pub mod name;

@@ -55,7 +55,7 @@ pub fn verify(location: &DepotLocation) -> io::Result<()> {
 }
 
 /// Checks only the storage. `gpun` cannot call [`verify`], because its static C library cannot look up users.
-pub(crate) fn verify_storage(location: &DepotLocation) -> io::Result<()> {
+pub fn verify_storage(location: &DepotLocation) -> io::Result<()> {
     match identify(&location.paths) {
         Ok(digest) if location.digest == digest.0 => Ok(()),
         Ok(_) => {
@@ -88,20 +88,41 @@ pub fn identify(paths: &[String]) -> io::Result<Digest> {
 fn storage_of(path: &Path) -> io::Result<PathBuf> {
     let path = if_present(path.canonicalize())?.unwrap_or_else(|| path.to_owned());
     let existing = path.ancestors().find(|above| above.is_dir()).ok_or(io::ErrorKind::NotFound)?;
-    // An automounter mounts the folder when it is opened, so the table is read afterwards.
-    let folder = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(existing)?;
-    let facts = fs::read_to_string(format!("/proc/self/fdinfo/{}", folder.as_raw_fd()))?;
-    let mount_id = facts.lines().find_map(|line| line.strip_prefix("mnt_id:")).map(str::trim);
-    let table = fs::read(mountinfo::PATH)?;
-    let table = String::from_utf8_lossy(&table);
-    let mount = mountinfo::parse(&table).find(|mount| Some(mount.id) == mount_id);
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let mounted = MountedFolder::open(existing)?;
     // The number of a device is used again after an unmount.
-    let local_id = format!("{} {}", boot.trim(), fstatvfs(&folder)?.filesystem_id());
+    let local_id = format!("{} {}", boot_id()?, fstatvfs(&mounted.folder)?.filesystem_id());
     let real = existing.canonicalize()?.join(path.strip_prefix(existing).map_err(io::Error::other)?);
-    mount
-        .and_then(|mount| storage_name(&mount, &real, &local_id))
-        .ok_or_else(|| io::Error::other("its mount is not listed"))
+    storage_name(&mounted.mount()?, &real, &local_id).ok_or_else(|| io::Error::other("it is outside of its mount"))
+}
+
+/// An open folder, with the table that lists its mount.
+pub(crate) struct MountedFolder {
+    folder: File,
+    mount_id: Option<String>,
+    pub(crate) table: String,
+}
+
+impl MountedFolder {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        // An automounter mounts the folder when it is opened, so the table is read afterwards.
+        let folder = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(path)?;
+        let facts = fs::read_to_string(format!("/proc/self/fdinfo/{}", folder.as_raw_fd()))?;
+        let mount_id = facts.lines().find_map(|line| line.strip_prefix("mnt_id:")).map(|id| id.trim().to_owned());
+        Ok(Self { folder, mount_id, table: read_mount_table()? })
+    }
+
+    pub(crate) fn mount(&self) -> io::Result<Mount<'_>> {
+        let mount = mountinfo::parse(&self.table).find(|mount| Some(mount.id) == self.mount_id.as_deref());
+        mount.ok_or_else(|| io::Error::other("its mount is not listed"))
+    }
+}
+
+pub(crate) fn read_mount_table() -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(mountinfo::PATH)?).into_owned())
+}
+
+pub(crate) fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
 /// Returns a name for a path below `mount` that does not depend on which part of the file system is mounted where.

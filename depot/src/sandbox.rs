@@ -41,7 +41,8 @@ pub const SHELL_IN_JOBS: &str = "/bin/bash";
 const MARKER_FILE: &str = "/.gpun-shell";
 const FILES_OF_ALL: [&str; 5] = ["/dev/null", "/dev/random", "/dev/urandom", "/etc/ld.so.cache", "/etc/localtime"];
 /// An `exec` keeps the process's id, so `self` stays right.
-const FILES_OF_GPUNION: [&str; 8] = [
+const FILES_OF_GPUNION: [&str; 9] = [
+    crate::local_folder::ACTIVE_EXPORTS,
     "/dev/tty",
     "/etc/hosts",
     "/etc/resolv.conf",

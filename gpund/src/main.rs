@@ -278,6 +278,9 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
         inventory.address.clone_from(address);
     }
     inventory.boot = machine.reboot_marker();
+    if !machine.apart {
+        inventory.disks = Some(Box::new(gpun_depot::local_folder::local_disks().context("cannot list the mounts")?));
+    }
 
     lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {

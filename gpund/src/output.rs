@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use gpun_core::job::Owner;
+use gpun_depot::location;
 use gpun_depot::sandbox::Sandbox;
 use gpun_proto::pb::{DepotLocation, OutputPart, ReadOutput};
 use tokio::io::AsyncReadExt;
@@ -52,11 +53,17 @@ pub async fn read(shim: &Path, request: &ReadOutput) -> io::Result<OutputPart> {
 }
 
 /// Runs the child: becomes the user, and prints the part's offset in 8 bytes, followed by the part. If that fails, it
-/// prints the reason instead.
+/// prints the reason instead. Without a path, the part is the reason why the user lacks the location, if she does.
 pub fn run(path: &OsStr, from: u64, name: &str, ids: &[u32]) -> io::Result<()> {
-    let read = become_user(name, ids, || Ok(Sandbox::for_home()))
-        .and_then(|()| verify_location(name))
-        .and_then(|()| read_part(path.as_ref(), from, nix::unistd::getuid().as_raw()));
+    let as_user = become_user(name, ids, || Ok(Sandbox::for_home()));
+    let read = if path.is_empty() {
+        let problem = as_user.and_then(|()| verify_location(name, location::verify_storage)).err();
+        Ok(OutputPart { from: 0, bytes: problem.map(|error| error.to_string().into_bytes()).unwrap_or_default() })
+    } else {
+        as_user
+            .and_then(|()| verify_location(name, location::verify))
+            .and_then(|()| read_part(path.as_ref(), from, nix::unistd::getuid().as_raw()))
+    };
     let mut out = io::stdout().lock();
     match &read {
         Ok(part) => out.write_all(&[&part.from.to_be_bytes(), &part.bytes[..]].concat())?,
@@ -67,10 +74,10 @@ pub fn run(path: &OsStr, from: u64, name: &str, ids: &[u32]) -> io::Result<()> {
     Ok(())
 }
 
-fn verify_location(user: &str) -> io::Result<()> {
+fn verify_location(user: &str, verify: fn(&DepotLocation) -> io::Result<()>) -> io::Result<()> {
     let Ok(text) = std::env::var(LOCATION_VARIABLE) else { return Ok(()) };
     let (paths, digest) = serde_json::from_str(&text)?;
-    gpun_depot::location::verify(&DepotLocation { user: user.to_owned(), paths, digest })
+    verify(&DepotLocation { user: user.to_owned(), paths, digest })
 }
 
 /// Reads a part that begins at offset `from`, or the last part if the file is shorter than that.

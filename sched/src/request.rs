@@ -4,6 +4,7 @@ use gpun_core::{
     MemoryMib, NodeId, State, TimeMs,
     demand::{NodeDemand, NodeRole},
     job::Job,
+    local_folder::FolderNeed,
     need::MemoryNeed,
     node::Node,
     partition::Partition,
@@ -41,6 +42,7 @@ pub(crate) struct ResourceRequest<'a> {
     /// The nodes to choose from. Empty means all.
     pub choice: &'a [String],
     pub exclude: &'a [String],
+    pub folder: Option<FolderNeed<'a>>,
     /// Nodes on which the user's uid belongs to another person.
     pub other_user: &'a [NodeId],
     /// Nodes on which the job's restore has failed.
@@ -96,6 +98,7 @@ impl<'a> ResourceRequest<'a> {
             node_list,
             choice,
             exclude: &spec.exclude,
+            folder: state.folder_need(spec),
             other_user: state.machines().closed_to_owner(&job.owner),
             failed_on: &[],
             short_on: job.short_nodes(now),
@@ -134,11 +137,16 @@ impl<'a> ResourceRequest<'a> {
     /// Returns true if the node's fixed properties allow this request.
     pub fn admits(&self, node: &Node) -> bool {
         self.demand.admits(&node.inventory)
+            && self.has_folder_on(node)
             && !self.other_user.contains(&node.id)
             && !self.failed_on.contains(&node.id)
             && !self.short_on.contains(&node.id)
             && node.inventory.saves_max.is_none_or(|max| self.to_save <= max)
             && self.prefer.iter().all(|feature| node.inventory.has_feature(feature))
+    }
+
+    pub fn has_folder_on(&self, node: &Node) -> bool {
+        self.folder.is_none_or(|folder| folder.is_met_by(node))
     }
 
     /// Returns how many tasks fit into `free` on a node, or 0 if that is less than [`Self::tasks_least`].

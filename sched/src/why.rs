@@ -37,7 +37,7 @@ pub enum Shortage {
     OtherUser,
     /// The terms of the node's owner do not allow the job.
     Terms,
-    /// The node runs only sealed jobs, and this job needs its user's home.
+    /// The job is not sealed, and the node runs only sealed jobs or lacks the job's local folder.
     Apart,
     /// The node cannot seal jobs.
     Ground,
@@ -331,8 +331,9 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
     let lacks_home = inventory.apart && !request.demand.need.ground.is_sealed;
     let ground = MachineRequirements { is_sealed: true, ..request.demand.need.ground };
     let demand = NodeDemand { need: NodeRequirements { ground, ..request.demand.need }, ..request.demand };
-    let sealed = ResourceRequest { demand, ..*request };
-    let request = if lacks_home { &sealed } else { request };
+    let lacks_folder = !request.has_folder_on(node);
+    let request =
+        &ResourceRequest { demand: if lacks_home { demand } else { request.demand }, folder: None, ..*request };
     if !request.demand.need.ground.admits(inventory) {
         let is_only_apart = lacks_home && !inventory.seals;
         return Some(if is_only_apart {
@@ -372,7 +373,7 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         let fits_alone = fits_when_idle(request, &without_others(node));
         return Some(if fits_alone { Shortage::GpuMemory } else { Shortage::TooSmall });
     }
-    if lacks_home {
+    if lacks_home || lacks_folder {
         return Some(Shortage::Apart);
     }
     // An owner's terms are the cause only on a node that could otherwise run the job.

@@ -15,6 +15,7 @@ mod het;
 mod hostile;
 mod idle;
 mod layout;
+mod local_folders;
 mod order;
 mod preempt;
 mod priority;

@@ -58,7 +58,7 @@ const NODE_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A message from the thread that holds the call.
 enum Update {
     /// The job's current state. `environment` is empty until the job has nodes.
-    Job { view: Box<JobView>, environment: Vec<Vec<u8>> },
+    Job { view: Box<JobView>, environment: Vec<Vec<u8>>, warning: String },
     /// The job has ended completely, or no controller answers any more.
     Closed,
 }
@@ -231,7 +231,11 @@ impl Allocation {
         while matches!((&self.wakeup).read(&mut buffer), Ok(1..)) {}
         while let Ok(update) = self.updates.try_recv() {
             match update {
-                Update::Job { view, environment } => {
+                Update::Job { view, environment, warning } => {
+                    // A call that is opened again brings the environment and its warning again.
+                    if !warning.is_empty() && environment != self.environment {
+                        complain(&format!("{}: warning: {}", self.program, printable(&warning)));
+                    }
                     self.say_new_messages(&view.job);
                     self.latest = Some(view);
                     if !environment.is_empty() {
@@ -512,7 +516,11 @@ fn hold_call(job: u32, updates: &UpdateSender) {
             client.hold(&pb::HoldRequest { job_id: job }, |reply| {
                 last_heard = Instant::now();
                 if let Ok(view) = decode::<JobView>(&reply.job) {
-                    updates.send(Update::Job { view: Box::new(view), environment: reply.environment });
+                    updates.send(Update::Job {
+                        view: Box::new(view),
+                        environment: reply.environment,
+                        warning: reply.warning,
+                    });
                 }
             })
         });

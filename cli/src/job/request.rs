@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{IsTerminal, Read},
+    io::{ErrorKind, IsTerminal, Read},
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -13,7 +13,9 @@ use gpun_compat::{
     text::{hostlist, moment},
 };
 use gpun_proto::{
-    core::{Refusal, TimeMs, advice, node::Node, partition::Partition, spec::JobSpec, version},
+    core::{
+        Refusal, TimeMs, advice, local_folder::LocalFolder, node::Node, partition::Partition, spec::JobSpec, version,
+    },
     decode,
     pb::{self, submit_reply},
     quick::{BlockingClient, CallError, Code},
@@ -50,7 +52,7 @@ const PROPAGATED_LIMITS: [Resource; 10] = [
 ];
 
 /// Records in `spec` where and how the job was submitted: the command line, host, session, umask and resource limits.
-/// Also resolves the working folder against `dir`.
+/// Also resolves the working folder against `dir`, and records whether that is on a local disk.
 pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, host: &str) {
     spec.work_dir = dir.join(&spec.work_dir).to_string_lossy().trim_end_matches('/').to_owned();
     if spec.work_dir.is_empty() {
@@ -62,6 +64,21 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, 
     spec.submit_host = Some(host.to_owned());
     spec.submit_sid = nix::unistd::getsid(None).ok().and_then(|sid| u32::try_from(sid.as_raw()).ok());
     spec.rlimits = own_limits().collect();
+    spec.local_folder = local_folder(Path::new(&spec.work_dir)).map(Box::new);
+}
+
+/// Returns where a folder is, unless it is shared. One that the caller cannot reach is not hers to compare with.
+pub(crate) fn local_folder(folder: &Path) -> Option<LocalFolder> {
+    let mount = match gpun_depot::local_folder::unshared_mount(folder) {
+        Ok(mount) => mount?,
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotADirectory) => return None,
+        Err(error) => {
+            crate::out::hint(&format!("cannot tell whether other machines have {}: {error}", folder.display()));
+            return None;
+        }
+    };
+    let nodes = cluster::local_nodes(&cluster::dir()).unwrap_or_default();
+    Some(LocalFolder::new(nodes.into_iter().next(), mount))
 }
 
 /// Returns this process's umask. It is read from `/proc`, because the system call can only return it by changing it,

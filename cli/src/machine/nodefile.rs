@@ -55,6 +55,10 @@ impl NodeTemplate {
         }
         text.push_str("# A job that shares a GPU may use only its part of the memory.\nlimit_gpu_memory = true\n");
         text.push_str(
+            "# A job that uses its folder in place stays on the machine whose disk has it, unless that is shared.\n",
+        );
+        text.push_str("local_folders = \"stay\"\n");
+        text.push_str(
             "# A session without work or input for this long is saved and sleeps, if a waiting job can then start.\n",
         );
         text.push_str(&format!("session_yield_s = {}\n", gpun_proto::core::session::YIELD_S));

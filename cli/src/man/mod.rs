@@ -4,6 +4,7 @@
 
 #[cfg(test)]
 mod check;
+mod cluster_keys;
 mod commands;
 mod keys;
 mod login_keys;

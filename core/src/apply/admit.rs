@@ -265,10 +265,20 @@ fn admit_to_nodes(state: &State, spec: &JobSpec, partition: &Partition) -> Resul
     admit_amounts(state, spec, partition)?;
     let must_fit =
         state.entry_version() >= version::REQUEST_RULES && !spec.hold && state.nodes_of(partition).next().is_some();
-    if must_fit && !fits_when_idle(state, spec, partition) {
+    let folder = state.folder_need(spec);
+    if !must_fit || fits_when_idle(state, spec, partition, folder) {
+        return Ok(());
+    }
+    if folder.is_none() || !fits_when_idle(state, spec, partition, None) {
         return Err(Refusal::NodeConfigUnavailable);
     }
-    Ok(())
+    let why = format!(
+        "{}, which cannot run this job in partition {}: {}; or name nodes that have a copy with -w",
+        spec.whereabouts(),
+        partition.name,
+        spec.ways_to_other_machines()
+    );
+    Err(Refusal::Sealing { why })
 }
 
 /// Refuses a request for more of one resource than the partition's nodes have, with a refusal that names the resource.

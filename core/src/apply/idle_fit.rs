@@ -14,6 +14,7 @@ use crate::{
     demand::{NodeDemand, NodeRole, NodeRoom},
     gpu::{GpuNeed, SHARD},
     layout::GPU,
+    local_folder::FolderNeed,
     name_order,
     need::NodeRequirements,
     node::Node,
@@ -26,10 +27,15 @@ use crate::{
 /// The nodes that a search tries first, beyond twice the job's fewest.
 const FIRST_NODES: usize = 64;
 
-/// Returns true if some of the partition's nodes could run the request. Alternative feature sets that all nodes must
-/// share are for the caller to try.
-pub(super) fn fits_when_idle(state: &State, spec: &JobSpec, partition: &Partition) -> bool {
-    let fit = IdleFit::new(state, spec, partition);
+/// Returns true if some of the partition's nodes that have `folder` could run the request. Alternative feature sets
+/// that all nodes must share are for the caller to try.
+pub(super) fn fits_when_idle(
+    state: &State,
+    spec: &JobSpec,
+    partition: &Partition,
+    folder: Option<FolderNeed<'_>>,
+) -> bool {
+    let fit = IdleFit::new(state, spec, partition, folder);
     let switches = &state.settings.switches;
     let nodes = || state.nodes_of(partition).map(|node| &**node);
     if fit.nodes_max == 1 || (switches.is_empty() && !spec.contiguous) {
@@ -96,12 +102,13 @@ struct IdleFit<'a> {
     /// The nodes to choose from. Empty means all.
     choice: BTreeSet<&'a str>,
     excluded: BTreeSet<&'a str>,
+    folder: Option<FolderNeed<'a>>,
     /// The unused part of [`COVER_STEPS_MAX`].
     steps_left: Cell<u64>,
 }
 
 impl<'a> IdleFit<'a> {
-    fn new(state: &'a State, spec: &'a JobSpec, partition: &'a Partition) -> Self {
+    fn new(state: &'a State, spec: &'a JobSpec, partition: &'a Partition, folder: Option<FolderNeed<'a>>) -> Self {
         let (mut nodes_min, mut nodes_max) = spec.node_bounds(partition);
         // A job that names a number of nodes outside the partition's limits waits for those limits to change.
         if nodes_min > nodes_max {
@@ -120,6 +127,7 @@ impl<'a> IdleFit<'a> {
             required: name_set(required),
             choice: name_set(choice),
             excluded: name_set(&spec.exclude),
+            folder,
             steps_left: Cell::new(COVER_STEPS_MAX),
         }
     }
@@ -260,7 +268,8 @@ impl<'a> IdleFit<'a> {
     fn measure<T>(&self, node: &Node, of_room: impl FnOnce(&NodeDemand<'a>, NodeRoom<'_>, u32) -> T) -> Option<T> {
         let name = node.name.as_str();
         let is_allowed = !self.excluded.contains(name) && (self.choice.is_empty() || self.choice.contains(name));
-        if !is_allowed || !self.demand.admits(&node.inventory) {
+        let has_folder = self.folder.is_none_or(|folder| folder.is_met_by(node));
+        if !is_allowed || !has_folder || !self.demand.admits(&node.inventory) {
             return None;
         }
         let gres = self.suitable_gres(node);

@@ -34,6 +34,9 @@ impl Applier<'_> {
         // The inventory is what the node claims. The role with which its machine was admitted overrules that.
         inventory.apart |= self.state.machines.is_apart(&name);
         inventory.lab.take_if(|lab| !is_name(lab));
+        if let Some(disks) = &mut inventory.disks {
+            disks.mounts.truncate(crate::local_folder::MOUNTS_MAX);
+        }
         if name.is_empty() || inventory.cpus == 0 {
             return Err(Refusal::Invalid { what: "a node's name or number of CPUs".to_owned() });
         }

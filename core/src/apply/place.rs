@@ -366,6 +366,7 @@ fn matches_request_on_node(
         && need.slice.is_met_by(node, alloc)
         && spec.ntasks_per_node.is_none_or(|max| alloc.tasks <= max)
         && !spec.exclude.contains(&node.name)
+        && state.folder_need(spec).is_none_or(|folder| folder.is_met_by(node))
         && demand.gres_of(alloc.tasks, &[]).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))
 }
 

@@ -255,7 +255,9 @@ fn change_description(spec: &mut JobSpec, change: &JobChange) {
     set_some(&mut spec.admin_comment, &change.admin_comment);
     set_some(&mut spec.extra, &change.extra);
     set_some(&mut spec.wckey, &change.wckey);
-    set(&mut spec.work_dir, &change.work_dir);
+    if let Some(path) = &change.work_dir {
+        spec.change_work_dir(path.clone());
+    }
     set_some(&mut spec.std_in, &change.std_in);
     set_some(&mut spec.std_out, &change.std_out);
     set_some(&mut spec.std_err, &change.std_err);

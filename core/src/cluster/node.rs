@@ -141,6 +141,9 @@ pub struct Inventory {
     /// Whether the node carries out [`crate::desired::Desired::arrivals`].
     #[cbor(n(50), default, skip_if = "is_false")]
     pub expects_jobs: bool,
+    /// `None` on nodes of an earlier version, and on those that are apart.
+    #[n(70)]
+    pub disks: Option<Box<crate::local_folder::LocalDisks>>,
 }
 
 /// Returns the prefix of a node's messages to its users.

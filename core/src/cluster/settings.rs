@@ -3,7 +3,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, IndexSet, MemoryMib, cpus::CpuUnit, topology::Switch};
+use crate::{Digest, IndexSet, MemoryMib, cpus::CpuUnit, local_folder::LocalFolderRule, topology::Switch};
 
 /// The settings that are part of the replicated state. Fields are only ever added, each with a new number.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -123,6 +123,8 @@ pub struct Settings {
     /// Whether jobs that start are held to their GPU memory. See [`crate::slice`].
     #[cbor(n(85), default, skip_if = "std::ops::Not::not")]
     pub limit_gpu_memory: bool,
+    #[cbor(n(100), default, skip_if = "LocalFolderRule::is_default")]
+    pub local_folders: LocalFolderRule,
 }
 
 /// A kind of data that a site can hide from its users. [`crate::authz::Viewer`] has the rules.
@@ -302,6 +304,7 @@ impl Default for Settings {
             for_gpus: GpuDefaults::default(),
             memory_uncounted: false,
             limit_gpu_memory: false,
+            local_folders: LocalFolderRule::Warn,
             requeue_exit: IndexSet::new(),
             requeue_exit_hold: IndexSet::new(),
             no_requeue: false,

@@ -54,6 +54,9 @@ impl Command {
         if version < version::GPU_USE && matches!(self, Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_)) {
             return Err(Refusal::Upgrading);
         }
+        if version < version::LOCAL_FOLDERS {
+            self.lower_below_local_folders()?;
+        }
         if version < version::NOTICES {
             self.lower_below_notices();
         }
@@ -130,6 +133,25 @@ impl Command {
                 | Self::Act { act: Act::Announce(_), .. }
                 | Self::Act { act: Act::Bar { .. } | Act::LiftBar { .. } | Act::InviteMany { .. }, .. }
         )
+    }
+
+    fn lower_below_local_folders(&mut self) -> Result<(), Refusal> {
+        match self {
+            Self::Configure { settings, .. } if !settings.local_folders.is_default() => return Err(Refusal::Upgrading),
+            Self::RegisterNode { inventory, .. } => inventory.disks = None,
+            Self::Submit(submit) => {
+                for spec in submit.components.iter_mut().chain([&mut submit.spec]) {
+                    spec.local_folder = None;
+                }
+            }
+            Self::SetCrontab(table) => {
+                for entry in &mut table.entries {
+                    entry.submit.spec.local_folder = None;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn lower_below_notices(&mut self) {

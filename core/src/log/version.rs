@@ -218,6 +218,9 @@ pub(crate) const SLICES: u16 = SOUND_REPLICAS;
 /// An unused session gives way to a waiting job. See [`crate::session`].
 pub(crate) const YIELDING_SESSIONS: u16 = SOUND_REPLICAS;
 
+/// A plain job whose folder is on a local disk can be kept on that machine. See [`crate::local_folder`].
+pub(crate) const LOCAL_FOLDERS: u16 = 34;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

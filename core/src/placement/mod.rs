@@ -3,6 +3,7 @@
 pub mod capacity;
 pub mod demand;
 pub(crate) mod feature;
+pub mod local_folder;
 pub(crate) mod lots;
 pub mod need;
 pub mod node_search;

@@ -358,6 +358,9 @@ pub struct JobSpec {
     /// The fewest GPUs on each node that the job accepts, if those of `gres` are not free.
     #[n(163)]
     pub gpus_min: Option<u32>,
+    /// `None` if `work_dir` is shared, or the submitter has no such folder.
+    #[n(170)]
+    pub local_folder: Option<Box<crate::local_folder::LocalFolder>>,
 }
 
 fn is_false(value: &bool) -> bool {

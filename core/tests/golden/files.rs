@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// All recorded logs, the newest last.
-pub const FILES: [&str; 42] = [
+pub const FILES: [&str; 43] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -46,6 +46,7 @@ pub const FILES: [&str; 42] = [
     "entries_v40",
     "entries_v41",
     "entries_v42",
+    "entries_v43",
 ];
 
 pub fn golden(name: &str) -> PathBuf {

@@ -288,7 +288,7 @@ fn with_accounts(passwd: &str, names: &[&str]) -> String {
 #[test]
 fn a_guest_is_never_somebody_else() {
     let network = Network::new();
-    let toml = format!("[controller]\nlink_address = \"{CONTROLLER}:6817\"\n");
+    let toml = format!("[controller]\nlink_address = \"{CONTROLLER}:6817\"\nrest_address = \"127.0.0.1:6820\"\n");
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "2000"], &toml);
     let lab = Lab::new(&network, &cluster);
 
@@ -336,6 +336,44 @@ fn a_guest_is_never_somebody_else() {
     cluster.touch("stop");
     assert_eq!([job, bound].map(|job| cluster.wait_over(job)), ["COMPLETED"; 2]);
     assert_eq!(cluster.read("ran"), "n1 alice 0\nlab alice 0\n");
+
+    check_local_folder(&cluster);
+}
+
+/// Checks where jobs run whose folder is on a disk of n1. Jobs prefer the lab, whose daemon has mounts of its own.
+fn check_local_folder(cluster: &Cluster) {
+    cluster.sh(User::Root, "mkdir -m 777 desk; echo old > desk/copy; mount -t tmpfs desk desk; echo new > desk/copy");
+    let at_desk = |line: &str| cluster.sh(ALICE, &format!("cd desk; exec 2>&1; {line}"));
+    let batch = "sbatch -QW --mem=100 -o ../out --wrap 'cat copy' && cat ../out";
+    let interactive = "srun -Q --mem=100 cat copy";
+    let over_http = r##"export $(scontrol token); curl -s -H "X-SLURM-USER-TOKEN: $SLURM_JWT" \
+        -H 'Content-Type: application/json' http://127.0.0.1:6820/slurm/v0.0.42/job/submit \
+        -d '{"job": {"script": "#!/bin/sh\ntrue", "environment": ["A=1"], "excluded_nodes": ["n1"],
+            "current_working_directory": "'$PWD'"}}'"##;
+    let cause = "desk is on a local disk of n1";
+
+    // Without the setting, a job is only warned.
+    for line in [batch, interactive] {
+        let printed = at_desk(line);
+        assert!(printed.contains(cause) && printed.ends_with("\nold\n"), "{line}: {printed}");
+    }
+    cluster.sh(User::Root, r#"printf '\n[cluster]\nlocal_folders = "stay"\n' >> $GPUN_DIR/gpunion.toml; gpun reload"#);
+    for line in [batch, interactive, &format!("srun -Q --mem=100 {batch}")] {
+        assert_safe_eq!(at_desk(line), "new\n", "{line}");
+    }
+    assert_eq!(at_desk("srun -Q --mem=100 -w lab cat copy"), "old\n");
+    for line in ["! sbatch -x n1 --wrap true", "! salloc -N2 true", over_http] {
+        let printed = at_desk(line);
+        assert!(printed.contains(cause), "{line}: {printed}");
+    }
+
+    cluster.sh(User::Root, "scontrol update nodename=n1 state=drain reason=test");
+    let job = at_desk("sbatch --parsable --mem=100 -o /dev/null --wrap true");
+    cluster.wait("the job is explained", || at_desk(&format!("gpun why {job}")).contains(cause).then_some(()));
+    // A folder that its machine exports counts as shared.
+    cluster.sh(User::Root, "echo \"$PWD/desk *(rw)\" >> /etc/exports");
+    assert_eq!(at_desk(interactive), "old\n");
+    cluster.sh(User::Root, "scancel -u alice; umount --lazy desk");
 }
 
 /// Writes a file into `folder`, and returns its path.

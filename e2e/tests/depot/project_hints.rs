@@ -59,6 +59,12 @@ fn sbatch_names_the_options_with_which_a_projects_script_runs_unchanged() {
         (format!("{sbatch} --env .venv train.sh"), "write --env=.venv"),
         (format!("{sbatch} --env=.venv --container-mounts=$PWD/.venv:/v train.sh"), "only be under its own path"),
         (format!("{sbatch} --data=~ train.sh"), "your home"),
+        // The sync agent does not see a job's own `/tmp`.
+        (
+            format!("srun -D ../.. sh -c 'cd $(mktemp -d); {sbatch} --wrap true'"),
+            "m1 could not bring the results to /tmp/tmp.",
+        ),
+        (format!("srun -D ../.. {sbatch} -D h/p -o /tmp/out --wrap true"), "the output file is another one there"),
     ];
     for (command, right) in refusals {
         let said = cluster.sh(ALICE, &in_project(&format!("! {command} 2>&1")));

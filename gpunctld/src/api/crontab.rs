@@ -81,7 +81,12 @@ impl Service {
             group: None,
         };
         let submit = self.check_and_filter(caller, id, submission, messages).await?;
-        let job = encode(&(&schedule, &submit.owner, &submit.spec, &submit.script, &submit.environment));
+        // An entry keeps its job while its digest is the same, and the number of a mount changes at each boot.
+        let mut spec = submit.spec.clone();
+        if let Some(folder) = &mut spec.local_folder {
+            folder.mount = 0;
+        }
+        let job = encode(&(&schedule, &submit.owner, &spec, &submit.script, &submit.environment));
         Ok(NewCronEntry { lines: entry.lines, digest: Digest(*blake3::hash(&job).as_bytes()), schedule, submit })
     }
 }

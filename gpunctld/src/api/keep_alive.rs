@@ -145,16 +145,18 @@ impl JobWatcher {
         self.last_sent = Some(job.clone());
 
         let mut environment = Vec::new();
+        let mut warning = String::new();
         // After a shortage the job may have other nodes than those that the client was told.
         let may_have_other_nodes = job.shortage.is_some() && job.checkpoint.is_none();
         if job.run.is_some() && (!self.has_sent_environment || may_have_other_nodes) {
             self.has_sent_environment = true;
             environment = launch::job_environment(&state, self.id, &self.cluster_dir);
+            warning = launch::folder_warning(&state, job).unwrap_or_default();
         }
         let mut view = views::job_view(&state, &self.volatile.plan.load(), job);
         // No other view has the messages, because the client of an allocation is their only reader.
         view.job.make_mut().messages.clone_from(&job.messages);
-        JobUpdate::Changed { reply: pb::HoldReply { job: encode(&view), environment }, is_over: job.is_over() }
+        JobUpdate::Changed { reply: pb::HoldReply { job: encode(&view), environment, warning }, is_over: job.is_over() }
     }
 }
 

@@ -11,6 +11,7 @@ mod campus_login;
 mod crontab;
 mod delivery;
 mod filtering;
+mod folders;
 mod gpu_use;
 pub mod grpc;
 pub mod guard;

@@ -90,8 +90,8 @@ impl Service {
         if user.is_none() && group == Some(own.gid) {
             group = None;
         }
+        let owner = self.run_as(caller, user, group).await?;
         if job.spec.is_sealed() {
-            let owner = self.run_as(caller, user, group).await?;
             // A repeated request must not send the folders again, which may have changed or gone.
             let known = self.store.view().view.request(id);
             return match known {
@@ -102,6 +102,7 @@ impl Service {
         let rest::submit::Job { mut spec, mut components, script, environment, .. } = job;
         for spec in std::iter::once(&mut spec).chain(&mut components) {
             spec.submit_host = Some(self.about.host.clone());
+            self.describe_folder(&owner, spec).await;
         }
         self.submit(caller, id, Submission { spec, components, script, environment, user, group }, messages).await
     }
@@ -130,7 +131,8 @@ impl Service {
         Ok(estimated?)
     }
 
-    /// Adds what the request takes from a job that it resumes, and then what the site's filter changes.
+    /// Checks a sealed job's way home. Adds what the request takes from a job that it resumes, and then what the site's
+    /// filter changes.
     async fn complete_submission(
         &self,
         caller: &Caller,
@@ -138,6 +140,7 @@ impl Service {
         files: &mut JobFiles,
         messages: &mut Vec<String>,
     ) -> Result<(), Error> {
+        self.check_delivery(&job.owner, &mut job.spec).await?;
         self.prepare_resumption(job, files).await?;
         self.filter_submission(caller, job, files, messages).await
     }

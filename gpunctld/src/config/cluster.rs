@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use gpun_core::{
     IndexSet,
     cpus::CpuUnit,
+    local_folder::LocalFolderRule,
     settings::{Enforce, GpuDefaults, License, PartitionCheck, PrivateData, Settings, StayDown, StepDefaults},
 };
 use serde::Deserialize;
@@ -46,6 +47,7 @@ pub(super) struct ClusterTable {
     requeue_exit_hold: Option<Spanned<TextOrNumber>>,
     append_output: bool,
     limit_gpu_memory: Option<bool>,
+    local_folders: LocalFoldersValue,
     session_idle_s: Option<u64>,
     session_yield_s: Option<u64>,
     operators: Vec<Spanned<String>>,
@@ -59,6 +61,15 @@ pub(super) struct ClusterTable {
     step_wait_s: u32,
     job_submit: Option<String>,
     allocate: AllocateValue,
+}
+
+#[derive(Debug, Default, Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum LocalFoldersValue {
+    #[default]
+    Warn,
+    Stay,
+    Ignore,
 }
 
 #[derive(Debug, Default, Clone, Copy, Deserialize)]
@@ -140,6 +151,11 @@ impl ClusterTable {
                 .unwrap_or_default(),
             append_output: self.append_output,
             limit_gpu_memory: self.limit_gpu_memory == Some(true),
+            local_folders: match self.local_folders {
+                LocalFoldersValue::Warn => LocalFolderRule::Warn,
+                LocalFoldersValue::Stay => LocalFolderRule::Stay,
+                LocalFoldersValue::Ignore => LocalFolderRule::Ignore,
+            },
             session_idle_s: self.session_idle_s,
             session_yield_s: self.session_yield_s,
             licenses: source.parse(&self.licenses, "cluster.licenses", parse_licenses)?.unwrap_or_default(),

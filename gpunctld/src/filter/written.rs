@@ -328,7 +328,7 @@ fn write_work_dir(spec: &mut JobSpec, value: &Datum) -> Result<(), Invalid> {
     if !path.starts_with('/') {
         return Err("it must be an absolute path".to_owned());
     }
-    spec.work_dir = path;
+    spec.change_work_dir(path);
     Ok(())
 }
 

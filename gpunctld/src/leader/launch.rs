@@ -128,7 +128,11 @@ pub fn assemble(
             ..container
         });
     }
-    let course = protection_notice(state, job, node).unwrap_or_else(|| course_line(job, node, &places, &paths));
+    let mut course = protection_notice(state, job, node).unwrap_or_else(|| course_line(job, node, &places, &paths));
+    if let Some(warning) = folder_warning(state, job) {
+        let separator = if course.is_empty() { "" } else { "\n" };
+        course = format!("{course}{separator}gpun: job {}: warning: {warning}", shown_id(job));
+    }
     Ok(pb::Launch {
         args: args.iter().map(|arg| arg.clone().into_bytes()).collect(),
         environment: script_environment(
@@ -279,6 +283,16 @@ fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
 fn checkpoint_manifest(job: &Job, steps_back: u32) -> Vec<u8> {
     let saved = job.checkpoint.as_ref().and_then(|latest| latest.back(steps_back));
     saved.map(|saved| saved.manifest.0.to_vec()).unwrap_or_default()
+}
+
+/// Returns the warning for a job that has been placed on a node without its folder, in any of its components.
+pub(crate) fn folder_warning(state: &State, job: &Job) -> Option<String> {
+    let others = state.components_of(job.leader_id()).filter(|other| other.id != job.id);
+    std::iter::once(job).chain(others.map(|other| &**other)).find_map(|component| {
+        let places = places_of(state, component.run.as_ref()?);
+        let warning = state.folder_warning(&component.spec, places.into_iter().map(|(node, _)| node))?;
+        Some(gpun_compat::text::printable::printable(&warning).to_string())
+    })
 }
 
 /// Returns the first line of a job with `best`, at its first start.

@@ -22,14 +22,6 @@ pub const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "l
 /// The folders that every skeleton has.
 const SKELETON_FOLDERS: [&str; 9] = ["/proc", "/sys", "/dev", "/run", "/tmp", "/var", "/var/tmp", "/.gpun", "/mnt"];
 
-/// The types of file systems that lie on a machine's own disks or in its memory.
-#[rustfmt::skip]
-const LOCAL_FILE_SYSTEMS: [&str; 25] = [
-    "bcachefs", "btrfs", "ecryptfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuse.mergerfs", "fuseblk",
-    "hugetlbfs", "iso9660", "jfs", "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs", "squashfs", "tmpfs",
-    "vfat", "xfs", "zfs",
-];
-
 /// At most this many links are followed in one path.
 pub(super) const LINKS_MAX: usize = 16;
 
@@ -317,7 +309,7 @@ pub(crate) fn is_system(path: &Path) -> bool {
 
 /// Returns true for a type of file system that no server provides.
 pub(crate) fn is_local(file_system: &str) -> bool {
-    LOCAL_FILE_SYSTEMS.contains(&file_system)
+    gpun_depot::local_folder::is_local(file_system)
 }
 
 /// Removes each bind that a later one covers. The job could not see it, and CRIU would have to restore it.

@@ -20,7 +20,7 @@ use gpun_depot::{
 use gpun_host::folders::{KEY_GROUP, KEY_SHELL};
 use gpun_proto::{
     core::job::Owner,
-    decode,
+    decode, encode,
     pb::{self, as_user::Task},
     step::frame,
 };
@@ -32,6 +32,7 @@ use nix::{
 use super::slurm::sbatch;
 use crate::{
     cluster,
+    job::request::local_folder,
     out::complain,
     people::{self, People},
 };
@@ -88,6 +89,7 @@ fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {
         Task::OpenApp(request) => return notebook::open(&request, out),
         Task::ImageProgress(digest) => out.write_all(&frame(&notebook::image_progress(&digest)?))?,
         Task::ListFolders(parent) => out.write_all(&notebook::folder_names(&parent)?)?,
+        Task::DescribeFolder(path) => out.write_all(&encode(&local_folder(path.as_ref())))?,
         Task::LocateFolder(path) => {
             let location = gpun_depot::location::identify(std::slice::from_ref(&path));
             out.write_all(&location.with_context(|| format!("cannot write to {path}"))?.0)?;

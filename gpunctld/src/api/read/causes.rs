@@ -41,6 +41,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
     if let Some(why) = why {
         causes.extend(barred_by_terms(state, job, why));
         causes.extend(saved_training(state, job, why));
+        causes.extend(local_folder(state, job, why));
     }
     causes.extend(drained_by_owner(state, job));
     causes.extend(checkpoint_source(state, job));
@@ -60,6 +61,25 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
         causes.push(text_cause(format!("it starts only with its other components: see {}", commands.join(", "))));
     }
     causes
+}
+
+/// Says that its folder keeps a waiting job from nodes that could run it, and what would let it go there.
+fn local_folder(state: &State, job: &Job, why: &Why) -> Option<Cause> {
+    if why.nodes_fitting >= why.nodes_needed || !lacks_folder(state, why) {
+        return None;
+    }
+    Some(text_cause(format!(
+        "{}, so it stays there; to run elsewhere, {}; if other nodes have an equal copy, name them: `scontrol update \
+         job={} ReqNodeList=NODES`",
+        job.spec.whereabouts(),
+        job.spec.ways_to_other_machines(),
+        job.id
+    )))
+}
+
+/// Returns true if a node that runs plain jobs lacks only the job's folder.
+fn lacks_folder(state: &State, why: &Why) -> bool {
+    nodes_short_of(state, why, &Shortage::Apart).iter().any(|node| !node.inventory.apart)
 }
 
 /// Says how its saved training restricts a waiting job, and how its user can lift that.
@@ -133,8 +153,9 @@ fn shortages(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
             continue;
         }
         let known = nodes.iter().filter_map(|node| state.node(*node)).map(|node| node.name.as_str());
+        let is_about_folder = *shortage == Shortage::Apart && lacks_folder(state, why);
         causes.push(Cause::Short {
-            what: shortage_name(shortage),
+            what: if is_about_folder { "its folder".to_owned() } else { shortage_name(shortage) },
             nodes: nodes.len() as u32,
             of: why.nodes_total,
             names: if why.is_of_named { hostlist::compress(known) } else { String::new() },

@@ -143,7 +143,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         host_name,
         os: [UtsName::sysname, UtsName::release, UtsName::version].map(|field| uname_field(&uname, field)).join(" "),
         arch: uname_field(&uname, UtsName::machine),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: gpun_host::VERSION.to_owned(),
         boot_time: TimeMs(boot_time_s(&read("/proc/stat")).saturating_mul(1000)),
         daemon_start: now(),
         stated: stated.has_cpus(),
@@ -157,6 +157,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         runs_projects: true,
         data_bytes_max: None,
         boot: None,
+        disks: None,
         cpu_layout: layout.map(Box::new),
     })
 }
