@@ -146,7 +146,7 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
 
     // These two would not find their copied files as they have left them.
     let differing =
-        [(listing, "long_listing", "middle of listing"), (database, "private_database", "journal_mode=WAL")];
+        [(listing, "long_listing", "middle of listing"), (database, "private_database", "the SQLite database")];
     for (job, kind, why) in differing {
         wait_for_second_start(&cluster, kind);
         cluster.wait(&format!("{kind} is told why"), || cluster.read(kind).contains(why).then_some(()));

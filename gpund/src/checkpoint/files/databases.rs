@@ -1,7 +1,7 @@
-//! Finds the open SQLite databases that a job could not write to after a restore.
+//! Finds the open SQLite databases that would not work after a restore.
 //!
-//! Before it writes a rollback journal, SQLite checks that its file still has the inode number that it had when it was
-//! opened. A copy has another. In WAL mode there is no such check.
+//! SQLite checks that its file still has the inode number that it had when it was opened, and a copy has another. With
+//! a rollback journal it then refuses to write. In WAL mode it silently leaves all rows in the `-wal` file at its close.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -14,18 +14,14 @@ use crate::sys::text::RawText;
 
 const MAGIC: &[u8] = b"SQLite format 3\0";
 
-/// The place of the header's "write version", and its value for a database with a rollback journal.
-const WRITE_VERSION_OFFSET: usize = 18;
-const ROLLBACK_JOURNAL: u8 = 1;
-
-/// Returns the copied files that the job has open as such databases.
+/// Returns the copied files that the job has open for writing as SQLite databases.
 pub(crate) fn find(open: &OpenFiles, view: &ContainerView, spec: &LaunchSpec) -> Vec<RawText> {
     let is_database = |file: &&HeldFile| {
         let path = file.name.as_path();
         let may_be = file.usage.is_read_write && !file.is_deleted && view.is_copied(path);
         may_be
             && !is_programs_own(path, spec.identity.home.as_path(), spec.work_dir.as_path())
-            && file.open_as_root().is_ok_and(|opened| has_rollback_journal(&opened, path))
+            && file.open_as_root().is_ok_and(|opened| is_sqlite(&opened, path))
     };
     open.files.values().filter(is_database).map(|file| file.name.clone()).collect()
 }
@@ -36,12 +32,12 @@ fn is_programs_own(path: &Path, home: &Path, work_dir: &Path) -> bool {
     is_hidden && (work_dir == home || !path.starts_with(work_dir))
 }
 
-fn has_rollback_journal(file: &File, path: &Path) -> bool {
-    let mut header = [0; WRITE_VERSION_OFFSET + 1];
+fn is_sqlite(file: &File, path: &Path) -> bool {
+    let mut header = [0; MAGIC.len()];
     match file.read_at(&mut header, 0) {
         // A new database has no header before its first transaction.
         Ok(0) => path.extension().is_some_and(|ending| ending == "db" || ending == "sqlite" || ending == "sqlite3"),
-        Ok(_) => header.starts_with(MAGIC) && header[WRITE_VERSION_OFFSET] == ROLLBACK_JOURNAL,
+        Ok(_) => header == MAGIC,
         Err(_) => false,
     }
 }
@@ -49,8 +45,8 @@ fn has_rollback_journal(file: &File, path: &Path) -> bool {
 /// Says why a job with this database does not continue from memory.
 pub(crate) fn explain(database: &RawText) -> String {
     format!(
-        "it has the SQLite database {:?} open, and SQLite refuses to write to a copy of an open file; \
-         `PRAGMA journal_mode=WAL` avoids that",
+        "it has the SQLite database {:?} open, and in a copy of an open file SQLite cannot write, or leaves rows in the \
+         -wal file; close it between writes, or open it read-only",
         database.as_path()
     )
 }
@@ -60,10 +56,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_database_with_a_rollback_journal_is_found() {
+    fn a_database_is_found_by_its_header_or_else_its_name() {
         let rows: [(&str, &[u8], bool); 5] = [
             ("study", b"SQLite format 3\0\x10\0\x01\x01", true),
-            ("study.db", b"SQLite format 3\0\x10\0\x02\x02", false),
+            ("study.db", b"SQLite format 3\0\x10\0\x02\x02", true),
             ("study.db", b"", true),
             ("study.db", b"something else", false),
             ("lock", b"", false),
@@ -71,7 +67,7 @@ mod tests {
         for (name, contents, right) in rows {
             let file = tempfile::tempfile().unwrap();
             file.write_all_at(contents, 0).unwrap();
-            assert_eq!(has_rollback_journal(&file, Path::new(name)), right, "{name} {contents:?}");
+            assert_eq!(is_sqlite(&file, Path::new(name)), right, "{name} {contents:?}");
         }
         let rows =
             [("/h/.ipython/history.sqlite", "/h/p", true), ("/h/p/.a/db", "/h/p", false), ("/h/.p/db", "/h/.p", false)];
