@@ -13,8 +13,8 @@ use crate::{folder::OpenFolder, list};
 /// The folder in the list of a job's home that has the files of its image.
 pub const IMAGE_FOLDER: &str = ".gpun-image";
 
-/// The paths in an image that belong to its system, its package manager or the node.
-const SYSTEM_PATHS: [&str; 32] = [
+/// The paths in an image that belong to its system, its package managers or the node.
+const SYSTEM_PATHS: [&str; 33] = [
     ".gpun",
     ".singularity.d",
     "bin",
@@ -26,6 +26,7 @@ const SYSTEM_PATHS: [&str; 32] = [
     "lib64",
     "libx32",
     "nix",
+    "opt/conda",
     "proc",
     "run",
     "sbin",
