@@ -104,7 +104,9 @@ fn a_job_runs_containers_and_its_user_is_told_that_it_cannot_be_saved_meanwhile(
     assert!(!why(&cluster, job).contains("--container-image"));
     cluster.touch("enter");
     cluster.wait("the container runs", || (cluster.read("inside").matches("waiting").count() == 2).then_some(()));
-    let said = why(&cluster, job);
+    // The script may run before the controller has heard of its start.
+    let said = cluster
+        .wait("its start is known", || Some(why(&cluster, job)).filter(|said| !said.contains("has not started")));
     assert!(said.contains("It runs a container of its own") && said.contains("--container-image"), "{said}");
 
     let said = cluster.move_job(job);
