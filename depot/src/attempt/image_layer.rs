@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use gpun_core::project::SPARE_HOME;
 use gpun_proto::pb::{FileEntry, FileList};
 
 use super::scan::is_in_home_cache;
@@ -14,41 +15,30 @@ use crate::{folder::OpenFolder, list};
 pub const IMAGE_FOLDER: &str = ".gpun-image";
 
 /// The paths in an image that belong to its system, its package managers or the node.
-const SYSTEM_PATHS: [&str; 33] = [
+const SYSTEM_PATHS: [&str; 16] = [
     ".gpun",
     ".singularity.d",
-    "bin",
     "boot",
     "dev",
-    "etc",
-    "lib",
-    "lib32",
-    "lib64",
-    "libx32",
     "nix",
     "opt/conda",
     "proc",
     "run",
-    "sbin",
     "sys",
     "tmp",
-    "usr/bin",
-    "usr/include",
-    "usr/lib",
-    "usr/lib32",
-    "usr/lib64",
-    "usr/libexec",
-    "usr/local",
-    "usr/sbin",
-    "usr/share",
     "var/backups",
     "var/cache",
     "var/lock",
     "var/mail",
     "var/run",
     "var/spool",
-    "var/tmp",
 ];
+
+/// The folders of `/`, `/usr` and `/usr/local` into which programs are installed.
+const PROGRAM_FOLDERS: [&str; 7] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "sbin"];
+
+/// Further such folders of `/usr` and `/usr/local`. In `/`, a site may keep its data under these names.
+const PREFIX_FOLDERS: [&str; 4] = ["include", "libexec", "man", "share"];
 
 /// How the names begin that installing packages leaves in `/var/lib` and `/var/log`. Others may be a program's results.
 const PACKAGE_STATE: [&str; 14] = [
@@ -74,16 +64,23 @@ const PACKAGE_FOLDERS: [&str; 5] = [".cache", "__pycache__", "dist-packages", "n
 /// True if a path in the image is a cache, or holds installed programs.
 pub(super) fn is_installed(top: &OpenFolder, path: &[u8], is_folder: bool) -> bool {
     let relative = list::as_path(path);
+    let spare_home = SPARE_HOME.trim_start_matches('/');
     if SYSTEM_PATHS.iter().any(|system| relative == Path::new(system))
-        || relative.strip_prefix("root").is_ok_and(is_in_home_cache)
+        || ["root", spare_home].iter().any(|home| relative.strip_prefix(home).is_ok_and(is_in_home_cache))
     {
         return true;
     }
-    if let (b"var/lib" | b"var/log", name) = list::split_path(path) {
-        return PACKAGE_STATE.iter().any(|start| name.starts_with(start.as_bytes()));
+    let is_named = |names: &[&str]| names.iter().any(|name| relative.ends_with(name));
+    match list::split_path(path) {
+        // These look like environments, and have programs' own folders too, such as `/usr/src/app`.
+        (b"", b"usr") | (b"usr", b"local") => return false,
+        (b"" | b"usr" | b"usr/local", _) if is_named(&PROGRAM_FOLDERS) => return true,
+        (b"usr" | b"usr/local", _) if is_named(&PREFIX_FOLDERS) => return true,
+        (b"var/lib" | b"var/log", name) => return PACKAGE_STATE.iter().any(|start| name.starts_with(start.as_bytes())),
+        (b"var/tmp", _) => return relative != spare_home,
+        _ => {}
     }
-    let has_package_name = PACKAGE_FOLDERS.iter().any(|name| relative.ends_with(name));
-    is_folder && (has_package_name || top.is_environment(path) || has_python_packages(top, path))
+    is_folder && (is_named(&PACKAGE_FOLDERS) || top.is_environment(path) || has_python_packages(top, path))
 }
 
 /// True for an environment of the image to which packages were added. Its own marks are in a lower layer.
