@@ -85,6 +85,11 @@ impl Claim {
         make_room(&mut ClaimedDisk { claim: self, share: &mut self.share.lock() }, self.need, bytes, bytes).map(drop)
     }
 
+    /// Works like [`Claim::reserve`] for bytes that will be written whether they fit or not.
+    pub fn impose(&self, bytes: u64) -> io::Result<()> {
+        ClaimedDisk { claim: self, share: &mut self.share.lock() }.promise(&|_| Some(bytes)).map(drop)
+    }
+
     /// Takes room for `bytes` that are about to be written, and enlarges the claim if it lacks them. Errors are those
     /// of [`make_room`].
     pub fn take(&self, bytes: u64) -> io::Result<()> {

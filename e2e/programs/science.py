@@ -10,6 +10,7 @@ import hashlib
 import os
 import random
 import re
+import shutil
 import sqlite3
 import struct
 import subprocess
@@ -193,6 +194,14 @@ def prepare_samples() -> None:
 def run_training() -> None:
     """Fit a linear model. Each start splits the data again, and the database stays open with its default journal."""
     files = glob.glob(f"{DATA}/*.bin")
+    # A third stays in the data folder. The first start copies a third into the workspace, and each start one to /tmp.
+    for folder in [Path("unpacked"), Path("/tmp/unpacked")]:
+        copied, files = files[: SAMPLES // 3], files[SAMPLES // 3 :]
+        folder.mkdir(exist_ok=True)
+        for file in copied:
+            if not (folder / Path(file).name).exists():
+                shutil.copy(file, folder)
+        files += glob.glob(f"{folder}/*.bin")
     random.Random(0).shuffle(files)
     validation = np.stack([np.fromfile(file) for file in files[TRAINING_SAMPLES:]])
 
@@ -230,7 +239,7 @@ NAMES_BEFORE_WAIT = 2000
 
 def run_listing() -> None:
     visited = []
-    for entry in os.scandir(DATA):
+    for entry in os.scandir(shutil.copytree(DATA, "/tmp/unpacked")):
         visited.append(entry.name)
         while len(visited) == NAMES_BEFORE_WAIT and is_slow():
             save(Path("waiting"), str(time.time()).encode())

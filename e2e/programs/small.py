@@ -50,7 +50,7 @@ def deleted() -> None:
     assert Path("/dev/shm/kept").read_bytes() == data
 
 
-def list_folder(folder: Path, count: int) -> None:
+def list_folder(folder: Path, count: int) -> list[str]:
     """Stay in the middle of a listing. The C library reads about a thousand names ahead."""
     folder.mkdir()
     names = [str(number) for number in range(count)]
@@ -61,10 +61,16 @@ def list_folder(folder: Path, count: int) -> None:
         wait()
         seen += [entry.name for entry in entries]
     assert sorted(seen) == sorted(names)
+    return seen
 
 
 def listing() -> None:
-    list_folder(Path("/tmp/names"), 50)
+    seen = list_folder(Path("/tmp/names"), 3000)
+    renamed = Path("/tmp/names").rename("/tmp/renamed")
+    (renamed / seen.pop(7)).unlink()
+    assert os.listdir(renamed) == seen
+    shutil.rmtree(renamed)
+    assert os.listdir("/tmp") == []
 
 
 def shared_listing() -> None:

@@ -13,6 +13,8 @@ use nix::{
     unistd::Pid,
 };
 
+use gpun_testkit::disk::{FileSystem, LARGE_DISK_GIB};
+
 use crate::{DEADLINE, Leftovers, poll, program, wait_until};
 
 /// The user who runs a command.
@@ -123,6 +125,13 @@ impl Cluster {
         }
         cluster.start();
         cluster
+    }
+
+    /// Mounts a new disk on a path in the cluster's folder. It has another order of names than the host's, and `noatime`.
+    pub fn mount_own_disk(&self, path: &str) {
+        let mut mount = Command::new("mount");
+        mount.arg("-onoatime");
+        FileSystem::Ext4.mount_new(mount, &self.dir.join(path), LARGE_DISK_GIB).expect("root may mount");
     }
 
     /// Runs `gpun up` on the cluster's folder, which starts the daemons that are not running.

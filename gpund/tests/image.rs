@@ -260,6 +260,30 @@ fn layers_may_come_twice_and_a_whiteout_hides_only_what_is_below() {
 }
 
 #[test]
+fn an_image_lists_its_names_sorted_even_in_an_opaque_folder() {
+    let node = TestNode::new();
+    let [shell, _] = busybox_layers();
+    let layer_of = |names: &str| {
+        let mut tar = Vec::new();
+        for name in names.split(' ') {
+            append_member(&mut tar, name, Regular, "", b"", 0o644);
+        }
+        finish_tar(tar)
+    };
+    let rows = [("set/.wh.c", "a b d e f g h"), ("set/.wh..wh..opq", "b d f g h"), (".wh.set", "b d f g h")];
+    for (row, (middle, expected)) in rows.into_iter().enumerate() {
+        let layers = ["set/e set/a set/c", middle, "set/h set/b set/f set/d set/g"].map(layer_of);
+        let layers = [std::slice::from_ref(&shell), &layers].concat();
+        let path = write_folder(&node.root.path().join(row.to_string()), &docker_save(&layers));
+        let script = "#!/bin/sh\necho $(busybox find /set -type f | busybox cut -c6)\n";
+        assert_eq!(node.run(&spec_with_image(&node, image_at(&path)), script).1.trim(), expected, "{middle}");
+    }
+    let store = gpund::container::image::store(&node.root.path().join("share"));
+    collect(&store, SystemTime::now() + Duration::from_secs(86_400), Duration::ZERO).unwrap();
+    assert_eq!(file_names(&store.join("orders")), [] as [String; 0]);
+}
+
+#[test]
 fn every_form_of_an_image_gives_the_same_job() {
     let node = TestNode::new();
     let layers = busybox_layers();

@@ -14,4 +14,5 @@ mod image;
 mod launch;
 mod squashfs;
 mod systemd;
+mod volume;
 mod wait;

@@ -61,6 +61,11 @@ pub trait RunningJob {
     fn take_room(&self, _bytes: u64) -> io::Result<()> {
         Ok(())
     }
+
+    /// Fails if what has been read so far may not be what the job wrote.
+    fn check_files(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// What one round leaves for the next. Files are named by their shown paths.

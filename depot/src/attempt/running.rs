@@ -162,6 +162,7 @@ impl SealedAttempt {
         }
         drop(scanned);
         reader.read_rest(&mut upload, was_paused)?;
+        job.check_files()?;
         self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
         let snapshot = self.send_snapshot(&mut upload, &mut depot)?;
         self.files.write_note(ROUND_FILE, &reader.finish(&upload).encode_to_vec()).log_err();

@@ -26,6 +26,7 @@ fn start_campus(labs: usize) -> Campus {
     let campus = Campus::empty();
     let home = &campus.0[0];
     home.begin(TOML);
+    campus.0[2].mount_own_disk("");
     for lab in &campus.0[1..=labs] {
         lab.join(home, "--apart");
     }
@@ -173,7 +174,10 @@ fn a_job_moves_with_its_data_and_environment_open() {
     // The counting shell is a program of the environment, and holds a file of each kind of folder.
     let holder = format!(
         "exec 3< data/rows 4> ../hub/lock; read -r row <&3; echo before >&4; rm ../hub/stale
-        (cd ../hub; mv model best; chmod 700 best; ln best linked; mv parts moved); {COUNT}
+        (cd ../hub; mv model best; chmod 700 best; ln best linked; mv parts moved)
+        mkdir made; touch $(seq 50 | sed s,^,made/,); cp -r made /tmp; cp -r made ../hub/moved
+        list() {{ find made /tmp/made ../hub/moved /bin; }}; list > order; {COUNT}
+        list | cmp order || exit
         read -r row <&3; echo after >&4; (echo $row; cd ../hub; ls; cat lock linked moved/a; python it) > result
         touch data/new 2> /dev/null && echo the data is writable >> result; rm stop"
     );

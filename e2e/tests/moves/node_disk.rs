@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use gpun_e2e::{Cluster, Disk, User, small_image};
+use gpun_e2e::{Cluster, Disk, User, assert_safe, small_image};
 
 const ALICE: User = User::Guest(61311);
 const BOB: User = User::Guest(61312);
@@ -255,16 +255,31 @@ fn a_full_disk_moves_only_the_largest_job_and_keeps_its_work() {
 }
 
 #[test]
-fn a_sealed_job_does_not_start_at_the_cost_of_the_reserve() {
+fn a_sealed_job_neither_takes_the_reserve_nor_completes_with_lost_writes() {
     let cluster = up_with_node_disk(400);
     let options = format!("--mem=100 --workspace=sync --container-image={}", small_image(&cluster));
     // There is room for the image, but not for the job's copy of `gpun`.
     let ballast = fill_node_disk(&cluster, 50);
-    let job = cluster.sh(BOB, &format!("mkdir p; cd p; sbatch --parsable {options} --wrap true"));
-    let job: u32 = job.trim().parse().unwrap();
+    let submit = |script: &str| -> u32 {
+        let line = format!("mkdir -p p; cd p; sbatch --parsable -o out {options} --wrap '{script}'");
+        cluster.sh(BOB, &line).trim().parse().unwrap()
+    };
+    let job = submit(
+        "echo ready; until [ -e go -o $SLURM_RESTART_COUNT. = 1. ]; do sleep 0.05; done; yes | head -c 9000000 > result",
+    );
     cluster.wait("the job waits", || cluster.sh(BOB, &format!("gpun why {job}")).find("a copy of gpun needs about"));
     fs::remove_file(ballast).unwrap();
-    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    cluster.wait("the job runs", || cluster.read_if("p/out")?.find("ready"));
+
+    // Its write succeeds in its volume, and finds no room later.
+    end_script_on_full_disk(&cluster, job, |attempt| attempt.join("workspace/go"));
+    assert_safe!(cluster.read("p/result") == "y\n".repeat(4_500_000), "the result is damaged");
+
+    cluster.sh(User::Root, "gpun drain --node n2");
+    let greedy = submit("exec 3> a; rm a; head -c 110000000 /dev/zero >&3; sleep 1000");
+    assert_eq!(cluster.wait_over(greedy), "FAILED");
+    let why = cluster.sh(BOB, &format!("gpun why {greedy}"));
+    assert!(why.contains("it wrote more than the allowed 100 MiB"), "{why}");
 }
 
 #[test]
@@ -320,13 +335,20 @@ fn check_failed_write_runs_elsewhere(failure: &str) {
         format!("touch ready; until [ -e go ]; do sleep 0.05; done; head -c 1M /dev/zero > /tmp/a || {failure}");
     let job = cluster.sbatch(BOB, &["--mem=100", "-o", "out", "--wrap", &script]);
     cluster.wait("the job runs", || cluster.read_if("ready"));
+    end_script_on_full_disk(&cluster, job, |_| cluster.work().join("go"));
+}
+
+/// Fills the disk of `n1`, creates the file for which the job waits, and checks that it completes at its second start.
+fn end_script_on_full_disk(cluster: &Cluster, job: u32, go_file: impl Fn(&Path) -> PathBuf) {
+    let mut attempts = fs::read_dir(cluster.dir().join("nodes/n1/jobs")).unwrap().map(|entry| entry.unwrap().path());
+    let attempt = attempts.find(|attempt| !attempt.join("exit.json").exists()).unwrap();
     cluster.sh(User::Root, "gpun resume --node n2");
     // Without the daemon, nothing pauses the job in time.
     cluster.kill("nodes/n1/gpund.pid");
-    let ballast = fill_node_disk(&cluster, 0);
-    cluster.touch("go");
-    let exit_file = cluster.dir().join(format!("nodes/n1/jobs/{job}.1/exit.json"));
-    cluster.wait("the script has ended", || exit_file.exists().then_some(()));
+    let ballast = fill_node_disk(cluster, 0);
+    // The node may have ended a job with a volume already.
+    fs::write(go_file(&attempt), "").ok();
+    cluster.wait("the script has ended", || attempt.join("exit.json").exists().then_some(()));
     fs::remove_file(ballast).unwrap();
     cluster.start();
     assert_eq!((cluster.wait_over(job), cluster.shown(job, "Restarts")), ("COMPLETED".into(), "1".into()));

@@ -18,8 +18,12 @@ const ALICE: User = User::Guest(61001);
 
 fn start_cluster(nodes: &str) -> Cluster {
     let cluster = Cluster::up(&["--nodes", nodes, "--cpus", "8", "--mem", "4000"], "[cluster]\nkill_wait_s = 600\n");
-    fs::write(cluster.work().join("small.py"), include_bytes!("../../programs/small.py")).unwrap();
+    copy_programs(&cluster);
     cluster
+}
+
+fn copy_programs(cluster: &Cluster) {
+    fs::write(cluster.work().join("small.py"), include_bytes!("../../programs/small.py")).unwrap();
 }
 
 /// Runs `gpun` as root, checks that it succeeds, and returns its output. `line` is split into arguments at spaces.
@@ -93,7 +97,12 @@ fn assert_contains_in_order(text: &str, parts: &[&str]) {
 
 #[test]
 fn deleted_files_semaphores_and_connections_move_with_their_job() {
-    let cluster = start_cluster("2");
+    let cluster = Cluster::empty();
+    cluster.mount_own_disk("nodes/n2");
+    let toml = "[cluster]\nkill_wait_s = 600\n[[node]]\nname = \"n[1-2]\"\ncpus = 8\nmem = 4000\n";
+    fs::write(cluster.dir().join("gpunion.toml"), toml).unwrap();
+    cluster.start();
+    copy_programs(&cluster);
 
     // The program `outside` downloads from this server.
     let server = TcpListener::bind("127.0.0.1:0").unwrap();

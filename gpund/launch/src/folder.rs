@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 
 use gpun_host::file;
 use gpun_node::phase::{ExitRecord, Running};
+use gpund_sys::volume;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,6 +35,7 @@ pub const SHARE: &str = "share";
 /// | `tmp/`, `vartmp/`, `runuser/` | the container's `/tmp`, `/var/tmp` and `/run/user` |
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
+/// | `volume/` | the [`volume`] that holds what a job with an image writes; `workspace` is then a link into it |
 /// | `checkpoint/` | a dump |
 /// | `page-server.failed` | CRIU writes files of pages from now on |
 /// | `salt` | the secret salt of the names of the job's chunks |
@@ -233,9 +235,24 @@ impl JobDir {
         self.path.join("run")
     }
 
+    /// Returns the folder with the folders in which the job writes: its volume, or else this one.
+    pub fn files(&self) -> PathBuf {
+        volume::files_of(&self.path)
+    }
+
+    /// Returns the path of one of the folders that a checkpoint holds.
+    pub fn private_folder(&self, name: &str) -> PathBuf {
+        volume::parent_of(&self.path, name).join(name)
+    }
+
+    /// Returns whether the folder has a volume or a workspace, even if that is not mounted for the caller.
+    pub fn has_own_files(&self) -> bool {
+        volume::Volume::of(&self.path).is_some() || self.workspace().exists()
+    }
+
     /// Returns a sealed job's copy of its working folder.
     pub fn workspace(&self) -> PathBuf {
-        self.path.join("workspace")
+        self.files().join(WORKSPACE)
     }
 
     /// Returns the files that hold a sealed job's standard output and error.
@@ -276,6 +293,8 @@ impl JobDir {
     }
 }
 
+/// The name of [`JobDir::workspace`].
+pub const WORKSPACE: &str = "workspace";
 /// The name of [`JobDir::checkpoint`].
 pub const CHECKPOINT: &str = "checkpoint";
 /// The folder of a periodic dump that a drain has set aside.

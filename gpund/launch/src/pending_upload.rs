@@ -7,7 +7,8 @@
 //! | name in a pending upload | contents |
 //! | --- | --- |
 //! | `parcel.json` | [`UploadLabel`] |
-//! | `workspace/`, `home/`, `upper/`, `stdout`, `stderr` | the job's files |
+//! | `volume/`, or else `workspace/`, `home/` and `upper/` | the job's files |
+//! | `stdout`, `stderr` | its output |
 //! | the name of a [`DepotOccasion`] | empty; says how the attempt ended, and its time says when |
 //! | `synced`, `waits`, `abandoned` | empty; see [`UploadMark`] |
 //! | others | the notes of [`gpun_depot::attempt`] |
@@ -23,11 +24,11 @@ use std::time::Duration;
 
 use gpun_depot::attempt::{AttemptFiles, IMAGE_LAYER, OUTBOX_FOLDER, SealedAttempt, WAITS_MARK};
 use gpun_proto::pb::DepotOccasion;
-use gpund_sys::{ignore_not_found, tree};
+use gpund_sys::{ignore_not_found, tree, volume};
 use serde::{Deserialize, Serialize};
 
 use super::attempts::boot_id;
-use super::folder::{JobDir, STREAMS, read_json, write_json};
+use super::folder::{JobDir, STREAMS, WORKSPACE, read_json, write_json};
 use super::spec::LaunchSpec;
 
 /// The pending upload's folder in that of a running attempt.
@@ -82,13 +83,13 @@ pub struct PendingUpload(PathBuf);
 
 /// Describes a running attempt whose workspace and home lie in `files_in`: its own folder, or a checkpoint's copy.
 pub fn running_attempt(dir: &JobDir, spec: &LaunchSpec, files_in: &Path) -> SealedAttempt {
-    let files = AttemptFiles {
-        workspace: files_in.join("workspace"),
-        home: files_in.join("home"),
-        streams: dir.streams(),
-        notes: dir.path().join(UPLOAD_FOLDER),
-    };
+    let files = attempt_files(files_in, dir.streams(), dir.path().join(UPLOAD_FOLDER));
     SealedAttempt { socket: spec.depot.clone(), job_id: spec.job_id, number: spec.attempt, uid: spec.user().0, files }
+}
+
+fn attempt_files(base: &Path, streams: [PathBuf; 2], notes: PathBuf) -> AttemptFiles {
+    let files = volume::files_of(base);
+    AttemptFiles { workspace: files.join(WORKSPACE), home: files.join("home"), streams, notes }
 }
 
 impl PendingUpload {
@@ -154,7 +155,8 @@ impl PendingUpload {
             depot: spec.depot.clone(),
             boot_id: boot_id(),
         };
-        write_json(&upload.0.join(LABEL_FILE), &label, false)
+        // A pending upload that has lost its label cannot be sent.
+        write_json(&upload.0.join(LABEL_FILE), &label, true)
     }
 
     fn label(&self) -> io::Result<UploadLabel> {
@@ -171,13 +173,11 @@ impl PendingUpload {
         let upload = Self::unpacked(dir);
         File::create(upload.0.join(occasion.as_str_name()))?;
         if occasion != DepotOccasion::NotStarted {
-            let folders = [dir.workspace(), dir.path().join("home"), dir.path().join(IMAGE_LAYER)];
+            let folders = [volume::FOLDER, WORKSPACE, "home", IMAGE_LAYER].map(|name| dir.path().join(name));
             for path in folders.into_iter().chain(dir.streams()) {
                 ignore_not_found(fs::rename(&path, upload.0.join(path.file_name().unwrap_or_default())))?;
             }
         }
-        // The label was written without a flush, and a pending upload that has lost it cannot be sent.
-        File::open(upload.0.join(LABEL_FILE))?.sync_all()?;
         let mut packed = Self::packed(dir);
         // A cluster that was restored from a backup reuses job ids.
         while packed.0.exists() {
@@ -191,12 +191,7 @@ impl PendingUpload {
     /// Returns the pending upload's files and their owner, as the depot's client needs them.
     pub fn attempt(&self) -> io::Result<SealedAttempt> {
         let label = self.label()?;
-        let files = AttemptFiles {
-            workspace: self.0.join("workspace"),
-            home: self.0.join("home"),
-            streams: STREAMS.map(|name| self.0.join(name)),
-            notes: self.0.clone(),
-        };
+        let files = attempt_files(&self.0, STREAMS.map(|name| self.0.join(name)), self.0.clone());
         Ok(SealedAttempt { socket: label.depot, job_id: label.job_id, number: label.attempt, uid: label.uid, files })
     }
 
@@ -245,6 +240,7 @@ impl PendingUpload {
         let node_dir = self.0.ancestors().nth(2).ok_or(io::ErrorKind::InvalidInput)?;
         let trashed = node_dir.join(format!("trash/parcel-{:x}", rand::random::<u64>()));
         fs::rename(&self.0, &trashed)?;
+        volume::remove(&trashed)?;
         tree::remove(&trashed)
     }
 }

@@ -33,7 +33,7 @@ use gpund::shim::supervisor::{self, Supervisor};
 use gpund::shim::{socket, workspace};
 use gpund::step::{ahead, away, pmi, run};
 use gpund::sys::cgroup::Cgroups;
-use gpund::sys::{self, Linux};
+use gpund::sys::{self, Linux, log_line};
 use gpund::{checkpoint, gpu};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::stat::{Mode, umask};
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("gpund-shim: {error:#}");
+            log_line(&format!("gpund-shim: {error:#}"));
             if error.chain().any(is_shortage) { ExitCode::from(EXIT_SHORTAGE as u8) } else { ExitCode::FAILURE }
         }
     }
@@ -154,9 +154,9 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         ShimMode::CopyAhead => checkpoint::copy_ahead(&args.job_dir()?)?,
         ShimMode::Fetch => fetch(&args.job_dir()?)?,
         ShimMode::Replicate => replicate(&args.job_dir()?)?,
-        ShimMode::Courier => {
-            workspace::run_uploader(&args.job_dir()?, |why| eprintln!("cannot send the job's output yet: {why}"))?
-        }
+        ShimMode::Courier => workspace::run_uploader(&args.job_dir()?, |why| {
+            log_line(&format!("cannot send the job's output yet: {why}"))
+        })?,
         ShimMode::Return => workspace::give_back(&args.job_dir()?)?,
         ShimMode::Round => workspace::send_round(&args.job_dir()?)?,
         ShimMode::SendTraining => send_training(&args.job_dir()?)?,
@@ -179,15 +179,11 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         }
         ShimMode::Restore => {
             let (code, error) = checkpoint::restore(&args.job_dir()?, args.rest);
-            eprintln!("{error}");
+            log_line(&error.to_string());
             std::process::exit(code)
         }
     }
     Ok(())
-}
-
-fn log_line(line: &str) {
-    eprintln!("{line}");
 }
 
 fn supervise(dir: JobDir) -> Result<()> {
@@ -223,7 +219,7 @@ fn leave_service_cgroup(spec: &LaunchSpec) -> Result<Cgroups> {
     let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
     if let Err(error) = cgroups.leave_service(&Linux, &spec.cgroup_parent) {
         // The job is at risk then, but that is no reason not to run it.
-        eprintln!("gpund-shim: cannot leave the service's cgroup: {error}");
+        log_line(&format!("gpund-shim: cannot leave the service's cgroup: {error}"));
     }
     Ok(cgroups)
 }
@@ -251,9 +247,9 @@ fn save(dir: &JobDir, at_ms: u64) -> Result<()> {
     let watched = dir.clone();
     std::thread::Builder::new().spawn(move || {
         if let Err(error) = checkpoint::wait_for_cancel(&watched) {
-            eprintln!("cannot give up the dump: {error}");
+            log_line(&format!("cannot give up the dump: {error}"));
         }
-        eprintln!("gpund-shim: the job was cancelled");
+        log_line("gpund-shim: the job was cancelled");
         std::process::exit(1)
     })?;
     Ok(checkpoint::save(dir, at_ms)?)
@@ -261,8 +257,7 @@ fn save(dir: &JobDir, at_ms: u64) -> Result<()> {
 
 fn fetch(dir: &JobDir) -> Result<()> {
     HelperGroup::Large.join(dir)?;
-    let fetched = if dir.read_launch()?.has_depot() { workspace::fetch(dir) } else { checkpoint::fetch(dir) };
-    match fetched {
+    match workspace::fetch(dir) {
         // The depot, or the server of the vault, is away.
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(Shortage(error.to_string()).into()),
         other => Ok(other?),
@@ -294,7 +289,7 @@ fn unpack(dir: &JobDir) -> Result<()> {
     setrlimit(Resource::RLIMIT_AS, UNPACK_MEMORY, UNPACK_MEMORY)?;
     let spec = dir.read_launch().context("cannot read launch.json")?;
     let Err(error) = gpund::container::image::unpack_for(&Linux, dir, &spec) else { return Ok(()) };
-    eprintln!("{}", error.reason.replace('\n', " "));
+    log_line(&error.reason.replace('\n', " "));
     std::process::exit(match error.kind {
         ExitKind::LaunchFailed => supervisor::UNPACK_REFUSED,
         ExitKind::Shortage => EXIT_SHORTAGE,

@@ -35,7 +35,7 @@ use super::{
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::container::hostroot::is_system;
 use crate::container::search_paths::{SEEN_FILE, SearchPaths};
-use crate::container::spool;
+use crate::container::{saved_order, spool};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::launch::usage;
@@ -124,6 +124,7 @@ pub fn record(
     if matches!(spec.root, Root::Host { .. }) {
         record_search_paths(dir, spec, pids, &root, &view)?;
     }
+    saved_order::record(dir)?;
     watches::use_container_paths(dir, &view)?;
     write_json(&images.join(NOTES_FILE), &notes, false)
 }

@@ -31,6 +31,7 @@ mod job_namespaces;
 mod job_tmp;
 mod linker_cache;
 pub mod network;
+pub(crate) mod order;
 mod other_folders;
 pub(crate) mod pids;
 pub(crate) mod pin;
@@ -38,6 +39,7 @@ mod restrict;
 mod rootfs;
 pub(crate) mod runtime_error;
 pub(crate) mod runtime_folder;
+pub(crate) mod saved_order;
 pub(crate) mod scratch_folder;
 pub(crate) mod sealed;
 pub(crate) mod search_paths;
@@ -59,7 +61,7 @@ use crate::launch::pending_upload::UPLOAD_FOLDER;
 use crate::launch::spec::{LaunchSpec, Mount, OpenMode, Root};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::text::RawText;
-use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, ignore_not_found, slot};
+use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, ignore_not_found, slot, volume};
 use bundle::BundleParts;
 use hostroot::Bind;
 use job_tmp::JobTmp;
@@ -79,7 +81,8 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The files and folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_ENTRIES: [&str; 19] = [
+const TEMPORARY_ENTRIES: [&str; 20] = [
+    order::UNORDERED_FILE,
     SALT,
     crate::launch::folder::FIRST_ADDRESSES,
     "tmp",
@@ -113,6 +116,8 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     ensure_dir(sys, &bundle_dir, 0o755, None).map_err(error::on_node("cannot create", &bundle_dir))?;
 
     let mut root = prepare_root(sys, dir, spec)?;
+    saved_order::restore(sys, dir, spec)
+        .map_err(error::on_node("cannot restore the order of the files in", dir.path()))?;
     fill_run_folder(sys, dir, spec, &root)?;
 
     let staging = StagingArea::open(sys, spec)?;
@@ -229,7 +234,9 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         data::mounts::unmount(sys, dir, spec);
         image::remove_remains(sys, spec)?;
     }
+    saved_order::remove(sys, dir)?;
     scratch_folder::remove(sys, dir)?;
+    volume::remove(dir.path())?;
     for name in TEMPORARY_ENTRIES {
         sys.remove_tree(&dir.path().join(name))?;
     }

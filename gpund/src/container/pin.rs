@@ -90,12 +90,6 @@ impl MountTable {
     }
 }
 
-/// Returns true for a file of a checkpoint on this node. The supervisor mounts some of those while it restores a job.
-fn is_checkpoint_image(point: &Path, spec: &LaunchSpec) -> bool {
-    let Some(job_folder) = point.ancestors().nth(3) else { return false };
-    point.starts_with(spec.node_dir()) && point.starts_with(JobDir::new(job_folder).images())
-}
-
 impl<'a> StagingArea<'a> {
     /// Mounts an empty staging area.
     pub fn open(sys: &'a dyn Sys, spec: &'a LaunchSpec) -> Result<Self, PrepareError> {
@@ -192,10 +186,8 @@ impl<'a> StagingArea<'a> {
         }
         for point in submounts {
             let exposes_staging = !is_staged && point.starts_with(&staging);
-            if exposes_staging
-                || is_checkpoint_image(point, self.spec)
-                || table.is_automounted_within(point, &bind.source)
-            {
+            let is_supervisors_own = point.starts_with(self.spec.node_dir()) && !point.starts_with(&staging);
+            if exposes_staging || is_supervisors_own || table.is_automounted_within(point, &bind.source) {
                 continue;
             }
             let Ok(relative) = point.strip_prefix(&bind.source) else { continue };

@@ -13,7 +13,7 @@ use super::image_files::ImageFiles;
 use super::restrict::{Restrictions, is_empty_cover};
 use super::target::{ContainerView, MountPlacement};
 use super::{
-    RESERVED_FOLDERS, accounts, data, driver_error, editors, fetched_folder, gpus, hosts, image, other_folders,
+    RESERVED_FOLDERS, accounts, data, driver_error, editors, fetched_folder, gpus, hosts, image, order, other_folders,
     runtime_folder, scratch_folder, search_paths, ssh_client,
 };
 use crate::launch::error::{PrepareError, on_node};
@@ -128,7 +128,7 @@ pub(super) fn from_image(
         env: mounted.env,
         work_dir: mounted.work_dir,
         stdio: mounted.stdio,
-        warning: data::mounts::order_warning(sys, dir, spec),
+        warning: order::warning(sys, dir, spec),
     })
 }
 

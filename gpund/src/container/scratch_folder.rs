@@ -103,11 +103,12 @@ fn reopen(sys: &dyn Sys, dir: &JobDir) -> io::Result<Option<Bind>> {
 fn share_with_step(sys: &dyn Sys, dir: &JobDir) -> Option<Bind> {
     let job = JobDir::new(dir.path().ancestors().nth(2)?);
     let target = recorded_target(sys, &job.run())?;
-    let source = match store_of(sys, &job) {
-        Some(store) => store.join(FILES),
-        None => job.path().join(FOLDER),
-    };
-    Some(Bind::plain(&source, &target, false))
+    Some(Bind::plain(&files(sys, &job), &target, false))
+}
+
+/// Returns the path of the job's scratch folder on its disk.
+pub(super) fn files(sys: &dyn Sys, dir: &JobDir) -> PathBuf {
+    store_of(sys, dir).map_or_else(|| dir.path().join(FOLDER), |store| store.join(FILES))
 }
 
 /// Returns the path at which the job with this run folder has its scratch folder.

@@ -42,7 +42,7 @@ pub fn binds(
 
     let mut binds = Vec::new();
     if check_target(home).is_ok() && !home.starts_with(workspace) {
-        let empty_home = dir.path().join("home");
+        let empty_home = dir.files().join("home");
         ensure_dir(sys, &empty_home, 0o755, Some(owner)).map_err(on_node("cannot fill", dir.path()))?;
         binds.push(Bind::plain(&empty_home, home, false));
     }

@@ -172,7 +172,15 @@ pub fn try_sealed(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> V
     let moved = trial::in_scratch_folder(machine, cluster_dir, sealed_trial::FOLDER, |machine, dir| {
         sealed_trial::move_job(machine, dir, shim)
     });
-    vec![started, move_finding(machine, MOVE, "a sealed job was saved, and continued", moved).lasted_since(began)]
+    let moved = match moved {
+        Ok(Some(why)) => Finding::failed(
+            MOVE,
+            format!("a job's folders list in another order than on other machines, because this one {why}"),
+            "install e2fsprogs, and allow the kernel's modules loop, ext4 and erofs",
+        ),
+        moved => move_finding(machine, MOVE, "a sealed job was saved, and continued", moved.map(drop)),
+    };
+    vec![started, moved.lasted_since(began)]
 }
 
 fn move_finding(machine: &MachineConfig, check: &'static str, success: &str, moved: anyhow::Result<()>) -> Finding {

@@ -18,9 +18,11 @@ use sha2::{Digest, Sha256};
 use super::trial::{self, NODES, ScriptJob};
 use crate::config::MachineConfig;
 use crate::container::network::{GATEWAY, default_route_interface};
+use crate::container::order;
 use crate::container::sealed::SOCKETS;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::Linux;
 use crate::sys::slot::Slot;
 use crate::sys::text::to_hex;
 
@@ -41,12 +43,13 @@ pub(super) fn start(machine: &MachineConfig, dir: &Path, shim: &Path) -> Result<
     job.verify_and_end()
 }
 
-/// Moves a job in the trial's folder to other user ids, and checks its network there.
-pub(super) fn move_job(machine: &MachineConfig, dir: &Path, shim: &Path) -> Result<()> {
+/// Moves a job in the trial's folder to other user ids, and checks its network there. Returns its [`order::failure`].
+pub(super) fn move_job(machine: &MachineConfig, dir: &Path, shim: &Path) -> Result<Option<String>> {
     let [from, to] = NODES.map(|node| prepare(machine, dir, node));
     let job = trial::move_job(dir, shim, &from?, to?)?;
     check_network(job.init_pid)?;
-    job.verify_and_end()
+    let unordered = order::failure(&Linux, &job.job.dir);
+    job.verify_and_end().map(|()| unordered)
 }
 
 /// Creates what a node and the depot would provide, and returns the launch.
@@ -69,7 +72,7 @@ fn prepare(machine: &MachineConfig, dir: &Path, node: &str) -> Result<LaunchSpec
     }
     let unsealed = LaunchSpec { depot: PathBuf::new(), ..site.spec(&launch)? };
     let job_dir = JobDir::new(trial::job_folder(dir, &unsealed));
-    fs::create_dir_all(job_dir.workspace())?;
+    fs::create_dir_all(job_dir.path())?;
     let slot = Slot::take(job_dir.path(), unsealed.identity.uid, unsealed.identity.gid)?;
     let mut spec = site.in_slot(unsealed, slot);
     if let Some(sealed) = &mut spec.sealed {

@@ -132,7 +132,7 @@ pub(super) fn wait_for(dir: &JobDir, failure: &'static str, is_done: impl Fn() -
 
 /// A job that runs [`SCRIPT`].
 pub(super) struct ScriptJob {
-    job: TrialJob,
+    pub job: TrialJob,
     pub init_pid: i32,
 }
 

@@ -9,6 +9,8 @@
 //! it has removed their names count too. A job's dump is not the job's own writing, and counts neither against its
 //! limit nor as filling the disk. Nor does what the node prepares for its image count against its limit.
 //!
+//! A job's volume tells its own size. What it has yet to write to the disk counts as taken, also for other writers.
+//!
 //! A training's spool gets what the job leaves of its limit (`spool_room`). If the job's other files grow into that
 //! room, the job does not fail, but leaves as from a full disk.
 
@@ -23,7 +25,7 @@ use std::{fs, io};
 
 use gpun_core::MemoryMib;
 use gpun_core::moves::{DISK_IS_FULL, PRIVATE_FOLDERS};
-use gpun_disk::Need;
+use gpun_disk::{Claim, Need};
 use gpun_node::agent::{Eviction, Key};
 use gpun_node::shimlink::{Event, ShimCommand};
 use gpund_store::room::NodeStores;
@@ -31,7 +33,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use self::full_disk::{FullDisk, Measurement};
 use crate::checkpoint::saving::sizes;
-use crate::container::spool;
+use crate::container::{saved_order, spool};
 use crate::event::Event as DaemonEvent;
 use crate::launch::folder::{CHECKPOINT, COMMANDS_AND_SOCKETS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
@@ -41,6 +43,7 @@ use crate::notice;
 use crate::step::own_container;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::tree::{self, DiskUsage};
+use crate::sys::volume::{self, Volume};
 use crate::sys::{Linux, OWNED_LAYERS, clock, raw, unlinked};
 
 #[doc(hidden)]
@@ -228,6 +231,8 @@ struct Monitor {
     percent: u32,
     /// Without a daemon, a job that has to leave fails instead.
     daemon: Option<UnboundedSender<DaemonEvent>>,
+    /// The room that volumes are about to take, and its size in bytes.
+    volumes_claim: (Claim, u64),
     meter: WriteMeter,
     full_disk: FullDisk,
     is_exhausted: bool,
@@ -238,6 +243,7 @@ struct Monitor {
 impl Monitor {
     fn new(jobs: PathBuf, percent: u32, daemon: Option<UnboundedSender<DaemonEvent>>) -> Self {
         Self {
+            volumes_claim: (claim_beside(&jobs), 0),
             jobs,
             percent,
             daemon,
@@ -273,9 +279,28 @@ impl Monitor {
         }
     }
 
+    /// Returns the disk as it would be if the files in the jobs' volumes were on it.
+    fn read_disk(&mut self) -> io::Result<DiskSpace> {
+        let mut disk = DiskSpace::of(&self.jobs)?;
+        let mut unallocated_bytes = 0;
+        for entry in fs::read_dir(&self.jobs)? {
+            // A volume that cannot be measured is being made or removed.
+            if let Some(Ok(usage)) = Volume::of(&entry?.path()).map(|volume| volume.usage()) {
+                unallocated_bytes = usage.unallocated_bytes.saturating_add(unallocated_bytes);
+                disk.free.files = disk.free.files.saturating_sub(usage.used.files);
+            }
+        }
+        disk.free.bytes = disk.free.bytes.saturating_sub(unallocated_bytes);
+        let (claim, claimed_bytes) = &mut self.volumes_claim;
+        if std::mem::replace(claimed_bytes, unallocated_bytes) != unallocated_bytes {
+            claim.impose(unallocated_bytes)?;
+        }
+        Ok(disk)
+    }
+
     /// Measures the jobs if that is due, and removes those that take too much.
     fn poll(&mut self) -> io::Result<()> {
-        let mut disk = DiskSpace::of(&self.jobs)?;
+        let mut disk = self.read_disk()?;
         if full_disk::is_exhausted(self.is_exhausted, disk.free.bytes, disk.reserve()) != self.is_exhausted {
             self.is_exhausted = !self.is_exhausted;
             self.tell_daemon(DaemonEvent::DiskExhausted(self.is_exhausted))?;
@@ -292,11 +317,11 @@ impl Monitor {
         }
         self.evict_jobs_over_with_spool(&survey)?;
         // A dump may have been removed meanwhile.
-        disk.free.bytes = disk.free.bytes.max(DiskSpace::of(&self.jobs)?.free.bytes);
+        disk.free.bytes = disk.free.bytes.max(self.read_disk()?.free.bytes);
         let is_full = |disk: &DiskSpace| disk.free.bytes.saturating_add(survey.temporary_bytes) < disk.reserve();
         if is_full(&disk) {
             make_room(&self.jobs, disk.reserve());
-            disk = DiskSpace::of(&self.jobs)?;
+            disk = self.read_disk()?;
         }
         self.meter.measured(slack(&disk, self.percent, &survey.usages));
         let keys = survey.jobs.iter().map(|(_, spec)| Key::new(spec.job_id, spec.attempt));
@@ -342,10 +367,13 @@ fn end_jobs_over_limit(survey: &Survey) -> bool {
     is_any_over
 }
 
+fn claim_beside(jobs: &Path) -> Claim {
+    NodeStores { node_dir: jobs.parent().unwrap_or(jobs).to_owned(), job: None }.fetch_claim(Need::Leave)
+}
+
 /// Removes what can give way until there is as much room again as the `reserve`, so that this is seldom needed.
 fn make_room(jobs: &Path, reserve: u64) {
-    let node_dir = jobs.parent().unwrap_or(jobs).to_owned();
-    if let Err(error) = (NodeStores { node_dir, job: None }).fetch_claim(Need::Leave).reserve(reserve) {
+    if let Err(error) = claim_beside(jobs).reserve(reserve) {
         tracing::debug!(%error, "the disk stays nearly full without its caches and older checkpoints");
     }
 }
@@ -389,11 +417,13 @@ fn measure_job(
     let requested_bytes = spec.limits.tmp_mib.saturating_mul(1 << 20);
     let mut limit = disk.limit(percent, requested_bytes);
     limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
-    let named = tree::measure_without(dir.path(), |folder| is_written_by_node(folder) || is_spool(folder), limit)?;
+    let is_left_out = |folder: &Path| is_written_by_node(folder) || is_spool(folder) || folder == volume::FOLDER;
+    let named = tree::measure_without(dir.path(), is_left_out, limit)?;
     // Most jobs have no spool.
     let spooled = tree::measure(&spool::folder(dir), limit).unwrap_or(Some(DiskUsage::default()));
     let mut used = measure_unlinked(dir, spec, cgroups, fs::metadata(dir.path())?.dev());
-    for part in named.iter().chain(&spooled) {
+    let in_volume = Volume::of(dir.path()).map(|volume| volume.usage()).transpose()?.map(|usage| usage.used);
+    for part in named.iter().chain(&spooled).chain(&in_volume) {
         used.bytes = used.bytes.saturating_add(part.bytes);
         used.files = used.files.saturating_add(part.files);
     }
@@ -414,15 +444,23 @@ fn is_spool(relative: &Path) -> bool {
 /// Measures the files without a name that a job holds in its private folders, which are on `device`.
 fn measure_unlinked(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, device: u64) -> DiskUsage {
     let Ok(Some(running)) = dir.read_running() else { return DiskUsage::default() };
-    // The files in an image's writable layer have the device of its overlay.
-    let root = raw::cached_status(Path::new(&format!("/proc/{}/root", running.init_pid)));
-    let overlay = root.ok().map(|root| root.device).filter(|root| *root != device);
+    // The files in an overlay have its device. A volume counts those of the image's writable layer itself.
+    let mounts = [
+        ("", Volume::of(dir.path()).is_none()),
+        ("/tmp", saved_order::is_overlaid(dir, "tmp")),
+        ("/var/tmp", saved_order::is_overlaid(dir, "vartmp")),
+    ];
+    let mut overlays = Vec::new();
+    for (point, _) in mounts.into_iter().filter(|(_, may_be_overlay)| *may_be_overlay) {
+        let top = raw::cached_status(Path::new(&format!("/proc/{}/root{point}", running.init_pid)));
+        overlays.extend(top.ok().map(|top| top.device).filter(|found| *found != device));
+    }
     // A plain job's shared folders may be on the same disk.
     let is_private = |path: &Path| {
         spec.sealed.is_some() || path.starts_with("/tmp") || path.starts_with("/var/tmp") || spool::contains(path)
     };
     let pids = cgroups.processes(&Linux, &spec.cgroup());
-    unlinked::measure(&pids, |found, path| Some(found) == overlay || (found == device && is_private(path)))
+    unlinked::measure(&pids, |found, path| overlays.contains(&found) || (found == device && is_private(path)))
 }
 
 /// Returns true for the folders below a job's folder that hold its dump, the node's commands, or the layers of

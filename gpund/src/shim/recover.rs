@@ -22,6 +22,7 @@ use crate::launch::pending_upload::PendingUpload;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
 use crate::sys::cgroup::Cgroups;
+use crate::sys::volume::Volume;
 
 /// The most rounds of killing an orphaned OCI runtime, a millisecond apart.
 const RUNTIME_KILL_ROUNDS: u32 = 2_000;
@@ -104,7 +105,8 @@ pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanEr
 fn clean_after_power_cut(sys: &dyn Sys, dir: &JobDir) -> Result<ExitRecord, CleanError> {
     let record = power_cut_record(sys, dir.path()).map_err(CleanError::folder(dir))?;
     unmount_below(sys, &[dir.path()]).map_err(CleanError::left(dir))?;
-    if PendingUpload::unpacked(dir).is_labelled() && dir.workspace().exists() {
+    // Without a readable label the files cannot be sent, but they stay in the outbox for the operator.
+    if PendingUpload::unpacked(dir).path().exists() && has_files(dir) {
         PendingUpload::pack(dir, DepotOccasion::Rescued).map_err(CleanError::folder(dir))?;
     }
     // Without the launch, the runtime's state is looked for where a node normally keeps it.
@@ -140,7 +142,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     let saved_steps = crate::step::record::StepFiles::usage_of_saved_steps(dir.path());
     let tasks = crate::launch::usage::at_end(dir, end.as_ref(), saved_steps);
     // The depot takes a sealed job's results after its end only if the node has announced that.
-    let can_deliver = spec.sealed.is_none() || is_announced(dir);
+    let can_deliver = spec.sealed.is_none() || (is_announced(dir) && !may_have_lost_writes(dir));
     let leaving = waiting_dump::stored(dir);
     let (kind, end) = match end {
         _ if leaving.is_some() => {
@@ -171,20 +173,29 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     })
 }
 
+/// Only the supervisor can find out whether all of a volume has reached the disk. It does so before it packs the files.
+fn may_have_lost_writes(dir: &JobDir) -> bool {
+    Volume::of(dir.path()).is_some() || matches!(PendingUpload::packed(dir).occasion(), Ok(DepotOccasion::Rescued))
+}
+
 fn is_announced(dir: &JobDir) -> bool {
     let uploads = [PendingUpload::unpacked(dir), PendingUpload::packed(dir)];
     uploads.iter().any(|upload| upload.attempt().is_ok_and(|attempt| attempt.files.ticket().is_some()))
+}
+
+/// Returns whether a sealed job's files are in its folder, where they may be half packed.
+fn has_files(dir: &JobDir) -> bool {
+    dir.has_own_files() || JobDir::new(PendingUpload::unpacked(dir).path()).has_own_files()
 }
 
 /// Moves a sealed job's files into the node's outbox, unless its supervisor has done so.
 fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
     let is_prepared = PendingUpload::unpacked(dir).path().exists();
     // The supervisor of an earlier version prepares no pending upload.
-    if spec.sealed.is_none() || !spec.has_depot() || !(is_prepared || dir.workspace().exists()) {
+    if spec.sealed.is_none() || !spec.has_depot() || !(is_prepared || dir.has_own_files()) {
         return Ok(());
     }
-    let has_files = dir.workspace().exists() || PendingUpload::unpacked(dir).path().join("workspace").exists();
-    let occasion = if !has_files || !dir.running().exists() {
+    let occasion = if !has_files(dir) || !dir.running().exists() {
         DepotOccasion::NotStarted
     } else if matches!(record.leaving, Some(Leaving::Saved { .. })) {
         DepotOccasion::Saved

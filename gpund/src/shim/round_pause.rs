@@ -16,9 +16,9 @@ use gpund_store::room::NodeStores;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
+use crate::sys::{Linux, volume};
 
 /// The two lines that a round sends on the supervisor's socket. Each is answered by an [`Event::Done`].
 pub(super) const PAUSE: &[u8] = b"pause";
@@ -105,5 +105,9 @@ impl RunningJob for PausableJob {
 
     fn take_room(&self, bytes: u64) -> io::Result<()> {
         self.claim.take(bytes)
+    }
+
+    fn check_files(&self) -> io::Result<()> {
+        volume::check(self.dir.path())
     }
 }

@@ -23,8 +23,8 @@ use super::round_pause::PausableJob;
 use super::transfers::Transfers;
 pub(crate) use super::transfers::was_killed;
 use crate::checkpoint::{self, JobContents, saving::handover};
-use crate::container::data;
 use crate::container::helpers::HelperGroup;
+use crate::container::{data, order};
 use crate::launch::attempts::read_record;
 use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
@@ -32,7 +32,7 @@ use crate::launch::pending_upload::{PendingUpload, UploadMark, running_attempt};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Linux, ignore_not_found, tree};
+use crate::sys::{Linux, ignore_not_found, tree, volume};
 
 #[doc(hidden)]
 pub use crate::former::shim::workspace::*;
@@ -58,7 +58,7 @@ pub(super) fn attempt_in(dir: &JobDir) -> io::Result<SealedAttempt> {
     Ok(running_attempt(dir, &dir.read_launch()?, dir.path()))
 }
 
-/// Fetches what a job needs before its container is made: its checkpoint, or the files from which a sealed job starts.
+/// Provides what a job needs before its container is made: its volume, and its checkpoint or a sealed job's files.
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
     fetch_and_begin_attempt(dir).map_err(full_depot_as_shortage)
 }
@@ -78,8 +78,14 @@ fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
                    `gpun workspace list` shows them";
         return Err(Shortage(why.to_owned()).into());
     }
+    if order::needs_volume(&spec) {
+        order::create_volume(dir, &spec)?;
+    }
     checkpoint::fetch(dir)?;
     let Some(slot) = spec.slot() else { return Ok(()) };
+    if !spec.has_depot() {
+        return fs::create_dir_all(dir.workspace());
+    }
     PendingUpload::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
     let data: Vec<&Path> = spec.data_folders().iter().map(|folder| folder.path.as_path()).collect();
@@ -165,6 +171,7 @@ fn locate_training(spec: &LaunchSpec, state: &Path) -> io::Result<TrainingFolder
 /// Checks that the pending upload of an attempt that has ended will have the state folder of its training.
 pub(super) fn check_training_is_carried(dir: &JobDir, spec: &LaunchSpec, state: &Path) -> io::Result<()> {
     let folder = locate_training(spec, state)?;
+    volume::check(dir.path())?;
     Ok(running_attempt(dir, spec, dir.path()).check_training_is_carried(&folder)?)
 }
 
@@ -210,6 +217,7 @@ pub fn take_push(dir: &JobDir) -> io::Result<()> {
 /// the depot. Returns the process's exit code.
 pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result<u8> {
     let upload = PendingUpload::at(path.to_owned());
+    let mounted = volume::enter(path);
     if upload.age() > KEPT_FOR {
         // The depot may miss this, but the last lines of the job's output have named the time limit already.
         upload.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned)).log_err();
@@ -218,6 +226,11 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     }
     let outcome = while_flushing(&upload, || {
         let attempt = upload.attempt()?;
+        mounted?;
+        if upload.occasion()? == DepotOccasion::Rescued && !attempt.files.workspace.exists() {
+            // A power cut just after the job's start has left its volume empty.
+            fs::create_dir(&attempt.files.workspace)?;
+        }
         patiently(patience, || Ok(attempt.deposit(upload.occasion()?)?))
     });
     let code = match outcome {

@@ -22,7 +22,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::hold_init;
-use crate::sys::{Linux, ProcessHandle, Sys, probe};
+use crate::sys::{Linux, ProcessHandle, Sys, log_line, probe};
 
 /// How long processes may resist SIGKILL.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ impl ContainerInit {
     /// Sends an order to process 1. A failure is only logged.
     pub(super) fn order(&self, order: Order) {
         if let Err(error) = self.process.order(order) {
-            eprintln!("gpund-shim step: cannot send an order to process 1: {error}");
+            log_line(&format!("gpund-shim step: cannot send an order to process 1: {error}"));
         }
     }
 
@@ -168,7 +168,7 @@ impl<'a> Placement<'a> {
                 continue;
             };
             if let Err(error) = self.enter(child.host_pid, saved.tasks.len(), 0) {
-                eprintln!("gpund-shim step: cannot put a task into the step's cgroup: {error}");
+                log_line(&format!("gpund-shim step: cannot put a task into the step's cgroup: {error}"));
             }
             tasks.push((task.number, child.host_pid));
         }
@@ -219,7 +219,7 @@ impl<'a> Placement<'a> {
     pub(super) fn kill_cgroup(&self) {
         if let Err(error) = self.cgroups.kill_while(&Linux, &self.step_cgroup, KILL_PATIENCE, &|| self.init.is_alive())
         {
-            eprintln!("gpund-shim step: {error}");
+            log_line(&format!("gpund-shim step: {error}"));
         }
     }
 
@@ -257,6 +257,6 @@ fn join_cgroup(folder: &Path, pid: i32) -> io::Result<()> {
 /// Records the number and host pid of each task. If that fails, all tasks are measured as one.
 pub(super) fn record_task_pids(files: &StepFiles, tasks: &[(u32, i32)]) {
     if let Err(error) = files.write_tasks(tasks) {
-        eprintln!("gpund-shim step: cannot record the tasks' pids: {error}");
+        log_line(&format!("gpund-shim step: cannot record the tasks' pids: {error}"));
     }
 }

@@ -43,7 +43,7 @@ use crate::launch::attempts;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Linux, Sys};
+use crate::sys::{Linux, Sys, log_line};
 
 /// How long srun may take to send its launch request.
 const LAUNCH_WAIT: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ struct Container<'a> {
 
 /// Writes a line to the job's `shim.log`.
 pub(super) fn log(message: &str) {
-    eprintln!("gpund-shim step: {message}");
+    log_line(&format!("gpund-shim step: {message}"));
 }
 
 /// Runs a new step of the job in `dir`, and records its end. `socket` leads to an srun that has been authenticated.

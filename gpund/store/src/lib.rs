@@ -16,5 +16,6 @@ pub mod data;
 mod former;
 pub mod image;
 mod listing;
+mod order;
 pub mod room;
 pub mod vault;

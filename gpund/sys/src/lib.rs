@@ -34,14 +34,16 @@ pub mod text;
 pub mod tree;
 pub mod unlinked;
 pub mod version;
+pub mod volume;
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_init::Order;
 
 use budget::Budget;
@@ -237,6 +239,11 @@ pub fn wait_until(child: &mut Child, deadline: Instant) -> io::Result<Option<Exi
         }
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Writes a line to standard error. `eprintln!` would panic if that is a file on a full disk.
+pub fn log_line(line: &str) {
+    writeln!(io::stderr(), "{line}").log_err();
 }
 
 /// Makes a folder unless it exists.

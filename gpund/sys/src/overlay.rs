@@ -31,9 +31,8 @@ pub const METACOPY_LAYER: &str = "attributes";
 /// With these options the upper folder holds every changed file in full, whatever the kernel's defaults are.
 const WHOLE_FILES: &str = "redirect_dir=off,metacopy=off,index=off";
 
-/// With these options files may have [`METACOPY`], and a change of owner or name copies no contents. All files have
-/// one device number, even if the layers are on several file systems.
-const ATTRIBUTES_ONLY: &str = "metacopy=on,index=off,xino=on";
+/// With these options files may have [`METACOPY`], and a change of owner or name copies no contents.
+const ATTRIBUTES_ONLY: &str = "metacopy=on,index=off";
 
 fn options_of(overlay: &Overlay) -> &'static str {
     if overlay.lower.first().is_some_and(|layer| layer == METACOPY_LAYER) { ATTRIBUTES_ONLY } else { WHOLE_FILES }
@@ -217,13 +216,30 @@ fn mount_layers(overlay: &Overlay, folder: &Path, more_options: &str) -> io::Res
     let lower: Vec<String> = (0..overlay.lower.len()).map(|index| index.to_string()).collect();
     let upper = escape(&overlay.upper);
     let work = escape(&overlay.work);
-    let options = format!("lowerdir={},upperdir={upper},workdir={work},{more_options}", lower.join(":"));
+    // With `xino`, all files have one device number although the layers are on several file systems.
+    let options = format!("lowerdir={},upperdir={upper},workdir={work},xino=on,{more_options}", lower.join(":"));
     // The kernel resolves the relative names from the working directory.
     std::env::set_current_dir(folder)?;
     let result =
         nix::mount::mount(Some("overlay"), &overlay.target, Some("overlay"), MsFlags::empty(), Some(options.as_str()));
     std::env::set_current_dir("/")?;
     Ok(result?)
+}
+
+/// Mounts `folder` at `target` as the only files of an overlay, which lists them in the order of the layer `names`.
+///
+/// A folder in it can still be renamed. Nothing is flushed, not even the whole disk at the unmount.
+pub fn mount_on_names(folder: &Path, names: &Path, target: &Path) -> io::Result<()> {
+    let work = work_folder_beside(folder);
+    fs::create_dir(&work)?;
+    let [names, folder, work] = [names, folder, &work].map(escape);
+    let options =
+        format!("lowerdir={names},upperdir={folder},workdir={work},redirect_dir=on,index=off,xino=on,volatile");
+    Ok(nix::mount::mount(Some("overlay"), target, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?)
+}
+
+pub fn work_folder_beside(folder: &Path) -> PathBuf {
+    folder.with_extension("work")
 }
 
 /// Escapes the characters that overlayfs takes for separators in its options.

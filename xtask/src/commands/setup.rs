@@ -63,6 +63,7 @@ const PACKAGES: &[Package] = &[
         purpose: "CRIU locks a job's network with it; tests cut the network with it",
     },
     Package { name: "passt", presence: Presence::Program("pasta"), purpose: "gives a sealed job its network" },
+    Package { name: "e2fsprogs", presence: Presence::Program("mke2fs"), purpose: "makes a job's file system" },
     Package { name: "nftables", presence: Presence::Program("nft"), purpose: "closes the lab to sealed jobs" },
 ];
 

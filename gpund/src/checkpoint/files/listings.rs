@@ -25,6 +25,9 @@ use crate::sys::text::RawText;
 /// The position at the end of a folder on ext4.
 const EXT4_END: u64 = i64::MAX as u64;
 
+/// An overlay counts the names of a merged folder. From here on, a position is a hash that it passes on from ext4.
+const HASHED_POSITION_MIN: u64 = 1 << 32;
+
 /// A position at or beyond the end of every folder on tmpfs.
 const TMPFS_END: u64 = i32::MAX as u64;
 
@@ -165,7 +168,8 @@ pub(crate) fn record(
         let rest = names_from(&folder, position)?;
         // An overlay goes on with the names that a folder had when the listing began, which a new one cannot see.
         let is_changed = folder.metadata()?.modified()? > UNIX_EPOCH + Duration::from_millis(started_ms);
-        let is_known = rest.count == 0 || !is_changed || fstatfs(&folder)?.filesystem_type() != OVERLAYFS_SUPER_MAGIC;
+        let is_merged = position < HASHED_POSITION_MIN && fstatfs(&folder)?.filesystem_type() == OVERLAYFS_SUPER_MAGIC;
+        let is_known = rest.count == 0 || !is_changed || !is_merged;
         listings.push(OpenListing { name, position, rest: is_known.then_some(rest) });
     }
     Ok(listings)

@@ -138,7 +138,8 @@ impl NamedUpload<'_> {
     /// Returns true if these files leave room for the rest of the checkpoint. If not, they may still fit as chunks,
     /// which are compressed and packed.
     fn has_room_for(&self, to_send: &[(&Path, u64)]) -> io::Result<bool> {
-        let all_bytes: u64 = self.trees.iter().map(|tree| bytes_below(&self.base.join(tree))).sum();
+        let all_bytes: u64 =
+            self.trees.iter().map(|tree| bytes_below(&JobDir::new(self.base).private_folder(tree))).sum();
         let named_bytes: u64 = self.files.values().map(|(_, size)| *size).sum();
         let sent_bytes: u64 = to_send.iter().map(|(_, size)| (*size).max(BLOCK_BYTES)).sum();
         let wanted = all_bytes.saturating_sub(named_bytes).saturating_add(sent_bytes);

@@ -25,8 +25,8 @@ pub(crate) const SHARED_MEMORY: &str = "/dev/shm";
 pub struct ContainerView {
     /// In the order of mounting, so a later one covers an earlier one.
     mounts: Vec<Mount>,
-    /// The root file system, if it is an image's.
-    image_root: Option<PathBuf>,
+    root: PathBuf,
+    has_image: bool,
     /// The mount sources whose files are part of a checkpoint.
     private_sources: Vec<PathBuf>,
     user: Identity,
@@ -70,7 +70,7 @@ impl ContainerView {
     /// Reads the mounts of the container that is prepared in `dir`.
     pub fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
         let BundleConfig { mounts, root } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
-        let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.path().join(name)).collect();
+        let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.private_folder(name)).collect();
         let has_editors = dir.path().join(editors::FOLDER).exists();
         for Mount { source, .. } in &mounts {
             let is_staged = spec.sealed.is_some() && source.starts_with(user_sources_folder(spec));
@@ -78,8 +78,8 @@ impl ContainerView {
                 private_sources.push(source.clone());
             }
         }
-        let image_root = matches!(spec.root, Root::Image(_)).then(|| dir.bundle().join(root.path));
-        Ok(Self { mounts, image_root, private_sources, user: spec.identity.clone() })
+        let has_image = matches!(spec.root, Root::Image(_));
+        Ok(Self { mounts, root: dir.bundle().join(root.path), has_image, private_sources, user: spec.identity.clone() })
     }
 
     /// Returns whether something is mounted at `path`. The container's root does not count as a mount.
@@ -90,6 +90,14 @@ impl ContainerView {
     /// Returns the binds of files and folders, private ones included, in the order of mounting.
     pub(crate) fn node_binds(&self) -> impl Iterator<Item = &Mount> {
         self.mounts.iter().filter(|mount| !is_of_kernel(&mount.destination))
+    }
+
+    /// Returns the source of the root file system or of the bind at `point`.
+    pub(crate) fn source_of(&self, point: &Path) -> Option<&Path> {
+        if point == Path::new("/") {
+            return Some(&self.root);
+        }
+        Some(&self.node_binds().filter(|bind| bind.destination == point).last()?.source)
     }
 
     /// Translates the path of a private file on the machine into its path in the container.
@@ -127,8 +135,8 @@ impl ContainerView {
             Some(mount) if self.private_sources.contains(&mount.source) && !is_of_kernel(path) => {
                 Some((&mount.source, path.strip_prefix(&mount.destination).ok()?))
             }
-            Some(_) => None,
-            None => Some((self.image_root.as_deref()?, path.strip_prefix("/").ok()?)),
+            None if self.has_image => Some((&self.root, path.strip_prefix("/").ok()?)),
+            _ => None,
         }
     }
 
@@ -211,7 +219,13 @@ impl ContainerView {
     #[cfg(test)]
     pub(crate) fn with_shared_folder(destination: &str, source: &Path) -> Self {
         let mounts = vec![Mount { destination: destination.into(), source: source.into(), options: Vec::new() }];
-        Self { mounts, image_root: None, private_sources: Vec::new(), user: crate::container::tests::spec().identity }
+        Self {
+            mounts,
+            root: PathBuf::new(),
+            has_image: false,
+            private_sources: Vec::new(),
+            user: crate::container::tests::spec().identity,
+        }
     }
 
     pub fn as_user<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
@@ -269,7 +283,8 @@ mod tests {
         ];
         let mounts = mounts.map(|(at, source)| mount(at, Path::new(source))).into();
         let view = ContainerView {
-            image_root: None,
+            root: PathBuf::new(),
+            has_image: false,
             mounts,
             private_sources: vec!["/job/tmp".into()],
             user: crate::container::tests::spec().identity,
@@ -303,7 +318,8 @@ mod tests {
         let mounts = vec![mount("/data", shared.path())];
         let view = ContainerView {
             mounts,
-            image_root: None,
+            root: PathBuf::new(),
+            has_image: false,
             private_sources: Vec::new(),
             user: crate::container::tests::spec().identity,
         };

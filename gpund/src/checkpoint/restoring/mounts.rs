@@ -1,8 +1,8 @@
-//! Lets a job without an image move between nodes that have different folders and mounts.
+//! Lets a job move between nodes that have different folders and mounts.
 //!
 //! CRIU restores the mounts of the dump, and fails if one is missing or has other flags. Before a restore, its table is
 //! therefore rewritten to the binds that this node has prepared. CRIU opens files by their paths, and takes from their
-//! mounts' ids only the namespace.
+//! mounts' ids only the namespace. A job with an image has the same binds everywhere, so only their flags change.
 //!
 //! The runtime does not know what an automounter has mounted in the job. A dump declares those mounts to CRIU. A
 //! restore hands CRIU the automounter's folder and each mount in it one by one, because CRIU binds nothing recursively.
@@ -90,6 +90,7 @@ fn external_option(key: &Path, value: &Path) -> io::Result<String> {
 /// Rewrites the table of mounts in `images`, and the references to it in `files`. Returns options for CRIU.
 pub(crate) fn adapt(images: &Path, files: &mut Image, spec: &LaunchSpec, view: &ContainerView) -> io::Result<String> {
     let mut options = String::new();
+    adopt_flags(images, view)?;
     if !spec.has_node_folders() {
         return Ok(options);
     }
@@ -110,6 +111,22 @@ pub(crate) fn adapt(images: &Path, files: &mut Image, spec: &LaunchSpec, view: &
         table.write(&path)?;
     }
     Ok(options)
+}
+
+/// Gives the root and the binds the flags of this node's disks, such as `noatime`.
+fn adopt_flags(images: &Path, view: &ContainerView) -> io::Result<()> {
+    let of_disk = ((mount_flags(FsFlags::all()) | MsFlags::MS_STRICTATIME) - MsFlags::MS_RDONLY).bits();
+    for path in files_with_prefix(images, "mountpoints-")? {
+        let mut table = Image::read(&path)?;
+        for record in &mut table.records {
+            if let Some(Ok(disk)) = view.source_of(point_of(record)).map(statvfs) {
+                let others = record.number(entry::FLAGS).unwrap_or(0) & !of_disk;
+                record.set_numbers(entry::FLAGS, [others | (mount_flags(disk.flags()).bits() & of_disk)]);
+            }
+        }
+        table.write(&path)?;
+    }
+    Ok(())
 }
 
 impl WantedMount {

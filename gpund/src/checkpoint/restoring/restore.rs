@@ -36,7 +36,7 @@ use crate::launch::folder::{JobDir, NOTICE, STREAMS};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::step::away;
-use crate::sys::{self, Linux, Sys};
+use crate::sys::{self, Linux, Sys, volume};
 
 /// The exit code of `gpund-shim restore` when the job cannot continue on this node. Its last line of output says why.
 pub const EXIT_NOT_ON_THIS_NODE: i32 = 66;
@@ -74,12 +74,17 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let spool = Spool::of(spec.node_dir(), spec.job_id);
     let hold_pages = || pages_in_memory::hold(dir, &spec);
     let request = FetchRequest::new(manifest, &fetched, spec.resume_at).with_spool(spool).on_created(&hold_pages);
-    let request = request.with_claim(Arc::clone(&claim));
+    // The private folders are unpacked on the file system on which the job gets them.
+    let private = fetched_folder(&JobDir::new(dir.files()));
+    let request = request.with_claim(Arc::clone(&claim)).with_volume_folder(&private);
     let unpacked = retry_while_unreachable(|| {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
         pages_in_memory::release(&Linux, dir);
         sys::tree::remove(&folder)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
+        sys::tree::remove(&private)?;
+        for empty in [&fetched.join("checkpoint"), &private] {
+            DirBuilder::new().recursive(true).mode(0o700).create(empty)?;
+        }
         vault.unpack(&request, |named| {
             // The cache claims its own room for these files, so this only makes sure that their copies fit.
             claim.reserve(named.contents.iter().map(|(_, size)| *size).fold(0, u64::saturating_add))?;
@@ -152,13 +157,13 @@ pub fn stream_lengths(dir: &JobDir) -> Vec<u64> {
 
 /// Moves the fetched private folders into place, except the run folder. Call it before the container is prepared.
 pub fn install_private_folders(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
-    let fetched = fetched_folder(dir);
     for name in PRIVATE_FOLDERS {
-        let source = fetched.join(name);
+        let parent = JobDir::new(volume::parent_of(dir.path(), name));
+        let source = fetched_folder(&parent).join(name);
         if name == "run" || sys.kind(&source).is_err() {
             continue;
         }
-        let target = dir.path().join(name);
+        let target = parent.path().join(name);
         sys.remove_tree(&target)?;
         sys.rename(&source, &target)?;
     }

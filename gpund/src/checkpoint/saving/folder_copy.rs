@@ -79,8 +79,8 @@ impl<'a> FolderCopy<'a> {
     }
 
     fn copy_files(&self, copy: &Path, deadline: Instant) -> io::Result<()> {
-        let base = self.dir.path();
-        let sources = private_folders_in(base).filter(|name| !self.captured.contains(name)).map(|name| base.join(name));
+        let names = private_folders_in(self.dir.path()).filter(|name| !self.captured.contains(name));
+        let sources = names.map(|name| self.dir.private_folder(name));
         // A pipe that nobody reads during the wait could fill up.
         let log_path = self.dir.checkpoint().join("work/copy.log");
         let mut command = Command::new("cp");

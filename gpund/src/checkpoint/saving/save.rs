@@ -33,7 +33,7 @@ use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{self, Linux, Sys};
+use crate::sys::{self, Linux, Sys, volume};
 
 /// The file in a job's folder that lists the checkpoints taken while the job ran.
 pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
@@ -100,6 +100,8 @@ pub fn save_fallback(dir: &JobDir) -> io::Result<()> {
 ///
 /// The dump cannot be used afterwards, even if this fails.
 pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
+    // After a reboot, the saver is no child of a supervisor.
+    volume::enter(dir.path())?;
     let copy = copy_folder(dir);
     let base = if has_own_files(dir) { copy.as_path() } else { dir.path() };
     let spec = dir.read_launch()?;
@@ -199,6 +201,7 @@ fn take_periodic_checkpoint(
         return handover::mark_whole(dir);
     }
     copied?;
+    volume::check(dir.path())?;
     spool::remove(&JobDir::new(&copy))?;
     // With the images, the copy has the layout of a job's folder.
     DirBuilder::new().mode(0o700).create(copy.join("checkpoint"))?;
@@ -231,7 +234,7 @@ pub(super) fn has_to_leave(dir: &JobDir) -> bool {
 
 /// Returns the names of the private folders that exist in `base`.
 pub(crate) fn private_folders_in(base: &Path) -> impl Iterator<Item = &'static str> {
-    PRIVATE_FOLDERS.into_iter().filter(move |name| base.join(name).is_dir())
+    PRIVATE_FOLDERS.into_iter().filter(move |name| JobDir::new(base).private_folder(name).is_dir())
 }
 
 /// Stores the images and the private folders that lie in `base`, and writes the result file.
@@ -271,6 +274,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name));
     let is_full = format!("the disk of the vault {} has no room for it", spec.means.vault.at);
     let pending = pending.map_err(|error| room::reword(error, &is_full))?;
+    volume::check(base)?;
     let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };
     let has_later_mounts = earlier_nodes::has_later_mounts(&images, &names, &spec);
     let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts };

@@ -3,14 +3,15 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use gpun_disk::is_same_disk;
 use gpun_host::log::Discard as _;
 use gpund_store::room;
 
 use crate::checkpoint::{PRIVATE_FOLDERS, saving::fallback};
-use crate::container::scratch_folder;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::tree::bytes_below;
+use crate::sys::volume::Volume;
 
 /// Returns the bytes that a dump in progress, and one that is set aside, take on the disk.
 ///
@@ -22,13 +23,14 @@ pub(crate) fn dump_bytes_on_disk(dir: &JobDir, spec: &LaunchSpec) -> u64 {
 
 /// Returns the size of the files that a checkpoint of the job holds besides its memory.
 pub(crate) fn private_bytes(dir: &JobDir) -> u64 {
-    PRIVATE_FOLDERS.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add)
+    let in_volume = Volume::of(dir.path()).and_then(|volume| volume.usage().ok()).map_or(0, |usage| usage.used.bytes);
+    PRIVATE_FOLDERS.iter().map(|name| bytes_below(&dir.path().join(name))).fold(in_volume, u64::saturating_add)
 }
 
-/// Returns whether a job is likely to write to the node's disk: it is sealed, or has something in its `/tmp`.
+/// Returns whether a job is likely to write to the node's disk: it is sealed, has a volume, or has something in its `/tmp`.
 pub(crate) fn uses_node_disk(dir: &JobDir) -> bool {
     let has_entries = |name| fs::read_dir(dir.path().join(name)).is_ok_and(|mut entries| entries.next().is_some());
-    dir.workspace().exists() || ["tmp", "vartmp"].into_iter().any(has_entries)
+    dir.has_own_files() || ["tmp", "vartmp"].into_iter().any(has_entries)
 }
 
 /// Returns each of these folders of a job whose copy would take room on the disk, with that room in bytes.
@@ -37,9 +39,9 @@ pub(crate) fn copy_sizes(
     folders: impl IntoIterator<Item = &'static str>,
 ) -> impl Iterator<Item = (&'static str, u64)> {
     let shares_blocks = shares_blocks(dir);
-    // The scratch folder is usually on another disk, with which the copy shares nothing.
-    let copied = folders.into_iter().filter(move |name| !shares_blocks || *name == scratch_folder::FOLDER);
-    copied.map(|name| (name, bytes_below(&dir.path().join(name))))
+    let copied =
+        folders.into_iter().filter(move |name| !shares_blocks || !is_same_disk(&dir.private_folder(name), dir.path()));
+    copied.map(|name| (name, bytes_below(&dir.private_folder(name))))
 }
 
 /// Returns the bytes that a copy of a job's private folders would take on the disk.

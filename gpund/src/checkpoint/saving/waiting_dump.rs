@@ -17,7 +17,7 @@ use crate::checkpoint::vault::is_unreachable;
 use crate::launch::attempts::read_record;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::{Linux, ignore_not_found, raw};
+use crate::sys::{Linux, ignore_not_found, raw, volume};
 
 /// Exists if the dump must not wait on this machine.
 const NO_WAIT_FILE: &str = "dump.nowait";
@@ -90,6 +90,7 @@ impl<'a> DumpWait<'a> {
     }
 
     fn flush_and_mark(&self) -> io::Result<()> {
+        volume::flush(self.dir.path())?;
         nix::unistd::syncfs(File::open(self.dir.path())?)?;
         write_json(&mark_file(self.dir), &self.at_ms, true)?;
         // With the dump safe, the saver need not hold up a shutdown.

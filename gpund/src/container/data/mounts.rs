@@ -14,23 +14,23 @@ use std::path::{Path, PathBuf};
 use gpun_host::log::Discard as _;
 use gpund_store::data::{CHANGES_FOLDER, Cache, trees};
 
-use crate::container::check_target;
 use crate::container::hostroot::Bind;
 use crate::container::image_files::ImageFiles;
+use crate::container::{check_target, order};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::overlay::METACOPY_LAYER;
-use crate::sys::{OWNED_LAYERS, Overlay, Sys, ensure_dirs, raw};
+use crate::sys::{OWNED_LAYERS, Overlay, Sys, ensure_dirs};
 
-/// Returns the folder in which the overlays are prepared. Nothing in it counts as the job's use of the disk.
+/// Returns the folder in which the overlays are prepared. The kernel needs it on the file system of the job's changes.
 fn overlays_folder(dir: &JobDir) -> PathBuf {
-    dir.path().join(OWNED_LAYERS).join("data")
+    dir.files().join(OWNED_LAYERS).join("data")
 }
 
 /// Returns the folder with the job's changes to the scratch folder of this index.
 pub(super) fn changes_folder(dir: &JobDir, index: usize) -> PathBuf {
-    dir.path().join(CHANGES_FOLDER).join(index.to_string())
+    dir.files().join(CHANGES_FOLDER).join(index.to_string())
 }
 
 fn mount_point(dir: &JobDir, index: usize) -> PathBuf {
@@ -50,7 +50,7 @@ pub(in crate::container) fn binds(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec
         check_target(&folder.path).map_err(|why| refused(&folder.path, why))?;
         let target = mount_point(dir, index);
         let upper = if folder.is_scratch { changes_folder(dir, index) } else { target.with_file_name("upper") };
-        let mut overlay = Overlay {
+        let overlay = Overlay {
             layers: cache.tree_folder(folder.list()),
             lower: vec![METACOPY_LAYER.to_owned(), trees::ROOT.to_owned()],
             upper,
@@ -64,35 +64,12 @@ pub(in crate::container) fn binds(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec
         for path in [&overlay.upper, &overlay.work, &overlay.target] {
             ensure_dirs(sys, path).map_err(on_node("cannot create", path))?;
         }
-        let order = overlay.target.with_file_name(trees::ORDER_IMAGE);
-        let image = overlay.layers.join(trees::ORDER_IMAGE);
-        match ensure_dirs(sys, &order).and_then(|()| raw::mount_image(&image, "erofs", &order)) {
-            Ok(()) => overlay.lower.push(order.to_string_lossy().into_owned()),
-            Err(error) => sys.create(&unsorted_note(dir), error.to_string().as_bytes(), 0o600, None).log_err(),
-        }
-        let mounted = sys.mount_overlay(&overlay);
-        // The overlay keeps its own reference to the layer.
-        sys.unmount(&order).log_err();
-        mounted.map_err(on_node("cannot mount the data folder", &folder.path))?;
         binds.push(Bind::plain(&overlay.target, &folder.path, !folder.is_scratch));
+        let names = overlay.layers.join(trees::ORDER_IMAGE);
+        order::mount_sorted(sys, dir, overlay, &names)
+            .map_err(on_node("cannot mount the data folder", &folder.path))?;
     }
     Ok(binds)
-}
-
-/// Returns the file that says why a data folder has the order of the node's disk. It exists only then.
-fn unsorted_note(dir: &JobDir) -> PathBuf {
-    overlays_folder(dir).join("unsorted")
-}
-
-pub(in crate::container) fn order_warning(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Option<String> {
-    let why = sys.read(&unsorted_note(dir)).ok()?;
-    Some(format!(
-        "{}: warning: this job's data folders list their files in another order than on other nodes, because {} cannot \
-         mount EROFS through a loop device ({}); sort a listing before you split or shuffle it\n",
-        spec.signature(),
-        spec.node_name,
-        String::from_utf8_lossy(&why)
-    ))
 }
 
 /// Returns true if links lead the data folder `binds[index]` to the place of an earlier one, so that it is not needed.

@@ -17,18 +17,20 @@ use std::path::{Path, PathBuf};
 use gpun_core::cuda::CudaVersion;
 use gpun_core::savable::WHY_REMAPPED_ROOT;
 use gpund_store::image::layer_store::{LayerStore, layer_name};
+use gpund_store::image::order::ImageOrder;
 pub use gpund_store::image::{IMAGE_PERCENT, collect, compression, environment, fetch, manifest, squashfs, store};
 
 pub(crate) use self::first_image::may_outlive_its_path;
 use self::manifest::Image;
 use super::home::SPARE_HOME;
 use super::hostroot::Bind;
-use super::{accounts, data, hosts, image_files, sealed};
+use super::{accounts, data, hosts, image_files, order, sealed};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::GpuKind;
 use crate::launch::spec::{ImageRoot, LaunchSpec, Root, Stdio};
 use crate::sys::identity::Identity;
+use crate::sys::layer::is_disk_fault;
 use crate::sys::overlay::{LAYERS_MAX, change_owners_of_copy};
 use crate::sys::text::RawText;
 use crate::sys::{FileKind, Overlay, Sys, behind_links, ensure_dir, ignore_not_found};
@@ -53,7 +55,8 @@ pub struct MountedImage {
 
 /// Returns true if the image can be mounted now. Otherwise [`unpack_for`] has to run first.
 pub fn is_unpacked(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) -> bool {
-    matches!(LayerStore::new(sys, spec).find_unpacked(&job_record(dir), wanted), Ok(Some(_)))
+    let found = LayerStore::new(sys, spec).find_unpacked(&job_record(dir), wanted);
+    matches!(found, Ok(Some(image)) if ImageOrder::of(&spec.share, &image).hold(sys))
 }
 
 /// Resolves a launch's image, and fetches the layers and the data folders that the store lacks.
@@ -68,6 +71,13 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     let record = job_record(dir);
     let text = serde_json::to_vec(&image).unwrap_or_default();
     sys.create(&record, &text, 0o600, None).map_err(on_node("cannot write", &record))?;
+    match ImageOrder::of(&spec.share, &image).provide() {
+        Err(error) if !is_disk_fault(&error) => {
+            order::note_failure(sys, dir, &format!("cannot sort the image's names ({error})"))
+        }
+        provided => provided,
+    }
+    .map_err(on_node("cannot sort the names of", &wanted.path))?;
     gpund_store::data::fetch_for_job(spec)
 }
 
@@ -142,7 +152,7 @@ pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) 
         return Ok(mounted);
     }
     if wanted.read_only {
-        let home = dir.path().join("home");
+        let home = dir.files().join("home");
         ensure_dir(sys, &home, 0o755, Some((user.uid, user.gid))).map_err(on_node("cannot create", &home))?;
         mounted.binds.push(Bind::plain(&home, Path::new(SPARE_HOME), false));
     }
@@ -254,7 +264,7 @@ fn mount_layers(
     image: &Image,
 ) -> Result<PathBuf, PrepareError> {
     let rootfs = dir.bundle().join("rootfs");
-    let upper = dir.path().join(gpun_depot::attempt::IMAGE_LAYER);
+    let upper = dir.files().join(gpun_depot::attempt::IMAGE_LAYER);
     let layers = store.layers_folder();
     let lower = topmost_first(image.layers.iter().map(|layer| layer_name(&layer.diff_id)));
     if lower.len() > LAYERS_MAX && spec.sealed.is_some() {
@@ -271,14 +281,14 @@ fn mount_layers(
         owner: owns_image(spec, &upper).then(|| spec.user()),
         image_user,
         upper,
-        work: dir.path().join("work"),
+        work: dir.files().join("work"),
         target: rootfs.clone(),
         slot: spec.slot(),
     };
     for folder in [&overlay.target, &overlay.upper, &overlay.work] {
         ensure_dir(sys, folder, 0o755, None).map_err(on_node("cannot create", folder))?;
     }
-    if let Err(error) = sys.mount_overlay(&overlay) {
+    if let Err(error) = mount_in_order(sys, dir, overlay.clone(), &ImageOrder::of(&spec.share, image)) {
         // A copy would lack the files that a restored job has brought in its upper folder.
         if spec.sealed.is_some() || spec.resume.is_some() {
             return Err(on_node("cannot mount the image at", &rootfs)(error));
@@ -287,6 +297,17 @@ fn mount_layers(
     }
     open_temporary_folders(sys, &rootfs).map_err(on_node("cannot create /tmp and /var/tmp in", &rootfs))?;
     Ok(rootfs)
+}
+
+fn mount_in_order(sys: &dyn Sys, dir: &JobDir, mut overlay: Overlay, order: &ImageOrder) -> io::Result<()> {
+    if !order.hold(sys) {
+        order::note_failure(sys, dir, "has no sorted names for the image")?;
+        return sys.mount_overlay(&overlay);
+    }
+    if let Some(merged) = order.merged_layer() {
+        overlay.lower = vec![merged.to_string_lossy().into_owned()];
+    }
+    order::mount_sorted(sys, dir, overlay, &order.names())
 }
 
 /// Returns true if the job's user gets the files of the image's user. Root needs none. A job that an earlier version

@@ -89,6 +89,9 @@ impl Supervisor<'_> {
         }
         self.lease.on_freeze_command(is_frozen);
         self.note_pause(is_frozen);
+        if is_frozen {
+            self.flush_volume_in_background();
+        }
         // The job's files must not change before they are copied. The end of the dump resumes it.
         if !is_frozen && matches!(self.child_task(), Some(ChildTask::Dump(_))) && handover::is_under_way(&self.dir) {
             return Ok(());

@@ -14,8 +14,8 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::shim::recover;
 use crate::step::record::StepFiles;
-use crate::sys::Sys;
 use crate::sys::cgroup::Cgroups;
+use crate::sys::{Sys, volume};
 use crate::{checkpoint, container};
 
 /// The wait for the steps of an ended job to record their own ends is at most this many polls.
@@ -39,6 +39,10 @@ impl Supervisor<'_> {
     /// [`Supervisor::conclude`]. The job's files are left for [`Supervisor::remove_files`].
     pub(super) fn finish(&mut self, outcome: Outcome) {
         self.end_replication();
+        if self.dumped_ms.is_some() && self.spec.sealed.is_some() {
+            // The disk works while the dump is sent.
+            self.flush_volume_in_background();
+        }
         let mut record = self.build_record(outcome);
         self.vacate_gpus(&mut record);
         if let Err(error) = release_resources(self.sys, &self.spec, &self.cgroups) {
@@ -57,6 +61,15 @@ impl Supervisor<'_> {
         let is_off_gpus = record.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_BACK_ON_GPU));
         self.note_full_disk();
         self.record_leaving(&mut record);
+        if record.started_ms > 0 {
+            // Only a sealed job's files outlast it.
+            let check = if self.spec.sealed.is_some() { volume::flush } else { volume::check };
+            self.note_volume(check(self.dir.path()));
+        }
+        if record.leaving.is_none() && self.may_have_lost_writes(&record) {
+            record.reason = Some(DISK_IS_FULL.to_owned());
+            record.leaving = Some(Leaving::Lost);
+        }
         self.save_fallback(&record);
         self.remove_leftover_chunks(&record);
         if self.spec.has_depot() {
@@ -162,9 +175,6 @@ impl Supervisor<'_> {
             record.leaving = Some(Leaving::Lost);
         } else if self.is_restore() && record.kind == ExitKind::NodeFailed && record.started_ms == 0 {
             record.leaving = self.restore_failure.take();
-        } else if self.may_have_lost_writes(record) {
-            record.reason = Some(DISK_IS_FULL.to_owned());
-            record.leaving = Some(Leaving::Lost);
         }
     }
 

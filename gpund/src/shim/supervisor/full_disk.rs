@@ -1,14 +1,17 @@
 //! Notices that the node's disk has filled before the job was paused, so that a failed write does not go unmentioned.
 
+use std::io;
 use std::time::Duration;
 
 use gpun_disk::start_room::is_full;
+use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord};
 use gpun_node::shimlink::ShimCommand;
 
 use super::{Supervisor, log};
 use crate::checkpoint::saving::sizes::uses_node_disk;
 use crate::launch::attempts::end_cause;
+use crate::sys::volume::{self, Volume};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -19,6 +22,8 @@ pub(super) enum RanOnFullDisk {
     /// The warning cannot be written before there is room again.
     Unwarned,
     Warned,
+    /// Writes to its volume have been lost after they had succeeded, so its files cannot be trusted.
+    Damaged,
 }
 
 impl RanOnFullDisk {
@@ -26,6 +31,7 @@ impl RanOnFullDisk {
     fn puts_in_doubt(self, has_error_code: bool, signal: i32, is_sealed: bool) -> bool {
         match (self, signal) {
             (Self::No, _) => false,
+            (Self::Damaged, _) => true,
             (_, 0) => has_error_code || (self == Self::Unwarned && is_sealed),
             // A failed write to a mapped file raises SIGBUS. Signals other than those of a crash were sent on purpose.
             _ => matches!(signal, libc::SIGBUS | libc::SIGABRT | libc::SIGSEGV),
@@ -38,6 +44,9 @@ impl Supervisor<'_> {
     pub(in crate::shim) fn check_disk(&mut self) -> Duration {
         if !self.is_running() || self.frozen_ms.is_some() {
             return Duration::MAX;
+        }
+        if !self.is_killed && !self.note_volume(volume::check(self.dir.path())) {
+            self.kill().warn_err("cannot end a job whose files are damaged");
         }
         self.note_full_disk();
         if self.ran_on_full_disk == RanOnFullDisk::Unwarned && !is_full(self.dir.path()) {
@@ -56,8 +65,31 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn note_full_disk(&mut self) {
-        if self.frozen_ms.is_none() && is_full(self.dir.path()) && uses_node_disk(&self.dir) {
+        if self.frozen_ms.is_none()
+            && !self.has_damaged_files()
+            && is_full(self.dir.path())
+            && uses_node_disk(&self.dir)
+        {
             self.ran_on_full_disk = RanOnFullDisk::Unwarned;
+        }
+    }
+
+    /// Records the result of a check or a flush of the job's volume. Returns false if that has failed.
+    pub(super) fn note_volume(&mut self, checked: io::Result<()>) -> bool {
+        let Err(error) = checked else { return true };
+        log(&error.to_string());
+        self.ran_on_full_disk = RanOnFullDisk::Damaged;
+        false
+    }
+
+    pub(super) fn has_damaged_files(&self) -> bool {
+        self.ran_on_full_disk == RanOnFullDisk::Damaged
+    }
+
+    /// Lets the last writes of a job that no longer runs take their room, before others fill the disk.
+    pub(super) fn flush_volume_in_background(&self) {
+        if let Some(volume) = Volume::of(self.dir.path()) {
+            std::thread::Builder::new().spawn(move || volume.flush().log_err()).log_err();
         }
     }
 
@@ -65,6 +97,7 @@ impl Supervisor<'_> {
     pub(super) fn may_have_lost_writes(&self, record: &ExitRecord) -> bool {
         let has_exited = record.kind == ExitKind::Exited && record.started_ms > 0 && !record.oom;
         has_exited
+            && self.fault.is_none()
             && self.ran_on_full_disk.puts_in_doubt(record.code != 0, record.signal.into(), self.spec.sealed.is_some())
             && end_cause(&self.dir).is_none()
     }
@@ -72,7 +105,7 @@ impl Supervisor<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::RanOnFullDisk::{No, Unwarned, Warned};
+    use super::RanOnFullDisk::{Damaged, No, Unwarned, Warned};
 
     #[test]
     fn a_crash_on_a_full_disk_is_in_doubt_like_any_failure() {
@@ -87,6 +120,8 @@ mod tests {
             (Unwarned, false, 0, true, true),
             (Unwarned, false, 0, false, false),
             (Warned, false, 0, true, false),
+            (Damaged, false, 0, true, true),
+            (Damaged, false, libc::SIGKILL, true, true),
         ];
         for (row, (disk, has_error_code, signal, is_sealed, expected)) in rows.into_iter().enumerate() {
             assert_eq!(disk.puts_in_doubt(has_error_code, signal, is_sealed), expected, "row {row}");

@@ -63,7 +63,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{ReapedChild, Sys, fuse};
+use crate::sys::{ReapedChild, Sys, fuse, log_line as log};
 
 pub use finish::clean;
 pub(super) use finish::release_resources;
@@ -183,11 +183,6 @@ pub struct Supervisor<'a> {
     pub(super) is_shutting_down: bool,
     /// The reason why the node must take no more jobs.
     drain_reason: Option<String>,
-}
-
-/// Writes a line to the supervisor's log.
-fn log(line: &str) {
-    eprintln!("{line}");
 }
 
 fn has_succeeded(child: &ReapedChild) -> bool {

@@ -187,7 +187,7 @@ impl Supervisor<'_> {
         is_announced: bool,
         record: &mut ExitRecord,
     ) -> Result<(), String> {
-        let is_leaving = matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted);
+        let is_leaving = matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted | DepotOccasion::Rescued);
         let undelivered = record.training.as_ref().and_then(|status| status.undelivered);
         // This needs the files in the attempt's folder, from which the packing moves them.
         let carried = if undelivered.is_some() { self.check_training_is_carried() } else { Ok(()) };
@@ -236,6 +236,9 @@ impl Supervisor<'_> {
     fn occasion(&self, record: &ExitRecord) -> DepotOccasion {
         if record.started_ms == 0 {
             return DepotOccasion::NotStarted;
+        }
+        if self.has_damaged_files() {
+            return DepotOccasion::Rescued;
         }
         let has_saved_to_leave = record.training.as_ref().is_some_and(|status| status.have_ranks_saved_to_leave());
         match (&record.leaving, end_cause(&self.dir)) {

@@ -14,7 +14,7 @@ use super::{ChildTask, OWN_PROGRAM, Supervisor, UNPACK_REFUSED, WorkingChild, ha
 use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::{self, gpu, memory::pages_in_memory};
-use crate::container::{self, direct, image, runtime_error, training};
+use crate::container::{self, direct, image, order, runtime_error, training};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
@@ -125,18 +125,13 @@ impl Supervisor<'_> {
         self.fail_start(error);
     }
 
-    /// Fetches the checkpoint of a job that is restored, or the workspace of a sealed job.
+    /// Makes the job's volume, and fetches the checkpoint of a job that is restored, or the workspace of a sealed job.
     fn fetch_files(&mut self) {
-        if self.is_restore()
-            && let Err(error) = container::enter_mount_namespace(self.sys)
-        {
-            return self.fail_start(error);
+        if !self.is_restore() && !order::needs_volume(&self.spec) {
+            return self.limit_gpus();
         }
-        if self.is_restore() || self.spec.sealed.is_some() {
-            self.await_child(ChildTask::Fetch, self.spawn_shim(ShimMode::Fetch, &[]));
-        } else {
-            self.limit_gpus();
-        }
+        let spawned = container::enter_mount_namespace(self.sys).and_then(|()| self.spawn_shim(ShimMode::Fetch, &[]));
+        self.await_child(ChildTask::Fetch, spawned);
     }
 
     pub(super) fn on_fetch_exit(&mut self, child: &ReapedChild) {
@@ -148,7 +143,10 @@ impl Supervisor<'_> {
         if signal != 0 {
             return self.fail_start(self.interruption(&format!("the process that fetches its {what}"), signal));
         }
-        let reason = format!("cannot read its {what}: {}", self.last_log_line());
+        let mut reason = self.last_log_line();
+        if self.is_restore() || self.spec.sealed.is_some() {
+            reason = format!("cannot read its {what}: {reason}");
+        }
         let is_short = child.code_signal() == (EXIT_SHORTAGE, 0);
         self.fail_start(if is_short { PrepareError::shortage(reason) } else { PrepareError::node(reason) });
     }

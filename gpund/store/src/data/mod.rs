@@ -19,7 +19,6 @@
 //! | `used` | at least the space that the store takes, so that few fetches have to measure it |
 
 mod contents;
-mod order;
 mod room;
 #[cfg(test)]
 mod tests;

@@ -28,9 +28,10 @@ use gpund_sys::{Linux, Sys, set_xattr, tree};
 use super::contents::{Content, wrong_size};
 use super::room::{BLOCK_BYTES, Room, in_blocks};
 use super::user_folder::UserFolder;
-use super::{Cache, OpenDepot, order, trees_folder};
+use super::{Cache, OpenDepot, trees_folder};
 use crate::image::fetch::AheadOrder;
 use crate::image::{self, IMAGE_PERCENT, collect, sync_file_system};
+use crate::order;
 
 /// The subfolder of a tree's folder that holds the user's files.
 pub const ROOT: &str = "root";

@@ -18,6 +18,7 @@ use std::time::{Duration, SystemTime};
 use gpund_sys::layer::is_at;
 use gpund_sys::tree;
 
+use super::order;
 use crate::data::{self, user_folder::UserFolder};
 use crate::listing::{or_kept, read_folder, unreadable};
 
@@ -62,7 +63,7 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
     let mut removed = Collected::default();
     let layers = store.join("layers");
     for name in layer_names(&layers)? {
-        if last_used(&layers, &name).is_some_and(|time| expiry.is_old(time)) && remove_if_unused(&layers, &name) {
+        if last_used(&layers, &name).is_some_and(|time| expiry.is_old(time)) && remove_layer(store, &name) {
             removed.layers.push(name);
         }
     }
@@ -72,7 +73,7 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
             removed.layers.push(name);
         }
     }
-    for folder in [&layers, &trees] {
+    for folder in [&layers, &trees, &store.join(order::FOLDER)] {
         for name in sorted_names(folder)? {
             or_kept(&folder.join(&name), remove_if_leftover(folder, &name, expiry));
         }
@@ -190,7 +191,7 @@ pub(crate) fn remove_until(store: &Path, max_bytes: u64) -> io::Result<StoreUsag
         let freed_data_bytes = match removable {
             Removable::Layer(name) => {
                 if let Some(bytes) = sizes.get(&name)
-                    && remove_if_unused(&layers, &name)
+                    && remove_layer(store, &name)
                 {
                     usage.layer_bytes -= bytes;
                 }
@@ -222,7 +223,7 @@ fn remove_least_needed(store: &Path) -> io::Result<bool> {
     }
     for removable in removables(store)? {
         let is_removed = match removable {
-            Removable::Layer(name) => remove_if_unused(&layers, &name),
+            Removable::Layer(name) => remove_layer(store, &name),
             Removable::Tree(name) => remove_tree(store, &name).is_some(),
             Removable::LooseContents(user) => remove_loose(&user, |_| true) > 0,
         };
@@ -245,6 +246,19 @@ fn remove_unfinished(folder: &Path) -> io::Result<bool> {
         }
     }
     Ok(has_removed)
+}
+
+/// Works like [`remove_if_unused`]. The unused orders of images are removed too, because one may link to the layer's files.
+fn remove_layer(store: &Path, name: &str) -> bool {
+    if !remove_if_unused(&store.join("layers"), name) {
+        return false;
+    }
+    let orders = store.join(order::FOLDER);
+    or_kept(&orders, remove_unfinished(&orders));
+    for order in or_kept(&orders, layer_names(&orders)).unwrap_or_default() {
+        remove_if_unused(&orders, &order);
+    }
+    true
 }
 
 /// Removes the tree of a data folder with the contents that it leaves loose, and returns the space that they took.

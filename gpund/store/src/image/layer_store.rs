@@ -7,6 +7,7 @@
 //! | `layers/.NAME.lock` | locked by the fetch that unpacks the layer, so that others wait |
 //! | `layers/.image-KEY.lock` | the same for a whole image |
 //! | `layers/.FETCHER.new/INDEX` | a layer that is being unpacked, renamed once it is verified and on the disk |
+//! | `orders/NAME` | see [`super::order`] |
 //! | `refs/KEY` | a *record*: the [`Image`] that an archive, a digest or an image of the depot was resolved to |
 //! | `refs/KEY.part` | the ids of the layers that unfinished fetches of that image have added, one in each line |
 

@@ -10,6 +10,7 @@ pub mod environment;
 pub mod fetch;
 pub mod layer_store;
 pub mod manifest;
+pub mod order;
 pub mod room;
 mod source;
 pub mod squashfs;

@@ -16,6 +16,7 @@ use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_disk::Claim;
 use gpun_host::log::Discard as _;
+use gpund_sys::volume;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -40,6 +41,8 @@ pub struct FetchRequest<'a> {
     manifest: &'a str,
     /// An empty folder.
     into: &'a Path,
+    /// An empty folder for what belongs on the job's volume. It may be `into`.
+    volume_folder: &'a Path,
     /// The node that saved the checkpoint. It is asked for what a vault that is a folder lacks.
     from: Option<SocketAddr>,
     /// The chunks that this node has fetched ahead.
@@ -52,7 +55,15 @@ pub struct FetchRequest<'a> {
 
 impl<'a> FetchRequest<'a> {
     pub fn new(manifest: &'a str, into: &'a Path, from: Option<SocketAddr>) -> Self {
-        Self { manifest, into, from, spool: None, on_created: None, claim: None }
+        Self { manifest, into, volume_folder: into, from, spool: None, on_created: None, claim: None }
+    }
+
+    pub fn with_volume_folder(self, folder: &'a Path) -> Self {
+        Self { volume_folder: folder, ..self }
+    }
+
+    fn base_of(&self, entry: &tree::Entry) -> &Path {
+        if volume::is_outside(entry.path()) { self.into } else { self.volume_folder }
     }
 
     pub fn with_claim(self, claim: Arc<Claim>) -> Self {
@@ -228,7 +239,8 @@ impl Vault {
         let peer = self.peer(request.from);
         let mut list = self.runtime.block_on(self.read_list(request.manifest, peer.as_ref()))?;
         tree::sanitize(&mut list.entries, self.slot)?;
-        let files = list.entries.iter().map(|entry| entry.create(request.into)).collect::<io::Result<Vec<_>>>()?;
+        let files =
+            list.entries.iter().map(|entry| entry.create(request.base_of(entry))).collect::<io::Result<Vec<_>>>()?;
         let drafts = request.take_drafts(&list, &files)?;
         if let Some(action) = request.on_created {
             action();
@@ -255,7 +267,7 @@ impl Vault {
         let fills = try_join(reader.fill_all(spooled, at_once), reader.fill_all(others, at_once + requests_ahead));
         self.runtime.block_on(fills)?;
         for entry in &list.entries {
-            entry.restore_modified_time(request.into)?;
+            entry.restore_modified_time(request.base_of(entry))?;
         }
         let needs_replica = peer.is_some() && self.transferred_bytes() > bytes_before;
         Ok(UnpackedCheckpoint { salt: list.salt, bytes: list.content_bytes(), needs_replica })

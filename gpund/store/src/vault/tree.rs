@@ -15,7 +15,7 @@ use gpun_core::Digest;
 use gpund_sys::overlay::METACOPY;
 use gpund_sys::slot::Slot;
 use gpund_sys::text::RawText;
-use gpund_sys::{has_xattr, set_xattr};
+use gpund_sys::{has_xattr, set_xattr, volume};
 use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
@@ -434,8 +434,9 @@ pub fn scan(
     let mut entries = Vec::new();
     let mut plan = ChunkPlan::default();
     let mut attribute_bytes = 0;
-    let mut pending: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
-    while let Some(path) = pending.pop() {
+    let parents: Vec<PathBuf> = names.iter().map(|name| volume::parent_of(base, name)).collect();
+    let mut pending: Vec<_> = parents.iter().zip(names).rev().map(|(base, name)| (base, base.join(name))).collect();
+    while let Some((base, path)) = pending.pop() {
         check()?;
         // A folder has the same packs whichever others are listed with it.
         if path.parent() == Some(base) {
@@ -450,7 +451,7 @@ pub fn scan(
         let file_type = metadata.file_type();
         let kind = if file_type.is_dir() {
             for child in fs::read_dir(&path)? {
-                pending.push(child?.path());
+                pending.push((base, child?.path()));
             }
             let lower_path = attributes::read_redirect(&path).filter(|_| is_in_data_folder(name.as_path()));
             lower_path.map_or(EntryKind::Folder, EntryKind::RenamedFolder)

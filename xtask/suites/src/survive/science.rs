@@ -1,4 +1,4 @@
-//! Takes GROMACS, OpenMM and a training through a drain and a power cut, and a listing of a data folder through a drain.
+//! Takes GROMACS, OpenMM and a training through a drain and a power cut, and an open listing through a drain.
 //!
 //! The programs are in `e2e/programs/science.py`, and run side by side as sealed jobs. The drain moves them from the lab
 //! with ext4 to the one with XFS, which then loses its power. Their results at home must equal those of undisturbed jobs

@@ -1,4 +1,4 @@
-//! Gives a data folder one order on every node: each of its folders lists its names sorted by their bytes.
+//! Gives a data folder or an image one order on every node: each of its folders lists its names sorted by their bytes.
 //!
 //! A disk's own order cannot be chosen, and ext4 has another on each disk. But an overlay lists the names of its lowest
 //! layer first, in that layer's order. So the lowest layer is an EROFS image with only the names, which that format
@@ -104,7 +104,7 @@ fn encode_superblock(inodes: usize, blocks: usize) -> Vec<u8> {
 }
 
 /// Writes the image for a checked list whose names fit into a folder. `take_room` is first told its size.
-pub(super) fn write_image(
+pub(crate) fn write_image(
     files: &FileList,
     mut image: impl Write,
     take_room: impl FnOnce(u64) -> io::Result<()>,
