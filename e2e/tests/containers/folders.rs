@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gpun_e2e::{Cluster, User, assert_safe_eq};
+use gpun_e2e::{Cluster, User, assert_safe_eq, small_image};
 
 /// The user `nobody`, because `screen` needs an account.
 const GUEST: User = User::Guest(65534);
@@ -123,9 +123,13 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
     // The job's second node has lost one mount and gained another, and the file system of a third has other flags.
     // What another process changes on the lost one is not the job's.
     cluster.sh(User::Root, "mount -t tmpfs old /srv/old && touch /srv/old/f");
+    let image = small_image(&cluster);
     let script = format!(
         "exec 3< /srv/apps/python/bin/python3; echo 1 >> $SLURM_TMPDIR/f; echo 1 > /srv/disk/f; \
-         echo ready $SLURM_TMPDIR; {wait_for_go}; echo 2 >> $SLURM_TMPDIR/f; \
+         mkdir $SLURM_TMPDIR/d; touch $(seq -f $SLURM_TMPDIR/d/%g 30); order=$(ls -U $SLURM_TMPDIR/d); \
+         echo ready $SLURM_TMPDIR; {wait_for_go}; echo x >> $SLURM_TMPDIR/f; \
+         [ \"$(ls -U $SLURM_TMPDIR/d)\" = \"$order\" ] || echo the order has changed; \
+         srun -Q --container-image={image} sh -c 'sed -i s/x/2/ $SLURM_TMPDIR/f'; \
          cat $SLURM_TMPDIR/f /srv/disk/f /srv/new/f; head -1 <&3"
     );
     let job = submit("moved", &script);

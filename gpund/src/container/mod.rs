@@ -115,6 +115,8 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     let bundle_dir = dir.bundle();
     ensure_dir(sys, &bundle_dir, 0o755, None).map_err(error::on_node("cannot create", &bundle_dir))?;
 
+    saved_order::share_with_step(dir, spec)
+        .map_err(error::on_node("cannot mount the job's folders for", dir.path()))?;
     let mut root = prepare_root(sys, dir, spec)?;
     saved_order::restore(sys, dir, spec)
         .map_err(error::on_node("cannot restore the order of the files in", dir.path()))?;

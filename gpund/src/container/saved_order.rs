@@ -4,7 +4,7 @@
 //! copy lists otherwise, it is covered by an overlay of itself, whose lowest layer is a tmpfs with the names in the
 //! recorded order. The files in that layer are whiteouts, so they vanish when the job removes its own.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileTypeExt;
@@ -19,10 +19,13 @@ use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::layer::relative_path;
 use crate::sys::text::RawText;
-use crate::sys::{Sys, overlay};
+use crate::sys::{Sys, overlay, raw};
 
 /// The subfolders of a job's folder whose order is saved.
 const FOLDERS: [&str; 3] = ["tmp", "vartmp", scratch_folder::FOLDER];
+
+/// The link to the mount namespace that has an overlay, in the place where its names were mounted.
+const NAMESPACE_LINK: &str = "namespace";
 
 /// Each name takes about 250 bytes of the kernel's memory on the next node.
 const NAMES_MAX: usize = 4_000_000;
@@ -97,6 +100,19 @@ pub(super) fn restore(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Res
                 write_names(&recorded, &names).and_then(|top| overlay::mount_on_names(&on_disk, &top, &folder));
             // The overlay keeps its own reference to the layer.
             mounted.and(sys.unmount(&names))?;
+            sys.symlink(format!("/proc/{}/ns/mnt", std::process::id()).as_ref(), &names.join(NAMESPACE_LINK))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a step's container the overlays of its job, which would not notice changes that are made below them.
+pub(super) fn share_with_step(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+    if spec.part.is_some()
+        && let Some(job) = dir.path().ancestors().nth(2).map(JobDir::new)
+    {
+        for name in FOLDERS.into_iter().filter(|name| is_overlaid(&job, name)) {
+            raw::mount_from(&File::open(names_folder(&job, name).join(NAMESPACE_LINK))?, &job.path().join(name))?;
         }
     }
     Ok(())

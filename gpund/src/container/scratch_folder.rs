@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use gpun_host::log::Discard as _;
 
 use super::hostroot::Bind;
-use super::{check_target, fetched_folder};
+use super::{check_target, fetched_folder, saved_order};
 use crate::launch::error::{PrepareError, Shortage, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -103,7 +103,8 @@ fn reopen(sys: &dyn Sys, dir: &JobDir) -> io::Result<Option<Bind>> {
 fn share_with_step(sys: &dyn Sys, dir: &JobDir) -> Option<Bind> {
     let job = JobDir::new(dir.path().ancestors().nth(2)?);
     let target = recorded_target(sys, &job.run())?;
-    Some(Bind::plain(&files(sys, &job), &target, false))
+    let source = if saved_order::is_overlaid(&job, FOLDER) { job.path().join(FOLDER) } else { files(sys, &job) };
+    Some(Bind::plain(&source, &target, false))
 }
 
 /// Returns the path of the job's scratch folder on its disk.
@@ -118,7 +119,7 @@ fn recorded_target(sys: &dyn Sys, run: &Path) -> Option<PathBuf> {
     check_target(target).ok().map(|()| target.to_owned())
 }
 
-fn store_of(sys: &dyn Sys, dir: &JobDir) -> Option<PathBuf> {
+pub(crate) fn store_of(sys: &dyn Sys, dir: &JobDir) -> Option<PathBuf> {
     match sys.kind(&dir.path().join(STORE_LINK)) {
         Ok(FileKind::Link(store)) => Some(store),
         _ => None,

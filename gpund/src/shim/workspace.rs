@@ -226,12 +226,12 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     }
     let outcome = while_flushing(&upload, || {
         let attempt = upload.attempt()?;
-        mounted?;
-        if upload.occasion()? == DepotOccasion::Rescued && !attempt.files.workspace.exists() {
+        if mounted.is_ok() && upload.occasion()? == DepotOccasion::Rescued && !attempt.files.workspace.exists() {
             // A power cut just after the job's start has left its volume empty.
             fs::create_dir(&attempt.files.workspace)?;
         }
-        patiently(patience, || Ok(attempt.deposit(upload.occasion()?)?))
+        // Without its volume, the job's output is still sent, and the depot may want no files.
+        patiently(patience, || Ok(attempt.deposit(upload.occasion()?)?)).map_err(|error| mounted.err().unwrap_or(error))
     });
     let code = match outcome {
         Ok(DepositOutcome::Complete) => upload.remove().map(|()| 0),

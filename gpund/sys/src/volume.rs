@@ -47,6 +47,9 @@ const MOUNT_OPTIONS: &str = "discard,noinit_itable,no_prefetch_block_bitmaps,err
 /// On ext4, no file can have 16 TiB.
 const BYTES_MAX: u64 = 15 << 40;
 
+/// udev looks for the label of a RAID at the end of a device, so the job must not be able to write there.
+const UNUSED_END_BYTES: u64 = 4 << 20;
+
 /// How long the kernel may take to close a volume that another process has just left.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -138,7 +141,8 @@ impl Volume {
         command.env("MKE2FS_CONFIG", "/dev/null").stdin(Stdio::null());
         command.args(["-qF", "-b4096", "-I256", "-i16384", "-m0", "-G4096", "-O", FEATURES]);
         command.arg(format!("-Jsize={journal_mib}")).arg(format!("-E{SPARSE_FORMAT},hash_seed={HASH_SEED}"));
-        let output = command.arg(self.image()).output()?;
+        let output =
+            command.arg(self.image()).arg(format!("{}k", bytes.saturating_sub(UNUSED_END_BYTES) >> 10)).output()?;
         if output.status.success() {
             return Ok(());
         }

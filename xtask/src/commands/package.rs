@@ -44,6 +44,7 @@ const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
     ("packaging/gpunion-gate.service", "usr/lib/systemd/system/gpunion-gate.service", 0o644),
     ("packaging/gpunion-login.service", "usr/lib/systemd/system/gpunion-login.service", 0o644),
+    ("packaging/udev.rules", "usr/lib/udev/rules.d/90-gpunion.rules", 0o644),
     ("packaging/alerts.yml", "usr/lib/gpunion/alerts.yml", 0o644),
     ("packaging/apparmor-profile", "usr/lib/gpunion/apparmor-profile", 0o644),
     ("packaging/create-account", "usr/lib/gpunion/create-account", 0o755),

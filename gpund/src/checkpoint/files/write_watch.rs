@@ -35,6 +35,7 @@ use super::entry_watch::{Disk, EntryWatch, WatchedMounts};
 use super::view::{ContainerView, Mount};
 use crate::container::hostroot::is_local;
 use crate::container::pin::user_sources_folder;
+use crate::container::scratch_folder;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{Linux, Sys, ignore_not_found, raw};
@@ -326,6 +327,7 @@ fn is_of_job(dir: &JobDir, view: &ContainerView, bind: &Mount) -> bool {
 
 fn watched_mounts(dir: &JobDir, spec: &LaunchSpec, view: &ContainerView, local: &[&Mount]) -> WatchedMounts {
     let mut mounts = WatchedMounts { private: vec![spec.node_dir().to_owned()], ..WatchedMounts::default() };
+    mounts.private.extend(scratch_folder::store_of(&Linux, dir));
     for (index, bind) in view.node_binds().enumerate() {
         let later_points = view.node_binds().skip(index + 1).map(|later| &later.destination);
         let covered = later_points.filter(|point| point.starts_with(&bind.destination)).cloned().collect();

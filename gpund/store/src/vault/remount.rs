@@ -5,12 +5,10 @@
 
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use gpund_sys::raw;
-use nix::sched::{CloneFlags, setns, unshare};
 
 use super::Vault;
 
@@ -25,7 +23,7 @@ impl Vault {
         if fs::metadata(seen_by_daemon).is_ok_and(|theirs| is_same_file(&ours, &theirs)) || !daemon.root.exists() {
             return Ok(());
         }
-        mount_from(&daemon.mounts, &folder).map_err(|error| {
+        raw::mount_from(&daemon.mounts, &folder).map_err(|error| {
             let why = "a file system was mounted or unmounted at the vault after the job started";
             io::Error::other(format!("{why}, and the job cannot use the new vault: {error}"))
         })
@@ -61,22 +59,6 @@ impl Daemon {
 
 fn is_same_file(first: &Metadata, second: &Metadata) -> bool {
     first.dev() == second.dev() && first.ino() == second.ino()
-}
-
-/// Mounts `folder` of the mount namespace `mounts` on the same path in this thread's.
-fn mount_from(mounts: &File, folder: &Path) -> io::Result<()> {
-    let clone_there = || -> io::Result<OwnedFd> {
-        unshare(CloneFlags::CLONE_FS)?;
-        setns(mounts, CloneFlags::CLONE_NEWNS)?;
-        raw::clone_mount(folder)
-    };
-    let tree = std::thread::scope(|scope| -> io::Result<OwnedFd> {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, clone_there)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })?;
-    raw::attach_mount(&tree, folder)?;
-    // A later mount on this one must not propagate to the machine.
-    raw::make_private(folder)
 }
 
 #[cfg(test)]

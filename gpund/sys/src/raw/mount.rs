@@ -1,10 +1,13 @@
 //! The calls of the kernel's newer mount interface, which `nix` lacks.
 
 use std::ffi::{CStr, CString};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 use std::ptr;
+
+use nix::sched::{CloneFlags, setns, unshare};
 
 use super::{c_path, check};
 
@@ -70,6 +73,22 @@ pub fn attach_mount(tree: &OwnedFd, target: &Path) -> io::Result<()> {
         libc::syscall(libc::SYS_move_mount, fd, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), MOVE_MOUNT_F_EMPTY_PATH)
     };
     check(moved as libc::c_int).map(drop)
+}
+
+/// Mounts `folder` of the mount namespace `mounts` on the same path in this thread's.
+pub fn mount_from(mounts: &File, folder: &Path) -> io::Result<()> {
+    let clone_there = || -> io::Result<OwnedFd> {
+        unshare(CloneFlags::CLONE_FS)?;
+        setns(mounts, CloneFlags::CLONE_NEWNS)?;
+        clone_mount(folder)
+    };
+    let tree = std::thread::scope(|scope| -> io::Result<OwnedFd> {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, clone_there)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })?;
+    attach_mount(&tree, folder)?;
+    // A later mount on this one must not propagate to the machine.
+    make_private(folder)
 }
 
 /// Binds `source` to `target`, with the owners of its files mapped by the user namespace.
