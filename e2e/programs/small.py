@@ -77,6 +77,20 @@ def shared_listing() -> None:
     list_folder(Path("/dev/shm/names"), 50)
 
 
+def shared_order() -> None:
+    for name in ["spare", "a", "c", "b"]:
+        Path("/dev/shm", name).touch()
+    order = os.listdir("/dev/shm")
+    wait()
+    assert os.listdir("/dev/shm") == order
+
+
+def walk() -> None:
+    """Keep `find` in the middle of its walk, by a pipe that nobody reads."""
+    with subprocess.Popen(["find", "/usr"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL):
+        wait()
+
+
 def long_listing() -> None:
     list_folder(Path("/dev/shm/names"), 3000)
 

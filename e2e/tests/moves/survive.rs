@@ -130,6 +130,8 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
     let saved = start_program(&cluster, "deleted", &["-e", "errors"]);
     let listing = start_program(&cluster, "long_listing", &[]);
     let database = start_program(&cluster, "private_database", &[]);
+    let walk = start_program(&cluster, "walk", &[]);
+    let ordered = start_program(&cluster, "shared_order", &[]);
     let refused = cluster.run(ALICE, "gpun", &["checkpoint", "--wait", &spread.to_string()]);
     assert!(refused.code == 1 && refused.err.contains("it runs on several nodes"), "{refused:?}");
 
@@ -153,9 +155,12 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
         );
     }
 
-    // These two would not find their copied files as they have left them.
-    let differing =
-        [(listing, "long_listing", "middle of listing"), (database, "private_database", "the SQLite database")];
+    // These would not find their copied files as they have left them.
+    let differing = [
+        (walk, "walk", "middle of a walk"),
+        (listing, "long_listing", "middle of listing"),
+        (database, "private_database", "the SQLite database"),
+    ];
     for (job, kind, why) in differing {
         wait_for_second_start(&cluster, kind);
         cluster.wait(&format!("{kind} is told why"), || cluster.read(kind).contains(why).then_some(()));
@@ -170,6 +175,7 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
         &list_attempts(&cluster, saved)[0],
         &["n1|PREEMPTED|", "; 0 s of its work lost; it continues"],
     );
+    finish(&cluster, ordered, "shared_order", 1);
     for (job, kind, _) in differing {
         finish(&cluster, job, kind, 2);
     }

@@ -57,8 +57,12 @@ pub unsafe extern "C" fn execvp(program: *const c_char, arguments: *const *const
     unsafe {
         let all = (0..).map(|index| *arguments.add(index)).take_while(|argument| !argument.is_null());
         let mut kept: Vec<_> = all.collect();
-        if CStr::from_ptr(program) == c"tar" && !is_input_compressed() {
-            kept.retain(|argument| CStr::from_ptr(*argument) != c"--gzip");
+        if CStr::from_ptr(program) == c"tar" {
+            if !is_input_compressed() {
+                kept.retain(|argument| CStr::from_ptr(*argument) != c"--gzip");
+            }
+            let words: Vec<&CStr> = kept.iter().map(|argument| CStr::from_ptr(*argument)).collect();
+            crate::tmpfs_order::follow_extraction(&words);
         }
         kept.push(ptr::null());
         libc::execvpe(program, kept.as_ptr(), environ)

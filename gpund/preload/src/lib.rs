@@ -6,11 +6,13 @@
 //! keeps that identity towards the server.
 //!
 //! The library also gives restored pipes to the job's user ([`pipe`]), and keeps CRIU's links out of users' folders
-//! ([`linkat`]). It has `/dev/shm` saved without compression, and sent to the dumper (`file_images`).
+//! ([`linkat`]). It has `/dev/shm` saved without compression, and sent to the dumper (`file_images`), and
+//! restored in its order (`tmpfs_order`).
 
 #![allow(unsafe_code)] // The library replaces functions of the C library.
 
 mod file_images;
+mod tmpfs_order;
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_void};
 use std::ptr;

@@ -17,12 +17,12 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use super::files::carried::{self, CarriedFile};
-use super::files::databases;
 use super::files::held::OpenFiles;
 use super::files::listings::{self, OpenListing};
 use super::files::local_writes::LocalWrites;
 use super::files::view::{ContainerView, is_of_kernel};
 use super::files::written::{self, WrittenFile};
+use super::files::{databases, walks};
 use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
 use super::sockets::connections::{self, SavedSocket};
 use super::sockets::first_addresses::{self, FirstAddresses};
@@ -71,6 +71,8 @@ struct CheckpointNotes {
     listings: Vec<OpenListing>,
     /// See [`databases`].
     databases: Vec<RawText>,
+    /// See [`walks`].
+    walker: Option<String>,
 }
 
 /// The job would not find its copied files as it has left them.
@@ -120,6 +122,7 @@ pub fn record(
         used: carried_usage(dir),
         listings: listings::record(pids, &view, started_ms, deadline)?,
         databases: databases::find(&open, &view, spec),
+        walker: walks::find_in_frozen(pids).map(str::to_owned),
     };
     if matches!(spec.root, Root::Host { .. }) {
         record_search_paths(dir, spec, pids, &root, &view)?;
@@ -232,9 +235,10 @@ fn fit_to_copies(
     spec: &LaunchSpec,
 ) -> io::Result<Vec<String>> {
     let mut differences: Vec<String> = notes.databases.iter().take(1).map(databases::explain).collect();
+    differences.extend(notes.walker.as_deref().map(walks::explain));
     if let Some(folder) = listings::restore(&notes.listings, files, view)?.first() {
         differences.push(format!(
-            "it was in the middle of listing {:?}, whose order does not survive the move; read the whole listing first, \
+            "it was in the middle of listing {:?}, and its place there does not survive the move; read the whole listing first, \
              as with `sorted(os.listdir(…))`",
             folder.as_path()
         ));

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::held::fdinfo_field;
 use super::view::{ContainerView, SHARED_MEMORY};
+use super::walks;
 use crate::checkpoint::images::{Image, file, plain};
 use crate::sys::raw;
 use crate::sys::text::RawText;
@@ -50,6 +51,12 @@ pub(crate) struct OpenListing {
 struct Names {
     count: u64,
     hash: String,
+}
+
+impl Names {
+    fn empty() -> Self {
+        Self { count: 0, hash: blake3::hash(b"").to_string() }
+    }
 }
 
 /// Calls `visit` with each name from a position on, and the position after it, until that returns false.
@@ -104,9 +111,23 @@ fn open_folder(path: &Path) -> io::Result<File> {
 
 /// A descriptor of a copied folder that is not at its start.
 struct Descriptor {
-    link: PathBuf,
+    pid: i32,
+    number: i32,
     name: RawText,
     position: u64,
+}
+
+impl Descriptor {
+    /// Opens the folder anew, because reading through the job's own descriptor would move that.
+    fn open(&self) -> io::Result<File> {
+        open_folder(format!("/proc/{}/fd/{}", self.pid, self.number).as_ref())
+    }
+
+    /// Asks the job's own descriptor. That stays where it is, because no name fits into the buffer.
+    fn is_at_end(&self) -> io::Result<bool> {
+        let own = raw::ProcessHandle::open(self.pid)?.descriptor(self.number)?;
+        Ok(RawDir::new(own, &mut [MaybeUninit::uninit(); 16]).next().is_none())
+    }
 }
 
 fn find_descriptors(pids: &[i32], view: &ContainerView) -> Vec<Descriptor> {
@@ -121,20 +142,21 @@ fn find_descriptors(pids: &[i32], view: &ContainerView) -> Vec<Descriptor> {
                 && fs::metadata(&link).is_ok_and(|metadata| metadata.is_dir() && metadata.nlink() > 0)
                 && let Ok(fdinfo) = fs::read_to_string(process.join("fdinfo").join(entry.file_name()))
                 && let Some(position @ 1..) = fdinfo_field(&fdinfo, "pos:").and_then(|text| text.parse::<u64>().ok())
+                && let Ok(number) = entry.file_name().to_string_lossy().parse()
             {
-                found.push(Descriptor { link, name: name.as_path().into(), position });
+                found.push(Descriptor { pid: *pid, number, name: name.as_path().into(), position });
             }
         }
     }
     found
 }
 
-/// Gives a running job a moment to finish its listings. Most take less than a second.
+/// Gives a running job a moment to finish its listings and walks. Most take less than a second.
 pub(crate) fn wait_for_ends(pids: &dyn Fn() -> Vec<i32>, view: &ContainerView, dump_deadline: Instant) {
     let deadline = Instant::now() + WAIT_MAX.min(dump_deadline.saturating_duration_since(Instant::now()) / 10);
     let is_unfinished = |descriptor: &Descriptor| {
         let mut has_more = false;
-        let read = open_folder(&descriptor.link).and_then(|folder| {
+        let read = descriptor.open().and_then(|folder| {
             read_from(&folder, descriptor.position, |name, _| {
                 has_more = !is_dot(name);
                 !has_more
@@ -142,7 +164,9 @@ pub(crate) fn wait_for_ends(pids: &dyn Fn() -> Vec<i32>, view: &ContainerView, d
         });
         read.is_ok() && has_more
     };
-    while find_descriptors(&pids(), view).iter().any(is_unfinished) && Instant::now() < deadline {
+    while (find_descriptors(&pids(), view).iter().any(is_unfinished) || walks::find(&pids()).is_some())
+        && Instant::now() < deadline
+    {
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -154,23 +178,25 @@ pub(crate) fn record(
     started_ms: u64,
     deadline: Instant,
 ) -> io::Result<Vec<OpenListing>> {
-    let mut links = BTreeMap::new();
-    for Descriptor { link, name, position } in find_descriptors(pids, view) {
-        links.insert((name, position), link);
+    let mut descriptors = BTreeMap::new();
+    for descriptor in find_descriptors(pids, view) {
+        descriptors.insert((descriptor.name.clone(), descriptor.position), descriptor);
     }
     let mut listings = Vec::new();
-    for ((name, position), link) in links {
+    for ((name, position), descriptor) in descriptors {
         if Instant::now() >= deadline {
             return Err(io::Error::other("reading the folders that it is listing took too long"));
         }
-        // The folder is opened anew, because reading through the job's own descriptor would move that.
-        let folder = open_folder(&link)?;
-        let rest = names_from(&folder, position)?;
+        let folder = descriptor.open()?;
         // An overlay goes on with the names that a folder had when the listing began, which a new one cannot see.
         let is_changed = folder.metadata()?.modified()? > UNIX_EPOCH + Duration::from_millis(started_ms);
         let is_merged = position < HASHED_POSITION_MIN && fstatfs(&folder)?.filesystem_type() == OVERLAYFS_SUPER_MAGIC;
-        let is_known = rest.count == 0 || !is_changed || !is_merged;
-        listings.push(OpenListing { name, position, rest: is_known.then_some(rest) });
+        let rest = if is_changed && is_merged {
+            descriptor.is_at_end()?.then(Names::empty)
+        } else {
+            Some(names_from(&folder, position)?)
+        };
+        listings.push(OpenListing { name, position, rest });
     }
     Ok(listings)
 }
@@ -179,7 +205,7 @@ pub(crate) fn record(
 /// descriptors then fail when they are read, in case the job continues.
 pub(crate) fn restore(listings: &[OpenListing], files: &mut Image, view: &ContainerView) -> io::Result<Vec<RawText>> {
     let rests: BTreeMap<_, _> = listings.iter().map(|one| ((&one.name, one.position), one.rest.as_ref())).collect();
-    let nothing = Names { count: 0, hash: blake3::hash(b"").to_string() };
+    let nothing = Names::empty();
     let mut lost = Vec::new();
     files.edit(file::PLAIN, |file| {
         let name = RawText(file.bytes(plain::NAME).to_vec());

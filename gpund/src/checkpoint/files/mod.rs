@@ -10,6 +10,7 @@ pub(super) mod local_writes;
 pub(super) mod named_files;
 pub(super) mod overlay_watches;
 pub(super) mod view;
+pub(crate) mod walks;
 pub(super) mod watches;
 pub(crate) mod write_watch;
 pub(super) mod written;

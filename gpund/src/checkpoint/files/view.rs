@@ -102,7 +102,11 @@ impl ContainerView {
 
     /// Translates the path of a private file on the machine into its path in the container.
     pub fn container_path(&self, dir: &JobDir, host_path: &Path) -> Option<PathBuf> {
-        let in_job_folder = host_path.strip_prefix(dir.path()).ok()?;
+        // The job sees the cluster's folder under the controller's path, which need not be this machine's.
+        let attempt = dir.path().strip_prefix(dir.path().ancestors().nth(2)?).ok()?;
+        let job_folder = host_path.ancestors().filter(|folder| folder.ends_with(attempt)).last()?;
+        let in_job_folder = host_path.strip_prefix(job_folder).ok()?;
+        let host_path = dir.path().join(in_job_folder);
         // Each editor's folder is a mount of its own, one level further down.
         let depth = if in_job_folder.starts_with(editors::FOLDER) { 2 } else { 1 };
         // Only root can change these components of the path.

@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 
 use super::timing::DumpSize;
 use super::unsavable::ObstacleRemover;
-use crate::checkpoint::files::{databases, held::OpenFiles, listings, view::ContainerView};
+use crate::checkpoint::files::{databases, held::OpenFiles, listings, view::ContainerView, walks};
 use crate::checkpoint::gpu::MoveError;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::vault::{file_images, received};
@@ -178,10 +178,14 @@ fn await_restorable_files(
     let view = ContainerView::read(dir, spec)?;
     let pids = || cgroups.processes(&Linux, &spec.cgroup());
     listings::wait_for_ends(&pids, &view, deadline);
+    if purpose != DumpPurpose::Leaving || spec.moves.session {
+        return Ok(());
+    }
+    if let Some(program) = walks::find(&pids()) {
+        return Err(cannot_save(walks::explain(program)));
+    }
     // The scan of a running job may fail. The restore checks again.
-    if purpose == DumpPurpose::Leaving
-        && !spec.moves.session
-        && let Ok(open) = OpenFiles::scan(&pids(), 0, &view)
+    if let Ok(open) = OpenFiles::scan(&pids(), 0, &view)
         && let Some(database) = databases::find(&open, &view, spec).first()
     {
         return Err(cannot_save(databases::explain(database)));
@@ -479,17 +483,19 @@ pub(crate) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
 /// Freezes a group, and returns its processes.
 ///
 /// CRIU hangs on a parent that waits in `vfork` for a frozen child, and shells start every command that way. So the
-/// group is thawed for a moment, again and again, until no process shares its parent's memory.
+/// group is thawed for a moment, again and again, until no process shares its parent's memory or
+/// [is between two copies](walks::is_between_copies).
 fn freeze_outside_vfork(cgroups: &Cgroups, group: &str) -> io::Result<Vec<i32>> {
     let started = Instant::now();
     loop {
         // The state that the steps report next has to be final. CRIU itself waits longer for a process that is stuck.
         cgroups.freeze_and_wait(&Linux, group)?;
         let members = cgroups.processes(&Linux, group);
-        if !members.iter().copied().any(is_in_vfork) {
+        let is_late = started.elapsed() > VFORK_TIMEOUT;
+        if !members.iter().any(|pid| is_in_vfork(*pid) || (!is_late && walks::is_between_copies(*pid))) {
             return Ok(members);
         }
-        if started.elapsed() > VFORK_TIMEOUT {
+        if is_late {
             return Err(io::Error::other("one of its processes is stuck between vfork and exec"));
         }
         cgroups.freeze(&Linux, group, false)?;
