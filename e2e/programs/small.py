@@ -85,6 +85,16 @@ def shared_order() -> None:
     assert os.listdir("/dev/shm") == order
 
 
+def waits() -> None:
+    """Python would repeat an interrupted call, so these go straight to the C library."""
+    calls = ["sleep(9999)", "poll(None, 0, -1)"]
+    waiters = [subprocess.Popen([sys.executable, "-c", f"import ctypes; ctypes.CDLL(None).{call}"]) for call in calls]
+    wait()
+    for waiter in waiters:
+        assert waiter.poll() is None, waiter.args
+        waiter.kill()
+
+
 def walk() -> None:
     """Keep `find` in the middle of its walk, by a pipe that nobody reads."""
     with subprocess.Popen(["find", "/usr"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL):

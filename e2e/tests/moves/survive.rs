@@ -99,7 +99,7 @@ fn assert_contains_in_order(text: &str, parts: &[&str]) {
 fn deleted_files_semaphores_and_connections_move_with_their_job() {
     let cluster = Cluster::empty();
     cluster.mount_own_disk("nodes/n2");
-    let toml = "[cluster]\nkill_wait_s = 600\n[[node]]\nname = \"n[1-2]\"\ncpus = 8\nmem = 4000\n";
+    let toml = "[cluster]\nkill_wait_s = 600\n[[node]]\nname = \"n[1-2]\"\ncpus = 9\nmem = 4000\n";
     fs::write(cluster.dir().join("gpunion.toml"), toml).unwrap();
     cluster.start();
     copy_programs(&cluster);
@@ -107,7 +107,8 @@ fn deleted_files_semaphores_and_connections_move_with_their_job() {
     // The program `outside` downloads from this server.
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     fs::write(cluster.work().join("port"), server.local_addr().unwrap().port().to_string()).unwrap();
-    let kinds = ["deleted", "semaphore", "linked", "ring", "connections", "outside", "listing", "shared_listing"];
+    let kinds =
+        ["deleted", "semaphore", "linked", "ring", "connections", "outside", "listing", "shared_listing", "waits"];
     let jobs = kinds.map(|kind| start_program(&cluster, kind, &[]));
     let mut download = server.accept().unwrap().0;
     download.write_all(b"the first half").unwrap();

@@ -7,12 +7,14 @@
 //!
 //! The library also gives restored pipes to the job's user ([`pipe`]), and keeps CRIU's links out of users' folders
 //! ([`linkat`]). It has `/dev/shm` saved without compression, and sent to the dumper (`file_images`), and
-//! restored in its order (`tmpfs_order`).
+//! restored in its order (`tmpfs_order`). It keeps CRIU from ending the job's `waits`.
 
 #![allow(unsafe_code)] // The library replaces functions of the C library.
 
 mod file_images;
 mod tmpfs_order;
+#[cfg(target_arch = "x86_64")]
+mod waits;
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_void};
 use std::ptr;
