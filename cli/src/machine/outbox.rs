@@ -54,6 +54,13 @@ pub(crate) fn jobs_with_unsent_work(cluster_dir: &Path, node: &str) -> Vec<Strin
     job_ids(&unsent)
 }
 
+/// Returns the ids of the ended jobs whose files a node has tried in vain to send.
+pub(crate) fn jobs_with_waiting_files(cluster_dir: &Path, node: &str) -> Vec<String> {
+    let mut unsent = unsent_folders(cluster_dir, node);
+    unsent.retain(|folder| folder.join(WAITS_MARK).exists());
+    job_ids(&unsent)
+}
+
 fn job_ids(folders: &[PathBuf]) -> Vec<String> {
     // A folder's name begins with the job's id and a dot.
     let ids = folders.iter().filter_map(|folder| folder.file_name()?.to_str()?.split('.').next());

@@ -117,6 +117,7 @@ impl Jobs {
         let attempt = format!("{}.1", self.ended.0);
         fs::write(node.join("jobs").join(&attempt).join("workspace/stop"), "").unwrap();
         home.wait("the job has ended", || node.join("outbox").join(&attempt).exists().then_some(()));
+        home.wait("the owner is told", || home.try_gpun("status").out.find("wait here for the depot"));
         fs::remove_dir_all(home.dir().join("depot")).unwrap();
         home.gpun("up");
     }

@@ -10,7 +10,10 @@ use gpun_proto::{
 };
 
 use super::socket::local_nodes;
-use crate::{cluster, machine::folder};
+use crate::{
+    cluster,
+    machine::{folder, outbox},
+};
 
 const SHARED_MACHINE_NOTICE: &str = "This machine is shared: guests run under its user ids, and can reach its files \
     and services. To prevent that,\nrun `gpun leave`, and join again with an invitation from `gpun invite \
@@ -19,8 +22,15 @@ const SHARED_MACHINE_NOTICE: &str = "This machine is shared: guests run under it
 /// Returns a table of the jobs on each node of this machine. The text is empty if the caller is not the owner, or if no
 /// node daemon runs.
 pub fn guests() -> String {
-    let mut text: String = local_nodes().iter().map(node_table).collect();
     let dir = cluster::dir();
+    let mut text = String::new();
+    for answer in &local_nodes() {
+        text.push_str(&node_table(answer));
+        let waiting = outbox::jobs_with_waiting_files(&dir, &answer.node).join(", ");
+        if !waiting.is_empty() {
+            text.push_str(&format!("  Files of job {waiting} wait here for the depot; leave the machine on.\n"));
+        }
+    }
     if !text.is_empty() && dir.join(JOINED_FILE).exists() && !folder::is_apart(&dir) {
         text.push_str(SHARED_MACHINE_NOTICE);
     }
