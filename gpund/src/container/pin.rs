@@ -186,7 +186,7 @@ impl<'a> StagingArea<'a> {
         }
         for point in submounts {
             let exposes_staging = !is_staged && point.starts_with(&staging);
-            let is_supervisors_own = point.starts_with(self.spec.node_dir()) && !point.starts_with(&staging);
+            let is_supervisors_own = point.starts_with(self.spec.node_dir().join("jobs"));
             if exposes_staging || is_supervisors_own || table.is_automounted_within(point, &bind.source) {
                 continue;
             }
