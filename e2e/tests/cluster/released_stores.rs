@@ -1,11 +1,11 @@
 //! Tests that the depot and the checkpoints of releases open whole. Those used the system's runc.
 //!
-//! `cargo xtask soak` builds each release, and puts the folder of its programs in a variable. Without that variable, the
-//! current build plays the old version too.
+//! `cargo xtask soak` builds each release, and lists the folders of their programs in `GPUN_DEPOT_RELEASES`. Without
+//! that variable, the current build plays the old version too.
 
 use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::Path;
 
 use gpun_e2e::{COUNT, Cluster, User, assert_counted, program, small_image};
 
@@ -30,25 +30,20 @@ fn submit_sealed(cluster: &Cluster, name: &str, options: &str, script: &str) -> 
 }
 
 #[test]
-fn soak_the_depot_and_checkpoints_of_the_last_release_open_whole() {
-    check_upgrade("GPUN_LAST_RELEASE");
-}
-
-#[test]
-fn soak_the_depot_and_checkpoints_of_an_earlier_release_open_whole() {
-    check_upgrade("GPUN_DEPOT_RELEASE");
-}
-
-fn check_upgrade(variable: &str) {
-    let old_gpun = match std::env::var_os(variable) {
-        Some(folder) => PathBuf::from(folder).join("gpun"),
-        None => program("gpun"),
-    };
+fn soak_the_depots_and_checkpoints_of_releases_open_whole() {
     // Release 52651ca gives a sealed job a home only if its user has an account.
     for (file, line) in [("/etc/passwd", "alice:x:61001:61001::/home/alice:/bin/sh"), ("/etc/group", "alice:x:61001:")]
     {
         writeln!(fs::File::options().append(true).open(file).unwrap(), "{line}").unwrap();
     }
+    match std::env::var_os("GPUN_DEPOT_RELEASES") {
+        Some(folders) => std::env::split_paths(&folders).for_each(|folder| check_upgrade(&folder.join("gpun"))),
+        None => check_upgrade(&program("gpun")),
+    }
+}
+
+fn check_upgrade(old_gpun: &Path) {
+    println!("upgrading from {}", old_gpun.display());
     let cluster = Cluster::empty();
     fs::write(cluster.dir().join("gpunion.toml"), TOML).unwrap();
     // `gpun up` puts its own version of the commands on the PATH of `Cluster::sh`.

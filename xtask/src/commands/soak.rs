@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use gpun_testkit::shell;
 
+use super::released::LAST_RELEASE;
 use super::{build, fuzz, setup};
 use crate::context::Context;
 use crate::parts::Parts;
@@ -23,30 +24,29 @@ const PROFILE: &str = "soak";
 /// The filter that selects every soak test.
 const ALL_SOAK_TESTS: &str = "soak";
 
-/// A test that needs the programs of a release.
+/// A test that needs the programs of releases.
 struct UpgradeTest {
     name: &'static str,
-    commit: &'static str,
-    /// The variable in which the test expects the folder of those programs.
+    commits: &'static [&'static str],
+    /// The variable in which the test expects the folders of those programs, in the notation of `PATH`.
     variable: &'static str,
 }
 
-const UPGRADE_TESTS: [UpgradeTest; 4] = [
+const UPGRADE_TESTS: [UpgradeTest; 3] = [
     UpgradeTest {
         name: "soak_a_rolling_upgrade_under_load_survives_a_hang_and_a_partition",
-        commit: "69059f5",
+        commits: &[LAST_RELEASE],
         variable: "GPUN_LAST_RELEASE",
     },
-    UpgradeTest { name: "soak_daemons_are_upgraded_one_after_the_other", commit: "04f654c", variable: "GPUN_RELEASED" },
     UpgradeTest {
-        name: "soak_the_depot_and_checkpoints_of_an_earlier_release_open_whole",
-        commit: "52651ca",
-        variable: "GPUN_DEPOT_RELEASE",
+        name: "soak_daemons_are_upgraded_one_after_the_other",
+        commits: &["04f654c"],
+        variable: "GPUN_RELEASED",
     },
     UpgradeTest {
-        name: "soak_the_depot_and_checkpoints_of_the_last_release_open_whole",
-        commit: "69059f5",
-        variable: "GPUN_LAST_RELEASE",
+        name: "soak_the_depots_and_checkpoints_of_releases_open_whole",
+        commits: &["52651ca", "69059f5", LAST_RELEASE],
+        variable: "GPUN_DEPOT_RELEASES",
     },
 ];
 
@@ -89,7 +89,8 @@ fn run_soak_tests(context: &Context, options: &Options, tally: &mut Tally) -> Re
     // nextest selects tests by a part of their name. A release is built only if that selects its test.
     for test in &UPGRADE_TESTS {
         if test.name.contains(&options.filter) {
-            command.env(test.variable, build_release(context, test.commit)?);
+            let folders = test.commits.iter().map(|commit| build_release(context, commit));
+            command.env(test.variable, std::env::join_paths(folders.collect::<Result<Vec<_>>>()?)?);
         }
     }
     if let Some(rounds) = options.rounds {
