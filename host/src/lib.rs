@@ -13,7 +13,8 @@ pub mod log;
 pub mod mountinfo;
 pub mod sockets;
 
-/// The version that the programs show. Only `cargo xtask package` names the commit, since each new value rebuilds them.
+/// The version that the programs show. Only packages and `cargo xtask build --release` name the commit, since each new
+/// value rebuilds everything.
 pub const VERSION: &str = match option_env!("GPUN_PACKAGE_VERSION") {
     Some(version) => version,
     None => concat!(env!("CARGO_PKG_VERSION"), "-dev"),

@@ -8,6 +8,7 @@ use anyhow::Result;
 use clap::Args;
 use gpun_testkit::{Cluster, shell};
 
+use super::package::version;
 use super::setup;
 use crate::context::Context;
 use crate::parts::seconds;
@@ -26,14 +27,28 @@ pub const EVERYTHING: &[&str] = &["--workspace", "--all-targets"];
 
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::of(options.release))?;
-    everything(context, if options.release { "release" } else { "dev" })
+    if !options.release {
+        return everything(context, "dev");
+    }
+    let mut command = command_for_everything(context, "release");
+    match version::of_clone(&context.root, env!("CARGO_PKG_VERSION")) {
+        Ok(version) => {
+            command.env(version::VARIABLE, version);
+        }
+        Err(error) => eprintln!("build: the programs will not show their commit: {error:#}"),
+    }
+    shell::run(&mut command)
 }
 
 /// Builds every target in a profile. The end-to-end tests run the programs that this leaves in the target folder.
 pub fn everything(context: &Context, profile: &str) -> Result<()> {
+    shell::run(&mut command_for_everything(context, profile))
+}
+
+fn command_for_everything(context: &Context, profile: &str) -> Command {
     let mut command = context.cargo();
     command.arg("build").args(EVERYTHING).args(context.locked()).args(["--profile", profile]);
-    shell::run(&mut command)
+    command
 }
 
 /// The programs that a cluster needs.

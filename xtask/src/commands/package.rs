@@ -6,7 +6,7 @@ mod portability;
 #[cfg(test)]
 mod tests;
 mod toolchain;
-mod version;
+pub(super) mod version;
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -133,8 +133,7 @@ fn install_native_programs(context: &mut Context, profile: &str, version: &str, 
 }
 
 fn install_programs(context: &Context, profile: &str, version: &str, root: &Path) -> Result<()> {
-    // `gpun_host::VERSION` reads the variable.
-    shell::run(build::command_for_programs(context, profile, &[]).env("GPUN_PACKAGE_VERSION", version))?;
+    shell::run(build::command_for_programs(context, profile, &[]).env(version::VARIABLE, version))?;
     let built = context.binaries(profile);
     for program in build::PROGRAMS {
         let installed = root.join(PROGRAM_DIR).join(program);

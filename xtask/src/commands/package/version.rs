@@ -10,6 +10,9 @@ use std::process::Command;
 use anyhow::Result;
 use gpun_testkit::shell;
 
+/// The variable from which `gpun_host::VERSION` is compiled.
+pub const VARIABLE: &str = "GPUN_PACKAGE_VERSION";
+
 /// Returns the version of the clone at `root`, in the notation of Semantic Versioning. `number` is the workspace's.
 pub fn of_clone(root: &Path, number: &str) -> Result<String> {
     let git = |args: &[&str]| -> Result<String> {
