@@ -134,7 +134,7 @@ fn run_campus(n1: &Machine, n2: &Machine, package: &Path, programs: &Path) -> Re
             ("a guest is never somebody else", &|| check_uid_conflict(n1, n2)),
             ("real programs move to other libraries", &|| check_move_to_other_libraries(n1, n2, programs)),
             ("the owner needs the memory", &|| check_memory_pressure(n1, n2)),
-            ("a folder that is exported counts as shared", &|| check_exported_folder(n1, n2)),
+            ("only an exported folder counts as shared", &|| check_local_folders(n1, n2)),
             ("the owner takes the machine back", &|| check_drain(n1, n2)),
             ("the lent machine reboots", &|| check_reboot(n1, n2)),
             ("the lent machine leaves", &|| check_leave(n1, n2)),
@@ -275,15 +275,16 @@ fn check_memory_pressure(n1: &Machine, n2: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a job from the file server's own disk runs on `n2`, which has that folder under the same path.
-fn check_exported_folder(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Checks that a job from the file server's own disk runs on `n2` only if its folder is exported.
+fn check_local_folders(n1: &Machine, n2: &Machine) -> Result<()> {
     n2.run("ln -s /projects /srv/projects")?;
-    n1.run("gpun drain")?;
+    n1.run("gpun drain; install -d -o alice /opt/desk")?;
     n1.run(&as_alice(
-        "cd /srv/projects/lab; timeout 300 sbatch --wait -o host --wrap hostname; test \"$(cat host)\" = n2",
+        "for folder in /opt/desk /srv/projects/lab; do cd $folder; sbatch -o host --wrap hostname; done",
     ))?;
+    n1.wait_until("grep -x n2 /srv/projects/lab/host && gpun why $(squeue -h -t PD -o %i) | grep 'local disk'")?;
     n1.run("gpun resume")?;
-    Ok(())
+    n1.wait_until("grep -x n1 /opt/desk/host && test -z \"$(squeue -h)\"")
 }
 
 /// Starts the three counting jobs on `n2`, and checks that draining it moves them to `n1`.
@@ -302,17 +303,12 @@ fn check_drain(n1: &Machine, n2: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the counting jobs move to `n1` when `n2` reboots, and that `n2` rejoins by itself. A job from a disk of
-/// `n2` waits for that.
+/// Checks that the counting jobs move to `n1` when `n2` reboots, and that `n2` rejoins by itself.
 fn check_reboot(n1: &Machine, n2: &Machine) -> Result<()> {
     move_to_lent(n1, n2)?;
-    n2.run("install -d -o alice /srv/desk")?;
-    n2.run(&as_alice("cd /srv/desk; sbatch --hold --mem=100 -J desk -o host --wrap hostname"))?;
     n2.reboot()?;
     wait_until_counting_on(n1, n1)?;
-    n1.run("job=$(squeue -h -n desk -o %i); scontrol release $job; gpun why $job")?;
     n2.wait_for_boot(2)?;
-    n2.wait_until("test \"$(cat /srv/desk/host)\" = n2")?;
     n1.wait_until("sinfo -h -n n2 -o %T | grep -x idle")?;
     n2.run("gpun status")?;
     Ok(())
