@@ -146,8 +146,8 @@ impl SealedAttempt {
                 upload.scan = instant.scan;
                 let entries = upload.scan.entries();
                 let written = WrittenFiles::of(&job.processes());
-                upload.round =
-                    Some(RoundFacts { fingerprint: fingerprint(&upload.scan, &written), ..Default::default() });
+                let fingerprint = fingerprint(&upload.scan, &written);
+                upload.round = Some(RoundFacts { fingerprint, is_for_save: save.is_some(), ..Default::default() });
                 reader.capture(&mut upload, &written);
                 entries
             });

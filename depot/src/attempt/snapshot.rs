@@ -75,6 +75,8 @@ pub(super) enum MissingFile<'a> {
 pub(super) struct RoundFacts {
     pub(super) fingerprint: Vec<u8>,
     pub(super) held: DepotUnsent,
+    /// A training waits to hear that its save is in the depot.
+    pub(super) is_for_save: bool,
 }
 
 /// Names of contents, in the form that entries have.
@@ -190,7 +192,7 @@ impl SnapshotUpload {
         let mut lacking = content_names(&needs.names);
         self.is_disk_short = needs.is_disk_short;
         let chosen = choose(&self.scan, &lacking, &needs, self.quota);
-        match self.put_files(depot, &chosen, &mut lacking) {
+        match self.put_contents(depot, &chosen, &mut lacking) {
             // Another job has taken the room.
             Err(DepotError::NoRoom(_)) => {
                 let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
@@ -208,15 +210,15 @@ impl SnapshotUpload {
         snapshot.unsent_others = self.unsent(FileFate::Withheld, &lacking);
         snapshot.unsent_output = self.unsent_output;
         snapshot.environments = self.scan.environments.iter().take(NAMED_MAX).cloned().collect();
+        self.lacking = lacking;
         if let Some(round) = self.round.take() {
+            snapshot.has_whole_training = round.is_for_save && self.has_whole_training();
             snapshot.may_lack_files = !self.changing.is_empty();
             if !snapshot.may_lack_files {
                 snapshot.fingerprint = round.fingerprint;
             }
             snapshot.held = (round.held.files > 0).then_some(round.held);
         }
-        self.lacking = lacking;
-        snapshot.has_whole_training = self.has_whole_training();
         depot.ask(Ask::Deposit(snapshot.clone()))?;
         Ok(snapshot)
     }
@@ -239,8 +241,35 @@ impl SnapshotUpload {
         self.changing.iter().any(|path| is_committed_in(folder, path)).then_some(MissingFile::Changing)
     }
 
-    /// Sends the chosen files, which a running job may have changed or deleted since they were hashed. A periodic
-    /// snapshot holds those back. Any other takes a changed file as it is read, and counts a deleted one as unsent.
+    /// Sends the chosen files, and then the other files that had the same contents as one that has changed meanwhile.
+    fn put_contents(
+        &mut self,
+        depot: &mut Depot,
+        chosen: &[usize],
+        lacking: &mut ContentNames,
+    ) -> Result<(), DepotError> {
+        let mut missed: ContentNames =
+            chosen.iter().map(|index| self.scan.files[*index].entry.content.clone()).collect();
+        self.put_files(depot, chosen, lacking)?;
+        missed.retain(|content| lacking.contains(content));
+        let files = &self.scan.files;
+        let equals: Vec<usize> =
+            (0..files.len()).filter(|index| missed.contains(&files[*index].entry.content)).collect();
+        if equals.is_empty() {
+            return Ok(());
+        }
+        self.put_files(depot, &equals, lacking)?;
+        for file in std::mem::take(&mut self.scan.files) {
+            let is_deleted = || self.open(&file).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            if !(is_unsent(&file, lacking) && is_deleted()) {
+                self.scan.files.push(file);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends files that a running job may have changed or deleted since they were hashed. A periodic snapshot holds
+    /// those back. Any other takes a changed file as it is read, and skips a deleted one.
     fn put_files(&mut self, depot: &mut Depot, chosen: &[usize], lacking: &mut ContentNames) -> Result<(), DepotError> {
         let is_periodic = self.round.is_some();
         let mut changed = ContentNames::new();

@@ -200,7 +200,6 @@ pub fn target_rules(record: &JobRecord) -> TargetRules<'_> {
         root: Path::new(record.workspace()),
         label: record.label(),
         has_unsent: of_snapshot.is_some_and(|attempt| attempt.unsent().next().is_some()),
-        has_gone_back: record.has_gone_back,
         is_released: record.is_released,
         saves_training: record.saves_training,
     }
@@ -316,7 +315,7 @@ impl JobFiles {
         let rules = target_rules(&self.record);
         let mut hasher = blake3::Hasher::new();
         hasher.update(&lists_of(&self.record).join(&0));
-        hasher.update(&[self.record.wants_all, rules.has_unsent, rules.has_gone_back, rules.is_released].map(u8::from));
+        hasher.update(&[self.record.wants_all, rules.has_unsent, rules.is_released].map(u8::from));
         hasher.update(self.record.offered_previous_round());
         let inputs = hasher.finalize();
         if let Some(plan) = &self.plan

@@ -63,7 +63,7 @@ pub struct JobRecord {
     pub wants_all: bool,
     #[prost(bool, tag = "21")]
     pub is_discarded: bool,
-    /// The job has gone back to a checkpoint after a delivery, so it lacks files that it never deleted.
+    /// The job has gone back to a checkpoint after a delivery, so it may lack files that were pushed.
     #[prost(bool, tag = "22")]
     pub has_gone_back: bool,
     /// The job has ended, and the depot keeps only what is not at home. To run again it needs a new copy of its

@@ -156,7 +156,18 @@ impl JobFiles {
             ));
         }
         let age = age_text(self.record.round_ms);
-        Some(format!("attempt {attempt} started with the files that {node} had last sent, {age} before that start"))
+        let mut line =
+            format!("attempt {attempt} started with the files that {node} had last sent, {age} before that start");
+        if let Some(files) = self.held_files() {
+            line += &format!(", but without the latest version of {files}, which it was writing then");
+        }
+        Some(line)
+    }
+
+    /// Names the files that the latest round lacks because the job was writing them.
+    fn held_files(&self) -> Option<String> {
+        let held = self.record.snapshot.as_ref()?.held.as_ref()?;
+        Some(first_and_more(&held.first.first()?.path, held.files))
     }
 
     /// Returns the lines on the rounds of a running job.
@@ -170,14 +181,9 @@ impl JobFiles {
             whole_ms => format!("that last succeeded {} ago", age_text(whole_ms)),
         };
         let mut lines = vec![format!("its files are sent {destination} every {every}; {last}")];
-        if let Some(held) = self.record.snapshot.as_ref().and_then(|snapshot| snapshot.held.as_ref())
-            && let Some(first) = held.first.first()
-        {
-            let files = first_and_more(&first.path, held.files);
-            lines.push(format!(
-                "it was writing {files} at the last try, which therefore deleted nothing, and is no copy to start \
-                 again from"
-            ));
+        if let Some(files) = self.held_files() {
+            let use_of_copy = if self.record.restarts_from_older { ", and is no copy to start again from" } else { "" };
+            lines.push(format!("it was writing {files} at the last try, which therefore deleted nothing{use_of_copy}"));
         }
         lines
     }

@@ -192,11 +192,6 @@ impl JobFiles {
         if record.has_discarded_files {
             lines.push("some of its files never came home, because you discarded them".to_owned());
         }
-        if record.has_gone_back {
-            let line = "it went back to a checkpoint after files had been exchanged with it; files that only the lost \
-                        run had stay here";
-            lines.push(line.to_owned());
-        }
         Ok(lines)
     }
 

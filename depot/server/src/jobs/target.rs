@@ -14,7 +14,8 @@
 //! | deleted by the job | is deleted, unless anything waits | is deleted, unless anything is still on a node |
 //!
 //! A deletion may be one half of a move whose other half did not come. So while files are missing, the target keeps the
-//! entries that the job lacks, and the merge sees no deletion.
+//! entries that the job lacks, and the merge sees no deletion. A file that only a lost run has brought home counts as
+//! deleted, because it never existed together with the job's results.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -64,7 +65,6 @@ pub struct TargetRules<'a> {
     pub label: &'a str,
     /// Files of the latest snapshot are only on its node.
     pub has_unsent: bool,
-    pub has_gone_back: bool,
     /// The job has ended, so its results are final.
     pub is_released: bool,
     /// The job has `--checkpoint=training`.
@@ -124,7 +124,6 @@ pub struct Targets {
 /// Computes both targets by the table in this module's documentation.
 pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     let delivered = list::by_path(&lists.delivered);
-    let base = list::by_path(&lists.base);
     let mut automatic = ListBuilder::default();
     for entry in &lists.results.entries {
         // The user's own links may lead anywhere. Leaving one out would make the merge delete it.
@@ -147,6 +146,7 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
 
     let mut postponed = Vec::new();
     let interim = list::by_path(&lists.interim);
+    let results = list::by_path(&lists.results);
     for old in &lists.delivered.entries {
         // A file that only a round has brought leaves when the job deletes it, or a program's old checkpoints would
         // pile up at home and in the quota.
@@ -154,17 +154,24 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
         if is_interim && old.kind() != Kind::Folder && !rules.has_unsent {
             continue;
         }
-        let is_of_lost_attempt = rules.has_gone_back && !base.contains_key(old.path.as_slice());
-        let stays = (is_incomplete || is_of_lost_attempt) && automatic.insert(old.clone());
-        if stays && !is_of_lost_attempt && old.kind() != Kind::Folder {
+        if is_journal_of_result(&old.path, &results) {
+            continue;
+        }
+        if is_incomplete && automatic.insert(old.clone()) && old.kind() != Kind::Folder {
             postponed.push(old.path.clone());
         }
-        if rules.has_unsent || is_of_lost_attempt {
+        if rules.has_unsent {
             complete.list.insert(old.clone());
         }
     }
     let CompleteTarget { list, withheld, unsafe_links, .. } = complete;
     Targets { automatic: automatic.finish(), complete: list.finish(), withheld, unsafe_links, postponed }
+}
+
+/// SQLite would apply an old journal to the database beside it, and so undo what the job has written since.
+fn is_journal_of_result(path: &[u8], results: &BTreeMap<&[u8], &FileEntry>) -> bool {
+    let mut databases = ["-wal", "-shm", "-journal"].iter().filter_map(|suffix| path.strip_suffix(suffix.as_bytes()));
+    databases.any(|database| results.get(database).is_some_and(|entry| entry.kind() == Kind::File))
 }
 
 /// Returns true for a hidden path in a home. Nearly every program writes settings there, and nobody moves data there.
@@ -390,21 +397,13 @@ mod tests {
     }
 
     fn whole_job() -> TargetRules<'static> {
-        TargetRules {
-            root: Path::new("/w"),
-            label: "7",
-            has_unsent: false,
-            has_gone_back: false,
-            is_released: true,
-            saves_training: false,
-        }
+        TargetRules { root: Path::new("/w"), label: "7", has_unsent: false, is_released: true, saves_training: false }
     }
 
     #[test]
     fn nothing_is_deleted_while_something_is_missing() {
         let whole = whole_job();
         let unsent = TargetRules { has_unsent: true, ..whole };
-        let gone_back = TargetRules { has_gone_back: true, ..whole };
         let training = TargetRules { saves_training: true, ..whole };
         // `raw` was sent and `pulled` delivered. The results, the rest of the workspace, the home → the two targets.
         let rows = [
@@ -420,7 +419,6 @@ mod tests {
             (training, "", ".gpun-training/ .gpun-training/1", "", "", ".gpun-training/1"),
             (whole, "", ".gpun-training/ .gpun-training/1", "", "pulled raw", ".gpun-training/1"),
             (unsent, "", "", "", "pulled raw", "pulled raw"),
-            (gone_back, "", "", "", "pulled", "pulled"),
         ];
         for (rules, results, rest, home, automatic, complete) in rows {
             let lists = JobLists {
@@ -435,6 +433,23 @@ mod tests {
             };
             let found = targets(&lists, rules);
             assert_eq!([files(&found.automatic), files(&found.complete)], [automatic, complete], "{results}, {rest}");
+        }
+    }
+
+    #[test]
+    fn no_old_journal_stays_beside_a_new_database() {
+        let lists = JobLists {
+            base: list("a a-journal"),
+            delivered: list("a a-journal b b-shm b-wal c c-wal"),
+            results: list("a b"),
+            workspace: list("a b"),
+            home: list("best.pt"),
+            earlier: Vec::new(),
+            interim: list(""),
+            previous_round: list(""),
+        };
+        for has_unsent in [false, true] {
+            assert_eq!(files(&targets(&lists, TargetRules { has_unsent, ..whole_job() }).automatic), "a b c c-wal");
         }
     }
 

@@ -210,7 +210,7 @@ fn the_files_of_a_checkpoint_come_home_and_those_of_the_lost_machine_can_be_pull
 }
 
 #[test]
-fn a_job_that_goes_back_deletes_nothing_that_was_pulled() {
+fn what_was_pulled_from_a_lost_run_is_kept_apart_from_the_results() {
     let (_temp, world) = World::create();
     let job = world.submit(JobSpec::default());
     let lost = world.start();
@@ -227,9 +227,11 @@ fn a_job_that_goes_back_deletes_nothing_that_was_pulled() {
     write(&resumed.files.workspace, "last.pt", "1");
     finish(&world, &resumed);
 
-    // The pulled version of the overwritten file is kept aside.
-    assert_eq!([read(&world.workspace(), "e9.pt"), read(&world.workspace(), "last.pt")], ["9", "1"]);
-    assert_eq!(read(&world.path("home/.local/state/gpunion/kept/job-1"), "last.pt"), "9");
+    assert_eq!(read(&world.workspace(), "last.pt"), "1");
+    assert!(!world.workspace().join("e9.pt").exists());
+    let kept = world.path("home/.local/state/gpunion/kept/job-1");
+    assert_eq!([read(&kept, "e9.pt"), read(&kept, "last.pt")], ["9", "9"]);
+    assert!(world.output().contains("are kept for"), "{}", world.output());
 }
 
 #[test]

@@ -91,6 +91,8 @@ struct Simulation {
 
 impl Simulation {
     fn on(attempt: SealedAttempt, seed: u64) -> Self {
+        // By default a job may save a training, whether its program is one or not.
+        attempt.files.note_training(Path::new("/w/.gpun-training/1"), Path::new("/w"), Path::new("/home")).unwrap();
         let mut options = File::options();
         let trajectory =
             options.write(true).create(true).truncate(false).open(attempt.files.workspace.join("trajectory")).unwrap();

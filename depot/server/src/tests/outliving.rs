@@ -202,6 +202,7 @@ fn the_files_of_a_round_outlast_a_return_to_an_older_checkpoint() {
         let job = world.submit(JobSpec { time_limit: Some(TimeLimit::Seconds(600)), ..JobSpec::default() });
         let lost = world.start();
         write(&lost.files.workspace, "last", "9");
+        write(&lost.files.workspace, "part", "9");
         round(&world, &lost);
         world.end(&lost, EndKind::Lost);
         world.with_depot(|| lost.deposit(DepotOccasion::Rescued)).unwrap();
@@ -221,7 +222,7 @@ fn the_files_of_a_round_outlast_a_return_to_an_older_checkpoint() {
             world.with_depot(|| world.pull(&next, PullScope::All)).unwrap();
             world.workspace().join("job-1.attempt-1-round")
         };
-        assert_eq!(files(&folder), "last=9");
+        assert_eq!(files(&folder), "last=9 part=9");
     }
 }
 
