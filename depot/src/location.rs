@@ -58,22 +58,30 @@ pub fn verify(location: &DepotLocation) -> io::Result<()> {
 pub fn verify_storage(location: &DepotLocation) -> io::Result<()> {
     match identify(&location.paths) {
         Ok(digest) if location.digest == digest.0 => Ok(()),
-        Ok(_) => {
+        Ok(_) if is_writable(&location.paths[0]) => {
             Err(io::Error::other("the folder or the output file is another one there, or its server has another name"))
         }
+        Ok(_) => Err(io::Error::other("cannot write to the folder there")),
         Err(error) => Err(io::Error::other(format!("cannot write to the folder there: {error}"))),
     }
 }
 
+/// Returns true if this process may create files in a folder.
+pub fn is_writable(folder: &str) -> bool {
+    access(folder, AccessFlags::W_OK).is_ok()
+}
+
 /// Returns the digest of the storage behind [`gpun_core::spec::JobSpec::delivery_paths`].
 ///
-/// Fails for a folder that cannot be written. The journal of a merge is then in the user's home, where another machine
-/// might not find it.
+/// No other machine gets the same digest for a folder that cannot be written. The journal of a merge is then in the
+/// user's home, where that machine might not find it.
 pub fn identify(paths: &[String]) -> io::Result<Digest> {
     let folder = Path::new(paths.first().ok_or(io::ErrorKind::InvalidInput)?);
     let workspace = storage_of(folder)?;
-    access(folder, AccessFlags::W_OK)?;
     let mut hasher = blake3::Hasher::new();
+    if !is_writable(&paths[0]) {
+        hasher.update(boot_id()?.as_bytes());
+    }
     hasher.update(&folder.metadata()?.ino().to_le_bytes()).update(workspace.as_os_str().as_bytes());
     for output in &paths[1..] {
         let storage = storage_of(&folder.join(output))?;

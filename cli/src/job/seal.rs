@@ -76,6 +76,10 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
     spec.work_dir = folder.to_string_lossy().into_owned();
     let delivery_paths = spec.delivery_paths(&People::default().name(getuid().as_raw()));
     crate::confined::check_delivery(&delivery_paths)?;
+    let location = location::identify(&delivery_paths).map_err(|error| {
+        let paths = printable(&delivery_paths.join(", ")).to_string();
+        anyhow!("the results could not come back to {paths}: {error}; choose output files that you can write")
+    })?;
     // A sealed job runs on one node, so several tasks must not spread it over more.
     spec.nodes_max.get_or_insert(1);
     if spec.container_image.is_none() {
@@ -89,8 +93,7 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         folders: project.folders(&placeholder_lists(&project)),
         environment: project.environment()?,
         every_s: submission.project.every_s,
-        // Without it the job still runs, and `gpun why` explains the consequence if this machine is lost.
-        location: location::identify(&delivery_paths).ok(),
+        location: Some(location),
     };
 
     let local_image = depot::list_local_image(spec);

@@ -38,8 +38,7 @@ pub fn sentences(state: &State, job: &Job) -> Vec<String> {
         );
     } else {
         lines.push(
-            "No other machine can take over: the job is from an earlier version, or its folder was read-only or \
-             could not be identified."
+            "No other machine can take over: an earlier version has submitted the job, and not identified its folder."
                 .to_owned(),
         );
     }

@@ -38,7 +38,7 @@ const SYSTEM_PATHS: [&str; 16] = [
 const PROGRAM_FOLDERS: [&str; 7] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "sbin"];
 
 /// Further such folders of `/usr` and `/usr/local`. In `/`, a site may keep its data under these names.
-const PREFIX_FOLDERS: [&str; 4] = ["include", "libexec", "man", "share"];
+const PREFIX_FOLDERS: [&str; 3] = ["include", "libexec", "man"];
 
 /// How the names begin that installing packages leaves in `/var/lib` and `/var/log`. Others may be a program's results.
 const PACKAGE_STATE: [&str; 14] = [
@@ -75,12 +75,18 @@ pub(super) fn is_installed(top: &OpenFolder, path: &[u8], is_folder: bool) -> bo
         // These look like environments, and have programs' own folders too, such as `/usr/src/app`.
         (b"", b"usr") | (b"usr", b"local") => return false,
         (b"" | b"usr" | b"usr/local", _) if is_named(&PROGRAM_FOLDERS) => return true,
+        (b"usr" | b"usr/local", b"share") => return has_installed_programs(top),
         (b"usr" | b"usr/local", _) if is_named(&PREFIX_FOLDERS) => return true,
         (b"var/lib" | b"var/log", name) => return PACKAGE_STATE.iter().any(|start| name.starts_with(start.as_bytes())),
-        (b"var/tmp", _) => return relative != spare_home,
         _ => {}
     }
     is_folder && (is_named(&PACKAGE_FOLDERS) || top.is_environment(path) || has_python_packages(top, path))
+}
+
+/// True if the job has installed anything into the image's system. Otherwise what it has put into `share` is its own.
+fn has_installed_programs(top: &OpenFolder) -> bool {
+    let is_changed = |folder: &&str| matches!(top.find_subfolder(folder.as_bytes()), Ok(Some(_)));
+    ["usr/bin", "usr/local/bin", "usr/local/lib", "var/lib/dpkg", "var/lib/rpm", "lib/apk"].iter().any(is_changed)
 }
 
 /// True for an environment of the image to which packages were added. Its own marks are in a lower layer.

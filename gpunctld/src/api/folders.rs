@@ -32,7 +32,7 @@ impl Service {
         // A sealed job takes its folder along, so the log need not say where that is.
         let local_folder = spec.local_folder.take();
         let state = self.view();
-        // Admission refuses a node that is unknown or lent. A folder that cannot be written has no location.
+        // Admission refuses a node that is unknown or lent. An earlier `gpun` may send no location.
         let node = state.node_named(&workspace.porter).filter(|node| !state.machines().is_lent(&node.name));
         let (Some(node), Some(digest)) = (node, workspace.location) else { return Ok(()) };
         let name = &node.name;

@@ -91,8 +91,9 @@ fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {
         Task::ListFolders(parent) => out.write_all(&notebook::folder_names(&parent)?)?,
         Task::DescribeFolder(path) => out.write_all(&encode(&local_folder(path.as_ref())))?,
         Task::LocateFolder(path) => {
+            ensure!(gpun_depot::location::is_writable(&path), "cannot write to {path}");
             let location = gpun_depot::location::identify(std::slice::from_ref(&path));
-            out.write_all(&location.with_context(|| format!("cannot write to {path}"))?.0)?;
+            out.write_all(&location.with_context(|| format!("cannot look at {path}"))?.0)?;
         }
     }
     Ok(0)

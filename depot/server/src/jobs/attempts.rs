@@ -6,9 +6,9 @@ use std::{
 };
 
 use gpun_core::{Digest, job::Job};
-use gpun_depot::{client::name, error::DepotError, training::without_training};
+use gpun_depot::{client::name, error::DepotError, list, training::without_training};
 use gpun_host::file::ignore_not_found;
-use gpun_proto::pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotSnapshot, DepotStart, FileList};
+use gpun_proto::pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotSnapshot, DepotStart, FileList, file_entry::Kind};
 
 use super::{
     JobContext, JobFiles,
@@ -67,6 +67,7 @@ impl JobFiles {
             self.archive_snapshot()?;
             // The versions at home are newer than the job's, so those that it replaces get a copy.
             self.record.interim.clear();
+            self.note_lost_files()?;
         }
         if starts_from_files {
             self.record.notes.extend(self.restart_line(job.attempt.0));
@@ -88,6 +89,20 @@ impl JobFiles {
         self.begin_streams(job, start.lengths, output_files(context.state, job))?;
         self.remove_pins(job)?;
         Ok(self.save_lazily()?)
+    }
+
+    /// Notes the files that the job has added at home, because it goes back to a state that may lack them.
+    fn note_lost_files(&mut self) -> Result<(), DepotError> {
+        if self.record.delivered.is_empty() {
+            return Ok(());
+        }
+        let mut lists = self.lists();
+        let (base, delivered) = (lists.get(&self.record.base)?, lists.get(&self.record.delivered)?);
+        let sent = list::by_path(&base);
+        let mut added = lists.delivered_results(&self.record, &delivered)?;
+        added.entries.retain(|entry| entry.kind() == Kind::Folder || !sent.contains_key(entry.path.as_slice()));
+        self.record.lost = self.store_list(&added)?;
+        Ok(())
     }
 
     /// Removes the marks that kept the job's workspace and image from the collector until the job started.

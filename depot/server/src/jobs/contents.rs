@@ -116,6 +116,7 @@ impl ListReader<'_> {
             home: Arc::default(),
             earlier: Vec::new(),
             interim: self.get(&record.interim)?,
+            lost: self.get(&record.lost)?,
             previous_round: self.get(record.offered_previous_round())?,
         };
         if let Some(snapshot) = &record.snapshot {
@@ -214,7 +215,7 @@ fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
     lists.extend(record.earlier.iter().map(|earlier| earlier.list.as_slice()));
     lists.extend(record.previous_round.iter().map(|previous| previous.list.as_slice()));
     lists.extend(record.pushes.iter().flat_map(|push| [push.before.as_slice(), push.after.as_slice()]));
-    lists.push(&record.interim);
+    lists.extend([&record.interim, &record.lost].map(Vec::as_slice));
     if let Some(delivery) = &record.delivery {
         lists.extend([&delivery.target, &delivery.restorable].map(Vec::as_slice));
     }

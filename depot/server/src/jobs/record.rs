@@ -114,6 +114,9 @@ pub struct JobRecord {
     /// The snapshot lacks files, so its `restart` and `home` are those of an earlier one.
     #[prost(bool, tag = "72")]
     pub restarts_from_older: bool,
+    /// The list of the job's own files that were at home when it last went back to an earlier state. It may be empty.
+    #[prost(bytes = "vec", tag = "73")]
+    pub lost: Vec<u8>,
 }
 
 /// The last pull went into a folder that is not proven to be the job's own.

@@ -38,6 +38,8 @@ pub struct JobLists {
     pub earlier: Vec<(EarlierRun, Arc<FileList>)>,
     /// The versions in `delivered` that periodic deliveries have brought.
     pub interim: Arc<FileList>,
+    /// The job's own versions that were at home when it went back to an earlier state.
+    pub lost: Arc<FileList>,
     /// The versions before those from which the job has started again.
     pub previous_round: Arc<FileList>,
 }
@@ -145,13 +147,13 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     complete.add_earlier("previous-round", WithheldReason::PreviousRound, &lists.previous_round, &automatic);
 
     let mut postponed = Vec::new();
-    let interim = list::by_path(&lists.interim);
+    let provisional = [&lists.interim, &lists.lost].map(|versions| list::by_path(versions));
     let results = list::by_path(&lists.results);
     for old in &lists.delivered.entries {
         // A file that only a round has brought leaves when the job deletes it, or a program's old checkpoints would
-        // pile up at home and in the quota.
-        let is_interim = interim.get(old.path.as_slice()).is_some_and(|one| list::has_same_contents(one, old));
-        if is_interim && old.kind() != Kind::Folder && !rules.has_unsent {
+        // pile up at home and in the quota. One of a lost run would stand among results that it does not belong to.
+        let mut versions = provisional.iter().filter_map(|versions| versions.get(old.path.as_slice()));
+        if versions.any(|one| list::has_same_contents(one, old)) && old.kind() != Kind::Folder && !rules.has_unsent {
             continue;
         }
         if is_journal_of_result(&old.path, &results) {
@@ -429,6 +431,7 @@ mod tests {
                 home: list(home),
                 earlier: Vec::new(),
                 interim: list(""),
+                lost: list(""),
                 previous_round: list(""),
             };
             let found = targets(&lists, rules);
@@ -446,6 +449,7 @@ mod tests {
             home: list("best.pt"),
             earlier: Vec::new(),
             interim: list(""),
+            lost: list(""),
             previous_round: list(""),
         };
         for has_unsent in [false, true] {
@@ -464,6 +468,7 @@ mod tests {
             home: list("best.pt"),
             earlier: vec![(EarlierRun { attempt: 1, is_round: false }, list("c/ c/last.pt same"))],
             interim: list(""),
+            lost: list(""),
             previous_round: list(""),
         };
         let found = files(&targets(&lists, whole_job()).complete);

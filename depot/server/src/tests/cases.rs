@@ -225,9 +225,12 @@ fn what_was_pulled_from_a_lost_run_is_kept_apart_from_the_results() {
     world.with_depot(|| resumed.resume(vec![0, 0])).unwrap();
     world.report_launch(&resumed);
     write(&resumed.files.workspace, "last.pt", "1");
+    // This file is withheld, so deletions of the job's wait.
+    write(&resumed.files.home, "best.pt", "1");
     finish(&world, &resumed);
 
     assert_eq!(read(&world.workspace(), "last.pt"), "1");
+    assert!(!world.output().contains("it deleted"), "{}", world.output());
     assert!(!world.workspace().join("e9.pt").exists());
     let kept = world.path("home/.local/state/gpunion/kept/job-1");
     assert_eq!([read(&kept, "e9.pt"), read(&kept, "last.pt")], ["9", "9"]);

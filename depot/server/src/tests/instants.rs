@@ -235,6 +235,16 @@ fn what_is_written_through_a_mapping_after_a_pull_comes_home() {
 }
 
 #[test]
+fn a_job_that_has_installed_nothing_keeps_what_it_wrote_into_share() {
+    let (_temp, world) = submit(None);
+    let attempt = world.start();
+    write(&attempt.files.image_layer(), "usr/local/share/model/best.pt", "1");
+    world.end(&attempt, EndKind::Exited);
+    world.deliver(&attempt);
+    assert!(world.output().contains("\"/usr/local/share/model/best.pt\""), "{}", world.output());
+}
+
+#[test]
 fn results_in_the_image_are_named_and_kept_and_what_was_installed_is_not() {
     let (_temp, world) = submit(None);
     let attempt = world.start();
@@ -257,7 +267,8 @@ fn results_in_the_image_are_named_and_kept_and_what_was_installed_is_not() {
         ("usr/local/app/model.pt", true),
         ("var/tmp/home/score", true),
         ("var/tmp/home/.nv/kernel", false),
-        ("var/tmp/other", false),
+        ("var/tmp/other", true),
+        ("usr/local/share/man/tool.1", false),
         ("var/lib/dpkg/status", false),
         ("root/.cargo/a", false),
         ("etc/ld.so.cache", false),
