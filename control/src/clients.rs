@@ -57,7 +57,9 @@ impl AllocationClients {
                 None => missed_ms + FIRST_CALL_MS,
             };
             if now_ms >= deadline_ms {
-                let who = Identity { uid: job.owner.uid, gid: job.owner.gid };
+                let owner = Identity { uid: job.owner.uid, gid: job.owner.gid };
+                // A barred user may not even cancel.
+                let who = if state.is_barred(owner.uid) { Identity::ROOT } else { owner };
                 let act = UserAct::Cancel(JobRef { job: job.id, tasks: None, component: None });
                 acts.push(Act::propose(Command::Act { who, act }));
             }

@@ -148,6 +148,10 @@ fn acts_on_the_whole_and_on_components() {
     assert_eq!(world.act(&ALICE, Act::Cancel(one(LEADER))), Ok(2));
     assert_eq!(states(&world), [JobState::Cancelled, JobState::Cancelled]);
 
+    let mut world = world_with_pending_job();
+    assert_eq!(world.act(&ALICE, Act::Cancel(component(1))), Ok(1));
+    assert_eq!(states(&world), [JobState::Cancelled, JobState::Cancelled], "the leader would wait for ever");
+
     // A single running component can be cancelled, but not requeued.
     let mut world = world_with_running_job();
     assert_eq!(world.act(&ALICE, Act::Requeue { jobs: one(OTHER), hold: false }), Err(Refusal::NotHetLeader));

@@ -169,7 +169,7 @@ impl<'a> Planner<'a> {
         let mut gres = Vec::new();
         for (lot, &count) in node.inventory.lots().into_iter().zip(&share.gres) {
             if count > 0 {
-                let indexes = (0..count).collect();
+                let indexes = (lot.from..lot.from + count).collect();
                 gres.push(GresAlloc { name: lot.of.name.clone(), kind: lot.of.kind.clone(), indexes });
             }
         }

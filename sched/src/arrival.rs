@@ -106,17 +106,32 @@ impl<'a> Planner<'a> {
         if !will_continue || job.state.is_final() || self.expecting_nodes.contains_key(&job.id) {
             return None;
         }
+        let now = self.now;
+        let is_suitable =
+            |node: &Node| node.id != source.id && node.takes_jobs() && state.could_continue_on(job, node, now);
         if job.returns {
-            return state.node(job.home?).map(|home| &**home).filter(|home| home.takes_jobs());
+            return state.node(job.home?).map(|home| &**home).filter(|home| is_suitable(home));
         }
         let mut parts = Vec::new();
         self.add_parts_of(job, &mut parts);
         parts.retain(|&part| self.may_run_in(job, part));
         let until = end_with(job, job.time_limit, self.now);
         self.work.begin_job(self.limits.job_tests_max);
-        let fit = parts.into_iter().find_map(|part| self.pick_preferred(job, part, until))?;
+        let fit = parts.iter().find_map(|&part| self.pick_preferred(job, part, until))?;
         let [picked] = fit.nodes[..] else { return None };
-        let next = state.node(self.table.node(picked.slot).id)?;
-        if next.id == source.id { None } else { Some(&**next) }
+        let preferred = &**state.node(self.table.node(picked.slot).id)?;
+        if is_suitable(preferred) {
+            return Some(preferred);
+        }
+        if job.chooses_nodes() {
+            return None;
+        }
+        // The pick knows nothing of the checkpoint that the job is about to get.
+        state.nodes().map(|node| &**node).filter(|node| is_suitable(node)).find(|node| {
+            parts.iter().any(|&part| {
+                let shape = self.shape_on_node(job, part, &node.name);
+                self.pick_for_shape(part, shape, until).is_some()
+            })
+        })
     }
 }

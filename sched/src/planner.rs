@@ -280,11 +280,7 @@ impl<'a> Planner<'a> {
     /// Keeps free CPUs for the suspended job that has lent them, unless its preemptor has yet to start.
     fn set_aside_for_suspended_jobs(&mut self) {
         for job in self.state.preempted() {
-            let Some(preempted) = job.preempted else { continue };
-            let Some(run) = &job.run else { continue };
-            if !job.lends_cpus() || self.state.awaits_preemptor(&preempted, self.now) {
-                continue;
-            }
+            let Some(run) = job.run.as_ref().filter(|_| self.state.keeps_lent_cpus(job, self.now)) else { continue };
             for alloc in run.held() {
                 if let Some(slot) = self.table.slot_of(alloc.node) {
                     self.table.set_aside_cpus(slot, &alloc.cpus);

@@ -62,7 +62,8 @@ struct Victim<'a> {
 }
 
 impl Victim<'_> {
-    /// Returns what the victim frees on a node. A job that is suspended frees only its CPUs.
+    /// Returns what the victim frees on a node. One that is to be suspended frees only its CPUs, and one that is
+    /// suspended already frees only those CPUs that are kept for it.
     fn release_on(&self, table: &NodeTable<'_>, slot: u32) -> Option<ExpectedRelease> {
         let node = table.node(slot).id;
         let alloc = self.job.run.as_ref()?.held().find(|alloc| alloc.node == node)?;
@@ -70,6 +71,10 @@ impl Victim<'_> {
         if self.how.mode == PreemptMode::Suspend {
             let NodeShare { cpus, counts_for, .. } = release.share;
             release.share = NodeShare { cpus, counts_for, ..NodeShare::default() };
+        }
+        if table.state.keeps_lent_cpus(self.job, table.now) {
+            let taken = &table.node(slot).taken.cpus;
+            release.share.cpus = alloc.cpus.iter().filter(|cpu| !taken.contains(*cpu)).count() as u32;
         }
         Some(release)
     }

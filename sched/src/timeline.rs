@@ -163,7 +163,7 @@ impl NodeTable<'_> {
             share.counts_for = PartitionCpus::of(self.state, partition);
         }
         // A session that gives way may yet stay, so no start is reserved on its resources before its limit.
-        let is_leaving = job.end_order.is_some() || job.ended_by_preemption().is_some() || job.is_giving_way();
+        let is_leaving = job.is_leaving();
         ExpectedRelease { end: release_time(self.state, job, self.now), share, is_leaving }
     }
 

@@ -2,7 +2,13 @@
 
 use crate::build::*;
 use gpun_core::{
-    JobId, NodeId, arrival::EXPECTED_MAX_S, command::JobEvent, desired::desired, node::Inventory, spec::JobSpec,
+    JobId, NodeId,
+    arrival::EXPECTED_MAX_S,
+    command::JobEvent,
+    desired::desired,
+    gpu::{Gpu, GpuModel},
+    node::Inventory,
+    spec::JobSpec,
 };
 
 fn node(cpus: u32) -> Inventory {
@@ -87,5 +93,29 @@ fn an_arrival_ends_with_its_cause() {
         cause(&mut cluster, jobs[0]);
         cluster.run_plan();
         assert!(cluster.state.node(next).unwrap().arrivals.is_empty(), "row {row}");
+    }
+}
+
+#[test]
+fn only_a_node_that_could_restore_a_job_expects_it() {
+    let machine = |model: &str, processor: &[&str]| {
+        let gpu = Gpu { model: GpuModel { name: model.into(), ..GpuModel::default() }, ..Gpu::default() };
+        Inventory { expects_jobs: true, gpus: vec![gpu], processor: strings(processor), ..gpu_node(1, &[("any", 1)]) }
+    };
+    let source = machine("A100", &["avx2", "sse"]);
+    for unlike in [machine("A4000", &["avx2", "sse"]), machine("A100", &["sse"])] {
+        let mut cluster = Cluster::with_nodes(vec![("n1", source.clone())]);
+        let job = cluster.submit(with_gpus(task_job(1, 6000), None, 1));
+        cluster.run_plan();
+        cluster.launch(job);
+        cluster.register_node("n2", unlike.clone());
+        cluster.report(job, JobEvent::MoveExpected(true));
+        assert!(cluster.run_plan().arrivals.is_empty());
+
+        cluster.register_node("n3", source.clone());
+        cluster.run_plan();
+        assert_eq!([expected_on(&cluster, "n2"), expected_on(&cluster, "n3")], [vec![], vec![job]]);
+        cluster.register_node("n3", unlike);
+        assert!(cluster.state.open_arrival(id_of(&cluster, "n3"), job).is_none());
     }
 }

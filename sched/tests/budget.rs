@@ -10,6 +10,7 @@ use gpun_core::{
     command::{Act, Blob, Identity, JobChange, JobRef, Submit},
     job::{JobState, Owner, Reason},
     mirror::Discard,
+    node::{GresInventory, Inventory},
     partition::Partition,
     priority::{Billing, ONE, PriorityFlag, ResetPeriod, Weights},
     session::Obstacle,
@@ -537,4 +538,60 @@ fn a_job_is_charged_until_it_has_left_its_nodes() {
         cluster.end(job);
         assert_eq!(lab_gpu_s(&cluster), 2 * charged_s);
     }
+}
+
+/// Returns a [`site`] whose GPUs have four shards each, and belong to another lab.
+fn site_with_shards() -> Cluster {
+    let mut cluster = site(Mode::Safe);
+    let mut node = Inventory { lab: Some("lender".into()), ..gpu_node(8, &[("a100", 4)]) };
+    node.gres.push(GresInventory { name: "shard".into(), kind: None, count: 16, files: Vec::new() });
+    for name in ["n1", "n2"] {
+        cluster.register_node(name, node.clone());
+    }
+    cluster
+}
+
+fn shard_job(shards: u32, minutes: u64) -> JobSpec {
+    JobSpec { gres: vec![gres_request("shard", None, shards)], ..task_job(1, minutes * MINUTE) }
+}
+
+#[test]
+fn a_shard_counts_as_its_part_of_a_gpu_in_each_limit() {
+    let a100 = Tres::Gres { name: "gpu".into(), kind: Some("a100".into()) };
+    // The limit, and the shards of each of eight jobs of ten minutes → how many start.
+    let rows = [
+        (edit(Rule::GrpTres, Some(gpu()), 1), 4, 1),
+        (edit(Rule::GrpTres, Some(gpu()), 1), 1, 4),
+        (edit(Rule::GrpTres, Some(gpu()), 2), 3, 2),
+        (edit(Rule::GrpTres, Some(a100), 1), 2, 2),
+        (edit(Rule::MaxTres, Some(gpu()), 0), 1, 0),
+        (edit(Rule::MaxTresMin, Some(gpu()), 5), 2, 8),
+        (edit(Rule::MaxTresMin, Some(gpu()), 5), 3, 0),
+        (edit(Rule::GrpTresMin, Some(gpu()), 15), 2, 3),
+    ];
+    for (row, (limit, shards, started)) in rows.into_iter().enumerate() {
+        let mut cluster = site_with_shards();
+        limit_account(&mut cluster, "lab", limit);
+        cluster.submit(as_array(shard_job(shards, 10), 1, 8, None));
+        assert_eq!(cluster.run_plan().placements.len(), started, "row {row}");
+    }
+
+    let mut cluster = site_with_shards();
+    limit_account(&mut cluster, "lab", edit(Rule::GrpTres, Some(gpu()), 1));
+    start(&mut cluster, shard_job(1, 10));
+    let whole = cluster.submit(gpu_job(1, 10));
+    assert_eq!(holding_rule(&cluster, whole), Some(Rule::GrpTres));
+}
+
+#[test]
+fn shards_cost_and_earn_what_their_part_of_a_gpu_does() {
+    let usage = |spec, seconds| {
+        let mut cluster = site_with_shards();
+        set_weights(&mut cluster, Weights { billing: Billing(vec![(gpu(), ONE)]), ..no_decay() });
+        run_for(&mut cluster, spec, seconds);
+        (lab_gpu_s(&cluster), cluster.state.spending(cluster.now))
+    };
+    let whole = usage(gpu_job(1, 10), 100);
+    assert_eq!((whole.0, whole.1.len()), (100, 2));
+    assert_eq!([usage(shard_job(4, 10), 100), usage(shard_job(1, 10), 400)], [whole.clone(), whole]);
 }

@@ -193,3 +193,82 @@ fn a_lab_displaces_guests_from_its_own_machines_unless_there_is_room_elsewhere()
     let plan = cluster.run_plan();
     assert_eq!(cluster.starts(&plan), [format!("{own}=n1:1")], "the lab's job goes first despite its lower priority");
 }
+
+/// Returns a lab's machine of three CPUs. User 1 is of the lab, and `high` suspends `low`.
+fn labs_machine() -> Cluster {
+    let node = Inventory { lab: Some("lab".into()), ..cpu_node(3) };
+    let mut cluster = cluster_with_qos_preemption(1, node, PreemptMode::Suspend, 0);
+    cluster.add_account("lab", 1, None, &[(1, 1)]);
+    cluster
+}
+
+/// Starts a job of user 2 on all CPUs of [`labs_machine`], and then one of user 3 on one CPU, which suspends it.
+fn suspend_by_preemption(cluster: &mut Cluster) -> [JobId; 2] {
+    let low = start_job(cluster, 2, in_qos("low", with_memory(task_job(3, 1000), 1)));
+    let high = cluster.submit_as(3, in_qos("high", task_job(1, 1000)));
+    assert_eq!(plan_victims(cluster), [low]);
+    cluster.run_plan();
+    cluster.launch(high);
+    cluster.advance(20);
+    [low, high]
+}
+
+fn bar(cluster: &mut Cluster, uid: u32) {
+    cluster.act(Act::Bar { name: format!("u{uid}"), uid: Some(uid) });
+}
+
+#[test]
+fn every_kind_of_guest_leaves_for_the_lab_in_one_grace_period() {
+    let guests: [fn(&mut Cluster) -> Vec<JobId>; 4] = [
+        |cluster| {
+            cluster.uid = 2;
+            let leader = cluster.submit_het(&[task_job(2, 1000), task_job(1, 1000)]);
+            cluster.run_plan();
+            vec![leader, JobId(leader.0 + 1)]
+        },
+        |cluster| {
+            let job = start_job(cluster, 2, task_job(3, 1000));
+            bar(cluster, 2);
+            vec![job]
+        },
+        |cluster| {
+            let job = start_job(cluster, 2, task_job(3, 1000));
+            cluster.act(Act::Suspend(job_ref(job)));
+            vec![job]
+        },
+        |cluster| suspend_by_preemption(cluster).into(),
+    ];
+    for (row, start_guests) in guests.into_iter().enumerate() {
+        for cpus in [1, 3] {
+            let mut cluster = labs_machine();
+            let guests = start_guests(&mut cluster);
+            let own = cluster.submit_as(1, with_memory(task_job(cpus, 100), 1));
+            cluster.run_plan();
+            cluster.advance(135);
+            for guest in guests {
+                if cluster.job(guest).end_order.is_some() {
+                    cluster.end_as(guest, EndKind::Ordered, None);
+                }
+            }
+            cluster.run_plan();
+            assert_eq!(cluster.job(own).state, JobState::Running, "row {row}, {cpus} CPUs");
+        }
+    }
+}
+
+#[test]
+fn a_barred_users_job_resumes_only_when_the_bar_is_lifted() {
+    let mut cluster = labs_machine();
+    let [low, high] = suspend_by_preemption(&mut cluster);
+    bar(&mut cluster, 2);
+    cluster.end(high);
+    let resumed = cluster.apply(Command::Act { who: ROOT, act: Act::Resume(job_ref(low)) });
+    assert!(matches!(resumed, Outcome::Refused(_)) && cluster.job(low).state == JobState::Suspended);
+    cluster.act(Act::LiftBar { name: "u2".into() });
+    assert_eq!(cluster.job(low).state, JobState::Running);
+
+    // A name is barred before it has an account.
+    cluster.act(Act::Bar { name: "u2".into(), uid: None });
+    cluster.apply_ok(Command::SetUserId { name: "u2".into(), uid: Some(2) });
+    assert_eq!(cluster.job(low).state, JobState::Suspended);
+}

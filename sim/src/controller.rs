@@ -118,6 +118,8 @@ pub struct Controller {
     pub clock_off: i64,
     /// The clock that stamps log entries.
     pub log_clock: LogClock,
+    /// Replaces the version of entries, so that a test can run the rules of an earlier release.
+    pub(crate) older_version: Option<u16>,
     broken: Option<Break>,
 }
 
@@ -147,7 +149,8 @@ impl Controller {
     ///
     /// The entry is encoded and decoded on the way, as it is in the real log.
     pub fn apply(&mut self, stamp: TimeMs, command: Command) -> Result<Outcome, String> {
-        let bytes = encode(&Entry { version: ENTRY_VERSION, stamp, commands: vec![command] });
+        let version = self.older_version.unwrap_or(ENTRY_VERSION);
+        let bytes = encode(&Entry { version, stamp, commands: vec![command] });
         self.mirror.drops_jobs = self.broken == Some(Break::LosesRecords) && stamp.0.is_multiple_of(16);
         let outcomes = self.state.apply(decode_entry(&bytes)?, &mut self.mirror);
         let mut replica_entry = decode_entry(&bytes)?;

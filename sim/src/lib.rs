@@ -30,6 +30,7 @@ pub mod leave;
 pub mod load;
 pub mod message;
 pub mod node;
+mod rights;
 pub mod world;
 
 use gpun_core::TimeMs;

@@ -69,15 +69,24 @@ pub(crate) fn enforce_budget(settings: &mut Settings, seed: u64) {
 
 /// Returns the request that creates [`LAB`] with its users and its budget.
 pub(crate) fn create_lab() -> Act {
-    let account =
-        Change::AddAccount { name: LAB.into(), description: String::new(), organization: String::new(), parent: None };
-    let mut changes = vec![Change::Found, account, set_budget(Some(BUDGET_CPU_MINUTES))];
-    for uid in 1000..=1002 {
+    let changes =
+        [vec![Change::Found], add_account(LAB, &[1000, 1001, 1002]), vec![set_budget(Some(BUDGET_CPU_MINUTES))]];
+    Act::Account(changes.concat())
+}
+
+pub(crate) fn add_account(name: &str, uids: &[u32]) -> Vec<Change> {
+    let mut changes = vec![Change::AddAccount {
+        name: name.into(),
+        description: String::new(),
+        organization: String::new(),
+        parent: None,
+    }];
+    for &uid in uids {
         changes.push(Change::AddUser { name: format!("u{uid}"), uid: Some(uid) });
-        let place = AssociationKey { account: LAB.into(), user: Some(format!("u{uid}")), partition: None };
+        let place = AssociationKey { account: name.into(), user: Some(format!("u{uid}")), partition: None };
         changes.push(Change::AddAssociation { place });
     }
-    Act::Account(changes)
+    changes
 }
 
 pub(crate) fn set_budget(cpu_minutes: Option<u64>) -> Change {

@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, fmt};
 use minicbor::{Decode, Encode};
 
 use super::{
-    ExceededLimit, GroupUsage, Limits, ROOT, Rule, Tres, UsageGroup,
+    ExceededLimit, GroupUsage, Limits, ROOT, Rule, Tres, UsageGroup, gpu_parts,
     meter::{Balance, Draw, Measure},
     usage::least_tres,
 };
@@ -341,7 +341,8 @@ impl State {
     }
 
     fn usage_report(&self, group: &UsageGroup, now: TimeMs) -> UsageReport {
-        let GroupUsage { jobs, submitted, mut tres, nodes } = self.used(group).cloned().unwrap_or_default();
+        let GroupUsage { jobs, submitted, tres, nodes } = self.used(group).cloned().unwrap_or_default();
+        let mut tres = gpu_parts::rounded_up(&tres);
         if let Some(count) = tres.get_mut(&Tres::Node) {
             *count = nodes.len() as u64;
         }

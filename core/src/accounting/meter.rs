@@ -12,11 +12,11 @@
 //! A run still holds its resources for a while after its time limit or the order to end. That time is part of no sum
 //! of draws, and is charged at the reading when the run leaves its nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 
-use super::{QosFlag, Tres, UsageGroup, usage::tres_of_run};
+use super::{QosFlag, Tres, UsageGroup, gpu_parts, usage::tres_of_run};
 use crate::{
     State, TimeLimit, TimeMs,
     job::{Job, JobState},
@@ -71,14 +71,17 @@ pub(crate) struct Draw {
 impl Draw {
     /// Returns what each millisecond of the run takes of a measure, in millionths.
     pub(crate) fn rate(&self, measure: Option<&Tres>) -> u128 {
-        let amount = measure.map_or(1, |tres| self.tres.get(tres).copied().unwrap_or(0));
-        (u128::from(amount) * u128::from(self.factor_millionths)).min(RATE_MAX)
+        let amount = measure.map_or(ONE.into(), |tres| gpu_parts::millionths(&self.tres, tres));
+        (amount.saturating_mul(self.factor_millionths.into()) / u128::from(ONE)).min(RATE_MAX)
     }
 
     /// Returns each measure of which the run takes something, with its rate.
     fn rates(&self) -> impl Iterator<Item = (Measure, u128)> {
-        let measures = self.tres.keys().map(Some).chain([None]);
-        measures.map(|measure| (measure.cloned(), self.rate(measure))).filter(|(_, rate)| *rate > 0)
+        let measures: BTreeSet<Measure> = self.tres.keys().map(gpu_parts::counted_as).map(Some).chain([None]).collect();
+        measures.into_iter().filter_map(|measure| {
+            let rate = self.rate(measure.as_ref());
+            (rate > 0).then_some((measure, rate))
+        })
     }
 
     /// Returns the time that a reading at `now` charges.

@@ -15,6 +15,7 @@ use minicbor::{Decode, Encode};
 use super::{
     Association, Limits, Qos, QosFlag, Rule, Tres, TresClass,
     budget::{Budget, LASTING_RULES},
+    gpu_parts::millionths,
     meter::{Draw, GroupDraw, time_left_ms},
     usage::{Charge, GroupUsage, UsageGroup, least_tres, placed_tres, tres_of_run},
 };
@@ -157,10 +158,13 @@ struct UsageIncrease<'a> {
 impl UsageIncrease<'_> {
     /// Returns whether a group would exceed `limit` after the increase. `measure` selects the number to compare.
     fn exceeds(&self, holder: &UsageGroup, limit: Option<u64>, measure: impl Fn(&GroupUsage) -> u64) -> bool {
-        let Some(limit) = limit else { return false };
-        let in_state = self.state.used(holder).map_or(0, &measure);
-        let in_plan = self.tally.and_then(|tally| tally.held.get(holder)).map_or(0, &measure);
-        in_state.saturating_add(in_plan).saturating_add(measure(self.added)) > limit
+        limit.is_some_and(|limit| self.total(holder, |used| measure(used).into()) > limit.into())
+    }
+
+    /// Returns what `measure` selects of a group's usage after the increase.
+    fn total(&self, holder: &UsageGroup, measure: impl Fn(&GroupUsage) -> u128) -> u128 {
+        let in_plan = self.tally.and_then(|tally| tally.held.get(holder));
+        self.state.used(holder).into_iter().chain(in_plan).chain([self.added]).map(measure).sum()
     }
 
     /// Returns whether the increase includes a resource and takes a group over its limit of that resource.
@@ -169,7 +173,8 @@ impl UsageIncrease<'_> {
             return self.nodes_after(holder) > limit;
         }
         // A group may be over a limit that was lowered. That must not stop jobs which take none of the resource.
-        self.added.tres(tres) > 0 && self.exceeds(holder, Some(limit), |used| used.tres(tres))
+        let amount = |used: &GroupUsage| millionths(&used.tres, tres);
+        amount(self.added) > 0 && self.total(holder, amount) > u128::from(limit) * u128::from(ONE)
     }
 
     /// Returns the fewest distinct nodes that a group would be on after the increase.
@@ -203,10 +208,11 @@ impl<'a> JobSize<'a> {
     }
 
     fn violates(&self, rule: Rule, tres: &Tres, limit: u64) -> bool {
-        let amount = self.tres.get(tres).copied().unwrap_or(0);
+        let amount = millionths(self.tres, tres);
+        let limit = u128::from(limit) * u128::from(ONE);
         match rule {
-            Rule::MaxTresPerNode => amount.div_ceil(self.nodes.max(1)) > limit,
-            Rule::MaxTresMin => self.minutes.is_some_and(|minutes| amount.saturating_mul(minutes) > limit),
+            Rule::MaxTresPerNode => amount.div_ceil(self.nodes.max(1).into()) > limit,
+            Rule::MaxTresMin => self.minutes.is_some_and(|minutes| amount.saturating_mul(minutes.into()) > limit),
             Rule::MinTres => amount < limit,
             _ => amount > limit,
         }

@@ -8,6 +8,7 @@ use minicbor::{Decode, Encode};
 
 use super::{
     Book, Tres,
+    gpu_parts::{self, GpuPart},
     meter::{Draw, GroupDraw},
 };
 use crate::{
@@ -58,7 +59,7 @@ pub struct GroupUsage {
     pub jobs: u64,
     /// The number of jobs that have not ended. Each task of an array counts.
     pub submitted: u64,
-    /// The resources of the running jobs. No entry is zero.
+    /// The resources of the running jobs. No entry is zero. The parts of GPUs that shards make have entries of their own.
     pub tres: BTreeMap<Tres, u64>,
     /// The number of running jobs on each node. No entry is zero. `tres` counts a node once for each of them.
     pub nodes: OrdMap<NodeId, u64>,
@@ -159,6 +160,10 @@ impl TresSum {
         }
     }
 
+    fn add_gpu_part(&mut self, kind: Option<&str>, millionths: u64) {
+        self.add_gres(gpu_parts::MILLIONTHS, kind, millionths);
+    }
+
     fn add_licenses(&mut self, spec: &JobSpec) {
         for (name, count) in spec.licenses_needed() {
             self.add(Tres::License(name.to_owned()), count);
@@ -166,8 +171,9 @@ impl TresSum {
     }
 }
 
-/// Returns the resources that a job holds with these allocations, with its CPUs as [`Tres::Billing`].
-pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
+/// Returns the resources that a job holds with these allocations, with its CPUs as [`Tres::Billing`]. Of `parts`, those
+/// on the allocations' nodes count.
+pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc], parts: &[GpuPart]) -> BTreeMap<Tres, u64> {
     let mut sum = TresSum::default();
     for alloc in allocs {
         let cpus = alloc.cpus.len();
@@ -179,6 +185,9 @@ pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> 
             sum.add_gres(&gres.name, gres.kind.as_deref(), gres.indexes.len());
         }
     }
+    for part in parts.iter().filter(|part| allocs.iter().any(|alloc| alloc.node == part.node)) {
+        sum.add_gpu_part(part.kind.as_deref(), part.millionths);
+    }
     sum.add_licenses(&job.spec);
     sum.0
 }
@@ -186,7 +195,7 @@ pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> 
 /// Returns the resources of a job's run, with the billing that its meter has recorded.
 pub(crate) fn tres_of_run(job: &Job) -> BTreeMap<Tres, u64> {
     let Some(run) = &job.run else { return BTreeMap::new() };
-    let mut sum = TresSum(held_tres(job, &run.allocs));
+    let mut sum = TresSum(held_tres(job, &run.allocs, job.gpu_parts()));
     if let Some(meter) = job.meter() {
         sum.set(Tres::Billing, meter.billing);
     }
@@ -195,7 +204,7 @@ pub(crate) fn tres_of_run(job: &Job) -> BTreeMap<Tres, u64> {
 
 /// Returns the resources that a job would hold with these allocations in `partition`.
 pub(super) fn placed_tres(state: &State, job: &Job, partition: &str, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
-    with_billing(state, partition, TresSum(held_tres(job, allocs)))
+    with_billing(state, partition, TresSum(held_tres(job, allocs, &state.gpu_parts(job, allocs))))
 }
 
 fn with_billing(state: &State, partition: &str, mut sum: TresSum) -> BTreeMap<Tres, u64> {
@@ -248,6 +257,7 @@ fn least_in(
     let any_gpu = Tres::Gres { name: GPU.to_owned(), kind: None };
     let gpus = requested.get(&any_gpu).copied().unwrap_or(0);
     sum.set(any_gpu, gpus.max(u64::from(whole_node.gpus) * nodes));
+    sum.add_gpu_part(None, state.least_gpu_part(requested, partition));
     with_billing(state, &partition.name, sum)
 }
 
@@ -423,13 +433,14 @@ impl State {
         let mut trial = self.clone();
         let Some(charge) = job.charge else { return trial };
         let Some(run) = &job.run else { return trial };
-        let resources = held_tres(job, &run.allocs);
+        let resources = held_tres(job, &run.allocs, job.gpu_parts());
+        let resources: BTreeSet<Tres> = resources.keys().map(gpu_parts::counted_as).collect();
         for holder in self.holders(job, charge) {
             if let Some(used) = trial.derived.used.get_mut(&holder) {
                 let used = used.make_mut();
                 used.jobs = 0;
                 used.nodes.clear();
-                used.tres.retain(|tres, _| !resources.contains_key(tres));
+                used.tres.retain(|tres, _| !resources.contains(&gpu_parts::counted_as(tres)));
             }
             trial.derived.draws.remove(&holder);
         }

@@ -1,7 +1,7 @@
 //! Bars users, revokes tokens, and records which user id a name has. See [`crate::access`].
 
 use super::Applier;
-use crate::{JobId, Refusal, access::NO_UID, bounds::NAME_MAX, job::JobState, logins::LoginId};
+use crate::{JobId, Refusal, access::NO_UID, bounds::NAME_MAX, job::JobState, logins::LoginId, version};
 
 /// The most tokens of one user that are revoked and have not expired.
 const REVOKED_MAX: usize = 100;
@@ -63,6 +63,10 @@ impl Applier<'_> {
         if let Some(bar) = self.state.machines.make_mut().bars.get_mut(name) {
             bar.uid = uid;
             self.dirty.machines = true;
+            if self.version >= version::RIGHTS_ON_EVERY_PATH {
+                // The id may have jobs already. It is refused only for root, whom no bar concerns.
+                let _ = self.bar(name, uid);
+            }
         }
         for (key, mut reservation) in self.state.reservations.clone() {
             let changed = reservation.make_mut();

@@ -62,7 +62,7 @@ impl Applier<'_> {
         if ran.run.as_ref().is_some_and(|before| before.allocs.len() == run.allocs.len()) {
             return;
         }
-        let billing = self.state.billing_units(&run.partition, &held_tres(job, &run.allocs));
+        let billing = self.state.billing_units(&run.partition, &held_tres(job, &run.allocs, job.gpu_parts()));
         if let Some(meter) = job.meter_mut() {
             meter.billing = billing;
         }

@@ -7,6 +7,7 @@ use super::Applier;
 use crate::{
     JobId, State,
     job::{EndCause, EndOrder, Hold, Job, JobState, Reason},
+    version,
 };
 
 impl State {
@@ -41,6 +42,23 @@ impl Applier<'_> {
             self.end_leader_with_component(het.leader, changed);
         }
         self.end_waiting_components(changed.id);
+        if self.version >= version::RIGHTS_ON_EVERY_PATH {
+            self.cancel_incomplete_job(het.leader);
+        }
+    }
+
+    /// Cancels a waiting job if one of its components has been cancelled, because it could never start.
+    fn cancel_incomplete_job(&mut self, leader: JobId) {
+        let components = self.state.components_or_self(leader);
+        let is_waiting = components.first().is_some_and(|first| first.id == leader && first.state == JobState::Pending);
+        let cancelled = components.iter().find(|job| is_waiting && job.state == JobState::Cancelled);
+        let Some((id, Some(uid))) = cancelled.map(|job| (job.id, job.cancelled_by)) else { return };
+        let now = self.now;
+        self.change_job(leader, |job| {
+            job.cancelled_by = Some(uid);
+            job.finish(now, JobState::Cancelled, Reason::None);
+            job.reason_text = Some(format!("it cannot start without its cancelled component, job {id}"));
+        });
     }
 
     /// Makes a component follow its leader. A running component gets an order, since its nodes have containers to end.
@@ -74,7 +92,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Makes a component from before [`crate::version::HET_CONTAINERS`] follow its leader. Its nodes run nothing, so it
+    /// Makes a component from before [`version::HET_CONTAINERS`] follow its leader. Its nodes run nothing, so it
     /// ends at once.
     fn follow_leader_without_containers(&mut self, leader: &Job, id: JobId) {
         let now = self.now;

@@ -232,8 +232,7 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
     for (index, alloc) in placement.allocs.iter().enumerate() {
         let node = state.node(alloc.node).ok_or(Refusal::UnknownNode)?;
         let is_repeated = placement.allocs[..index].iter().any(|other| other.node == alloc.node);
-        let is_closed = state.machines().closed_to_owner(&job.owner).contains(&node.id)
-            || state.bar(&node.inventory, job, state.now()).is_some();
+        let is_closed = state.is_closed_to(node, job, state.now());
         if is_repeated || !partition.has_node(&node.name) || is_closed || !is_free_on(job, node, alloc) {
             return stale("a node changed");
         }

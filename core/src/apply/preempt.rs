@@ -2,11 +2,12 @@
 
 use super::Applier;
 use crate::{
-    JobId, Refusal, TimeMs,
+    JobId, Refusal, State, TimeMs,
     accounting::PreemptMode,
     command::Preempt,
     job::{EndCause, EndOrder, Job, JobState, Reason, SignalScope},
     moves::ProgressAtExit,
+    node::Node,
     preempt::Preemption,
     run::Run,
 };
@@ -20,7 +21,9 @@ impl Applier<'_> {
             return Err(Refusal::StalePlacement { why: "a job of the preemption changed".to_owned() });
         };
         for &(id, preemption) in &victims {
-            if self.state.job(id).is_some_and(|victim| self.state.would_give_way(victim)) {
+            // A node does not put a suspended session to sleep.
+            let is_running = |victim: &Job| victim.state == JobState::Running;
+            if self.state.job(id).is_some_and(|victim| is_running(victim) && self.state.would_give_way(victim)) {
                 self.order_to_give_way(id, order.job);
                 continue;
             }
@@ -45,7 +48,17 @@ impl Applier<'_> {
         let mut victims = Vec::new();
         for &(id, attempt, node) in &order.victims {
             let victim = state.job(id).filter(|victim| victim.attempt == attempt)?;
-            victims.push((id, state.preemption((job, partition), (victim, state.node(node)?), self.now)?));
+            let node = state.node(node)?;
+            victims.push((id, state.preemption((job, partition), (victim, node), self.now)?));
+            // Such a guest would resume on the victim's CPUs, and the lab would wait a second time.
+            for lender in state.lenders_to(victim, node).filter(|lender| state.is_guest_of(lender, job, node)) {
+                let is_named = order.victims.iter().any(|named| named.0 == lender.id);
+                if !is_named && victims.iter().all(|(other, _)| *other != lender.id) {
+                    victims.extend(
+                        state.preemption((job, partition), (lender, node), self.now).map(|how| (lender.id, how)),
+                    );
+                }
+            }
         }
         Some(victims)
     }
@@ -57,7 +70,7 @@ impl Applier<'_> {
             match preemption.mode {
                 PreemptMode::Suspend if self.state.awaits_preemptor(&preemption, self.now) => {}
                 PreemptMode::Suspend => {
-                    // This is refused while other jobs have its CPUs. It is tried again after each entry.
+                    // This is refused while other jobs have its CPUs, or its user is barred. It is tried again after each entry.
                     let _ = self.resume(id);
                 }
                 _ if self.now < preemption.due() => {}
@@ -100,6 +113,17 @@ impl Applier<'_> {
         }
         let mut allocs = job.run.iter().flat_map(Run::held);
         allocs.any(|alloc| self.state.node(alloc.node).is_some_and(|node| !node.taken.cpus.is_disjoint(&alloc.cpus)))
+    }
+}
+
+impl State {
+    /// Returns the suspended jobs whose CPUs `job` is using on `node`.
+    fn lenders_to<'a>(&'a self, job: &'a Job, node: &'a Node) -> impl Iterator<Item = &'a Job> {
+        let cpus_of = |job: &'a Job| Some(&job.run.as_ref()?.held().find(|alloc| alloc.node == node.id)?.cpus);
+        let others = node.taken.jobs.iter().filter(|id| **id != job.id).filter_map(|id| self.job(*id));
+        others.map(|other| &**other).filter(move |other| {
+            other.lends_cpus() && cpus_of(other).zip(cpus_of(job)).is_some_and(|(lent, used)| !lent.is_disjoint(used))
+        })
     }
 }
 

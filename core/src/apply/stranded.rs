@@ -8,6 +8,7 @@
 use super::{Applier, tick::due_ids};
 use crate::{
     State, TimeMs,
+    gpu::SavedGpus,
     job::{Hold, Job, JobState},
     layout::GPU,
     need::NodeRequirements,
@@ -92,6 +93,29 @@ impl State {
             self.needs_to_continue(job)
         };
         need.in_cluster(self)
+    }
+
+    /// Returns true if `node` would be allowed to restore the job, given room. For a job that runs, that concerns the
+    /// checkpoint which its node would take now.
+    pub fn could_continue_on(&self, job: &Job, node: &Node, now: TimeMs) -> bool {
+        let mut need = self.needs_to_continue(job).in_cluster(self);
+        let alloc = job.run.as_ref().and_then(|run| run.allocs.first());
+        let source = alloc.and_then(|alloc| Some((&self.node(alloc.node)?.inventory, alloc)));
+        let gpus = source.and_then(|(inventory, alloc)| {
+            let positions = inventory.gpus_used(&alloc.gres);
+            let model = inventory.gpus.get(positions.iter().next()? as usize)?.model.clone();
+            Some(SavedGpus { model, count: positions.len() as u32, memory: None })
+        });
+        if let Some((inventory, _)) = source {
+            need.processor = &inventory.processor;
+            need.gpus.saved = gpus.as_ref();
+        }
+        has_saved_gpus(node, &need, |_| true) && !self.is_barred(job.owner.uid) && !self.is_closed_to(node, job, now)
+    }
+
+    /// Returns true if the node's users or its owner's terms keep the job from starting there.
+    pub(super) fn is_closed_to(&self, node: &Node, job: &Job, now: TimeMs) -> bool {
+        self.machines().closed_to_owner(&job.owner).contains(&node.id) || self.bar(&node.inventory, job, now).is_some()
     }
 
     pub(super) fn needs_to_continue<'a>(&self, job: &'a Job) -> NodeRequirements<'a> {

@@ -7,6 +7,7 @@ use super::Applier;
 use crate::{
     JobId, Refusal, TimeMs,
     job::{Job, JobState, Suspension},
+    preempt::Preemption,
 };
 
 impl Job {
@@ -36,16 +37,20 @@ impl Applier<'_> {
         .ok_or(Refusal::UnknownJob)
     }
 
-    /// Resumes a suspended job, unless other jobs are using the CPUs that it has lent.
+    /// Resumes a suspended job, unless its user is barred, or other jobs are using the CPUs that it has lent.
     pub(super) fn resume(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
+        let is_barred = self.state.job(id).is_some_and(|job| self.state.is_barred(job.owner.uid));
+        if is_barred && self.version >= crate::version::RIGHTS_ON_EVERY_PATH {
+            return Err(Refusal::Invalid { what: "resuming a barred user's job".to_owned() });
+        }
         if self.state.job(id).is_some_and(|job| self.lent_cpus_are_in_use(job)) {
             return Err(Refusal::RecordInUse { what: "a CPU of the preempted job".to_owned() });
         }
         self.change_job(id, |job| {
             job.state = JobState::Running;
             // This clears a preemption that only suspended the job, and keeps one that ends its run.
-            job.preempted = job.ended_by_preemption();
+            job.preempted = job.ended_by_preemption().map(|how| Preemption { follows_suspension: false, ..how });
             let total_ms = job.suspended_ms(now);
             let ran_s = job.suspension.map_or(0, |before| before.ran_s);
             job.suspension = Some(Suspension { since: None, total_ms, changed: now, ran_s });

@@ -151,7 +151,7 @@ pub struct LendingPolicy {
     pub hides_use: bool,
 }
 
-/// The parts of the lab's network and files that sealed jobs may reach. Only root may set them.
+/// The parts of the lab's network, files and kernel that sealed jobs may reach. Only root may set them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct SealedAccess {
@@ -164,6 +164,9 @@ pub struct SealedAccess {
     /// The folders that jobs may read. Each pair has the feature by which a job asks for the folder, and its path.
     #[n(2)]
     pub offers: Vec<(String, String)>,
+    /// Whether jobs may use the kernel's performance counters.
+    #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
+    pub profiling: bool,
 }
 
 impl LendingPolicy {

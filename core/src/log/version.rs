@@ -221,6 +221,10 @@ pub(crate) const YIELDING_SESSIONS: u16 = SOUND_REPLICAS;
 /// A plain job whose folder is on a local disk can be kept on that machine. See [`crate::local_folder`].
 pub(crate) const LOCAL_FOLDERS: u16 = 34;
 
+/// A lab's job displaces every kind of guest. A barred user's job does not resume. A shard counts as its part of a GPU.
+/// Only a node that could restore a job may fetch it ahead. A waiting job ends with a cancelled component.
+pub(crate) const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

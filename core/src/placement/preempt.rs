@@ -2,8 +2,9 @@
 //!
 //! The first of these rules that applies decides:
 //!
-//! 1. A job is not preempted if it is heterogeneous, runs in a reservation, or is already ending or preempted.
-//! 2. On a lab's machine, the lab's jobs preempt guests by checkpoint, and guests never preempt the lab's jobs.
+//! 1. On a lab's machine, the lab's jobs preempt by checkpoint every guest that is not leaving yet, and guests never
+//!    preempt the lab's jobs.
+//! 2. A job is not preempted if it is heterogeneous, runs in a reservation, or is suspended, ending or preempted.
 //! 3. An unused session gives way to any job. Once it is woken, a batch job that has started meanwhile moves for it.
 //!    See [`crate::session`].
 //! 4. The site's [`PreemptRules`] compare the jobs' qualities of service or their partitions' tiers. Without such rules, no
@@ -65,7 +66,7 @@ pub struct PreemptRules {
 const RETRY_MIN_S: u64 = 30;
 
 /// The record of a run's preemption.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Preemption {
     /// The preempting job.
@@ -82,12 +83,15 @@ pub struct Preemption {
     /// Whether the run continues where it is if it is not saved in that time.
     #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
     pub may_stay: bool,
+    /// Whether an earlier preemption has suspended the run, so that other jobs may still have its CPUs.
+    #[cbor(n(5), default, skip_if = "std::ops::Not::not")]
+    pub follows_suspension: bool,
 }
 
 impl Preemption {
     fn new(preemptor: &Job, mode: PreemptMode, grace_s: u32, now: TimeMs) -> Self {
         let grace_s = if mode == PreemptMode::Checkpoint && grace_s == 0 { SAVE_S } else { u64::from(grace_s) };
-        Self { to: preemptor.id, mode, since: now, grace_s, may_stay: false }
+        Self { to: preemptor.id, mode, since: now, grace_s, ..Self::default() }
     }
 
     /// Returns when the run is ended by force. For a suspended run, returns when it may resume if its CPUs are free.
@@ -109,7 +113,13 @@ impl Job {
     /// Returns true if a preemption has suspended the job, so that others may use its CPUs. As in Slurm, it keeps its
     /// memory and its GPUs.
     pub fn lends_cpus(&self) -> bool {
-        self.preempted.is_some_and(|preemption| preemption.mode == PreemptMode::Suspend)
+        self.preempted
+            .is_some_and(|preemption| preemption.mode == PreemptMode::Suspend || preemption.follows_suspension)
+    }
+
+    /// Returns true if the job's run is ending, or is being saved to make room.
+    pub fn is_leaving(&self) -> bool {
+        self.end_order.is_some() || self.ended_by_preemption().is_some() || self.is_giving_way()
     }
 
     /// Returns the job's preemption, unless that only suspends it.
@@ -185,6 +195,17 @@ impl State {
         now < preemption.due() && self.job(preemption.to).is_some_and(|job| job.state == JobState::Pending)
     }
 
+    /// Returns true if the free ones among the CPUs that a job has lent are kept for it, so that it can resume.
+    pub fn keeps_lent_cpus(&self, job: &Job, now: TimeMs) -> bool {
+        let suspension = job.preempted.filter(|preemption| preemption.mode == PreemptMode::Suspend);
+        suspension.is_some_and(|preemption| !self.awaits_preemptor(&preemption, now)) && !self.is_barred(job.owner.uid)
+    }
+
+    /// Returns true if `node` belongs to the lab of `job`, and `other` is a guest there.
+    pub(crate) fn is_guest_of(&self, other: &Job, job: &Job, node: &Node) -> bool {
+        node.inventory.lab.as_deref().is_some_and(|lab| self.is_of_lab(job, lab) && !self.is_of_lab(other, lab))
+    }
+
     /// Returns true if `victim` is a batch job that has started during the session's sleep, loses no work by a move, and
     /// does not rank above the session. A job that starts after the wake is safe, so the two cannot take turns.
     fn moves_for_woken(
@@ -232,19 +253,18 @@ impl State {
         now: TimeMs,
     ) -> Option<Preemption> {
         let run = victim.run.as_ref()?;
-        if victim.state != JobState::Running || !run.holds(node.id) {
+        if !victim.holds_resources() || !run.holds(node.id) || victim.is_leaving() {
             return None;
         }
-        let is_protected = victim.het.is_some() || victim.spec.reservation.is_some();
-        if is_protected || victim.end_order.is_some() || victim.preempted.is_some() || victim.is_giving_way() {
-            return None;
+        let is_protected =
+            victim.state != JobState::Running || victim.het.is_some() || victim.spec.reservation.is_some();
+        let displaces_all = self.entry_version() >= version::RIGHTS_ON_EVERY_PATH;
+        if self.is_guest_of(victim, job, node) && (displaces_all || !is_protected) {
+            let follows_suspension = victim.lends_cpus();
+            return Some(Preemption { follows_suspension, ..Preemption::new(job, PreemptMode::Checkpoint, 0, now) });
         }
-        if let Some(lab) = node.inventory.lab.as_deref() {
-            match (self.is_of_lab(job, lab), self.is_of_lab(victim, lab)) {
-                (true, false) => return Some(Preemption::new(job, PreemptMode::Checkpoint, 0, now)),
-                (false, true) => return None,
-                _ => {}
-            }
+        if is_protected || self.is_guest_of(job, victim, node) {
+            return None;
         }
         if self.would_give_way(victim) || self.moves_for_woken((job, partition), (victim, node), now) {
             return Some(Preemption { may_stay: true, ..Preemption::new(job, PreemptMode::Checkpoint, 0, now) });

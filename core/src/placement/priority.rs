@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     State, TimeMs,
-    accounting::Tres,
+    accounting::{Tres, gpu_parts},
     job::{Hold, Job},
     layout::GPU,
 };
@@ -234,12 +234,19 @@ impl Billing {
         self.0.iter().fold(0, |sum, (tres, weight)| sum.saturating_add(count(tres).saturating_mul(*weight)))
     }
 
+    /// Returns the cost of each resource that has a weight, in millionths.
+    pub(crate) fn costs(&self, resources: &BTreeMap<Tres, u64>) -> impl Iterator<Item = (&Tres, u64)> {
+        self.0.iter().map(|(tres, weight)| {
+            let cost = gpu_parts::millionths(resources, tres).saturating_mul((*weight).into()) / u128::from(ONE);
+            (tres, u64::try_from(cost).unwrap_or(u64::MAX))
+        })
+    }
+
     /// Returns the cost of the dearest resource of the nodes plus that of all licences, in millionths.
     pub(crate) fn of_dearest(&self, resources: &BTreeMap<Tres, u64>) -> u64 {
         let mut dearest = 0;
         let mut licenses: u64 = 0;
-        for (tres, weight) in &self.0 {
-            let cost = resources.get(tres).copied().unwrap_or(0).saturating_mul(*weight);
+        for (tres, cost) in self.costs(resources) {
             if matches!(tres, Tres::License(_)) {
                 licenses = licenses.saturating_add(cost);
             } else {

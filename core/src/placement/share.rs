@@ -15,7 +15,7 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     AssocId, State, TimeMs,
-    accounting::{Tres, meter::Meter, usage::held_tres},
+    accounting::{GpuPart, Tres, meter::Meter, usage::held_tres},
     job::{Job, NodeAlloc},
     layout::GPU,
     priority::{Billing, ONE, PriorityFlag},
@@ -58,7 +58,7 @@ pub struct Bill {
     /// The lab that the job belongs to.
     #[n(2)]
     pub lab: Option<String>,
-    /// The other labs on whose machines the job runs, each with the number of GPUs that the job has there.
+    /// The other labs on whose machines the job runs, each with the number of whole GPUs that the job has there.
     #[cbor(n(3), default, skip_if = "Vec::is_empty")]
     pub lenders: Vec<(String, u32)>,
     /// The priority with which the job started.
@@ -67,6 +67,9 @@ pub struct Bill {
     /// See [`Job::meter`].
     #[n(5)]
     pub meter: Option<Meter>,
+    /// What the job has of GPUs in shards.
+    #[cbor(n(6), default, skip_if = "Vec::is_empty")]
+    pub gpu_parts: Vec<GpuPart>,
 }
 
 /// A payer's usage from runs that have ended.
@@ -189,7 +192,8 @@ impl Job {
             if self.is_over() { None } else { Some((self.payer(), OpenUsage::of_job(rate, since_ms, suspended))) };
         let lenders = bill.into_iter().flat_map(|bill| &bill.lenders);
         let lent = lenders.map(move |(lab, gpus)| {
-            let rate = u64::from(*gpus) * UNIT;
+            let parts = self.gpu_parts().iter().filter(|part| part.lender.as_ref() == Some(lab));
+            let rate = u64::from(*gpus) * UNIT + parts.map(|part| part.millionths).sum::<u64>() / (ONE / UNIT);
             (Payer::Lab(lab.clone()), OpenUsage::of_job(rate, since_ms, suspended))
         });
         own.into_iter().chain(lent)
@@ -237,7 +241,7 @@ impl State {
         if self.weights().has(PriorityFlag::MaxTres) {
             return billing.of_dearest(resources);
         }
-        billing.of(|tres| resources.get(tres).copied().unwrap_or(0))
+        billing.costs(resources).fold(0, |sum, (_, cost)| sum.saturating_add(cost))
     }
 
     /// Returns the amount of [`Tres::Billing`] that resources make in a partition. As in Slurm, it is rounded down.
@@ -255,7 +259,7 @@ impl State {
 
     /// Returns the [`Bill::rate`] of a job that has `allocs` in `partition`.
     pub fn rate_of(&self, job: &Job, partition: &str, allocs: &[NodeAlloc]) -> u64 {
-        let billed = self.billed(partition, &held_tres(job, allocs));
+        let billed = self.billed(partition, &held_tres(job, allocs, &self.gpu_parts(job, allocs)));
         let factor = self.usage_factor(job.charge);
         // `billed` and `factor` are both in millionths, and the rate is in thousandths.
         let rate = u128::from(billed) * u128::from(factor) / u128::from(ONE * ONE / UNIT);
@@ -273,12 +277,13 @@ impl State {
                 *lenders.entry(lab).or_default() += alloc.gpus();
             }
         }
+        let gpu_parts = self.gpu_parts(job, allocs);
         let is_metered = job.charge.is_some() && self.entry_version() >= version::SITES;
         let meter = is_metered.then(|| Meter {
             since: self.now(),
             charged_ms: 0,
             warned_of: None,
-            billing: self.billing_units(partition, &held_tres(job, allocs)),
+            billing: self.billing_units(partition, &held_tres(job, allocs, &gpu_parts)),
             factor_millionths: self.usage_factor(job.charge),
         });
         Bill {
@@ -288,6 +293,7 @@ impl State {
             lenders: lenders.into_iter().map(|(lab, gpus)| (lab.to_owned(), gpus)).collect(),
             priority,
             meter,
+            gpu_parts,
         }
     }
 

@@ -131,6 +131,11 @@ impl GresLot<'_> {
         let of_same_name = gres.iter().filter(|gres| gres.name == self.of.name);
         of_same_name.map(|gres| gres.indexes.count_between(self.from, self.end()) as u32).fold(0, u32::saturating_add)
     }
+
+    /// Returns how many millionths of this lot are among `gres`.
+    pub(crate) fn millionths_in(&self, gres: &[GresAlloc]) -> u64 {
+        u64::from(self.count_in(gres)) * 1_000_000 / u64::from(self.count.max(1))
+    }
 }
 
 impl Inventory {
@@ -149,7 +154,7 @@ impl Inventory {
     /// Returns how many millionths of a GPU the shards among `gres` amount to.
     pub fn shard_millionths(&self, gres: &[GresAlloc]) -> u64 {
         let shards = self.lots().into_iter().filter(|lot| lot.of.name == SHARD);
-        shards.map(|lot| u64::from(lot.count_in(gres)) * 1_000_000 / u64::from(lot.count.max(1))).sum()
+        shards.map(|lot| lot.millionths_in(gres)).sum()
     }
 
     /// Returns the shards of each GPU that has some, as their first position and their number.

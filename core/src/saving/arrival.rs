@@ -4,11 +4,13 @@
 //! picks a node that has room, and records an [`Arrival`] there with [`crate::Command::ExpectJobs`]. That node finds it
 //! in its desired document. It asks the source for the names of stored chunks through the leader, outside of the log.
 //!
+//! An arrival gives its node the job's memory, so it is open only while the job could continue there.
+//!
 //! The records are only advice. An arrival holds no resources, and a launch fetches whatever its node lacks.
 
 use minicbor::{Decode, Encode};
 
-use crate::{Attempt, JobId, NodeId, State, TimeMs, job::Job, node::Node};
+use crate::{Attempt, JobId, NodeId, State, TimeMs, job::Job, node::Node, version};
 
 /// The most jobs that one node expects.
 pub const ARRIVALS_MAX: usize = 16;
@@ -95,6 +97,9 @@ impl State {
         let expected = arrival.expected;
         let Some(job) = self.job(expected.job) else { return false };
         if job.state.is_final() || job.attempt != expected.attempt || !expected.is_recent(now) || !node.takes_jobs() {
+            return false;
+        }
+        if self.entry_version() >= version::RIGHTS_ON_EVERY_PATH && !self.could_continue_on(job, node, now) {
             return false;
         }
         if self.attempt_on(job.id, arrival.source).is_none() {

@@ -24,8 +24,8 @@ pub fn are_true(world: &World) -> Result<(), Violation> {
     let name = "ends are true";
     let history = world.controller.mirror.history().map_err(|how| Violation::new(name, how))?;
     let state = world.controller.state.jobs().map(|job| (**job).clone());
-    // Allocations are left out, because their clients decide how they end.
-    for job in state.chain(history).filter(|job| job.spec.client.is_none()) {
+    // Allocations are left out, because their clients decide how they end. So are components, which follow their leader.
+    for job in state.chain(history).filter(|job| job.spec.client.is_none() && job.runs_script()) {
         check_end(world, &job).map_err(|how| Violation::new(name, how))?;
         check_run_time(world, &job).map_err(|how| Violation::new(name, how))?;
     }

@@ -21,6 +21,7 @@ pub mod progress;
 pub mod promises;
 pub mod replicas;
 pub mod resources;
+mod rights;
 pub mod soundness;
 
 use std::{
@@ -31,7 +32,10 @@ use std::{
 use gpun_core::{JobId, NodeId, RequestId, TimeMs};
 use gpun_node::{agent::Key, phase::ExitKind};
 
-use crate::{message::Ms, world::World};
+use crate::{
+    message::Ms,
+    world::{HEAL_TIME, World},
+};
 
 #[doc(hidden)]
 pub use crate::former::invariant::*;
@@ -84,6 +88,7 @@ pub struct Witness {
     latest: TimeMs,
     entries: u64,
     budget: budgets::BudgetWitness,
+    rights: rights::RightsWitness,
 }
 
 impl Witness {
@@ -128,6 +133,10 @@ pub fn after_each_event(world: &mut World) -> Result<(), Violation> {
     resources::once_on_each_node(world)?;
     orphans::only_for_a_while(world)?;
     clients::end_their_allocations(world)?;
+    if crate::rights::are_tested(world.plan.seed) {
+        rights::lab_goes_first(world)?;
+        rights::barred_people_run_nothing(world)?;
+    }
     parts::end_with_their_job(world)
 }
 
@@ -136,6 +145,10 @@ pub fn after_each_entry(world: &mut World) -> Result<(), Violation> {
     soundness::holds(world)?;
     resources::witness(world);
     apart::has_only_sealed_jobs(world)?;
+    // The operator lifts the limit after the faults.
+    if crate::rights::are_tested(world.plan.seed) && world.now < HEAL_TIME {
+        rights::limit_counts_shards(&world.controller.state)?;
+    }
     replicas::agree(world)?;
     acknowledged::ids_are_unique(world)
 }

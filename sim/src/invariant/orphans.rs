@@ -1,6 +1,6 @@
 //! Invariant: the controller knows of every container that runs.
 //!
-//! The exception is a node that the controller has marked down. Such a node must end its orphans soon after it is back
+//! The exception is a node that the controller has marked down, or that a job has released. Such a node must end its orphans soon after it is back
 //! in contact.
 
 use gpun_node::agent::Key;

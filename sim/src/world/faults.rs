@@ -100,6 +100,12 @@ impl World {
         if load::has_budget(self.plan.seed) {
             acts.push(Act::Account(vec![load::set_budget(None)]));
         }
+        if crate::rights::are_tested(self.plan.seed) {
+            acts.push(Act::Account(vec![crate::rights::set_limit(None)]));
+            acts.extend(state.barred_users().map(|name| Act::LiftBar { name: name.to_owned() }));
+            let suspended = state.jobs().filter(|job| job.state == gpun_core::job::JobState::Suspended);
+            acts.extend(suspended.map(|job| Act::Resume(JobRef { job: job.id, tasks: None, component: None })));
+        }
         // No depot is simulated, and a sealed job is not over until its results are delivered.
         acts.extend(state.undelivered().map(|job| Act::Depot(DepotEvent::Delivered(job.id))));
         for job in state.queue() {

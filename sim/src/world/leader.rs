@@ -28,6 +28,7 @@ impl World {
         if load::has_budget(self.plan.seed) {
             load::enforce_budget(&mut settings, self.plan.seed);
         }
+        settings.enforce.limits |= crate::rights::are_tested(self.plan.seed);
         let partitions = load::partitions(self.nodes.len(), self.plan.seed);
         self.propose(Command::Configure { settings: Box::new(settings), partitions }, Waiter::Nobody);
         let life = self.controller.life;

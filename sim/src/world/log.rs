@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gpun_control::{self as control, StreamId};
-use gpun_core::{Command, NodeId, Outcome, node::Liveness};
+use gpun_core::{Command, NodeId, Outcome, command::Act, node::Liveness};
 
 use super::{HEAL_TIME, World};
 use crate::{
@@ -39,6 +39,8 @@ impl World {
             Command::CreateStep { new, .. } => Some(new.job),
             _ => None,
         };
+        let may_shrink =
+            matches!(&command, Command::Act { act: Act::UpdateJob { change, .. }, .. } if change.nodes_min.is_some());
         let outcome = self.controller.apply(stamp, command).map_err(|what| Violation::new("replicas agree", what))?;
         self.report.entries += 1;
         if let (Some(id), Outcome::StepMade { step, .. }) = (step_job, &outcome) {
@@ -46,6 +48,10 @@ impl World {
             self.steps_made.insert((id, restarts, *step));
         }
         self.record_nodes_given_up(&before);
+        // A job that shrinks frees its nodes at once, and they end its containers when they hear of that.
+        if may_shrink && matches!(outcome, Outcome::Done { .. }) {
+            (0..self.nodes.len()).for_each(|at| self.witness.given_up(at, self.now));
+        }
         invariant::after_each_entry(self)?;
         self.notify_waiter(waits, &outcome)?;
         self.notify_leader(control::Event::Applied)

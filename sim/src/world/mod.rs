@@ -29,10 +29,11 @@ use crate::{
     load,
     message::{Event, Ms, Session, Waiter},
     node::SimNode,
+    rights,
 };
 
 /// The time at which all faults end.
-const HEAL_TIME: Ms = 900_000;
+pub(crate) const HEAL_TIME: Ms = 900_000;
 /// How long after [`HEAL_TIME`] the cluster may take to come to rest.
 const REST_TIMEOUT: Ms = 4 * 3_600_000;
 /// How many of the last events a failure shows.
@@ -119,6 +120,9 @@ impl World {
         for at in 0..count {
             let skew = dice.choose(&[0, -2_000, 5_000]).unwrap_or(0);
             nodes.push(SimNode::new(load::node_name(at), load::inventory(&mut dice), skew, plan.broken, plan.seed));
+        }
+        if rights::are_tested(plan.seed) {
+            nodes.iter_mut().enumerate().for_each(|(at, node)| rights::equip(&mut node.inventory, at));
         }
         // In a third of the worlds with several machines, the last one is apart and so takes only sealed jobs.
         if let [_, .., last] = &mut nodes[..] {

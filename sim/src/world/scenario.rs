@@ -7,6 +7,7 @@ use super::{HEAL_TIME, Submission, World};
 use crate::{
     load,
     message::{Event, Fault},
+    rights,
 };
 
 impl World {
@@ -20,6 +21,14 @@ impl World {
         if load::has_budget(self.plan.seed) {
             // This comes after the settings and before the first submission.
             self.schedule(20, Event::Wish(load::ROOT, Box::new(load::create_lab())));
+        }
+        if rights::are_tested(self.plan.seed) {
+            self.schedule(20, Event::Wish(load::ROOT, Box::new(rights::create_accounts())));
+            for _ in 0..self.dice.range(20, 100) {
+                let when = self.dice.range(1_000, HEAL_TIME);
+                let act = rights::operator_request(30, &mut self.dice);
+                self.schedule(when, Event::Wish(load::ROOT, Box::new(act)));
+            }
         }
         self.schedule_submissions(count);
         self.schedule_requests(count);
@@ -45,6 +54,9 @@ impl World {
             load::add_training(&mut submit.spec, self.plan.seed, number);
             if load::has_budget(self.plan.seed) {
                 submit.spec.account = Some(load::LAB.to_owned());
+            }
+            if rights::are_tested(self.plan.seed) {
+                rights::vary(&mut submit, &mut self.dice);
             }
             self.submissions.insert(request, Submission { submit, acknowledged: None, refused: false });
             let when = self.dice.range(100, HEAL_TIME * 2 / 3);
@@ -108,7 +120,10 @@ impl World {
             3 => Fault::Crash(at, duration),
             4..=5 => Fault::KillDaemon(at, duration),
             6..=7 => Fault::KillController(duration),
-            8 => Fault::Clock(self.dice.choose(&[0, 3_600_000, -3_600_000, 700, -900]).unwrap_or(0)),
+            // A clock that is set back would prolong a guest's grace period.
+            8 if !rights::are_tested(self.plan.seed) => {
+                Fault::Clock(self.dice.choose(&[0, 3_600_000, -3_600_000, 700, -900]).unwrap_or(0))
+            }
             _ => Fault::Snapshot,
         }
     }
