@@ -49,6 +49,8 @@ quiet = "15m"
 # network = ["10.1.0.0/16"]
 # Folders that a job with --constraint=NAME can read as /offers/NAME.
 # offer = { imagenet = "/data/imagenet" }
+# Lets sealed jobs profile their processes with perf or Nsight Systems. That opens a large part of the kernel to them.
+# profiling = true
 "#;
 
 /// The largest size of a policy, in bytes.
@@ -83,6 +85,7 @@ struct PolicyFile {
     record_use: Option<bool>,
     network: Option<Spanned<StringOrList>>,
     offer: BTreeMap<String, Text>,
+    profiling: bool,
 }
 
 /// The table `caps`. serde shows this type's name to an owner who writes something other than a table.
@@ -388,7 +391,7 @@ fn read_policy(text: &str) -> Result<LendingPolicy, Mistake> {
         promise_s: file.promise.as_ref().map(read_duration).transpose()?.unwrap_or(0),
         grace_s: file.grace.as_ref().map(read_grace).transpose()?,
         hides_use: file.record_use == Some(false),
-        opening: read_opening(file.network, &file.offer)?,
+        opening: SealedAccess { profiling: file.profiling, ..read_opening(file.network, &file.offer)? },
     })
 }
 
@@ -458,7 +461,7 @@ mod tests {
         let policy = parse(format!("\u{feff}{text}").as_bytes()).unwrap();
         assert_eq!((policy.hours.len(), policy.cpus, policy.memory), (8, Some(16), Some(MemoryMib(65_536))));
         assert_eq!((policy.terms.job_time_s, policy.quiet_s, policy.promise_s), (Some(2 * 86_400), 900, 1800));
-        assert_eq!(policy.grace_s, Some(180));
+        assert_eq!((policy.grace_s, policy.opening.profiling), (Some(180), true));
         assert_eq!((policy.opening.ranges, policy.opening.offers.len()), (vec![(0x0a01_0000, 16)], 1));
         assert_eq!(LendingPolicy { text: String::new(), ..parse(TEMPLATE.as_bytes()).unwrap() }, parse(b"").unwrap());
     }

@@ -25,7 +25,10 @@ pub(crate) fn become_user(name: &str, ids: &[u32], sandbox: impl FnOnce() -> io:
     let &[uid, gid, ..] = ids else { return Err(io::ErrorKind::InvalidInput.into()) };
     let groups: Vec<Gid> = ids[1..].iter().copied().map(Gid::from_raw).collect();
     let (uses_keys, home) = match if_known(User::from_uid(uid.into()))? {
-        Some(account) if account.name == name => (account.shell.ends_with(KEY_SHELL), account.dir),
+        // An earlier release has accepted jobs from an id that only this machine could name.
+        Some(account) if account.name == name || name == uid.to_string() => {
+            (account.shell.ends_with(KEY_SHELL), account.dir)
+        }
         Some(_) => return Err(io::Error::other(format!("user id {uid} belongs to somebody else on this machine"))),
         // A campus login creates an account only on the leader's machine, but the others have the group.
         None => {

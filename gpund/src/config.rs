@@ -131,7 +131,7 @@ impl Args {
 pub struct MachineConfig {
     /// The machine takes only sealed jobs, whatever a controller says.
     pub apart: bool,
-    /// The OCI runtime. `None` means the package's runc, or the system's if that is newer.
+    /// The OCI runtime. `None` means the package's runc, or the system's if that is patched or newer.
     pub runc: Option<PathBuf>,
     /// Jobs without an image or a device start without the runtime (ADR 0023). `None` means false.
     pub direct_start: Option<bool>,

@@ -355,6 +355,7 @@ impl NodeSettings {
             }
         }
         Ok(Limits {
+            may_profile: false,
             cpu: (limits.cpus > 0).then_some(CpuLimit { count: limits.cpus, quota: !self.cpus_stated, list }),
             cpu_numbers,
             memory_mib: (limits.memory_mib > 0).then_some(limits.memory_mib),

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gpun_core::job::Owner;
 use gpun_depot::sandbox::Sandbox;
 use gpun_depot::sync_agent::SyncAgent;
 use nix::sys::{prctl, signal::Signal};
 use nix::unistd::getppid;
+use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::sync::watch::Receiver;
 use tokio::task::{JoinHandle, spawn};
@@ -27,6 +28,18 @@ pub use crate::former::sync_agents::*;
 
 /// The wait before a sync agent that has failed is started again.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
+
+/// A sync agent that has not failed for this long has started.
+const PROBLEM_LIFETIME: Duration = Duration::from_secs(5);
+
+/// When and why each user's sync agent has last failed.
+static PROBLEMS: Mutex<BTreeMap<u32, (Instant, Vec<u8>)>> = Mutex::new(BTreeMap::new());
+
+/// Returns why a user's sync agent keeps failing, or nothing.
+pub(crate) fn problem_of(uid: u32) -> Vec<u8> {
+    let problems = PROBLEMS.lock();
+    problems.get(&uid).filter(|(at, _)| at.elapsed() < PROBLEM_LIFETIME).map(|(_, why)| why.clone()).unwrap_or_default()
+}
 
 /// Starts and restarts the sync agents of a node.
 #[derive(Clone)]
@@ -70,6 +83,7 @@ impl SyncAgents {
                 Ok(output) => output.stderr,
                 Err(error) => error.to_string().into_bytes(),
             };
+            PROBLEMS.lock().insert(uid, (Instant::now(), error.clone()));
             if error != last_error {
                 let why = String::from_utf8_lossy(&error);
                 tracing::warn!(user = owner.user, why = %why.trim_end(), "cannot deliver the results of a user's sealed jobs; retrying");

@@ -14,6 +14,9 @@ use crate::{
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A node's refusal of a request for a proxy that it does not have.
+pub const ABSENT: &str = "no web proxy is running there";
+
 /// Returns the name under which a job's notebook is published. The dashboard finds the notebook by it.
 pub fn notebook_name(job_id: u32) -> String {
     format!("lab{job_id}")
@@ -25,9 +28,16 @@ pub fn is_listening(folder: &Path) -> bool {
 }
 
 /// Sends a request to the proxy that listens in `folder`. Returns `None` if none does. A refusal is returned as an
-/// error.
+/// error, and so is a revocation for a proxy that has stopped, because that still has the keys.
 pub fn ask(folder: &Path, request: &Publish) -> io::Result<Option<Published>> {
-    let Ok(mut gate) = with_short_path(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
+    let socket = folder.join(GATE_SOCKET);
+    let Ok(mut gate) = with_short_path(&socket, UnixStream::connect) else {
+        if request.again.as_ref().is_some_and(|again| again.revokes_all) && socket.exists() {
+            let socket = socket.display();
+            return Err(io::Error::other(format!("the web proxy has stopped; start it, or else remove {socket}")));
+        }
+        return Ok(None);
+    };
     gate.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     let mut bytes = Vec::new();
     let asked = gate.write_all(&frame(request)).and_then(|()| gate.read_to_end(&mut bytes));

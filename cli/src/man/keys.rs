@@ -406,7 +406,8 @@ const MACHINE: &[Key] = &[
     (
         "runc",
         "path",
-        "the newest of the package's own, /opt/gpunion/runc/runc and runc from the usual folders",
+        "the newest of the package's own, /opt/gpunion/runc/runc and runc from the usual folders; one with all known \
+         security fixes comes first",
         "The OCI runtime. It is needed also with `direct_start`. A job keeps the one with which it began on its node.",
     ),
     (

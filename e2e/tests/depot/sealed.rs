@@ -15,12 +15,15 @@ use std::{
             net::{SocketAddr, UnixListener},
         },
     },
+    path::PathBuf,
     process::Command,
     thread,
     time::{Duration, Instant, SystemTime},
 };
 
-use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, processes, rounds, small_image};
+use gpun_e2e::{
+    COUNT, Campus, Site, User, assert_counted, assert_safe, assert_safe_eq, processes, rounds, small_image,
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -34,7 +37,10 @@ const INTERNET: &str = "203.0.113.9";
 
 /// Starts a cluster on the first machine, and joins `labs` others as apart. Creates the image and alice's workspace.
 fn start_campus(labs: usize) -> Campus {
-    let campus = Campus::empty();
+    join_labs(Campus::empty(), labs)
+}
+
+fn join_labs(campus: Campus, labs: usize) -> Campus {
     let home = &campus.0[0];
     home.begin(TOML);
     for lab in &campus.0[1..=labs] {
@@ -254,9 +260,30 @@ fn has_job_with_default_memory_limit(site: &Site) -> bool {
     false
 }
 
+/// The number of rows of `calls.c` that every sealed job is allowed. The next is for profiling, and the rest are refused.
+const ALLOWED_CALLS: usize = 10;
+
+/// Checks which system calls a new process of a job may make, and that the machine's details are masked.
+fn check_confinement(home: &Site, job: u32, may_profile: bool) {
+    let in_job = |line: &str| home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p {line}"));
+    let rows = in_job("./calls");
+    assert_eq!(rows.lines().count(), 28, "{rows}");
+    for (index, row) in rows.lines().enumerate() {
+        let is_allowed = index < ALLOWED_CALLS + usize::from(may_profile);
+        assert_safe!(row.ends_with(if is_allowed { ": allowed" } else { ": refused" }), "{rows}");
+    }
+    assert_safe_eq!(in_job("sh -c 'cat /proc/interrupts; ls /sys/firmware; ! touch /sys/firmware/x 2> /dev/null'"), "");
+}
+
+/// With `GPUN_LAST_RELEASE`, the job starts on a lab that has that release.
 #[test]
-fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files() {
-    let campus = start_campus(2);
+fn soak_a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files() {
+    let campus = Campus::empty();
+    let release = std::env::var_os("GPUN_LAST_RELEASE").map(|folder| PathBuf::from(folder).join("gpun"));
+    if let Some(gpun) = &release {
+        campus.0[1].install(gpun.clone());
+    }
+    let campus = join_labs(campus, 2);
     let [home, first, second, _] = &campus.0;
 
     // The labs accept no incoming connections, and use the system's runc as the released versions do.
@@ -268,6 +295,8 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
         lab.machine.run("iptables -A INPUT -i eth0 -p tcp --syn -j DROP");
     }
     second.gpun("drain");
+    second.sh(User::Root, "echo 'profiling = true' | gpun policy edit -");
+    home.sh(User::Root, concat!("cc -static -pthread -o p/calls '", env!("CARGO_MANIFEST_DIR"), "/src/calls.c'"));
 
     // The job writes each number to its output, to a file, and through a connection to itself into another file.
     let script = format!(
@@ -276,6 +305,9 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     );
     let job = submit(home, ALICE, "", &script);
     let mut uid_maps = vec![wait_until_counting_on(first, home, job)];
+    if release.is_none() {
+        check_confinement(home, job, false);
+    }
 
     // The job moves from a lab to the home machine, and then to the other lab. It needs nothing from the first lab.
     for (from, to) in [(first, home), (home, second)] {
@@ -284,6 +316,7 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
         assert!(!said.contains("starts again"), "{said}");
         first.power_off();
         uid_maps.push(wait_until_counting_on(to, home, job));
+        check_confinement(home, job, to.name == second.name);
     }
     assert!(uid_maps.iter().any(|map| *map != uid_maps[0]), "{uid_maps:?}");
 

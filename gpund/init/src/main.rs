@@ -56,6 +56,10 @@ fn write_exit_file(bytes: &[u8]) {
 /// Runs the job to its end. An error is the reason why the script could not be started.
 fn run() -> Result<ScriptExit, String> {
     let task = read_task()?;
+    if !task.filter.is_empty() {
+        raw::add_encoded_seccomp_filter(&task.filter)
+            .map_err(|error| format!("cannot restrict the job's system calls: {}", describe(&error)))?;
+    }
     if !supervisor::is_of_job() {
         raw::adopt_orphans();
     }

@@ -174,9 +174,22 @@ pub fn set_dumpable(is_dumpable: bool) {
 /// Adds a seccomp filter to those of this process and its descendants.
 pub fn add_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_ptr().cast_mut() };
-    let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+    // Without this flag, some kernels restrict speculation and slow the job down.
+    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     // SAFETY: the kernel only reads the program, which lives through the call.
-    check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) }).map(drop)
+    let result = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) };
+    check(result as i32).map(drop)
+}
+
+/// Adds the filter of [`gpun_init::Task::filter`].
+pub fn add_encoded_seccomp_filter(bytes: &[u8]) -> io::Result<()> {
+    let decode = |&[c0, c1, jt, jf, k0, k1, k2, k3]: &[u8; 8]| libc::sock_filter {
+        code: u16::from_ne_bytes([c0, c1]),
+        jt,
+        jf,
+        k: u32::from_ne_bytes([k0, k1, k2, k3]),
+    };
+    add_seccomp_filter(&bytes.as_chunks().0.iter().map(decode).collect::<Vec<_>>())
 }
 
 /// Lets the other processes of the container trace this one, where Yama would allow that only to its ancestors. The

@@ -39,6 +39,9 @@ pub struct Task {
     pub epilog: Vec<u8>,
     /// For a step's task: `argv` is a shell of srun's, and the signals for the task belong to that shell's child.
     pub is_wrapped: bool,
+    /// For the script: a seccomp filter in the kernel's layout, which process 1 puts on itself and so on the whole job.
+    /// Empty if there is none.
+    pub filter: Vec<u8>,
 }
 
 /// The task file is damaged at this offset.
@@ -73,7 +76,9 @@ impl Task {
         put_field(&mut out, b'u', &self.umask.to_le_bytes());
         put_field(&mut out, b'k', &self.kill_wait_s.to_le_bytes());
         let of_steps = [(b's', &self.status), (b'g', &self.go), (b't', &self.terminal), (b'p', &self.pmi)];
-        for (tag, value) in of_steps.into_iter().chain([(b'<', &self.prolog), (b'>', &self.epilog)]) {
+        for (tag, value) in
+            of_steps.into_iter().chain([(b'<', &self.prolog), (b'>', &self.epilog), (b'f', &self.filter)])
+        {
             if !value.is_empty() {
                 put_field(&mut out, tag, value);
             }
@@ -128,6 +133,7 @@ impl Task {
             b'p' => self.pmi = value.to_vec(),
             b'<' => self.prolog = value.to_vec(),
             b'>' => self.epilog = value.to_vec(),
+            b'f' => self.filter = value.to_vec(),
             b'h' => self.hold = value == [1],
             b'r' => self.is_root = value == [1],
             b'W' => self.is_wrapped = value == [1],
@@ -149,6 +155,7 @@ mod tests {
 
     fn sample() -> Task {
         Task {
+            filter: vec![6, 0, 0, 0, 0, 0, 0, 0],
             signature: b"slurmstepd".to_vec(),
             argv: vec![b"/.gpun/script".to_vec(), b"".to_vec(), vec![0xff, b' ']],
             env: vec![b"A=1\n2".to_vec(), b"B=".to_vec()],

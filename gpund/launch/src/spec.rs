@@ -271,6 +271,9 @@ pub struct Limits {
     /// `gpund_store::image::IMAGE_PERCENT`.
     #[serde(default)]
     pub image_percent: Option<u32>,
+    /// See [`gpun_core::lending::SealedAccess::profiling`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_profile: bool,
 }
 
 /// The CPUs of a job.

@@ -29,13 +29,13 @@ use super::sockets::first_addresses::{self, FirstAddresses};
 use super::sockets::unix_connections;
 use super::vault::file_images;
 use super::{
-    DumpPurpose, files::watches, gpu, restoring::foreign, restoring::labels, restoring::lost_folders,
-    restoring::mounts, restoring::optional, sockets::ports,
+    DumpPurpose, files::watches, gpu, restoring::foreign, restoring::labels, restoring::lost_folders, restoring::masks,
+    restoring::mounts, restoring::optional, restoring::seccomp, sockets::ports,
 };
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::container::hostroot::is_system;
 use crate::container::search_paths::{SEEN_FILE, SearchPaths};
-use crate::container::{saved_order, spool};
+use crate::container::{allowed_calls, saved_order, spool};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::launch::usage;
@@ -124,6 +124,12 @@ pub fn record(
         databases: databases::find(&open, &view, spec),
         walker: walks::find_in_frozen(pids).map(str::to_owned),
     };
+    if purpose == DumpPurpose::Periodic
+        && !spec.moves.session
+        && let Some(why) = notes.copy_differences().pop()
+    {
+        return Err(io::Error::other(why));
+    }
     if matches!(spec.root, Root::Host { .. }) {
         record_search_paths(dir, spec, pids, &root, &view)?;
     }
@@ -191,6 +197,9 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
         foreign::check_and_remap(&images, &slot, &view)?;
         file_images::unwrap_archives(&images)?;
     }
+    if let Some(filter) = allowed_calls::filter(spec) {
+        seccomp::enforce(&images, filter)?;
+    }
     labels::remove(&images)?;
     let mut files = Image::read(&images.join(FILES_IMAGE))?;
     let mut remaps = Image::read(&images.join(REMAPS_IMAGE))?;
@@ -219,10 +228,25 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     let mut sockets = connections::restore(&notes.connections, &mut files, &images, &view)?;
     sockets.extend(unix_connections::restore(&notes.reset_unix_sockets, &mut files, &images, &view)?);
     // This comes last, because the steps above make an automounter mount the folders that they look at.
-    let mount_options = mounts::adapt(&images, &mut files, spec, &view)?;
+    let mut mount_options = mounts::adapt(&images, &mut files, spec, &view)?;
+    if spec.sealed.is_some() {
+        mount_options.push_str(&masks::enforce(&images, &mut files, spec)?);
+    }
     files.write(&images.join(FILES_IMAGE))?;
     remaps.write(&images.join(REMAPS_IMAGE))?;
     write_restore_options(dir, &sockets, &mount_options)
+}
+
+impl CheckpointNotes {
+    /// Says why the job would not work in any copy of its folders.
+    fn copy_differences(&self) -> Vec<String> {
+        self.databases
+            .first()
+            .map(databases::explain)
+            .into_iter()
+            .chain(self.walker.as_deref().map(walks::explain))
+            .collect()
+    }
 }
 
 /// Lets the job's listings continue. Fails if one cannot, or if the job could no longer write to a database.
@@ -234,8 +258,7 @@ fn fit_to_copies(
     view: &ContainerView,
     spec: &LaunchSpec,
 ) -> io::Result<Vec<String>> {
-    let mut differences: Vec<String> = notes.databases.iter().take(1).map(databases::explain).collect();
-    differences.extend(notes.walker.as_deref().map(walks::explain));
+    let mut differences = notes.copy_differences();
     if let Some(folder) = listings::restore(&notes.listings, files, view)?.first() {
         differences.push(format!(
             "it was in the middle of listing {:?}, and its place there does not survive the move; read the whole listing first, \

@@ -36,6 +36,25 @@ pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
 /// The folders at which a container may see the machine's cgroups: the first with v2, and both with v1.
 pub(crate) const CGROUP_FOLDERS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/devices"];
 
+/// The paths that are masked for a sealed job. containerd masks the same.
+pub(crate) const MASKED_FOR_GUESTS: [&str; 12] = [
+    "/proc/acpi",
+    "/proc/asound",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
+    "/sys/firmware",
+];
+
+/// The paths that earlier versions have masked for every job but root's.
+pub(crate) const MASKED_FOR_USERS: [&str; 2] = ["/proc/keys", "/proc/timer_list"];
+
 /// The inputs of the configuration besides the launch itself.
 #[derive(Debug)]
 pub struct BundleParts<'a> {
@@ -88,9 +107,9 @@ pub(super) fn config_value(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result
         },
     });
     if spec.identity.uid != 0 {
-        // Only the machine's root could read or write the other paths anyway.
-        config["linux"]["maskedPaths"] = json!(masked_for_user(spec));
+        // Only the machine's root could write to these paths anyway.
         config["linux"]["readonlyPaths"] = json!([]);
+        config["linux"]["maskedPaths"] = json!(masked_for_user(spec));
         add_user_namespace(&mut config, spec);
     }
     config["linux"]["seccomp"] = seccomp(spec);
@@ -106,10 +125,14 @@ fn may_start_containers(spec: &LaunchSpec) -> bool {
 /// Returns the files that are hidden from a job that is not root's. The kernel mounts no further `/proc` in a container
 /// that has any.
 ///
-/// A restore hides nothing, but the checkpoint of an earlier version brings these covers along. They must be named for
+/// A plain job's restore hides nothing, but the checkpoint of an earlier version brings these covers along. They must be named for
 /// the job to be saved again.
 fn masked_for_user(spec: &LaunchSpec) -> &'static [&'static str] {
-    if may_start_containers(spec) && spec.resume.is_none() { &[] } else { &["/proc/keys", "/proc/timer_list"] }
+    match (&spec.sealed, &spec.resume) {
+        (Some(_), _) => &MASKED_FOR_GUESTS,
+        (None, Some(_)) => &MASKED_FOR_USERS,
+        (None, None) => &[],
+    }
 }
 
 /// Returns the read-only binds without which Podman starts no container on a machine with cgroup v1. crun checks the
@@ -279,7 +302,8 @@ const ROOT_CAPABILITIES: [&str; 9] = [
 ];
 
 /// Returns a filter that denies calls that no capability guards fully and no batch job needs. Namespaces do not
-/// separate keyrings, and the other calls are favourite ways to attack a kernel.
+/// separate keyrings, and the other calls are favourite ways to attack a kernel. A sealed job also gets the filter of
+/// [`super::allowed_calls`].
 fn seccomp(spec: &LaunchSpec) -> Value {
     // A call of an architecture that is not listed kills the process.
     let architectures: &[&str] = match std::env::consts::ARCH {
@@ -287,7 +311,7 @@ fn seccomp(spec: &LaunchSpec) -> Value {
         "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
         _ => &[],
     };
-    let mut forbidden = vec![
+    let forbidden = [
         "bpf",
         "userfaultfd",
         "kexec_load",
@@ -297,24 +321,18 @@ fn seccomp(spec: &LaunchSpec) -> Value {
         "delete_module",
         "open_by_handle_at",
     ];
-    let mut absent = Vec::new();
-    let keyring_calls = ["add_key", "keyctl", "request_key"];
-    if spec.sealed.is_some() {
-        forbidden.extend(keyring_calls);
-    } else {
-        // A container runtime in the job does without a keyring only if the kernel seems to have none.
-        absent.extend(keyring_calls);
-    }
+    // A container runtime in the job does without a keyring only if the kernel seems to have none.
+    let mut absent = vec!["add_key", "keyctl", "request_key"];
     // CRIU cannot save an io_uring. A job that may be saved is told that the kernel has none, so its libraries do
     // without.
     let is_never_saved = spec.moves.by_itself || spec.moves.nodes > 1;
     if !is_never_saved {
         absent.push("io_uring_setup");
     }
-    let mut calls = vec![json!({"names": forbidden, "action": "SCMP_ACT_ERRNO"})];
-    if !absent.is_empty() {
-        calls.push(json!({"names": absent, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}));
-    }
+    let mut calls = vec![
+        json!({"names": forbidden, "action": "SCMP_ACT_ERRNO"}),
+        json!({"names": absent, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}),
+    ];
     // Nor can it save a socket of Multipath TCP, which Go's servers use if the kernel has it.
     if !is_never_saved {
         let is_multipath = json!({"index": 2, "value": libc::IPPROTO_MPTCP, "op": "SCMP_CMP_EQ"});
@@ -403,10 +421,9 @@ pub(crate) mod tests {
         let restored = LaunchSpec { resume: Some(String::new()), ..spec() };
         let mut of_root = spec();
         of_root.identity.uid = 0;
-        // The launch → the number of masked paths and of binds for cgroup v1, and whether keyrings are forbidden and
-        // `/dev/shm` runs no programs.
+        // The launch → the number of masked paths and of binds for cgroup v1, and whether `/dev/shm` runs no programs.
         let rows =
-            [(spec(), 0, 2, false), (restored, 2, 2, false), (of_root, 6, 0, false), (sealed_spec(), 2, 0, true)];
+            [(spec(), 0, 2, false), (restored, 2, 2, false), (of_root, 6, 0, false), (sealed_spec(), 12, 0, true)];
         for (spec, masked, cgroup_binds, is_strict) in rows {
             let config = made(&spec, &[], true, false);
             assert_eq!(config["linux"]["maskedPaths"].as_array().unwrap().len(), masked);
@@ -414,9 +431,8 @@ pub(crate) mod tests {
             assert_eq!(binds.iter().filter(|bind| bind.read_only).count(), cgroup_binds);
             assert!(cgroup_v1_binds(&sys, &spec, &v2).is_empty());
             let calls = &config["linux"]["seccomp"]["syscalls"];
-            let keyring_rule = &calls[if is_strict { 0 } else { 1 }];
-            assert!(keyring_rule["names"].as_array().unwrap().contains(&json!("keyctl")), "{calls}");
-            assert_eq!(keyring_rule["errnoRet"].is_null(), is_strict);
+            assert!(calls[1]["names"].as_array().unwrap().contains(&json!("keyctl")), "{calls}");
+            assert_eq!(super::super::allowed_calls::filter(&spec).is_some(), is_strict);
             assert_eq!(config["mounts"][3]["options"].as_array().unwrap().contains(&json!("noexec")), is_strict);
         }
     }

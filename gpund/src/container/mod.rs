@@ -13,6 +13,8 @@
 //! and must be in its workspace.
 
 pub(crate) mod accounts;
+pub(crate) mod allowed_calls;
+mod bpf;
 pub mod bundle;
 pub(crate) mod data;
 pub mod device;
@@ -346,6 +348,7 @@ fn script_task(spec: &LaunchSpec, root: &PreparedRoot, script: Option<&Path>) ->
         hold: spec.hold,
         kill_wait_s: spec.kill_wait_s,
         is_root: image::remaps_root(spec),
+        filter: allowed_calls::filter(spec).unwrap_or_default(),
         ..spec.task_with_hooks()
     }
 }

@@ -267,9 +267,12 @@ fn check_cgroups(facts: &MachineFacts) -> Finding {
 
 fn check_runc(runc: Option<&InstalledProgram>) -> Finding {
     let finding = check_program("runc", runc, RUNC_MIN, "run `apt-get install runc`, or name one in gpund.toml");
-    let version = runc.and_then(|runc| runc::version(&runc.version_output));
-    let is_old = version.is_some_and(|[major, minor, _]| (RUNC_MIN..RUNC_SUPPORTED).contains(&(major, minor)));
-    Finding { warning: is_old.then(|| OLD_RUNC_WARNING.to_owned()), ..finding }
+    let unpatched = runc.map(|runc| &runc.version_output).filter(|output| !runc::is_patched(output));
+    let Some([major, minor, _]) = unpatched.and_then(|output| runc::version(output)) else { return finding };
+    let is_old = (RUNC_MIN..RUNC_SUPPORTED).contains(&(major, minor));
+    let found =
+        format!("{}; it lacks the fix of CVE-2026-41579, which gpunion's check of images replaces", finding.found);
+    Finding { found, warning: is_old.then(|| OLD_RUNC_WARNING.to_owned()), ..finding }
 }
 
 fn check_program(name: &'static str, program: Option<&InstalledProgram>, minimum: Version, advice: &str) -> Finding {
@@ -330,10 +333,12 @@ mod tests {
 
     #[test]
     fn an_old_runc_passes_with_a_warning() {
-        let rows = [("runc version 1.1.5+ds1", true), ("runc version 1.3.3", true), ("runc version 1.4.1", false)];
-        for (output, warns) in rows {
-            let finding = check_runc(Some(&InstalledProgram { path: "/x".into(), version_output: output.to_owned() }));
-            assert_eq!((finding.advice, finding.warning.is_some()), (None, warns), "{output}");
+        let rows = [("1.1.5+ds1", true, true), ("1.3.3", true, true), ("1.3.6", false, false), ("1.4.1", false, true)];
+        for (version, warns, lacks_fix) in rows {
+            let output = format!("runc version {version}");
+            let finding = check_runc(Some(&InstalledProgram { path: "/x".into(), version_output: output }));
+            assert_eq!((finding.advice, finding.warning.is_some()), (None, warns), "{version}");
+            assert_eq!(finding.found.contains("CVE-2026-41579"), lacks_fix, "{version}");
         }
     }
 

@@ -11,8 +11,8 @@ use std::sync::LazyLock;
 use gpun_core::lending::{ActivePolicy, LendingPolicy};
 use gpun_node::agent::Key;
 use gpun_proto::pb::{
-    ByTicket, NodeAnswer, NodeAsk, OwnerAnswer, OwnerLook, Publish, ReadGpuHistory, node_answer::Answer, node_ask,
-    owner_ask::Ask,
+    ByTicket, NodeAnswer, NodeAsk, OutputPart, OwnerAnswer, OwnerLook, Publish, ReadGpuHistory, node_answer::Answer,
+    node_ask, owner_ask::Ask,
 };
 use gpun_proto::{decode, encode, gate, log, token};
 use serde_json::json;
@@ -22,8 +22,8 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::event::{Event, OwnerRequest};
 use crate::gpu::monitor;
 use crate::launch::folder::{JobDir, SUPERVISORS_LOG};
-use crate::output;
 use crate::sys::probe;
+use crate::{output, sync_agents};
 
 const TICKET_LIFETIME_S: u64 = 12 * 3600;
 
@@ -74,6 +74,9 @@ impl Dashboard {
             }
             Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
             Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),
+            Some(node_ask::Ask::SyncAgentProblem(uid)) => {
+                Ok(Answer::Output(OutputPart { from: 0, bytes: sync_agents::problem_of(uid) }))
+            }
             Some(node_ask::Ask::App(request)) => self.link_to_app(request).await,
             None => Err(io::Error::other("this version of gpund does not support the request")),
         };
@@ -94,7 +97,7 @@ impl Dashboard {
             return Err(io::Error::other("only users can publish apps"));
         }
         let answer = tokio::task::spawn_blocking(move || gate::ask(&self.cluster_dir, &request)).await??;
-        answer.map(Answer::App).ok_or_else(|| io::Error::other("no web proxy is running there"))
+        answer.map(Answer::App).ok_or_else(|| io::Error::other(gate::ABSENT))
     }
 
     /// Carries out an owner's request. A shutdown, and any change of the policy beyond its hours, is refused.

@@ -105,7 +105,7 @@ impl Lender {
             gpun_proto::decode(policy).map_err(|_| "this version of gpund cannot read that policy")?;
         // These keys open the lab's network and folders to guests, which is more than a member of `owners` may grant.
         if uid != 0 && policy.opening != self.in_force.policy.opening {
-            return Err("only root may change `network` and `offer`".to_owned());
+            return Err("only root may change `network` and `offer`, or `profiling`".to_owned());
         }
         if policy.hours.iter().any(|(from, until)| from >= until || *until > 2 * WEEK) {
             return Err("its hours are not within a week".to_owned());
@@ -138,6 +138,7 @@ impl Lender {
         if let Some(sealed) = &mut spec.sealed {
             sealed.offers = policy.opening.offers.iter().filter(|(name, _)| features.contains(name)).cloned().collect();
         }
+        spec.limits.may_profile = policy.opening.profiling;
         spec.limits.disk_max = policy.disk.map(|mib| mib.0.saturating_mul(1 << 20));
         spec.limits.image_cache = spec.limits.image_cache.into_iter().chain(spec.limits.disk_max).min();
         // A node whose CPUs were stated binds no job to CPUs. Without a quota, its guests could take those that the

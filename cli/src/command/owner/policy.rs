@@ -29,7 +29,7 @@ use crate::{
 ///
 /// A policy sets when the machine is lent (`hours`), how much of it (`caps`), to whom (`users`, `accounts`,
 /// `not_users`), when it is taken back automatically (`reclaim`, `quiet`, `promise`, `grace`), and what sealed jobs can
-/// reach (`network`, `offer`; only root can change these). `edit` shows each key with an example. A policy takes effect
+/// reach (`network`, `offer`, `profiling`; only root can change these). `edit` shows each key with an example. A policy takes effect
 /// at once, even without a controller; jobs that it no longer allows are saved and continue elsewhere. An invalid
 /// policy is rejected, and the old one stays in force.
 ///

@@ -43,7 +43,7 @@ pub fn check_and_remap(images: &Path, slot: &Slot, view: &ContainerView) -> io::
     image.write(&path)
 }
 
-fn refusal(why: &str) -> io::Error {
+pub(super) fn refusal(why: &str) -> io::Error {
     io::Error::other(format!("its checkpoint is not valid for a sealed job: {why}"))
 }
 

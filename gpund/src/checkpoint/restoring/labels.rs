@@ -11,7 +11,7 @@ use crate::checkpoint::images::Image;
 use crate::sys::ignore_not_found;
 
 /// The field of a record of `core-TID.img` that describes the thread.
-const THREAD: u64 = 5;
+pub(super) const THREAD: u64 = 5;
 /// The field of [`THREAD`] with its credentials.
 const CREDENTIALS: u64 = 10;
 /// The fields of [`CREDENTIALS`] with the labels of the thread and of its new sockets.

@@ -54,7 +54,7 @@ const UNUSED_DEVICES: u64 = 0xfff0_0000;
 
 /// A mount that the restored job must have.
 #[derive(Debug)]
-struct WantedMount {
+pub(super) struct WantedMount {
     point: PathBuf,
     key: PathBuf,
     flags: MsFlags,
@@ -79,7 +79,7 @@ pub(crate) fn dump_options(spec: &LaunchSpec, view: &ContainerView, init_pid: i3
 }
 
 /// Returns a line of CRIU's configuration file, in which a value can have no blank. A user may have chosen the names.
-fn external_option(key: &Path, value: &Path) -> io::Result<String> {
+pub(super) fn external_option(key: &Path, value: &Path) -> io::Result<String> {
     let option = format!("mnt[{}]:{}", key.display(), value.display());
     if option.contains(|c: char| c.is_control() || c == ' ' || "\"\\#".contains(c)) {
         return Err(io::Error::other(format!("CRIU cannot be told of the mount {option:?}")));
@@ -105,7 +105,7 @@ pub(crate) fn adapt(images: &Path, files: &mut Image, spec: &LaunchSpec, view: &
     }
     for path in files_with_prefix(images, "mountpoints-")? {
         let mut table = Image::read(&path)?;
-        let root = root_id(&table.records).ok_or_else(|| io::Error::other("its checkpoint has no root mount"))?;
+        let root = id_above(&table, Path::new("/"))?;
         let removed = rewrite_table(&mut table.records, root, &wanted);
         redirect_files(files, &removed, root)?;
         table.write(&path)?;
@@ -130,10 +130,25 @@ fn adopt_flags(images: &Path, view: &ContainerView) -> io::Result<()> {
 }
 
 impl WantedMount {
-    fn new(point: &Path, key: &Path, source: &Path) -> Self {
+    pub(super) fn new(point: &Path, key: &Path, source: &Path) -> Self {
         // A user namespace may not change the flags with which a mount comes from the node.
         let flags = statvfs(source).map_or(MsFlags::MS_RELATIME, |found| mount_flags(found.flags()));
         Self { point: point.to_owned(), key: key.to_owned(), flags, is_slave: false }
+    }
+
+    pub(super) fn with_flag(self, flag: MsFlags) -> Self {
+        Self { flags: self.flags | flag, ..self }
+    }
+
+    /// Makes `record` describe this mount. `group` is an unused peer group.
+    fn fill(&self, record: &mut Message, parent: u64, group: u64) {
+        let sharing = if self.is_slave { MsFlags::MS_SLAVE } else { MsFlags::MS_PRIVATE };
+        record.set_numbers(entry::PARENT, [parent]);
+        record.set_numbers(entry::FLAGS, [(self.flags | sharing).bits()]);
+        record.set_numbers(entry::PEER_GROUP, [0]);
+        record.set_numbers(entry::MASTER, [if self.is_slave { group } else { 0 }]);
+        record.remove(entry::IS_DELETED);
+        record.set_bytes(entry::KEY, self.key.as_os_str().as_bytes());
     }
 }
 
@@ -201,21 +216,43 @@ fn point_of(record: &Message) -> &Path {
     Path::new(OsStr::from_bytes(record.bytes(MOUNT_POINT)))
 }
 
-fn root_id(records: &[Message]) -> Option<u64> {
-    records.iter().find(|record| point_of(record) == Path::new("/"))?.number(entry::ID)
+/// Returns the id of the mount in which a path lies.
+fn id_above(table: &Image, path: &Path) -> io::Result<u64> {
+    let record = path.ancestors().find_map(|folder| table.records.iter().find(|record| point_of(record) == folder));
+    record
+        .and_then(|record| record.number(entry::ID))
+        .ok_or_else(|| io::Error::other("its checkpoint has no root mount"))
+}
+
+/// Returns the highest id or peer group that is in use.
+fn highest_number(records: &[Message]) -> u64 {
+    let fields = [entry::ID, entry::PARENT, entry::PEER_GROUP, entry::MASTER];
+    records.iter().flat_map(|record| fields.map(|field| record.number(field).unwrap_or(0))).max().unwrap_or(0)
+}
+
+/// Removes the mounts at `points` from a table, and the references to them from `files`.
+pub(super) fn remove_mounts(table: &mut Image, files: &mut Image, points: &[&str]) -> io::Result<()> {
+    let removed =
+        table.records.extract_if(.., |record| points.iter().any(|point| point_of(record) == Path::new(point)));
+    let removed: BTreeSet<u64> = removed.filter_map(|record| record.number(entry::ID)).collect();
+    redirect_files(files, &removed, id_above(table, Path::new("/"))?)
+}
+
+pub(super) fn append_mount(table: &mut Image, mount: &WantedMount) -> io::Result<()> {
+    let id = highest_number(&table.records).saturating_add(1);
+    let mut record = new_record(&mount.point, id);
+    mount.fill(&mut record, id_above(table, &mount.point)?, id);
+    table.records.push(record);
+    Ok(())
 }
 
 /// Replaces the mounts of the node's folders by `wanted`, in which each comes before those below it. A mount keeps its
 /// id if its point stays. Returns the ids that no longer exist.
 fn rewrite_table(records: &mut Vec<Message>, root: u64, wanted: &[WantedMount]) -> BTreeSet<u64> {
-    // New ids and peer groups begin above all that are in use.
-    let mut unused: u64 = 0;
+    let mut unused = highest_number(records);
     let mut removed = BTreeSet::new();
     let mut earlier = BTreeMap::new();
     for mut record in std::mem::take(records) {
-        for field in [entry::ID, entry::PARENT, entry::PEER_GROUP, entry::MASTER] {
-            unused = unused.max(record.number(field).unwrap_or(0));
-        }
         let point = point_of(&record).to_owned();
         if point == Path::new("/") || is_of_kernel(&point) {
             make_private(&mut record);
@@ -231,13 +268,7 @@ fn rewrite_table(records: &mut Vec<Message>, root: u64, wanted: &[WantedMount]) 
         let mut record = earlier.remove(&mount.point).unwrap_or_else(|| new_record(&mount.point, unused));
         let id = record.number(entry::ID).unwrap_or(unused);
         let parent = mount.point.ancestors().find_map(|folder| ids.get(folder).copied()).unwrap_or(root);
-        let sharing = if mount.is_slave { MsFlags::MS_SLAVE } else { MsFlags::MS_PRIVATE };
-        record.set_numbers(entry::PARENT, [parent]);
-        record.set_numbers(entry::FLAGS, [(mount.flags | sharing).bits()]);
-        record.set_numbers(entry::PEER_GROUP, [0]);
-        record.set_numbers(entry::MASTER, [if mount.is_slave { unused } else { 0 }]);
-        record.remove(entry::IS_DELETED);
-        record.set_bytes(entry::KEY, mount.key.as_os_str().as_bytes());
+        mount.fill(&mut record, parent, unused);
         records.push(record);
         ids.insert(&mount.point, id);
         removed.remove(&id);
@@ -316,7 +347,6 @@ mod tests {
         }
         add(&mut mounts, wanted("/cvmfs", true));
 
-        assert_eq!(root_id(&records), Some(10));
         assert_eq!(rewrite_table(&mut records, 10, &mounts), BTreeSet::from([13]));
         let mut table = Vec::new();
         for record in &records {

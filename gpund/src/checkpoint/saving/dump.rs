@@ -23,9 +23,9 @@ use crate::checkpoint::gpu::MoveError;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::vault::{file_images, received};
 use crate::checkpoint::{
-    DumpPurpose, IMAGES_FOLDER, criu, files::overlay_watches, gpu, memory::page_server, notes, restoring::mounts, room,
-    saving::fallback, saving::handover, saving::in_depot, saving::sizes, saving::swrk, saving::timing,
-    saving::vault_room,
+    DumpPurpose, IMAGES_FOLDER, criu, files::overlay_watches, gpu, memory::page_server, notes, restoring::masks,
+    restoring::mounts, room, saving::fallback, saving::handover, saving::in_depot, saving::sizes, saving::swrk,
+    saving::timing, saving::vault_room,
 };
 use crate::container::{bundle, direct, image};
 use crate::launch::attempts::read_record;
@@ -153,7 +153,7 @@ pub(crate) fn dump_into(
         in_depot::make_room(dir, &spec, memory_bytes.saturating_add(sizes::private_bytes(dir))).map_err(cannot_save)?;
     }
 
-    await_restorable_files(dir, &spec, &cgroups, purpose, deadline)?;
+    await_restorable_files(dir, &spec, &cgroups, deadline)?;
     obstacles.end_processes_in_other_namespaces()?;
     x11::announce_dump(dir, purpose == DumpPurpose::Leaving)?;
     let mut paused_steps =
@@ -166,25 +166,19 @@ pub(crate) fn dump_into(
     Ok(paused_steps)
 }
 
-/// Gives the running job a moment to finish its listings. Fails if it has to leave and could not continue from its dump,
-/// so that it gets its signals instead. A periodic dump is still of use, for the copy of the job's files.
-fn await_restorable_files(
-    dir: &JobDir,
-    spec: &LaunchSpec,
-    cgroups: &Cgroups,
-    purpose: DumpPurpose,
-    deadline: Instant,
-) -> io::Result<()> {
+/// Gives the running job a moment to finish its listings. Fails if it could not continue from its dump, so that it
+/// keeps its earlier checkpoint, or gets its signals if it has to leave.
+fn await_restorable_files(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, deadline: Instant) -> io::Result<()> {
     let view = ContainerView::read(dir, spec)?;
     let pids = || cgroups.processes(&Linux, &spec.cgroup());
     listings::wait_for_ends(&pids, &view, deadline);
-    if purpose != DumpPurpose::Leaving || spec.moves.session {
+    if spec.moves.session {
         return Ok(());
     }
     if let Some(program) = walks::find(&pids()) {
         return Err(cannot_save(walks::explain(program)));
     }
-    // The scan of a running job may fail. The restore checks again.
+    // The scan of a running job may fail. The frozen one is checked again.
     if let Ok(open) = OpenFiles::scan(&pids(), 0, &view)
         && let Some(database) = databases::find(&open, &view, spec).first()
     {
@@ -357,6 +351,7 @@ impl Dumper<'_> {
         let was_alone = !room::has_other_dumps(self.spec);
         self.dump_processes()?;
         if self.spec.sealed.is_some() {
+            masks::remove_from_dump(&self.dir.images())?;
             file_images::wrap_archives(&self.dir.images())?;
         }
         if was_alone && !room::has_other_dumps(self.spec) {
@@ -393,7 +388,7 @@ impl Dumper<'_> {
         overlay_watches::write_cache(&folder.join("work"), init_pid, &pids, self.deadline)?;
         let automounts = mounts::dump_options(self.spec, &ContainerView::read(self.dir, self.spec)?, init_pid)?;
         let sockets = crate::checkpoint::sockets::unix_connections::dump_options(&pids)?;
-        let options = format!("{}{automounts}{sockets}", bundle::CRIU_OPTIONS_TEXT);
+        let options = format!("{}{automounts}{sockets}{}", bundle::CRIU_OPTIONS_TEXT, masks::dump_options(self.spec)?);
         fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), options)
     }
 

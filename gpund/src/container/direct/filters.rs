@@ -1,16 +1,18 @@
 //! Builds the two programs that the kernel runs for a container. The seccomp filter decides which system calls it may
 //! make, and the device program decides which devices it may open. This module does no I/O.
 
-use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
+use libc::sock_filter;
 
 use super::config::{AllowedDevice, Argument, DeviceKind, Seccomp};
+use crate::container::bpf::{
+    ARCHITECTURE_OFFSET, AUDIT_I386, AUDIT_X86_64, CALL_NUMBER_OFFSET, load_argument, load_field, return_action,
+    skip_unless_equal,
+};
 use crate::sys::device::USUAL;
 use crate::sys::ebpf::{CONTEXT, Instruction, exit_with, instruction, opcode};
 
 /// The calling conventions of x86-64 machines.
 const ARCHITECTURES: [&str; 3] = ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"];
-const AUDIT_X86_64: u32 = 0xc000_003e;
-const AUDIT_I386: u32 = 0x4000_0003;
 /// This bit is set in the call numbers of x32 programs, which report the architecture of x86-64.
 const X32: u32 = 0x4000_0000;
 
@@ -38,11 +40,6 @@ const KNOWN_CALLS: [SystemCall; 13] = [
     SystemCall { name: "socket", x86_64: 41, x32: 41, i386: Some(359) },
     SystemCall { name: "userfaultfd", x86_64: 323, x32: 323, i386: Some(374) },
 ];
-
-/// Offsets in the kernel's `seccomp_data`.
-const CALL_NUMBER_OFFSET: u32 = 0;
-const ARCHITECTURE_OFFSET: u32 = 4;
-const ARGUMENTS_OFFSET: u32 = 16;
 
 /// Compiles the seccomp filter. Fails if it names an architecture or a call that is not known here.
 ///
@@ -86,23 +83,11 @@ fn refuse_call(number: u32, argument: Option<&Argument>, errno: u32) -> Vec<sock
     let Some(argument) = argument else { return vec![skip_unless_equal(number, 1), refuse] };
     vec![
         skip_unless_equal(number, 4),
-        load_field(ARGUMENTS_OFFSET + 8 * u32::from(argument.index)),
+        load_argument(argument.index),
         skip_unless_equal(argument.value, 1),
         refuse,
         load_field(CALL_NUMBER_OFFSET),
     ]
-}
-
-fn load_field(offset: u32) -> sock_filter {
-    sock_filter { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset }
-}
-
-fn skip_unless_equal(value: u32, instructions: u8) -> sock_filter {
-    sock_filter { code: (BPF_JMP | BPF_JEQ | BPF_K) as u16, jt: 0, jf: instructions, k: value }
-}
-
-fn return_action(action: u32) -> sock_filter {
-    sock_filter { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: action }
 }
 
 /// Returns the major and minor numbers of the character devices that every container may open. A minor number of
@@ -190,32 +175,14 @@ fn allow_if_equal(program: &mut Vec<Instruction>, conditions: &[(u8, u32)]) {
 mod tests {
     use super::super::tests::config;
     use super::*;
+    use crate::container::bpf::tests::verdict;
     use crate::container::tests::spec;
-
-    fn verdict(program: &[sock_filter], architecture: u32, number: u32) -> u32 {
-        interpret(program, [number, architecture, 0, 0, 0, 0, 0, 0, 0])
-    }
-
-    /// Runs the filter on the first words of a `seccomp_data`.
-    fn interpret(program: &[sock_filter], data: [u32; 9]) -> u32 {
-        let mut at = 0;
-        let mut value = 0;
-        loop {
-            let step = program[at];
-            at += 1;
-            match u32::from(step.code) {
-                BPF_RET => return step.k,
-                code if code == BPF_LD | BPF_ABS => value = data[step.k as usize / 4],
-                _ => at += usize::from(if value == step.k { step.jt } else { step.jf }),
-            }
-        }
-    }
 
     #[test]
     fn each_calling_convention_is_refused_the_named_calls_and_no_others() {
         let program = seccomp_program(&config(&spec()).linux.seccomp).unwrap();
         let refused = |architecture, bit: u32| {
-            let all = (0..1024).map(|number| (number, verdict(&program, architecture, number | bit)));
+            let all = (0..1024).map(|number| (number, verdict(&program, architecture, number | bit, [0; 3])));
             all.filter(|(_, verdict)| *verdict != libc::SECCOMP_RET_ALLOW).collect::<Vec<_>>()
         };
         let with = |forbidden: &[u32], absent: &[u32]| {
@@ -230,9 +197,9 @@ mod tests {
         assert_eq!(refused(AUDIT_X86_64, 0), with(&[175, 176, 246, 304, 313, 320, 321, 323], &absent));
         assert_eq!(refused(AUDIT_X86_64, X32), with(&[175, 176, 304, 313, 320, 321, 323, 528], &absent));
         assert_eq!(refused(AUDIT_I386, 0), with(&[128, 129, 283, 342, 350, 357, 374], &[286, 287, 288, 425]));
-        assert_eq!(verdict(&program, 0xc000_00b7, 0), libc::SECCOMP_RET_KILL_THREAD);
-        let multipath_socket = [41, AUDIT_X86_64, 0, 0, 2, 0, 1, 0, 262];
-        assert_eq!(interpret(&program, multipath_socket), libc::SECCOMP_RET_ERRNO | libc::EPROTONOSUPPORT as u32);
+        assert_eq!(verdict(&program, 0xc000_00b7, 0, [0; 3]), libc::SECCOMP_RET_KILL_THREAD);
+        let multipath_socket = verdict(&program, AUDIT_X86_64, 41, [2, 1, 262]);
+        assert_eq!(multipath_socket, libc::SECCOMP_RET_ERRNO | libc::EPROTONOSUPPORT as u32);
     }
 
     #[test]
