@@ -1,8 +1,18 @@
 //! Creates users with an account and a home folder, which `ssh` needs.
 
-use std::{fs, io::Write, os::unix::fs::chown, process::Command};
+use std::{fs, io::Write, os::unix::fs::chown, path::Path, process::Command};
 
 use crate::{Cluster, Ran, User, cluster::run};
+
+/// Gives a user id a name on all machines of the test. Without one, it is refused on a login node.
+pub fn add_account(name: &str, uid: u32) {
+    append_account(name, uid, Path::new("/"));
+}
+
+fn append_account(name: &str, uid: u32, home: &Path) {
+    let mut accounts = fs::File::options().append(true).open("/etc/passwd").expect("the accounts");
+    writeln!(accounts, "{name}:x:{uid}:{uid}::{}:/bin/bash", home.display()).expect("an account");
+}
 
 /// A user of one cluster, whose home is the folder of the same name in the cluster's work folder.
 #[derive(Clone, Copy)]
@@ -19,8 +29,7 @@ impl<'a> Account<'a> {
         let home = cluster.work().join(name);
         fs::create_dir(&home).expect("a home");
         chown(&home, Some(uid), Some(uid)).expect("the home's owner can be changed");
-        let mut accounts = fs::File::options().append(true).open("/etc/passwd").expect("the accounts");
-        writeln!(accounts, "{name}:x:{uid}:{uid}::{}:/bin/bash", home.display()).expect("an account");
+        append_account(name, uid, &home);
         let account = Self { cluster, name, uid };
         account.sh("mkdir .ssh; gpun ssh-config --here > .ssh/config");
         account

@@ -130,6 +130,8 @@ impl Campus {
     /// Does what [`Campus::up`] does on existing machines.
     pub fn start(&self, toml: &str) {
         let [first, second, third, login] = &self.0;
+        crate::add_account("alice", 61001);
+        crate::add_account("bob", 61002);
         first.begin(toml);
         login.join(first, "--submit");
         second.join(first, "--controller");

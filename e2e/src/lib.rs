@@ -37,7 +37,7 @@ use std::{
     time::Duration,
 };
 
-pub use account::Account;
+pub use account::{Account, add_account};
 pub use bucket::Bucket;
 pub use campus::{Campus, Site};
 pub use clock::Clock;

@@ -158,6 +158,12 @@ impl Apps {
         own.filter_map(|(label, _)| label.split('-').next()).collect()
     }
 
+    /// Returns the label of the app that a user has published under a name.
+    pub(crate) fn label_in_use(&self, name: &str, uid: u32) -> Option<&str> {
+        let mut own = self.0.iter().filter(|(_, app)| app.endpoint.uid == uid).map(|(label, _)| label.as_str());
+        own.find(|label| label.split('-').next() == Some(name))
+    }
+
     pub fn first_label(&self) -> Option<String> {
         self.0.keys().next().cloned()
     }
@@ -298,6 +304,14 @@ mod tests {
         apps.withdraw_job(1, 7);
         assert_eq!(apps.0.keys().collect::<Vec<_>>(), ["bobs"]);
         assert!(apps.publish("a", Endpoint { target: "host:80".to_owned(), ..endpoint(1, 7) }, "link", 0).is_err());
+    }
+
+    #[test]
+    fn an_app_is_found_by_its_name_whatever_its_user_was_called() {
+        let mut apps = Apps::default();
+        apps.publish("demo-former-name", endpoint(1, 7), "link", 0).unwrap();
+        let found = [("demo", 1), ("demo", 2), ("dem", 1)].map(|(name, uid)| apps.label_in_use(name, uid));
+        assert_eq!(found, [Some("demo-former-name"), None, None]);
     }
 
     #[test]

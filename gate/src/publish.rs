@@ -89,7 +89,10 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
             return Err("only root may ask for the app of another user".to_owned());
         }
         if again.revokes_all {
-            gate.apps.change(|apps| apps.revoke_all(again.uid));
+            gate.apps.change_durably(|apps| {
+                apps.revoke_all(again.uid);
+                Ok(())
+            })?;
             return Ok(Published::default());
         }
         if again.logs_out {
@@ -101,12 +104,12 @@ fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, Str
         }
         if let Some(gid) = again.gid {
             let endpoint = Endpoint { uid: again.uid, gid, job: request.job_id, target: request.target };
-            return publish(gate, &label_of(&request.name, again.uid)?, endpoint);
+            return publish(gate, &label_of(gate, &request.name, again.uid)?, endpoint);
         }
         return look_up(gate, &request, again);
     }
     let endpoint = Endpoint { uid: caller.uid(), gid: caller.gid(), job: request.job_id, target: request.target };
-    let label = label_of(request.keys.as_ref().map_or(&request.name, |keys| &keys.name), caller.uid())?;
+    let label = label_of(gate, request.keys.as_ref().map_or(&request.name, |keys| &keys.name), caller.uid())?;
     if endpoint.target.is_empty() {
         let apps = gate.apps.lock();
         let names = apps.names_of(caller.uid()).join(", ");
@@ -161,7 +164,7 @@ fn describe_key(key: &StoredKey) -> AppKey {
 
 /// Finds an app that a user has published, for the dashboard, and makes a new link to it if one is wanted.
 fn look_up(gate: &Gate, request: &Publish, again: PublishAgain) -> Result<Published, String> {
-    let label = label_of(&request.name, again.uid)?;
+    let label = label_of(gate, &request.name, again.uid)?;
     let address = gate.site.origin(&label);
     let found = gate.apps.lock().endpoint(&label);
     let Some(endpoint) = found.filter(|endpoint| endpoint.uid == again.uid && endpoint.job == request.job_id) else {
@@ -188,7 +191,11 @@ fn withdraw(gate: &Gate, label: &str) -> Result<Published, String> {
     Ok(Published { address, ..Published::default() })
 }
 
-fn label_of(app_name: &str, uid: u32) -> Result<String, String> {
+/// An app keeps its address when its user is renamed.
+fn label_of(gate: &Gate, app_name: &str, uid: u32) -> Result<String, String> {
+    if let Some(label) = gate.apps.lock().label_in_use(app_name, uid) {
+        return Ok(label.to_owned());
+    }
     let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
     apps::label(app_name, uid, user.as_ref().map(|user| user.name.as_str()))
 }

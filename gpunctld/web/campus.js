@@ -63,8 +63,8 @@ function nodeBox({ name, state, lab, cpus, cpus_taken, gpus, note: why }) {
   );
 }
 
-/** @param {Campus} campus */
-function headline({ nodes, queue }) {
+/** A login from a lent machine sees only the jobs there. @param {Campus} campus @param {boolean} isLent */
+function headline({ nodes, queue }, isLent) {
   const gpus = nodes.flatMap((node) => node.gpus);
   /** @param {Gpu["state"][]} states */
   const having = (...states) => number(gpus.filter((gpu) => states.includes(gpu.state)).length);
@@ -76,7 +76,7 @@ function headline({ nodes, queue }) {
       ? [
           ["GPUs free", `${having("free")} of ${number(gpus.length)}`],
           ["In use", having("lent")],
-          ["Used by guests", number(gpus.filter((gpu) => gpu.state === "lent" && gpu.has_guest).length)],
+          [isLent ? "Used by your guests" : "Used by guests", number(gpus.filter((gpu) => gpu.state === "lent" && gpu.has_guest).length)],
           ["Taken back", having("taken_back")],
           ["Faulty or offline", having("ill", "away")],
         ]
@@ -84,6 +84,7 @@ function headline({ nodes, queue }) {
           ["Nodes", number(nodes.length)],
           ["CPUs in use", `${sum("cpus_taken")} of ${sum("cpus")}`],
         ];
+  if (isLent) return terms("counts", [...capacity, ["Jobs on your machine", number(queue.running)]]);
   return terms("counts", [
     ...capacity,
     ["Jobs running", number(queue.running)],
@@ -107,7 +108,7 @@ export function campusPage(me) {
   function show(campus) {
     shownNodes = campus.nodes.toSorted((one, other) => BY_NUMBER.compare(one.name, other.name));
     detailsSwitch.hidden = campus.nodes.flatMap((node) => node.gpus).length <= DETAILED_GPUS_MAX;
-    fill(counts, headline(campus));
+    fill(counts, headline(campus, me.user === null));
     fill(nodes, ...shownNodes.map(nodeBox), campus.nodes.length === 0 && note("No node has joined."));
     return campus.queue;
   }
@@ -124,7 +125,7 @@ export function campusPage(me) {
       reservationList,
       card("Nodes", detailsSwitch, nodes),
       lastDay.element,
-      card("Queue", queue.element),
+      card(me.user === null ? "Jobs on your machine" : "Queue", queue.element),
     ],
     refresh: queue.refresh,
     // The chart can take longer than the rest, which does not wait for it.

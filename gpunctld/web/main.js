@@ -116,7 +116,7 @@ function route(me, path) {
   if (notebook && me.user !== null) return notebookPage(notebook[1]);
   if (path === "notebooks" && me.user !== null) return notebooksPage();
   if (path === "machine" && mayOwnMachine(me)) return machinePage(me);
-  if (path === "ssh" && me.uses_ssh_keys) return sshPage();
+  if (path === "ssh" && me.uses_ssh_keys) return sshPage(me);
   if (path === "health" && me.is_operator) return healthPage();
   if (path.split("?")[0] === "jobs" && me.user !== null) return jobsPage(me);
   if (path === "submit" && me.user !== null) return submitPage(me);

@@ -1,18 +1,19 @@
 // The page on which a person without a shell account manages her SSH keys.
 
-/** @import { ListedKey, SshKeys } from "./types.d.ts" */
+/** @import { ListedKey, Me, SshKeys } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";
 import { NONE, time } from "./format.js";
 import { button, card, code, field, form, note, outcome, table } from "./parts.js";
 
-const EXAMPLES = `rsync -a thesis/ gpunion:thesis/
-ssh gpunion "cd thesis && sbatch train.sh"
+/** Machines that are apart run only sealed jobs. @param {Me} me */
+const examples = (me) => `rsync -a thesis/ gpunion:thesis/
+ssh gpunion "cd thesis && sbatch ${me.are_all_gpus_apart ? "--workspace=sync " : ""}train.sh"
 ssh gpun-7`;
 
-/** @returns {Page} */
-export function sshPage() {
+/** @param {Me} me @returns {Page} */
+export function sshPage(me) {
   const adding = outcome();
   const removing = outcome();
   const input = h("textarea", { rows: 3, required: true, spellcheck: "false" });
@@ -55,7 +56,7 @@ export function sshPage() {
       h("p", {}, "Add these lines to ", code("~/.ssh/config"), ":"),
       config,
       h("p", {}, "You can then copy a folder, submit a job, and open a shell in job 7:"),
-      h("pre", { tabindex: 0 }, EXAMPLES),
+      h("pre", { tabindex: 0 }, examples(me)),
     ),
   ];
   return { title: "SSH keys", content, refresh };

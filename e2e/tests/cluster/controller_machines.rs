@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_e2e::{Campus, History, Site, Stop, User, assert_safe, assert_safe_eq, rounds};
+use gpun_e2e::{Campus, History, Site, Stop, User, add_account, assert_safe, assert_safe_eq, rounds};
 use gpun_host::folders::CLUSTER_KEY_FILE;
 use gpun_proto::{pb, peers, quick::CallError};
 
@@ -296,6 +296,7 @@ fn a_node_becomes_a_controller_and_settings_are_changed_on_any_machine() {
     let campus = Campus::empty();
     let [first, second, third, login] = &campus.0;
     first.begin(&format!("{TOML}[[partition]]\nname = \"main\"\n"));
+    add_account("alice", 61001);
     login.join(first, "--submit");
 
     // A job runs on m2 while that machine becomes a controller.
@@ -339,6 +340,7 @@ fn users_of_a_machine_whose_controller_is_down_are_served_by_the_others() {
     let campus = Campus::empty();
     let [first, second, third, login] = &campus.0;
     first.begin(TOML);
+    add_account("alice", 61001);
     login.join(first, "--submit");
     third.join(first, "--for 1h");
     assert_safe!(third.run(ALICE, "sbatch", HELD_JOB).code != 0, "a lent machine's user has submitted");

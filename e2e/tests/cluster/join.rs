@@ -8,8 +8,8 @@ use std::{
 };
 
 use gpun_e2e::{
-    CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, assert_counted, assert_safe, assert_safe_eq,
-    dashboard::Client, program,
+    CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, add_account, assert_counted, assert_safe,
+    assert_safe_eq, dashboard::Client, program,
 };
 
 const ALICE: User = User::Guest(61001);
@@ -242,6 +242,10 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     let token = invite(&cluster, &["--submit"]);
     let ran = lab.join(&token, "--name lab --cpus 1 --mem 500");
     assert!(ran.succeeded, "{}\n{}\n{}", ran.output, lab.logs(), cluster.logs());
+
+    let refused = lab.shell(61001, "squeue");
+    assert_safe!(!refused.succeeded && refused.output.contains("useradd --uid 61001"), "{}", refused.output);
+    add_account("alice", 61001);
 
     let work = cluster.work().display().to_string();
     let output = lab

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gpun_e2e::{COUNT, Campus, Site, assert_counted, dashboard::Client, small_image};
+use gpun_e2e::{COUNT, Campus, Site, add_account, assert_counted, dashboard::Client, small_image};
 use serde_json::Value;
 
 use super::lost_depot::{ALICE, submit};
@@ -23,6 +23,7 @@ fn another_machine_delivers_to_the_same_folder_and_to_no_other() {
     let [head, lab, namesake, login] = &campus.0;
     head.begin_with("[cluster]\nnode_down_s = 10\ndef_mem_per_cpu = 200\n", "rest_address = \"127.0.0.1:6820\"\n");
     lab.join(head, "--apart");
+    add_account("alice", 61001);
     login.join(head, "--submit");
     small_image(login);
     let finished = submit(login, "finished", "-w m2", "echo long ago");

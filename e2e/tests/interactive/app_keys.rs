@@ -101,6 +101,8 @@ fn a_key_opens_one_address_through_a_move_until_it_is_revoked_and_never_reaches_
     assert_safe!(!cluster.wait("the answer ends", || streaming.try_wait().unwrap()).success());
     assert_eq!(call(&spare, "/"), "hello 200", "the server still streams to a caller that has gone");
     drop(first_gate);
+    let missed = cluster.run(User::Root, "gpun", &["people", "revoke", "alice"]);
+    assert!(missed.code != 0 && missed.err.contains("the web proxy has stopped"), "{missed:?}");
     let _second_gate = start_gate(&cluster);
     assert_safe!(call(&key, "/refused").ends_with(" 401"));
     assert_eq!(call(&spare, "/"), "hello 200");

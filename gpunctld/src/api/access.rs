@@ -388,7 +388,8 @@ impl<'a> Authenticator<'a> {
                 "the token is from a time when {user:.80} had another user id: get a new one with `scontrol token`"
             )));
         }
-        if !ssh_keys.iter().all(|needed| state.ssh_keys(who.uid, clock_now()).any(|key| key.fingerprint == *needed)) {
+        let usable = super::ssh_keys::usable(&state, &who);
+        if !ssh_keys.iter().all(|needed| usable.contains(needed)) {
             return Err(Error::Unauthenticated(
                 "the token has ended with one of your SSH keys: get a new one with `scontrol token`".to_owned(),
             ));

@@ -1,9 +1,11 @@
-//! Answers questions about sealed jobs whose delivering machine is away.
+//! Answers questions about sealed jobs whose delivering machine is away, or cannot deliver.
 
 use gpun_core::{
     State,
     authz::{Call, Caller, Subject, authorize},
     job::Job,
+    node::Liveness,
+    view::WhyView,
 };
 use gpun_depot::location;
 use gpun_proto::{
@@ -29,6 +31,29 @@ impl Service {
             is_stranded: state.is_stranded(job),
         });
         described.collect()
+    }
+
+    /// Adds why the sync agent fails for which the first of these jobs is waiting. The others are its tasks.
+    pub(super) async fn explain_sync_agent(&self, caller: &Caller, answers: &mut [WhyView]) {
+        let state = self.view();
+        let has_sync_agent = |answer: &&mut WhyView| {
+            let job = &answer.job.job;
+            let mut served = state.ported(job.delivering_node().unwrap_or_default(), job.owner.uid);
+            authorize(&state, caller, Call::InspectJob, Subject::Job(job)).is_ok()
+                && served.any(|other| other.id == job.id)
+        };
+        let Some(answer) = answers.iter_mut().find(has_sync_agent) else { return };
+        let node = state.node_named(machine_of(&answer.job.job)).filter(|node| node.liveness == Liveness::Up);
+        let Some(node) = node else { return };
+        match self.ask_node(node, Ask::SyncAgentProblem(answer.job.job.owner.uid)).await {
+            Ok(Answer::Output(problem)) if !problem.bytes.is_empty() => answer.delivery.push(format!(
+                "{} cannot bring its files home, and keeps trying: {:.500}. Tell an operator.",
+                node.name,
+                String::from_utf8_lossy(&problem.bytes).trim()
+            )),
+            Ok(_) => {}
+            Err(error) => tracing::debug!(node = node.name, %error, "cannot ask for the state of a sync agent"),
+        }
     }
 
     /// Reads a sealed job's output on its delivering machine, or else on one that proves to have the same folder.

@@ -139,7 +139,7 @@ impl Service {
         if let Some(name) = revoked
             && !matches!(outcome, Outcome::Refused(_))
         {
-            self.revoke_at_proxies(&name).await;
+            messages.extend(self.revoke_at_proxies(&name).await);
         }
         Ok(outcome)
     }
@@ -273,17 +273,19 @@ impl Service {
     async fn why_views(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         let state = self.fresh_view().await?;
         let volatile = self.volatile.clone();
-        let caller = caller.clone();
+        let viewer = caller.clone();
         let is_disk_full = self.store.is_disk_full();
-        blocking(move || {
-            let mut answers = views::why(&state, &volatile.plan.load(), Viewer::new(&state, &caller), &wanted);
+        let mut answers = blocking(move || {
+            let mut answers = views::why(&state, &volatile.plan.load(), Viewer::new(&state, &viewer), &wanted);
             if is_disk_full {
                 views::explain_full_disk(&mut answers);
             }
-            cluster::redact_explanations(&state, &caller, &mut answers);
+            cluster::redact_explanations(&state, &viewer, &mut answers);
             answers
         })
-        .await
+        .await?;
+        self.explain_sync_agent(caller, &mut answers).await;
+        Ok(answers)
     }
 
     /// Returns a file that a job was submitted with. With `search_history`, a job that has left the state is found too.

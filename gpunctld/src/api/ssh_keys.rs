@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gpun_core::{
-    Command, Outcome, Refusal, TimeMs,
+    Command, Outcome, Refusal, State, TimeMs,
     authz::{Caller, is_operator},
     command::{Act, Identity},
     people::{PersonChange, SshKey},
@@ -17,16 +17,20 @@ use crate::{config::preset::Preset, log::propose::clock_now};
 pub(super) const LIFETIME_DAYS: u64 = 90;
 const RSA_MIN_BITS: u32 = 2048;
 
+/// Returns the fingerprints of the keys through which a person may act, by logging in or with a token that she got so.
+pub(super) fn usable(state: &State, who: &Identity) -> Vec<String> {
+    // A key comes from a campus login, which must never lead to an operator's rights.
+    if is_operator(state, who) {
+        return Vec::new();
+    }
+    state.ssh_keys(who.uid, clock_now()).map(|key| key.fingerprint.clone()).collect()
+}
+
 impl Service {
     /// Returns the fingerprints of the keys with which the caller may log in.
     pub(super) async fn valid_ssh_keys(&self, caller: &Caller) -> Result<Vec<String>, Error> {
         refuse_if_expired(self.owner(caller.identity().clone()).await?.user).await?;
-        let state = self.fresh_view().await?;
-        // A key comes from a campus login, which must never lead to an operator's rights.
-        if is_operator(&state, caller.identity()) {
-            return Ok(Vec::new());
-        }
-        Ok(state.ssh_keys(caller.uid(), clock_now()).map(|key| key.fingerprint.clone()).collect())
+        Ok(usable(&*self.fresh_view().await?, caller.identity()))
     }
 
     /// Returns the images and folders that the settings offer to everybody by their paths.

@@ -51,23 +51,33 @@ pub(crate) fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> 
 }
 
 impl Service {
-    /// Shuts browsers out of a user's notebooks, at every proxy that may have one.
-    pub(crate) async fn shut_out(&self, request: pb::PublishAgain) {
+    /// Shuts browsers out of a user's notebooks, at every proxy that may have one. Returns why any was not reached.
+    pub(crate) async fn shut_out(&self, request: pb::PublishAgain) -> Vec<String> {
         let state = self.view();
         let started = state.jobs().filter(|job| job.owner.uid == request.uid && job.attempt.0 > 0 && !job.is_over());
         let mut hosts = trusted_hosts(&state);
         hosts.extend(started.filter_map(|job| submitted_on(&state, job)).map(|node| ProxyHost::Node(node.id)));
         let again = Some(pb::PublishAgain { logs_out: true, ..request });
-        self.ask_proxies(hosts, &pb::Publish { again, ..Default::default() }).await;
+        let mut problems = Vec::new();
+        for (host, answer) in self.ask_each(hosts, &pb::Publish { again, ..Default::default() }).await {
+            match (host, answer) {
+                (_, Ok(_)) | (ProxyHost::Own, Err(Error::NotFound(_))) => {}
+                (ProxyHost::Own, Err(error)) => problems.push(format!("{}: {error}", self.about.host)),
+                (_, Err(error)) => problems.extend(Some(error.to_string()).filter(|why| !why.contains(gate::ABSENT))),
+            }
+        }
+        problems
     }
 
-    /// Ends the links, cookies and keys of all apps in a person's jobs.
-    pub(super) async fn revoke_at_proxies(&self, name: &str) {
+    /// Ends the links, cookies and keys of all apps in a person's jobs. Returns why any proxy was not reached.
+    pub(super) async fn revoke_at_proxies(&self, name: &str) -> BTreeSet<String> {
         let uids: BTreeSet<u32> =
             self.view().jobs().filter(|job| job.owner.user == name).map(|job| job.owner.uid).collect();
+        let mut problems = BTreeSet::new();
         for uid in uids {
-            self.shut_out(pb::PublishAgain { uid, revokes_all: true, ..Default::default() }).await;
+            problems.extend(self.shut_out(pb::PublishAgain { uid, revokes_all: true, ..Default::default() }).await);
         }
+        problems
     }
 
     pub(crate) async fn ask_proxy(&self, host: ProxyHost, request: pb::Publish) -> Result<pb::Published, Error> {
@@ -84,17 +94,24 @@ impl Service {
         }
     }
 
-    /// Sends a request to several machines at once, and returns the answers of the proxies that have carried it out.
-    pub(crate) async fn ask_proxies(
+    async fn ask_each(
         &self,
         mut hosts: Vec<ProxyHost>,
         request: &pb::Publish,
-    ) -> Vec<(ProxyHost, pb::Published)> {
+    ) -> Vec<(ProxyHost, Result<pb::Published, Error>)> {
         hosts.sort();
         hosts.dedup();
-        let answers = join_all(hosts.iter().map(|host| self.ask_proxy(*host, request.clone()))).await;
+        join_all(hosts.into_iter().map(|host| async move { (host, self.ask_proxy(host, request.clone()).await) })).await
+    }
+
+    /// Sends a request to several machines at once, and returns the answers of the proxies that have carried it out.
+    pub(crate) async fn ask_proxies(
+        &self,
+        hosts: Vec<ProxyHost>,
+        request: &pb::Publish,
+    ) -> Vec<(ProxyHost, pb::Published)> {
         let mut done = Vec::new();
-        for (host, answer) in hosts.into_iter().zip(answers) {
+        for (host, answer) in self.ask_each(hosts, request).await {
             match answer {
                 Ok(published) => done.push((host, published)),
                 Err(error) => tracing::trace!(?host, %error, "no web proxy has carried out a request"),

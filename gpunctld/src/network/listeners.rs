@@ -30,9 +30,9 @@ use gpun_proto::{
         ConnectionRefused, IdleTimeouts,
     },
     caller::{Opening, UserSocket},
-    known::{IdentifiedStream, Node, NodeStream, local_name},
+    known::{IdentifiedStream, Node, NodeStream},
     log::job_log,
-    preamble::{NodeUser, Preamble},
+    preamble::Preamble,
     quick,
     trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
 };
@@ -42,7 +42,6 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::{mpsc, watch},
-    task::spawn_blocking,
     time::{Instant, sleep, sleep_until, timeout},
 };
 
@@ -50,6 +49,7 @@ use super::{
     callers::{Destination, Forwarded, forwarded},
     join::{self, Admission, is_admitted},
     peers, relay,
+    user_names::check_user_name,
 };
 use crate::{
     api::{
@@ -347,7 +347,7 @@ impl Listeners {
         }
         let counted = self.count(&destination);
         if let Some(local) = local
-            && let Err(why) = check_user_name(local, &machine.name, &self.store.view().view).await
+            && let Err(why) = check_user_name(local, machine, destination.protocol(), &self.store.view().view).await
         {
             let answer = match destination.protocol() {
                 UserSocket::Calls => quick::denial(&why),
@@ -549,24 +549,6 @@ async fn pass_on(
             }
         }
         _ = leader_changed => {}
-    }
-}
-
-/// Checks that a caller's uid has the same name here as on the caller's machine. The error is the text for the caller.
-///
-/// Rights go by uid. Where two people have the same one, the caller would otherwise act as the cluster's user.
-async fn check_user_name(local: NodeUser, machine: &str, state: &gpun_core::State) -> Result<(), String> {
-    let uid = local.who.uid;
-    let Some(name_there) = local.name else { return Ok(()) };
-    let found = spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten();
-    let last_known = state.present_person(uid).map(|person| person.name.clone());
-    match found.map(|name| name.or(last_known)) {
-        Ok(Some(name_here)) if name_here != name_there => Err(format!(
-            "user id {uid} is {name_there} on {machine} but somebody else in the cluster: use the cluster from a \
-             machine where your user id is the same as in the cluster"
-        )),
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("the controller cannot look up user id {uid}: {error}")),
     }
 }
 

@@ -13,3 +13,4 @@ pub mod nodes;
 pub mod peers;
 pub mod ports;
 pub mod relay;
+mod user_names;

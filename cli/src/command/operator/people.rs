@@ -13,6 +13,7 @@ use gpun_compat::{operators::operator_names, text::printable::printable};
 use gpun_depot::size;
 use gpun_proto::{
     core::{Outcome, Refusal, accounting::Change, command::Act, people::PersonChange},
+    decode, encode,
     pb::{self, ListedPerson, depot_ask::Ask},
 };
 
@@ -83,10 +84,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         Some(Verb::Rename { old, new }) => rename(old, new, out)?,
         Some(Verb::Revoke { name }) => {
             named(name)?;
-            act(&Act::RevokeTokens { name: name.clone() })?;
+            let missed = revoke(name)?;
             out.line(&format!("All tokens, SSH keys and dashboard logins of {name} are revoked."));
-            out.line("The site's web proxies were told to end the keys and logins of published apps too.");
-            out.line("If one of them is down, repeat this command when it is back.");
+            out.flush();
+            ensure!(missed.is_empty(), "the keys of her apps may still work; mend this, and revoke again: {missed}");
+            out.line("So are the keys and logins of her apps at the site's web proxies.");
         }
         // The name only keeps the controller from looking everybody up in the directory.
         Some(Verb::Ids { name: None }) => print_ids(list("root")?.used_uids, out),
@@ -128,6 +130,16 @@ fn act(act: &Act) -> anyhow::Result<u32> {
         Outcome::Done { count } => Ok(count),
         _ => Ok(0),
     }
+}
+
+/// Revokes a person's tokens. Returns why that has not reached some web proxies, or nothing.
+fn revoke(name: &str) -> anyhow::Result<String> {
+    let act = encode(&Act::RevokeTokens { name: name.to_owned() });
+    let reply = controller::connect()?.act(&pb::ActRequest { act })?;
+    if let Outcome::Refused(refusal) = decode(&reply.outcome)? {
+        bail!("{refusal}");
+    }
+    Ok(printable(&reply.filter.unwrap_or_default().messages.join(" ")).into_owned())
 }
 
 fn print_list(people: &[ListedPerson], out: &mut Out) {
@@ -269,7 +281,8 @@ fn delete_all(person: &ListedPerson) -> anyhow::Result<()> {
     let ListedPerson { name, uid, .. } = person;
     let change = |change| act(&Act::ChangePerson { uid: *uid, name: name.clone(), change });
     if !has_namesake(person) {
-        act(&Act::RevokeTokens { name: name.clone() })?;
+        // Her apps end with her jobs, so a proxy that was missed does no harm.
+        revoke(name)?;
     }
     if change(PersonChange::EndJobs)? > 0 {
         complain(

@@ -51,7 +51,10 @@ fn about_notebook(job: &Job, again: pb::PublishAgain) -> pb::Publish {
 impl Browser {
     /// Shuts all browsers out of the user's notebooks.
     pub(super) async fn log_out_of_notebooks(&self) {
-        self.service.shut_out(pb::PublishAgain { uid: self.caller.uid(), ..Default::default() }).await;
+        let uid = self.caller.uid();
+        for why in self.service.shut_out(pb::PublishAgain { uid, ..Default::default() }).await {
+            tracing::info!(uid, why, "a logout has not reached a machine that may have a web proxy");
+        }
     }
 
     /// Returns the machine at whose web proxy a job's notebook is published.
