@@ -57,6 +57,17 @@ impl Site {
         ran.out
     }
 
+    /// Starts the daemons that are not running, with `passwd` as their list of accounts.
+    #[track_caller]
+    pub fn up_with_accounts(&self, passwd: &str) {
+        fs::write(self.work().join("passwd"), passwd).expect("the accounts can be written");
+        let mut command = self.command_of(User::Root, Path::new("nsenter"));
+        command.args(self.machine.command().get_args());
+        command.args(["unshare", "-m", "sh", "-c", "mount --bind passwd /etc/passwd && gpun up"]);
+        let ran = cluster::run(command, None);
+        assert_eq!(ran.code, 0, "{ran:?}\n{}", self.logs());
+    }
+
     /// Starts a new cluster on this machine, with `toml` in its `gpunion.toml`.
     pub fn begin(&self, toml: &str) {
         self.begin_with(toml, "");

@@ -30,6 +30,8 @@ const MACHINE_SETTINGS: u8 = 35;
 const RELOAD: u8 = 41;
 /// The only byte of [`Opening::CampusCheck`].
 const CAMPUS_CHECK: u8 = 40;
+/// The first byte of [`Opening::OwnUser`].
+const OWN_USER: u8 = 42;
 
 /// The options of `gpun reload`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -70,7 +72,11 @@ impl UserSocket {
     /// Returns the preamble that describes this caller to a controller before version 23. Such a controller treats a
     /// sealed job as a lent machine.
     pub fn preamble(self, caller: &Caller) -> Preamble {
-        let user = User { who: caller.identity().clone(), lent: caller.confined_to().map(str::to_owned) };
+        self.preamble_of(User { who: caller.identity().clone(), lent: caller.confined_to().map(str::to_owned) })
+    }
+
+    /// The reverse of [`Self::of`].
+    pub fn preamble_of(self, user: User) -> Preamble {
         match self {
             Self::Calls => Preamble::Calls(user),
             Self::Relay => Preamble::Relay(user),
@@ -117,12 +123,15 @@ pub enum Opening {
     Reload(ReloadOptions),
     /// The leader sends a `CheckControllerRequest` in one frame, and gets `CampusFindings` in another.
     CampusCheck,
+    /// A controller passes on a user of its own machine with her name there, as a node does. This needs version 34.
+    OwnUser(Preamble),
 }
 
 impl Opening {
     fn to_bytes(&self) -> Vec<u8> {
         match self {
             Self::Errand(preamble) => preamble.to_bytes(),
+            Self::OwnUser(preamble) => [vec![OWN_USER], preamble.to_bytes()].concat(),
             Self::LoginSocket => vec![LOGIN_SOCKET],
             Self::MachineSettings => vec![MACHINE_SETTINGS],
             Self::Reload(options) => vec![RELOAD, options.force.into(), options.dry_run.into()],
@@ -155,6 +164,9 @@ impl Opening {
         }
         if kind == JOB_LOG {
             return Ok(Self::JobLog(JobId(from.read_u32().await?)));
+        }
+        if kind == OWN_USER {
+            return Preamble::read(from).await.map(Self::OwnUser);
         }
         if kind != PASSED_ON {
             return Preamble::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);
@@ -208,7 +220,8 @@ mod tests {
         ];
         for caller in callers {
             for socket in UserSocket::ALL {
-                for opening in [Opening::PassedOn(socket, caller.clone()), Opening::Errand(socket.preamble(&caller))] {
+                let with_preamble = [Opening::Errand, Opening::OwnUser].map(|form| form(socket.preamble(&caller)));
+                for opening in with_preamble.into_iter().chain([Opening::PassedOn(socket, caller.clone())]) {
                     assert_eq!(Opening::read(&mut &*opening.to_bytes()).await.unwrap(), opening);
                 }
                 let (former_socket, user) = UserSocket::of(socket.preamble(&caller)).unwrap();

@@ -247,6 +247,8 @@ fn every_kind_of_guest_leaves_for_the_lab_in_one_grace_period() {
             cluster.advance(135);
             for guest in guests {
                 if cluster.job(guest).end_order.is_some() {
+                    let why = cluster.job(guest).moved.as_ref().map(|moved| moved.why.clone());
+                    assert_eq!(why, Some(format!("it was preempted by job {own}")), "row {row}, {cpus} CPUs");
                     cluster.end_as(guest, EndKind::Ordered, None);
                 }
             }

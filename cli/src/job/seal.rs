@@ -195,6 +195,9 @@ fn report(
     let mut warnings = project.warnings(workspace);
     warnings.extend(warnings_about_unsent_files(workspace));
     warnings.extend(project.warnings_about_scratch(depot::returned_to)?);
+    if !location::is_writable(&folder.to_string_lossy()) {
+        warnings.push(format!("you cannot write to {}, so no result can come back there", folder.display()));
+    }
     warnings.extend(warnings_about_options(submission, |name| std::env::var_os(name).is_some()));
     // A job with a dependency gets the folders that the jobs before it return.
     if spec.dependency.is_none() {

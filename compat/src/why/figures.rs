@@ -193,7 +193,11 @@ fn other_limits(setters: &[(String, Limits)], policy: ExceededLimit) -> Vec<Stri
     for (setter, limits) in setters {
         for (tres, value) in limits.of(policy.rule) {
             if tres.map(Tres::class) == policy.tres {
-                let unit = if tres == Some(&Tres::Memory) { "M" } else { "" };
+                let unit = match tres {
+                    Some(Tres::Memory) => "M",
+                    Some(Tres::Gres { name, .. }) if name == GPU => " in GPUs, where a shard counts as its part of one",
+                    _ => "",
+                };
                 lines.push(format!("for {setter} that limit is {value}{unit}"));
             }
         }

@@ -49,14 +49,19 @@ impl Applier<'_> {
         for &(id, attempt, node) in &order.victims {
             let victim = state.job(id).filter(|victim| victim.attempt == attempt)?;
             let node = state.node(node)?;
-            victims.push((id, state.preemption((job, partition), (victim, node), self.now)?));
+            let how = state.preemption((job, partition), (victim, node), self.now)?;
+            victims.push((id, how));
             // Such a guest would resume on the victim's CPUs, and the lab would wait a second time.
-            for lender in state.lenders_to(victim, node).filter(|lender| state.is_guest_of(lender, job, node)) {
-                let is_named = order.victims.iter().any(|named| named.0 == lender.id);
-                if !is_named && victims.iter().all(|(other, _)| *other != lender.id) {
-                    victims.extend(
-                        state.preemption((job, partition), (lender, node), self.now).map(|how| (lender.id, how)),
-                    );
+            let lenders = state.lenders_to(victim, node).filter(|lender| state.is_guest_of(lender, job, node));
+            let lenders = lenders
+                .filter_map(|lender| Some((lender.id, state.preemption((job, partition), (lender, node), self.now)?)));
+            // The components of a heterogeneous job end together, and so for the same reason.
+            let components =
+                state.component_ids(id, |component| component.holds_resources() && !component.is_leaving());
+            for (other, how) in lenders.chain(components.into_iter().map(|component| (component, how))) {
+                let is_named = order.victims.iter().any(|named| named.0 == other);
+                if !is_named && victims.iter().all(|victim| victim.0 != other) {
+                    victims.push((other, how));
                 }
             }
         }

@@ -222,8 +222,9 @@ pub(crate) const YIELDING_SESSIONS: u16 = SOUND_REPLICAS;
 pub(crate) const LOCAL_FOLDERS: u16 = 34;
 
 /// A lab's job displaces every kind of guest. A barred user's job does not resume. A shard counts as its part of a GPU.
-/// Only a node that could restore a job may fetch it ahead. A waiting job ends with a cancelled component.
-pub(crate) const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
+/// Only a node that could restore a job may fetch it ahead. A waiting job ends with a cancelled component. A
+/// controller that passes on a user of its own machine says her name.
+pub const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.

@@ -40,6 +40,22 @@ const PROGRAM_FOLDERS: [&str; 7] = ["bin", "etc", "lib", "lib32", "lib64", "libx
 /// Further such folders of `/usr` and `/usr/local`. In `/`, a site may keep its data under these names.
 const PREFIX_FOLDERS: [&str; 3] = ["include", "libexec", "man"];
 
+/// The folders of `/usr/local/share` that pip, npm and the scripts of packages fill.
+const SHARED_BY_PACKAGES: [&str; 12] = [
+    "applications",
+    "bash-completion",
+    "ca-certificates",
+    "doc",
+    "fonts",
+    "icons",
+    "info",
+    "jupyter",
+    "locale",
+    "man",
+    "sgml",
+    "xml",
+];
+
 /// How the names begin that installing packages leaves in `/var/lib` and `/var/log`. Others may be a program's results.
 const PACKAGE_STATE: [&str; 14] = [
     "alternatives",
@@ -75,7 +91,8 @@ pub(super) fn is_installed(top: &OpenFolder, path: &[u8], is_folder: bool) -> bo
         // These look like environments, and have programs' own folders too, such as `/usr/src/app`.
         (b"", b"usr") | (b"usr", b"local") => return false,
         (b"" | b"usr" | b"usr/local", _) if is_named(&PROGRAM_FOLDERS) => return true,
-        (b"usr" | b"usr/local", b"share") => return has_installed_programs(top),
+        (b"usr", b"share") => return has_system_packages(top),
+        (b"usr/local/share", _) if is_named(&SHARED_BY_PACKAGES) => return true,
         (b"usr" | b"usr/local", _) if is_named(&PREFIX_FOLDERS) => return true,
         (b"var/lib" | b"var/log", name) => return PACKAGE_STATE.iter().any(|start| name.starts_with(start.as_bytes())),
         _ => {}
@@ -83,10 +100,10 @@ pub(super) fn is_installed(top: &OpenFolder, path: &[u8], is_folder: bool) -> bo
     is_folder && (is_named(&PACKAGE_FOLDERS) || top.is_environment(path) || has_python_packages(top, path))
 }
 
-/// True if the job has installed anything into the image's system. Otherwise what it has put into `share` is its own.
-fn has_installed_programs(top: &OpenFolder) -> bool {
+/// True if the job has used the image's package manager. Otherwise what it has put into `/usr/share` is its own.
+fn has_system_packages(top: &OpenFolder) -> bool {
     let is_changed = |folder: &&str| matches!(top.find_subfolder(folder.as_bytes()), Ok(Some(_)));
-    ["usr/bin", "usr/local/bin", "usr/local/lib", "var/lib/dpkg", "var/lib/rpm", "lib/apk"].iter().any(is_changed)
+    ["var/lib/dpkg", "var/lib/rpm", "lib/apk"].iter().any(is_changed)
 }
 
 /// True for an environment of the image to which packages were added. Its own marks are in a lower layer.

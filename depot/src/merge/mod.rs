@@ -334,7 +334,7 @@ fn partial_merge_error(failures: &[(&Path, io::Error)], kept_note: Option<&str>)
     if failures.len() > FAILURES_NAMED_MAX {
         text += &format!(", nor {} more", failures.len() - FAILURES_NAMED_MAX);
     }
-    text += "; the other files have arrived, and the rest need a writable folder with enough space";
+    text += "; the folder must be writable and have enough space";
     if let Some(note) = kept_note {
         text += &format!("; {note}");
     }

@@ -369,6 +369,14 @@ fn users_of_a_machine_whose_controller_is_down_are_served_by_the_others() {
     third.sbatch(ALICE, HELD_JOB);
     third.gpun("up");
 
+    // On a controller's machine too, an id with another name is not the cluster's user.
+    third.kill("ctl.pid");
+    wait_until_users_are_served(third);
+    third.up_with_accounts(&fs::read_to_string("/etc/passwd").unwrap().replace("alice:", "carol:"));
+    third.wait("Carol is refused", || {
+        third.run(ALICE, "squeue", &[]).err.contains("61001 is carol on this machine").then_some(())
+    });
+
     // The key that a removed controller leaves behind does not let its users in.
     third.kill("ctl.pid");
     wait_until_users_are_served(third);

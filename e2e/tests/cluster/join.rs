@@ -244,7 +244,7 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     assert!(ran.succeeded, "{}\n{}\n{}", ran.output, lab.logs(), cluster.logs());
 
     let refused = lab.shell(61001, "squeue");
-    assert_safe!(!refused.succeeded && refused.output.contains("useradd --uid 61001"), "{}", refused.output);
+    assert_safe!(!refused.succeeded && refused.output.contains("no user with the id 61001"), "{}", refused.output);
     add_account("alice", 61001);
 
     let work = cluster.work().display().to_string();

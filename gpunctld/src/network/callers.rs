@@ -37,7 +37,7 @@ impl Destination {
 /// A user's connection that another machine passes on.
 pub struct Forwarded {
     pub destination: Destination,
-    /// The name that a node has for its user. The cluster must have the same name for that uid.
+    /// The name that the machine has for its user. The cluster must have the same name for that uid.
     pub local: Option<NodeUser>,
 }
 
@@ -47,11 +47,12 @@ pub struct Forwarded {
 /// Only a controller can choose the kind of caller. For a node, the kind follows from the certificate.
 pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarded> {
     if machine.role == Role::Controller {
-        return Some(Forwarded { destination: from_controller(opening)?, local: None });
+        return from_controller(opening);
     }
     let name = machine.name.clone();
     match opening {
         Opening::PassedOn(..)
+        | Opening::OwnUser(_)
         | Opening::LoginSocket
         | Opening::JobLog(_)
         | Opening::MachineSettings
@@ -75,17 +76,23 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
     }
 }
 
-fn from_controller(opening: Opening) -> Option<Destination> {
-    match opening {
-        Opening::PassedOn(socket, caller) => Some(Destination::Socket(socket, caller)),
-        Opening::JobLog(_) | Opening::MachineSettings | Opening::Reload(_) | Opening::CampusCheck => None,
-        Opening::LoginSocket => Some(Destination::LoginSocket),
-        Opening::Errand(Preamble::Http(None)) => Some(Destination::RestAddress),
+fn from_controller(opening: Opening) -> Option<Forwarded> {
+    let destination = match opening {
+        Opening::OwnUser(preamble) => {
+            let (socket, user) = UserSocket::of(preamble)?;
+            let destination = Destination::Socket(socket, Caller::User(user.who.clone()));
+            return Some(Forwarded { destination, local: Some(user.into()) });
+        }
+        Opening::PassedOn(socket, caller) => Destination::Socket(socket, caller),
+        Opening::JobLog(_) | Opening::MachineSettings | Opening::Reload(_) | Opening::CampusCheck => return None,
+        Opening::LoginSocket => Destination::LoginSocket,
+        Opening::Errand(Preamble::Http(None)) => Destination::RestAddress,
         Opening::Errand(preamble) => {
             let (socket, user) = UserSocket::of(preamble)?;
-            Some(Destination::Socket(socket, caller_from_controller(user)))
+            Destination::Socket(socket, caller_from_controller(user))
         }
-    }
+    };
+    Some(Forwarded { destination, local: None })
 }
 
 #[cfg(test)]
@@ -111,7 +118,10 @@ mod tests {
         let calls = Opening::Errand(Preamble::Calls(User { who: ROOT, lent: None }));
         let sealed = Opening::Errand(Preamble::SealedCalls(sealed_job_as_user(ROOT, JobId(7))));
         let passed_on = Opening::PassedOn(UserSocket::Calls, Caller::User(ROOT));
+        let own_user = Opening::OwnUser(Preamble::Calls(User { who: ROOT, lent: Some("root".to_owned()) }));
         let rows = [
+            (Role::Controller, &own_user, Some(Caller::User(ROOT))),
+            (Role::Submit, &own_user, None),
             (Role::Controller, &calls, Some(Caller::User(ROOT))),
             (Role::Controller, &passed_on, Some(Caller::User(ROOT))),
             (Role::Submit, &calls, Some(Caller::LoginNode { user: ROOT, machine: lab.clone() })),

@@ -32,7 +32,7 @@ use gpun_proto::{
     caller::{Opening, UserSocket},
     known::{IdentifiedStream, Node, NodeStream},
     log::job_log,
-    preamble::Preamble,
+    preamble::{NodeUser, Preamble},
     quick,
     trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
 };
@@ -49,7 +49,7 @@ use super::{
     callers::{Destination, Forwarded, forwarded},
     join::{self, Admission, is_admitted},
     peers, relay,
-    user_names::check_user_name,
+    user_names::{check_user_name, name_on_this_machine},
 };
 use crate::{
     api::{
@@ -432,7 +432,11 @@ impl Listeners {
             let why = "the controllers have not yet agreed which of them hosts the depot";
             return refuse(connection.stream, &connection.destination, why).await;
         }
-        match self.dial(&address, &connection.destination).await {
+        let opening = match self.opening_for(&connection.destination).await {
+            Ok(opening) => opening,
+            Err(why) => return refuse(connection.stream, &connection.destination, &why).await,
+        };
+        match opening.dial(&address, &self.keys.tls).await {
             Ok(mut primary) => {
                 tokio::select! {
                     _ = copy_bidirectional(&mut connection.stream, &mut primary) => {}
@@ -463,8 +467,12 @@ impl Listeners {
                 && leader.node_id != self.own_number
                 && !connection.is_passed_on
             {
+                let opening = match self.opening_for(&connection.destination).await {
+                    Ok(opening) => opening,
+                    Err(why) => return refuse(connection.stream, &connection.destination, &why).await,
+                };
                 let dialled = tokio::select! {
-                    dialled = self.dial(&leader.addr, &connection.destination) => dialled,
+                    dialled = opening.dial(&leader.addr, &self.keys.tls) => dialled,
                     // Dialling a leader that hangs takes long, and another may be elected meanwhile.
                     changed = role.changed() => if changed.is_ok() { continue } else { return },
                 };
@@ -486,18 +494,23 @@ impl Listeners {
         }
     }
 
-    /// Opens a connection on which the controller at `address` serves a user of this one.
-    async fn dial(&self, address: &str, destination: &Destination) -> io::Result<RemoteStream> {
-        let opening = match destination {
+    /// Returns the opening of a connection on which another controller serves a user of this one. The error is the text
+    /// for that user.
+    async fn opening_for(&self, destination: &Destination) -> Result<Opening, String> {
+        let entry_version = self.store.view().view.entry_version();
+        Ok(match destination {
             Destination::RestAddress => Opening::Errand(Preamble::Http(None)),
             Destination::LoginSocket => Opening::LoginSocket,
-            Destination::Socket(socket, caller) if self.store.view().view.entry_version() >= version::CALLERS => {
+            Destination::Socket(socket, Caller::User(who)) if entry_version >= version::RIGHTS_ON_EVERY_PATH => {
+                let user = NodeUser { who: who.clone(), name: name_on_this_machine(who.uid).await? };
+                Opening::OwnUser(socket.preamble_of(user.into()))
+            }
+            Destination::Socket(socket, caller) if entry_version >= version::CALLERS => {
                 Opening::PassedOn(*socket, caller.clone())
             }
             // Some member may be too old to read `Opening::PassedOn`.
             Destination::Socket(socket, caller) => Opening::Errand(socket.preamble(caller)),
-        };
-        opening.dial(address, &self.keys.tls).await
+        })
     }
 }
 

@@ -270,8 +270,10 @@ fn check_runc(runc: Option<&InstalledProgram>) -> Finding {
     let unpatched = runc.map(|runc| &runc.version_output).filter(|output| !runc::is_patched(output));
     let Some([major, minor, _]) = unpatched.and_then(|output| runc::version(output)) else { return finding };
     let is_old = (RUNC_MIN..RUNC_SUPPORTED).contains(&(major, minor));
-    let found =
-        format!("{}; it lacks the fix of CVE-2026-41579, which gpunion's check of images replaces", finding.found);
+    let found = format!(
+        "{}; it lacks the fix of CVE-2026-41579, which is harmless here: gpunion refuses the images that use it",
+        finding.found
+    );
     Finding { found, warning: is_old.then(|| OLD_RUNC_WARNING.to_owned()), ..finding }
 }
 

@@ -235,13 +235,14 @@ fn what_is_written_through_a_mapping_after_a_pull_comes_home() {
 }
 
 #[test]
-fn a_job_that_has_installed_nothing_keeps_what_it_wrote_into_share() {
+fn a_job_without_system_packages_keeps_what_it_wrote_into_usr_share() {
     let (_temp, world) = submit(None);
     let attempt = world.start();
-    write(&attempt.files.image_layer(), "usr/local/share/model/best.pt", "1");
+    write(&attempt.files.image_layer(), "usr/local/bin/tool", "1");
+    write(&attempt.files.image_layer(), "usr/share/model/best.pt", "1");
     world.end(&attempt, EndKind::Exited);
     world.deliver(&attempt);
-    assert!(world.output().contains("\"/usr/local/share/model/best.pt\""), "{}", world.output());
+    assert!(world.output().contains("\"/usr/share/model/best.pt\""), "{}", world.output());
 }
 
 #[test]
@@ -269,6 +270,8 @@ fn results_in_the_image_are_named_and_kept_and_what_was_installed_is_not() {
         ("var/tmp/home/.nv/kernel", false),
         ("var/tmp/other", true),
         ("usr/local/share/man/tool.1", false),
+        ("usr/local/share/model/best.pt", true),
+        ("usr/share/tool/words", false),
         ("var/lib/dpkg/status", false),
         ("root/.cargo/a", false),
         ("etc/ld.so.cache", false),
