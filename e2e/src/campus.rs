@@ -63,7 +63,9 @@ impl Site {
         fs::write(self.work().join("passwd"), passwd).expect("the accounts can be written");
         let mut command = self.command_of(User::Root, Path::new("nsenter"));
         command.args(self.machine.command().get_args());
-        command.args(["unshare", "-m", "sh", "-c", "mount --bind passwd /etc/passwd && gpun up"]);
+        command
+            .args(["unshare", "-m", "sh", "-c", "mount --bind passwd /etc/passwd && \"$0\" up"])
+            .arg(program("gpun"));
         let ran = cluster::run(command, None);
         assert_eq!(ran.code, 0, "{ran:?}\n{}", self.logs());
     }

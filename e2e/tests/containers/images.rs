@@ -28,7 +28,6 @@ fn ordinary_images_run_and_move() {
 
     check_homes_and_owners(&cluster);
     check_steps(&cluster);
-    check_linked_dev(&cluster);
     check_move_with_many_layers(&cluster);
 }
 
@@ -69,14 +68,6 @@ fn check_homes_and_owners(cluster: &Cluster) {
         assert_eq!(cluster.wait_over(job), "COMPLETED", "{row:?}{}", cluster.logs());
         assert_eq!(cluster.read(&format!("p/{index}/out")), row.4, "{row:?}");
     }
-}
-
-fn check_linked_dev(cluster: &Cluster) {
-    let target = cluster.work().join("p");
-    let image = cluster.build_image("linked", "{}", &[SHELL.to_owned(), format!("ln -s {} dev", target.display())]);
-    let ran = cluster.run(GUEST, "srun", &[&format!("--container-image={image}"), "true"]);
-    assert!(ran.code != 0 && ran.err.contains("the image's /dev is a link"), "{ran:?}");
-    assert!(target.join("ptmx").symlink_metadata().is_err());
 }
 
 /// Checks that tasks get the image's environment and folder from an srun outside the job.

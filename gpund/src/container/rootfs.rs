@@ -134,6 +134,7 @@ pub(super) fn from_image(
 
 /// Refuses an image, or a restored job's changes to it, with a link in place of a folder that the container provides.
 /// The runtime creates files in these folders as root, and a link could lead it into a mounted folder of the machine.
+/// runc before 1.4.3 does not check `/dev` itself (CVE-2026-41579).
 fn check_reserved_folders(sys: &dyn Sys, rootfs: &Path) -> Result<(), PrepareError> {
     for folder in RESERVED_FOLDERS {
         if matches!(sys.kind(&below(rootfs, Path::new(folder))), Ok(FileKind::Link(_) | FileKind::File)) {

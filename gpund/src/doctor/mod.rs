@@ -270,10 +270,9 @@ fn check_runc(runc: Option<&InstalledProgram>) -> Finding {
     let unpatched = runc.map(|runc| &runc.version_output).filter(|output| !runc::is_patched(output));
     let Some([major, minor, _]) = unpatched.and_then(|output| runc::version(output)) else { return finding };
     let is_old = (RUNC_MIN..RUNC_SUPPORTED).contains(&(major, minor));
-    let found = format!(
-        "{}; it lacks the fix of CVE-2026-41579, which is harmless here: gpunion refuses the images that use it",
-        finding.found
-    );
+    // The line still ends with the path.
+    let gap = " (lacks the fix of CVE-2026-41579, which is harmless: gpunion refuses the images that use it) at ";
+    let found = finding.found.replacen(" at ", gap, 1);
     Finding { found, warning: is_old.then(|| OLD_RUNC_WARNING.to_owned()), ..finding }
 }
 

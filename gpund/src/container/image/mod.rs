@@ -295,10 +295,6 @@ fn mount_layers(
         }
         copy_layers(sys, dir, &overlay).map_err(on_node("cannot copy the image to", &rootfs))?;
     }
-    // runc before 1.4.3 follows such a link, and then deletes and creates files on the node (CVE-2026-41579).
-    if matches!(sys.kind(&rootfs.join("dev")), Ok(FileKind::Link(_))) {
-        return Err(PrepareError::request("the image's /dev is a link; build the image with a folder there"));
-    }
     open_temporary_folders(sys, &rootfs).map_err(on_node("cannot create /tmp and /var/tmp in", &rootfs))?;
     Ok(rootfs)
 }
