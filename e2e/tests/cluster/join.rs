@@ -9,7 +9,7 @@ use std::{
 
 use gpun_e2e::{
     CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, add_account, assert_counted, assert_safe,
-    assert_safe_eq, dashboard::Client, program,
+    assert_safe_eq, dashboard::Client, program, small_image,
 };
 
 const ALICE: User = User::Guest(61001);
@@ -262,6 +262,8 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     let ran = lab.shell(61001, &format!("cd {work} && srun -w n1 -n1 -e errors echo far"));
     assert_eq!((ran.succeeded, ran.output.as_str()), (true, "far\n"));
 
+    check_failing_sync_agent(&cluster, &lab);
+
     // The cluster stops trusting the machine as soon as it is removed.
     assert_eq!(cluster.run(User::Root, "gpun", &["machines", "remove", "lab"]).code, 0);
     let output = lab.shell(61001, &format!("cd {work} && sbatch --wrap true")).output;
@@ -278,6 +280,28 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     for ran in [lab.shell(0, "gpun leave"), lab.join(&token, "--name lab --cpus 1 --mem 500")] {
         assert!(ran.succeeded, "{}", ran.output);
     }
+}
+
+/// Checks that `gpun why` says why the login node cannot bring the files of Alice's sealed job home.
+fn check_failing_sync_agent(cluster: &Cluster, lab: &Lab) {
+    let image = small_image(cluster);
+    cluster.sh(ALICE, "mkdir p");
+    let work = cluster.work().display();
+    let options = format!("--parsable -Q -w n1 --mem=100 --workspace=sync --container-image={image}");
+    let output = lab.shell(61001, &format!("cd {work}/p && sbatch {options} --wrap 'sleep 1000'")).output;
+    let job: u32 = output.trim().parse().expect(&output);
+
+    let passwd = cluster.work().join("passwd");
+    fs::write(&passwd, fs::read_to_string("/etc/passwd").unwrap().replace("alice:", "carol:")).unwrap();
+    lab.sh_with_accounts(&passwd, "gpun down --keep-jobs && gpun up");
+    let cause = "lab cannot bring its files home, and keeps trying: ";
+    let why = cluster.wait("`gpun why` names the sync agent", || {
+        Some(cluster.sh(ALICE, &format!("gpun why {job}"))).filter(|why| why.contains(cause))
+    });
+    assert!(why.contains("user id 61001 belongs to somebody else"), "{why}");
+    assert!(lab.shell(0, "gpun down --keep-jobs && gpun up").succeeded);
+    cluster.sh(ALICE, &format!("scancel {job}"));
+    cluster.wait_over(job);
 }
 
 /// Returns the text of a `passwd` file with one more line for each name. Their user ids count up from 61001.

@@ -241,11 +241,10 @@ fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
     assert_safe_eq!(head.machine.within(|| Client::log_in(&link).post("ssh-keys", &key)).status, 403);
 
     let shell = format!("/usr/sbin/usermod -s {}/bin/gpun-shell carol", head.dir().display());
-    let promote = "sacctmgr -i add account staff; sacctmgr -i add user carol account=staff adminlevel=operator";
-    for (change, undo) in [
-        ("/usr/sbin/usermod -s /bin/bash carol", shell.as_str()),
-        (promote, "sacctmgr -i modify user carol set adminlevel=none"),
-    ] {
+    let promote = "sacctmgr -i modify user carol set adminlevel=operator";
+    let demote = "sacctmgr -i modify user carol set adminlevel=none";
+    root("sacctmgr -i add account staff; sacctmgr -i add user carol account=staff");
+    for (change, undo) in [("/usr/sbin/usermod -s /bin/bash carol", shell.as_str()), (promote, demote)] {
         root(change);
         laptop.assert_refused(change, "ssh gpunion sinfo", "Permission denied (publickey)");
         root(undo);
@@ -253,8 +252,12 @@ fn a_pasted_key_reaches_her_home_and_her_jobs_and_nothing_else() {
     laptop.assert_shut_out_by("a barred person", || root("gpun bar carol"));
     root("gpun bar --lift carol");
 
-    // A token ends with the key, and her server goes on until an operator steps in.
+    // A token ends with the key and is never an operator's. Her server goes on until an operator steps in.
     let call = laptop.make_credentials(&lab.name);
+    root(promote);
+    assert_safe_eq!(call(), [200, 401]);
+    root(demote);
+    assert_eq!(call(), [200, 200]);
     let listed = get("ssh-keys").json["keys"][0].clone();
     assert_eq!(client.send("POST", "ssh-keys/remove", &proxied, Some(&listed)).status, 200);
     assert_safe_eq!(call(), [200, 401]);

@@ -35,9 +35,14 @@ const GROWN: &[Growth] = &[
     Growth::Fields("gpun_core::spec::JobSpec"),
     Growth::Fields("gpun_core::node::Inventory"),
     Growth::Fields("gpun_core::settings::Settings"),
+    Growth::Fields("gpun_core::share::Bill"),
+    Growth::Fields("gpun_core::preempt::Preemption"),
+    Growth::Fields("gpun_core::lending::SealedAccess"),
     Growth::Fields("gpun_proto::pb::HoldReply"),
     Growth::Variants("gpun_proto::pb::as_user::Task"),
     Growth::Variants("gpun_proto::pb::depot_ask::Ask"),
+    Growth::Variants("gpun_proto::pb::node_ask::Ask"),
+    Growth::Variants("gpun_proto::caller::Opening"),
 ];
 
 /// The packages whose libraries and programs are checked. Of the others, only tests, benches and examples are.

@@ -158,7 +158,8 @@ fn refuse(errno: c_int) -> sock_filter {
     return_action(libc::SECCOMP_RET_ERRNO | errno.cast_unsigned())
 }
 
-#[cfg(all(test, target_arch = "x86_64"))]
+#[cfg(test)]
+#[cfg(target_arch = "x86_64")]
 mod tests {
     use super::*;
     use crate::container::bpf::tests::verdict;
