@@ -76,7 +76,10 @@ function headline({ nodes, queue }, isLent) {
       ? [
           ["GPUs free", `${having("free")} of ${number(gpus.length)}`],
           ["In use", having("lent")],
-          [isLent ? "Used by your guests" : "Used by guests", number(gpus.filter((gpu) => gpu.state === "lent" && gpu.has_guest).length)],
+          [
+            isLent ? "Used by your guests" : "Used by guests",
+            number(gpus.filter((gpu) => gpu.state === "lent" && gpu.has_guest).length),
+          ],
           ["Taken back", having("taken_back")],
           ["Faulty or offline", having("ill", "away")],
         ]
