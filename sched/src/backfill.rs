@@ -198,6 +198,7 @@ impl<'a> Planner<'a> {
                 CommonStart::NotBefore(later) => at = later,
                 CommonStart::Held(nodes) => {
                     self.parts[leader_part].searches_behind_jobs += 1;
+                    self.reserved_starts.insert(leader.id, at);
                     let verdict = self.join_waiting_line(leader, leader_part, Some(at));
                     for ((job, _), planned_nodes) in components.iter().zip(nodes) {
                         self.set_verdict(job, Verdict { start_estimate: Some(at), planned_nodes, ..verdict.clone() });

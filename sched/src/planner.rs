@@ -95,7 +95,7 @@ pub(crate) struct LabPart<'a> {
 
 /// The jobs and nodes that a pass covers.
 #[derive(Clone, Copy, PartialEq)]
-enum PassScope {
+pub(crate) enum PassScope {
     /// Only the jobs of labs, each on its labs' own machines.
     Labs,
     Cluster,
@@ -104,8 +104,7 @@ enum PassScope {
 impl PassScope {
     fn includes(self, state: &State, job: &Job) -> bool {
         match self {
-            // A heterogeneous job is always planned on whole partitions.
-            Self::Labs => job.het.is_none() && state.labs_of(job).next().is_some(),
+            Self::Labs => state.labs_of(job).next().is_some(),
             Self::Cluster => true,
         }
     }
@@ -128,6 +127,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) now: TimeMs,
     pub(crate) limits: PlanLimits,
     pub(crate) plan: Plan,
+    pub(crate) scope: PassScope,
 
     pub(crate) table: NodeTable<'a>,
     pub(crate) reserved: NodeRestrictions<'a>,
@@ -163,7 +163,7 @@ pub(crate) struct Planner<'a> {
     tree: FairTree,
     /// The jobs that start, preempt or wait for an image in this plan.
     /// For an array, the value is the last task that does.
-    started: BTreeMap<JobId, Option<u32>>,
+    pub(crate) started: BTreeMap<JobId, Option<u32>>,
     /// How many tasks of each array this plan starts.
     array_started: BTreeMap<JobId, u32>,
     /// How many of each licence this plan assigns.
@@ -202,6 +202,7 @@ impl<'a> Planner<'a> {
             state,
             now,
             limits,
+            scope: PassScope::Cluster,
             table,
             reserved,
             in_service: None,
@@ -250,11 +251,13 @@ impl<'a> Planner<'a> {
         self.set_aside_for_returning_jobs();
         self.set_aside_for_suspended_jobs();
         if state.has_labs() {
-            self.pass(promised.clone(), PassScope::Labs);
+            self.scope = PassScope::Labs;
+            self.pass(promised.clone());
+            self.scope = PassScope::Cluster;
         }
         self.start_evicted_jobs_at_home();
         if !self.plan.unfinished {
-            self.pass(promised, PassScope::Cluster);
+            self.pass(promised);
         }
         if !self.plan.unfinished {
             self.plan_arrivals();
@@ -306,8 +309,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn pass(&mut self, mut promised: Vec<QueueEntry<'a>>, scope: PassScope) {
-        let state = self.state;
+    fn pass(&mut self, mut promised: Vec<QueueEntry<'a>>) {
+        let (state, scope) = (self.state, self.scope);
         let mut queue = JobQueue::new(state, &self.plan.ranking, &self.tree, |job| scope.includes(state, job));
         promised.retain(|entry| scope.includes(state, entry.job));
         // Promised entries that were planned early, and must be skipped when the queue reaches them.
@@ -320,7 +323,7 @@ impl<'a> Planner<'a> {
             }
             let early = promised.iter().position(|entry| !head.outranks(entry)).map(|index| promised.remove(index));
             let entry = early.unwrap_or(head);
-            self.select_parts(&entry, scope, &mut parts);
+            self.select_parts(entry.job, entry.only, &mut parts);
             let placed_before = self.plan.placements.len();
             match self.plan_job_within_budget(entry.job, &parts) {
                 PassStep::Stop => return,
@@ -344,16 +347,16 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Replaces `parts` with the parts in which an entry is planned.
-    fn select_parts(&mut self, entry: &QueueEntry<'a>, scope: PassScope, parts: &mut Vec<usize>) {
+    /// Replaces `parts` with the parts in which this pass plans a job. `only` chooses one of its partitions.
+    pub(crate) fn select_parts(&mut self, job: &'a Job, only: Option<&Partition>, parts: &mut Vec<usize>) {
         parts.clear();
-        match entry.only {
+        match only {
             Some(partition) => parts.extend(self.part_names.get(partition.name.as_str())),
-            None => self.add_parts_of(entry.job, parts),
+            None => self.add_parts_of(job, parts),
         }
-        if scope == PassScope::Labs {
+        if self.scope == PassScope::Labs {
             let whole_parts = std::mem::take(parts);
-            for name in self.state.labs_of(entry.job) {
+            for name in self.state.labs_of(job) {
                 for &whole in &whole_parts {
                     parts.push(self.part_of_lab(LabPart { name, whole }));
                 }
@@ -501,10 +504,8 @@ impl<'a> Planner<'a> {
         let placed_before = self.plan.placements.len();
         if self.try_start(job, task, parts) {
             let is_placed = self.plan.placements.len() > placed_before;
-            // The job may have been left waiting earlier in this plan, in another partition.
-            if is_placed && task.is_none() && self.plan.verdicts.remove(&job.id).is_some() {
-                self.plan.blocked.retain(|_, first| *first != job.id);
-                self.plan.promises.remove(&job.id);
+            if is_placed && task.is_none() {
+                self.leave_waiting_line(job);
             }
         } else if self.work.is_exhausted() {
             // The job might fit after all, so nothing is preempted or reserved for it.
@@ -522,6 +523,14 @@ impl<'a> Planner<'a> {
             *self.array_started.entry(array).or_insert(0) += 1;
         }
         if task.is_some() { PassStep::Task } else { PassStep::Job }
+    }
+
+    /// Forgets that a job was left waiting earlier in this plan, in another partition or on its lab's machines.
+    pub(crate) fn leave_waiting_line(&mut self, job: &Job) {
+        if self.plan.verdicts.remove(&job.id).is_some() {
+            self.plan.blocked.retain(|_, first| *first != job.id);
+            self.plan.promises.remove(&job.id);
+        }
     }
 
     fn leave_waiting(&mut self, job: &'a Job, parts: &[usize]) -> PassStep {

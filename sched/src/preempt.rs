@@ -23,7 +23,7 @@
 //! # Limits
 //!
 //! No chosen victim can be spared, but a smaller set may exist on other nodes. A plan serves at most
-//! [`PREEMPTORS_MAX`] jobs. Heterogeneous jobs do not preempt.
+//! [`PREEMPTORS_MAX`] jobs.
 
 use std::{
     cmp::Reverse,
@@ -32,7 +32,7 @@ use std::{
 };
 
 use gpun_core::{
-    AssocId, JobId, QosId, State, TimeMs,
+    AssocId, JobId, NodeId, QosId, State, TimeMs,
     accounting::PreemptMode,
     command::Preempt,
     job::Job,
@@ -129,7 +129,7 @@ struct PreemptorKey {
 }
 
 /// Identifies searches that must have the same result.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SearchKey {
     preemptor: PreemptorKey,
     shape: usize,
@@ -151,8 +151,15 @@ struct Selection<'a> {
     victims: Vec<Victim<'a>>,
 }
 
+/// Resources that are held for a job until other jobs have left them.
+pub(crate) struct HeldRoom {
+    pub nodes: Vec<NodeId>,
+    /// When the resources are expected to be free.
+    pub free_at: TimeMs,
+}
+
 /// The state of preemption during one plan.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Preemptions<'a> {
     /// The possible victims of each kind of preemptor, sorted by [`VictimCost`].
     victims: BTreeMap<PreemptorKey, Rc<[Victim<'a>]>>,
@@ -194,29 +201,40 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Returns true if the job may preempt others in that part. A lab's jobs preempt the guests on its machines even if
+    /// the site has no rules for preemption.
+    pub(crate) fn may_preempt(&self, job: &Job, part: usize) -> bool {
+        (self.state.has_labs() && self.state.labs_of(job).next().is_some()) || self.is_preemptor(job, part)
+    }
+
     /// Preempts jobs for one job or task, and holds their resources for it. Returns false if that would not make it fit.
     pub(crate) fn try_preempt(&mut self, job: &'a Job, parts: &[usize]) -> bool {
-        // While a controller reads only older entries, the log cannot carry a preemption.
-        if self.state.entry_version() < version::SHARES || self.preemptions.preemptors >= PREEMPTORS_MAX {
-            return false;
-        }
-        // A lab's jobs preempt the guests on its machines even if the site has no rules for preemption.
-        let has_lab = self.state.has_labs() && self.state.labs_of(job).next().is_some();
         for &part in parts {
-            let may_preempt = has_lab || self.is_preemptor(job, part);
-            if !may_preempt || self.fits_outside_lab(job, part) {
-                continue;
-            }
-            for set in feature_sets_of(job) {
-                if self.try_preempt_in(job, part, set) {
-                    return true;
-                }
+            if self.may_preempt(job, part)
+                && !self.fits_outside_lab(job, part)
+                && let Some(room) = self.make_room(job, part)
+            {
+                let verdict = self.join_waiting_line(job, part, None);
+                self.set_verdict(
+                    job,
+                    Verdict { start_estimate: Some(room.free_at), planned_nodes: room.nodes, ..verdict },
+                );
+                return true;
             }
         }
         false
     }
 
-    fn try_preempt_in(&mut self, job: &'a Job, part: usize, set: Option<&'a [Vec<String>]>) -> bool {
+    /// Adds the preemptions to the plan after which the job fits in a part, and holds those resources.
+    pub(crate) fn make_room(&mut self, job: &'a Job, part: usize) -> Option<HeldRoom> {
+        // While a controller reads only older entries, the log cannot carry a preemption.
+        if self.state.entry_version() < version::SHARES || self.preemptions.preemptors >= PREEMPTORS_MAX {
+            return None;
+        }
+        feature_sets_of(job).find_map(|set| self.make_room_with(job, part, set))
+    }
+
+    fn make_room_with(&mut self, job: &'a Job, part: usize, set: Option<&'a [Vec<String>]>) -> Option<HeldRoom> {
         let demand = Demand {
             view: self.view_of(part),
             shape: self.shape_of(job, part, set),
@@ -227,30 +245,26 @@ impl<'a> Planner<'a> {
         let preemptor = PreemptorKey { part, qos: charge.qos, association, woken: job.gave_way().then_some(job.id) };
         let search = SearchKey { preemptor, shape: demand.shape, horizon: self.table.horizon(demand.until) };
         if self.preemptions.failed.contains(&search) {
-            return false;
+            return None;
         }
         let Some(selection) = self.select_victims(job, preemptor, demand) else {
             // A search that ran out of budget proves nothing.
             if !self.work.is_exhausted() {
                 self.preemptions.failed.insert(search);
             }
-            return false;
+            return None;
         };
         if self.exceeds_limit_on(job, part, demand.shape, &selection.nodes, None) {
-            return false;
+            return None;
         }
         self.order_preemption(job, part, &selection.victims);
 
         // `plan_use` borrows the whole planner, so the releases are moved out for the call.
         let gone = std::mem::take(&mut self.preemptions.gone);
         let window = TimeWindow { from: self.now, until: demand.until, gone: Some(&gone) };
-        let planned_nodes = self.plan_use(demand.shape, &selection.nodes, window);
+        let nodes = self.plan_use(demand.shape, &selection.nodes, window);
         self.preemptions.gone = gone;
-
-        let start_estimate = Some(self.when_vacated(&selection));
-        let verdict = Verdict { start_estimate, planned_nodes, ..self.join_waiting_line(job, part, None) };
-        self.set_verdict(job, verdict);
-        true
+        Some(HeldRoom { nodes, free_at: self.when_vacated(&selection) })
     }
 
     /// Adds the victims to the plan. There are none if jobs that are already leaving free enough.

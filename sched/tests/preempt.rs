@@ -239,22 +239,82 @@ fn every_kind_of_guest_leaves_for_the_lab_in_one_grace_period() {
         |cluster| suspend_by_preemption(cluster).into(),
     ];
     for (row, start_guests) in guests.into_iter().enumerate() {
-        for cpus in [1, 3] {
+        for cpus in [&[1][..], &[3], &[1, 1], &[1, 2]] {
             let mut cluster = labs_machine();
             let guests = start_guests(&mut cluster);
-            let own = cluster.submit_as(1, with_memory(task_job(cpus, 100), 1));
+            let own = submit_components(&mut cluster, 1, cpus);
             cluster.run_plan();
             cluster.advance(135);
             for guest in guests {
                 if cluster.job(guest).end_order.is_some() {
                     let why = cluster.job(guest).moved.as_ref().map(|moved| moved.why.clone());
-                    assert_eq!(why, Some(format!("it was preempted by job {own}")), "row {row}, {cpus} CPUs");
+                    let is_by = |own| why == Some(format!("it was preempted by job {own}"));
+                    assert!(own.iter().any(is_by), "row {row}, {cpus:?} CPUs: {why:?}");
                     cluster.end_as(guest, EndKind::Ordered, None);
                 }
             }
             cluster.run_plan();
-            assert_eq!(cluster.job(own).state, JobState::Running, "row {row}, {cpus} CPUs");
+            assert!(are_running(&cluster, &own), "row {row}, {cpus:?} CPUs");
         }
+    }
+}
+
+/// Submits a job with a component for each number of CPUs, and returns their ids.
+fn submit_components(cluster: &mut Cluster, uid: u32, cpus: &[u32]) -> Vec<JobId> {
+    cluster.uid = uid;
+    let specs: Vec<_> = cpus.iter().map(|&cpus| with_memory(task_job(cpus, 100), 1)).collect();
+    let leader = cluster.submit_het(&specs);
+    (leader.0..).take(cpus.len()).map(JobId).collect()
+}
+
+fn are_running(cluster: &Cluster, jobs: &[JobId]) -> bool {
+    jobs.iter().all(|job| cluster.job(*job).state == JobState::Running)
+}
+
+#[test]
+fn a_heterogeneous_job_preempts_only_if_all_its_components_then_fit() {
+    let mut cluster = labs_machine();
+    let own = start_job(&mut cluster, 1, with_memory(task_job(1, 1000), 1));
+    let guest = start_job(&mut cluster, 2, with_memory(task_job(1, 1000), 1));
+    let components = submit_components(&mut cluster, 1, &[2, 1]);
+    assert_eq!(plan_victims(&mut cluster), []);
+
+    // The free CPUs are held while the guest leaves, and no further victim is chosen.
+    cluster.end(own);
+    assert_eq!(plan_victims(&mut cluster), [guest]);
+    let later = cluster.submit_as(3, with_memory(task_job(1, 10), 1));
+    assert_eq!(plan_victims(&mut cluster), []);
+    assert_eq!(cluster.job(later).state, JobState::Pending);
+    cluster.advance(135);
+    cluster.end_as(guest, EndKind::Ordered, None);
+    cluster.run_plan();
+    assert!(are_running(&cluster, &components));
+}
+
+#[test]
+fn a_labs_heterogeneous_job_displaces_guests_only_if_it_does_not_fit_elsewhere() {
+    for (cpus, does_displace) in [([1, 1], false), ([2, 1], true), ([3, 2], true)] {
+        let mut cluster = labs_machine();
+        let guest = start_job(&mut cluster, 2, task_job(3, 1000));
+        cluster.register_node("other", cpu_node(2));
+        let components = submit_components(&mut cluster, 1, &cpus);
+        assert_eq!(plan_victims(&mut cluster).contains(&guest), does_displace, "{cpus:?}");
+        if does_displace {
+            cluster.advance(135);
+            cluster.end_as(guest, EndKind::Ordered, None);
+            cluster.run_plan();
+        }
+        assert!(are_running(&cluster, &components), "{cpus:?}");
+    }
+}
+
+#[test]
+fn a_component_leaves_a_later_one_its_only_node() {
+    for named in ["n1", "n2"] {
+        let mut cluster = cluster_with_qos_preemption(2, cpu_node(2), PreemptMode::Requeue, 0);
+        let leader = cluster.submit_het(&[task_job(1, 100), on_nodes(task_job(2, 100), &[named])]);
+        cluster.run_plan();
+        assert!(are_running(&cluster, &[leader, JobId(leader.0 + 1)]), "{named}");
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn set_limit(gpus: Option<u64>) -> Change {
     }
 }
 
-/// Lets some of the guests' jobs ask for shards, and gives others a second component.
+/// Lets some of the guests' jobs ask for shards, and gives some jobs a second component.
 pub(crate) fn vary(submit: &mut Submit, dice: &mut Dice) {
     let spec = &mut submit.spec;
     if submit.owner.uid == OWNERS.1 {
@@ -62,18 +62,24 @@ pub(crate) fn vary(submit: &mut Submit, dice: &mut Dice) {
         if spec.nodes_min.is_none() && dice.percent(50) {
             (spec.node_list, spec.exclusive) = (vec![load::node_name(0)], true);
         }
-        return;
-    }
-    spec.time_limit = Some(TimeLimit::Seconds(400));
-    if dice.percent(30) {
-        let count = dice.range(1, SHARDS_PER_GPU.into()) as u32;
-        spec.gres = vec![GresRequest { name: SHARD.into(), kind: None, count, bare: false }];
+    } else {
+        spec.time_limit = Some(TimeLimit::Seconds(400));
+        if dice.percent(30) {
+            let count = dice.range(1, SHARDS_PER_GPU.into()) as u32;
+            spec.gres = vec![GresRequest { name: SHARD.into(), kind: None, count, bare: false }];
+        }
     }
     let is_simple = spec.array.is_none() && spec.client.is_none() && spec.workspace.is_none() && !spec.hold;
     // Two such components fit on the smallest node.
     let is_small = spec.ntasks == Some(1) && spec.memory == MemoryRequest::Default && !spec.exclusive;
     if is_simple && is_small && spec.reservation.is_none() && dice.percent(70) {
-        submit.components.push(JobSpec { ntasks: Some(1), time_limit: spec.time_limit, ..JobSpec::default() });
+        let node_list = if submit.owner.uid == OWNERS.1 { vec![load::node_name(0)] } else { Vec::new() };
+        submit.components.push(JobSpec {
+            ntasks: Some(1),
+            time_limit: spec.time_limit,
+            node_list,
+            ..JobSpec::default()
+        });
     }
 }
 
