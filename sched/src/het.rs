@@ -85,7 +85,6 @@ impl<'a> Planner<'a> {
                 self.set_common_reason(&components, reason);
                 return PassStep::Job;
             }
-            Err(Obstacle::NoRoomFor(_)) if self.all_fit_outside_lab(&components, &snapshot) => return PassStep::Job,
             Err(Obstacle::NoRoomFor(failed)) => {
                 if !self.preempt_for_all(&components, &snapshot) {
                     return self.leave_components_waiting(&components, failed);
@@ -142,23 +141,6 @@ impl<'a> Planner<'a> {
         self.try_start(component.job, None, &component.parts).then_some(())
     }
 
-    /// Like [`Planner::fits_outside_lab`], for all components together.
-    fn all_fit_outside_lab(&mut self, components: &[Component<'a>], snapshot: &PlannerSnapshot<'a>) -> bool {
-        if self.scope != PassScope::Labs {
-            return false;
-        }
-        let in_whole_parts = |component: &Component<'a>| Component {
-            job: component.job,
-            parts: component.parts.iter().filter_map(|&part| Some(self.parts[part].lab?.whole)).collect(),
-        };
-        let components: Vec<_> = components.iter().map(in_whole_parts).collect();
-        let do_fit = self.plan_all(&components, snapshot, Self::start_component).is_ok();
-        if do_fit {
-            self.restore(snapshot.clone());
-        }
-        do_fit
-    }
-
     /// Holds room for all components, and preempts the jobs that have it. Returns false if that would not make all fit.
     fn preempt_for_all(&mut self, components: &[Component<'a>], snapshot: &PlannerSnapshot<'a>) -> bool {
         let may_preempt =
@@ -167,11 +149,15 @@ impl<'a> Planner<'a> {
         if self.work.is_exhausted() || !components.iter().any(may_preempt) {
             return false;
         }
-        let Ok(rooms) = self.plan_all(components, snapshot, Self::hold_room) else { return false };
+        // While victims leave, one component could take the room of another, for which more would then be preempted.
+        let rooms = self.plan_all(components, snapshot, Self::hold_room_that_is_being_left);
+        let Ok(rooms) = rooms.or_else(|_| self.plan_all(components, snapshot, Self::hold_room)) else { return false };
         self.merge_orders_from(snapshot.preemption_orders);
         let start_estimate = rooms.iter().map(|(_, room)| room.free_at).max();
         components.iter().for_each(|component| self.leave_waiting_line(component.job));
         let verdict = self.join_waiting_line(components[0].job, components[0].parts[0], None);
+        // The victims must not get their room back for their age or fair share.
+        self.plan.promises.extend(start_estimate.map(|at| (components[0].job.id, at)));
         for (job, room) in rooms {
             self.set_verdict(job, Verdict { start_estimate, planned_nodes: room.nodes, ..verdict.clone() });
         }
@@ -192,10 +178,18 @@ impl<'a> Planner<'a> {
         self.plan.preemptions.append(&mut orders);
     }
 
-    /// Holds room for a component: what is free, or else that of jobs which it preempts.
+    fn hold_room_that_is_being_left(&mut self, component: &Component<'a>) -> Option<(&'a Job, HeldRoom)> {
+        let orders = self.plan.preemptions.len();
+        self.hold_room(component).filter(|_| self.plan.preemptions.len() == orders)
+    }
+
+    /// Holds room for a component: what is free, or else that of jobs which it preempts. If it could do without the
+    /// lab's machines, the pass over the cluster preempts fewer guests.
     fn hold_room(&mut self, component: &Component<'a>) -> Option<(&'a Job, HeldRoom)> {
         let (job, parts) = (component.job, &component.parts);
         let until = end_with(job, job.time_limit, self.now);
+        let orders = self.plan.preemptions.len();
+        let fits_outside = parts.iter().any(|&part| self.fits_outside_lab(job, part));
         let room = match parts.iter().find_map(|&part| self.pick_within_limits(job, part, None, until)) {
             Some(fit) => {
                 let nodes = self.plan_use(fit.shape, &fit.nodes, TimeWindow::new(self.now, until));
@@ -203,6 +197,9 @@ impl<'a> Planner<'a> {
             }
             None => parts.iter().find_map(|&part| self.may_preempt(job, part).then(|| self.make_room(job, part))?)?,
         };
+        if self.plan.preemptions.len() > orders && fits_outside {
+            return None;
+        }
         self.count_against_limits(job);
         Some((job, room))
     }
@@ -235,19 +232,30 @@ impl<'a> Planner<'a> {
             return PassStep::Job;
         }
         let in_first_parts: Vec<_> = components.iter().map(|component| (component.job, component.parts[0])).collect();
+        if in_first_parts.iter().any(|&(job, part)| self.fits_beside_lab(job, part)) {
+            return PassStep::Job;
+        }
         let is_reserved =
             self.reserved_starts.contains_key(&components[0].job.id) || self.reserve_common_start(&in_first_parts);
         // The pass over the whole cluster explains a lab's job later.
         if !is_reserved && self.scope == PassScope::Cluster {
             self.reserve_start(failed.job, &failed.parts);
             let Verdict { reason, unavailable_nodes, .. } =
-                self.plan.verdicts.get(&failed.job.id).cloned().unwrap_or_else(|| Verdict::of(Reason::Resources));
+                self.plan.verdicts.remove(&failed.job.id).unwrap_or_else(|| Verdict::of(Reason::Resources));
+            // The start of one component is not that of the job.
+            self.plan.promises.remove(&failed.job.id);
             let common = Verdict { unavailable_nodes, ..Verdict::of(reason) };
             for component in components {
                 self.set_verdict(component.job, common.clone());
             }
         }
         self.close_exhausted_parts(&failed.parts)
+    }
+
+    /// Returns true if a component fits now in the whole partition, but not on the lab's machines of `part`.
+    fn fits_beside_lab(&mut self, job: &'a Job, part: usize) -> bool {
+        let until = end_with(job, job.time_limit, self.now);
+        self.fits_outside_lab(job, part) && self.pick_preferred(job, part, until).is_none()
     }
 
     fn set_common_reason(&mut self, components: &[Component<'a>], reason: Reason) {

@@ -309,6 +309,40 @@ fn a_labs_heterogeneous_job_displaces_guests_only_if_it_does_not_fit_elsewhere()
 }
 
 #[test]
+fn a_labs_heterogeneous_job_displaces_no_guest_in_vain() {
+    // Columns: the free CPUs outside the lab, the components' CPUs, and how many guests have to leave.
+    for (free, cpus, expected) in [(2, [1, 2], 1), (2, [2, 1], 1), (0, [1, 2], 3), (0, [2, 1], 3), (1, [3, 2], 5)] {
+        for leaves_first in 0..expected {
+            let mut cluster = labs_machine();
+            cluster.register_node("lab2", Inventory { lab: Some("lab".into()), ..cpu_node(2) });
+            for _ in 0..5 {
+                start_job(&mut cluster, 2, with_memory(task_job(1, 1000), 1));
+            }
+            if free > 0 {
+                cluster.register_node("other", cpu_node(free));
+            }
+            let components = submit_components(&mut cluster, 1, &cpus);
+            let mut victims = plan_victims(&mut cluster);
+            assert_eq!(victims.len(), expected, "{free} {cpus:?}");
+            victims.rotate_left(leaves_first);
+            for victim in victims {
+                cluster.end_with_checkpoint(victim, &[]);
+                assert_eq!(plan_victims(&mut cluster), [], "{free} {cpus:?} {leaves_first}");
+            }
+            assert!(are_running(&cluster, &components), "{free} {cpus:?} {leaves_first}");
+        }
+    }
+}
+
+#[test]
+fn components_that_never_fit_together_get_no_expected_start() {
+    let mut cluster = labs_machine();
+    for component in submit_components(&mut cluster, 2, &[2, 2]) {
+        assert_eq!(cluster.verdict(component).start_estimate, None);
+    }
+}
+
+#[test]
 fn a_component_leaves_a_later_one_its_only_node() {
     for named in ["n1", "n2"] {
         let mut cluster = cluster_with_qos_preemption(2, cpu_node(2), PreemptMode::Requeue, 0);

@@ -60,6 +60,7 @@ fn evicted_job(spec: JobSpec, answer: LeaveAnswer) -> (Cluster, JobId) {
         delivered: None,
         saved_steps: Vec::new(),
         gpu_history: None,
+        cause: None,
     };
     cluster.report(job, JobEvent::Ended(end));
     (cluster, job)

@@ -120,6 +120,7 @@ fn note_ordered_move(job: &mut Job, ran: &Job, now: TimeMs) {
         }
         Some(EndCause::Requeue { .. }) => "it was sent back with gpun restore",
         // Another component of a heterogeneous job was the first to end.
+        _ if let Some(why) = why_preempted.as_ref().filter(|_| job.het.is_some()) => why,
         _ if ran.is_departing() => WHY_TAKEN_BACK,
         _ => WHY_NODE_LOST,
     };

@@ -239,6 +239,7 @@ impl Cluster {
             delivered: None,
             saved_steps: Vec::new(),
             gpu_history: None,
+            cause: None,
         };
         self.report(job, JobEvent::Ended(ended));
     }

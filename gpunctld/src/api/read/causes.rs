@@ -199,7 +199,7 @@ fn preemption(state: &State, job: &Job) -> Option<Cause> {
     {
         let how = match own.mode {
             PreemptMode::Suspend => "it will continue when its CPUs are free again",
-            PreemptMode::Checkpoint => "it is being saved, and will continue from there",
+            PreemptMode::Checkpoint => "it has to leave, and continues elsewhere or later if it can be saved",
             PreemptMode::Requeue => "it returns to the queue",
             _ => "it is cancelled",
         };
