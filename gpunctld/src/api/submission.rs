@@ -171,7 +171,16 @@ impl Service {
     async fn run_as(&self, caller: &Caller, user: Option<u32>, group: Option<u32>) -> Result<Owner, Error> {
         let own = caller.identity().clone();
         if user.is_none() && group.is_none() {
-            return self.owner(own).await;
+            let owner = self.owner(own).await?;
+            // Her jobs would run without her name, groups and home, and no machine that knows her would start them.
+            if let (None, Some(person)) = (owner.name(), self.view().present_person(owner.uid)) {
+                return Err(Error::Denied(format!(
+                    "{} has no account on the leading controller's machine: ask an operator for one with the user id {} \
+                     on each controller's machine",
+                    person.name, owner.uid
+                )));
+            }
+            return Ok(owner);
         }
         if authorize(&self.view(), caller, Call::ActAsAnother, Subject::Any).is_err() {
             return Err(Refusal::AccessDenied.into());
