@@ -303,7 +303,11 @@ fn bind_cluster_commands(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Opti
     }
     let merged = dir.bundle().join("commands");
     ensure_dir(sys, &merged, 0o755, None).ok()?;
-    sys.mount_together(&[&cluster_bin, host_bin], &merged).ok()?;
+    // The cluster's commands are links to the program, and must not hide it.
+    let is_installed_there =
+        std::fs::read_link(cluster_bin.join("gpun")).is_ok_and(|path| path.parent() == Some(host_bin));
+    let layers = if is_installed_there { [host_bin, &cluster_bin] } else { [&cluster_bin, host_bin] };
+    sys.mount_together(&layers, &merged).ok()?;
     Some(Bind::plain(&merged, host_bin, true))
 }
 
