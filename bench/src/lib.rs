@@ -198,6 +198,7 @@ impl Load {
                     delivered: None,
                     saved_steps: Vec::new(),
                     gpu_history: None,
+                    cause: None,
                 };
                 let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
                 reports.push(Command::Report { node: alloc.node, reports: vec![report] });

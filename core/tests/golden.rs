@@ -335,6 +335,7 @@ fn entries() -> Vec<Entry> {
             delivered: None,
             saved_steps: Vec::new(),
             gpu_history: None,
+            cause: None,
         })
     };
     let checkpoint = Checkpoint {

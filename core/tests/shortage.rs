@@ -11,7 +11,7 @@ use gpun_core::{
     desired::desired,
     gpu::{Gpu, GpuModel, SavedGpus, Vendor},
     job::{Hold, JobState},
-    moves::{DISK_IS_FULL, NOT_BACK_ON_GPU},
+    moves::{DISK_IS_FULL, NOT_BACK_ON_GPU, PartEndCause},
     node::{GresInventory, Inventory},
     prefetch::{AHEAD_BYTES_MIN, ATTEMPT_AHEAD, FetchNeed},
     spec::{GresRequest, JobSpec},
@@ -184,13 +184,20 @@ fn a_restore_waits_for_room_on_the_gpu_for_as_long_as_it_takes() {
 
 #[test]
 fn a_program_that_the_driver_never_restores_is_not_saved_again() {
-    for (text, is_unsavable) in [(NOT_BACK_ON_GPU, true), ("CRIU failed", false)] {
+    // The text counts only if the node names no cause.
+    let rows = [
+        (None, NOT_BACK_ON_GPU, true),
+        (None, "CRIU failed", false),
+        (Some(PartEndCause::NotBackOnGpu), "CRIU failed", true),
+        (Some(PartEndCause::Other), NOT_BACK_ON_GPU, false),
+    ];
+    for (cause, text, is_unsavable) in rows {
         let (mut world, job) = saved_job(16);
         for attempt in [2, 3] {
             assert!(!world.job(job).gpu_unsavable);
             world.place(job, &["n1"]);
             let text = Some(text.to_owned());
-            let end = PartEndReport { text, ..ended(world.now, EndKind::RestoreFailed, exit_code(0)) };
+            let end = PartEndReport { text, cause, ..ended(world.now, EndKind::RestoreFailed, exit_code(0)) };
             world.report("n1", job, attempt, JobEvent::Ended(end));
         }
         assert_eq!(world.job(job).gpu_unsavable, is_unsavable, "{text}");

@@ -76,6 +76,8 @@ pub enum ShimEvent {
     NotSaved(String),
     /// The job's last checkpoint failed for this reason before the daemon connected. An eviction is not affected.
     PastFailure(String),
+    /// The supervisor has answered an order to leave, or never will. See [`gpun_node::shimlink::UnansweredReleases`].
+    ReleaseAnswered,
     /// A checkpoint was taken. The job continues to run.
     Saved(Leaving),
     /// The supervisor has paused the job, at this time of the boot clock.

@@ -64,7 +64,7 @@ fn the_supervisor_of_04f654c_gets_the_requests_that_it_knows() {
         (ShimCommand::Signal { signal: 15, to: Target::All }, json!({"signal": {"signal": 15, "to": "all"}})),
         (ShimCommand::Signal { signal: 9, to: Target::Step(3) }, json!({"signal": {"signal": 9, "to": {"step": 3}}})),
         (ShimCommand::Notice { text: "x".into() }, json!({"notice": {"text": "x"}})),
-        (ShimCommand::Fail { reason: "x".into() }, json!({"fail": {"reason": "x"}})),
+        (ShimCommand::Fail { reason: "x".into(), cause: None }, json!({"fail": {"reason": "x"}})),
         (ShimCommand::Freeze { on: true }, json!({"freeze": {"on": true}})),
         (ShimCommand::Release { within_s: 60 }, json!({"release": {"within_s": 60}})),
         (ShimCommand::Kill, json!("kill")),

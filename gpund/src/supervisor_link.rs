@@ -3,6 +3,7 @@
 //! Each attempt has a task that starts the supervisor or reconnects to it, passes its events to the daemon's loop, and
 //! passes the loop's commands back. If the supervisor dies early, that task cleans up after it.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -60,7 +61,10 @@ impl SupervisorWatcher {
         let child = self.start_if_needed().await;
         let sampling = tokio::spawn(crate::sampler::follow(self.dir.clone()));
         loop {
-            match self.relay(&mut commands).await {
+            let mut releases = BTreeSet::new();
+            let relayed = self.relay(&mut commands, &mut releases).await;
+            releases.iter().for_each(|_| self.report(ShimEvent::ReleaseAnswered));
+            match relayed {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) => tracing::debug!(%error, "the supervisor is not responding"),
@@ -97,8 +101,12 @@ impl SupervisorWatcher {
     }
 
     /// Connects to the supervisor, and relays events and commands until it closes the connection. Returns true if it
-    /// has reported the job's end.
-    async fn relay(&self, commands: &mut UnboundedReceiver<ShimCommand>) -> io::Result<bool> {
+    /// has reported the job's end. `releases` has the numbers of the orders to leave that it has not answered.
+    async fn relay(
+        &self,
+        commands: &mut UnboundedReceiver<ShimCommand>,
+        releases: &mut BTreeSet<u64>,
+    ) -> io::Result<bool> {
         let dir = File::open(self.dir.path())?;
         let mut stream = UnixStream::connect(socket_path(&dir)).await?;
         drop(dir);
@@ -113,6 +121,9 @@ impl SupervisorWatcher {
                     let Some(line) = line? else { return Ok(has_ended) };
                     let message = serde_json::from_str(&line)?;
                     has_ended |= matches!(message, ShimMessage::Phase(Phase::Ended(_)));
+                    if matches!(message, ShimMessage::Done { seq, .. } if releases.remove(&seq)) {
+                        self.report(ShimEvent::ReleaseAnswered);
+                    }
                     self.on_message(message).await;
                 }
                 command = commands.recv(), if takes_commands => {
@@ -121,6 +132,9 @@ impl SupervisorWatcher {
                         continue;
                     };
                     seq += 1;
+                    if matches!(act, ShimCommand::Release { .. }) {
+                        releases.insert(seq);
+                    }
                     let mut line = serde_json::to_vec(&Request { seq, act })?;
                     line.push(b'\n');
                     if let Err(error) = writer.write_all(&line).await {

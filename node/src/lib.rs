@@ -6,7 +6,7 @@
 //!
 //! [`agent`] decides what to do with each attempt, [`ledger`] tracks the attempts and derives their reports, and
 //! [`reports`] numbers the messages that carry them to the controller. [`training`] tallies the answers of jobs that
-//! save their trainings on request.
+//! save their trainings on request. [`supervisor`] is the state machine of the process that carries out the agent's orders.
 
 pub mod agent;
 #[cfg(test)]
@@ -24,6 +24,7 @@ pub mod policy;
 pub mod reports;
 mod sessions;
 pub mod shimlink;
+pub mod supervisor;
 pub mod told;
 pub mod training;
 pub mod usage;
@@ -137,7 +138,7 @@ pub enum Act<L> {
 }
 
 /// A container that is being created.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Creation {
     since: Now,
     /// The controller has been told on this stream that the creation is slow.
@@ -145,7 +146,7 @@ struct Creation {
 }
 
 /// The state machine of one node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Node<L> {
     pub ledger: Ledger<L>,
     desired: Option<Desired>,
@@ -216,8 +217,12 @@ impl<L> Node<L> {
                 }
             }
             Event::Running { key, started, since_ms } => {
+                let was_found = self.stage(key) == Some(Stage::Found);
                 self.ledger.running(key, started, since_ms);
                 self.report_attempt(key);
+                if was_found {
+                    return self.repeat_orders(key, now);
+                }
             }
             Event::AwaitsEpilog(key, script_end) => {
                 self.sent_before_epilog.extend(self.ledger.view.held.get(&key).map(|held| (key, held.done)));
@@ -251,6 +256,12 @@ impl<L> Node<L> {
             Event::NotForgotten(key) => self.ledger.unsettle(key),
         }
         Vec::new()
+    }
+
+    /// Repeats the orders to an attempt that the previous daemon may have stored, and then died before sending.
+    fn repeat_orders(&self, key: Key, now: Now) -> Vec<Act<L>> {
+        let actions = agent::repeatable_actions(&self.ledger.view, key, now.boot_ms);
+        actions.iter().flat_map(|action| self.shim_commands(action)).map(|command| Act::Order(key, command)).collect()
     }
 
     /// Reports everything again, because the previous stream may have lost messages.

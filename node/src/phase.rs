@@ -1,6 +1,7 @@
 //! The phases of a launch, as the supervisor reports them over `shim.sock` and stores them in the job's folder.
 
 use gpun_core::gpu::GpuModel;
+use gpun_core::moves::{DISK_IS_FULL, NOT_BACK_ON_GPU, PartEndCause, RESTORE_INTERRUPTED};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Key;
@@ -33,7 +34,7 @@ pub struct Running {
 
 /// How a launch ended. Serialised as `exit.json`; when that file exists, nothing of the attempt is left on the node but
 /// its folder.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ExitRecord {
     pub job_id: u32,
     pub attempt: u32,
@@ -66,6 +67,47 @@ pub struct ExitRecord {
     pub tasks: Option<Box<crate::usage::TasksAtEnd>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_history: Option<Box<crate::gpu_history::GpuRecorder>>,
+    /// `None` if a program of an earlier version has named the cause only in `reason`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<ExitCause>,
+}
+
+/// A [`PartEndCause`], for the node's own files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ExitCause {
+    NotBackOnGpu,
+    RestoreInterrupted,
+    DiskFull,
+    OverDiskLimit,
+    #[serde(other)]
+    Other,
+}
+
+impl ExitCause {
+    /// Returns the message for the job's user. A controller of an earlier version reads the cause from its beginning.
+    pub fn explain(self, detail: &str) -> String {
+        match self {
+            Self::NotBackOnGpu => format!("{NOT_BACK_ON_GPU}: {detail}"),
+            Self::RestoreInterrupted => format!("{RESTORE_INTERRUPTED}: {detail}"),
+            Self::DiskFull if detail.is_empty() => DISK_IS_FULL.to_owned(),
+            Self::DiskFull => format!("{DISK_IS_FULL}; {detail}"),
+            Self::OverDiskLimit | Self::Other => detail.to_owned(),
+        }
+    }
+}
+
+impl From<ExitCause> for PartEndCause {
+    fn from(cause: ExitCause) -> Self {
+        match cause {
+            ExitCause::NotBackOnGpu => Self::NotBackOnGpu,
+            ExitCause::RestoreInterrupted => Self::RestoreInterrupted,
+            ExitCause::DiskFull => Self::DiskFull,
+            ExitCause::OverDiskLimit => Self::OverDiskLimit,
+            ExitCause::Other => Self::Other,
+        }
+    }
 }
 
 impl ExitRecord {
@@ -75,19 +117,22 @@ impl ExitRecord {
             job_id: key.job.0,
             attempt: key.attempt.0,
             kind,
-            code: 0,
-            signal: 0,
-            oom: false,
             reason: Some(reason),
-            started_ms: 0,
             ended_ms,
-            usage: Usage::default(),
-            drain: None,
-            leaving: None,
-            training: None,
-            tasks: None,
-            gpu_history: None,
+            cause: Some(ExitCause::Other),
+            ..Self::default()
         }
+    }
+
+    /// Replaces the cause and the reason.
+    pub fn set_cause(&mut self, cause: ExitCause, detail: &str) {
+        self.cause = Some(cause);
+        self.reason = Some(cause.explain(detail));
+    }
+
+    /// Replaces the reason by a problem that has come up after the end, and keeps the cause.
+    pub fn set_later_problem(&mut self, problem: &str) {
+        self.reason = Some(self.cause.unwrap_or(ExitCause::Other).explain(problem));
     }
 }
 
@@ -132,10 +177,11 @@ pub enum Leaving {
 }
 
 /// Whether the script ran.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExitKind {
     /// The container ran; `code` and `signal` are its result.
+    #[default]
     Exited,
     /// The container could not be started because of the request (image, mount, path). Another attempt would fail in
     /// the same way on any node.

@@ -23,7 +23,7 @@ pub enum Said {
 }
 
 /// The reports that wait for the next message, and the messages that are not acknowledged yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Outbox {
     next: u64,
     waiting: VecDeque<JobReport>,

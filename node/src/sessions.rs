@@ -9,7 +9,7 @@ use crate::shimlink::ShimCommand;
 use crate::{Act, Node, Now};
 
 /// A job that may sleep. The fields other than `idleness` are those of [`gpun_core::desired::DesiredJob`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Session {
     idle_s: Option<u64>,
     yield_s: Option<u64>,

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::phase::{ExitRecord, Leaving, Phase, Usage};
+use crate::phase::{ExitCause, ExitRecord, Leaving, Phase, Usage};
 use crate::training::{self, TrainingStatus};
 
 /// A message from gpund to the shim.
@@ -37,6 +37,9 @@ pub enum ShimCommand {
     Fail {
         /// The explanation for the job's user.
         reason: String,
+        /// See [`ExitRecord::cause`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<ExitCause>,
     },
     /// As [`ShimCommand::Kill`], because one of the job's GPUs has failed. The job returns to the queue.
     Evict {
@@ -48,7 +51,7 @@ pub enum ShimCommand {
         /// `true` pauses the processes, `false` resumes them.
         on: bool,
     },
-    /// Save the job and end it, because it has to leave the machine.
+    /// Save the job and end it, because it has to leave the machine. Repeating the command begins no second try.
     Release {
         /// How long saving may take, in seconds.
         within_s: u64,
@@ -65,6 +68,26 @@ pub enum ShimCommand {
     RunEpilog(KnownExits),
     /// Show this request to the job's fits, or withdraw the last one. Repeating the command changes nothing.
     AskTraining(Option<training::Request>),
+}
+
+/// Counts the [`ShimCommand::Release`] commands that a supervisor has not answered yet. An [`Event::NotSaved`] that
+/// precedes the answer is about an earlier dump, and must not make the daemon give up the new one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnansweredReleases(u32);
+
+impl UnansweredReleases {
+    pub fn note_command(&mut self, command: &ShimCommand) {
+        self.0 += u32::from(matches!(command, ShimCommand::Release { .. }));
+    }
+
+    /// Notes the answer to one of them, or its loss with the connection.
+    pub fn note_answer(&mut self) {
+        self.0 = self.0.saturating_sub(1);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0 == 0
+    }
 }
 
 /// The results of a job as the controller knows them, each as an exit code and a signal.

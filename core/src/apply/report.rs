@@ -15,9 +15,7 @@ use crate::{
     command::{EndKind, JobEvent, JobReport, PartEndReport},
     grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::{
-        DISK_IS_FULL, MOVE_IS_LIKELY_CAUSE, NOT_BACK_ON_GPU, PRIVATE_FOLDERS, ProgressAtExit, RESTORE_INTERRUPTED,
-    },
+    moves::{DISK_IS_FULL, MOVE_IS_LIKELY_CAUSE, PartEndCause, ProgressAtExit},
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
@@ -265,7 +263,7 @@ impl Applier<'_> {
     }
 
     fn is_for_full_disk(&self, ended: &PartEndReport) -> bool {
-        let names_disk = ended.text.as_ref().is_some_and(|text| text.starts_with(DISK_IS_FULL));
+        let names_disk = ended.end_cause() == PartEndCause::DiskFull;
         self.version >= version::FULL_DISKS && ended.how == EndKind::Released && names_disk
     }
 
@@ -281,6 +279,7 @@ impl Applier<'_> {
             if let Some(moved) = job.moved.as_mut().filter(|moved| moved.attempt == job.attempt) {
                 WHY_HAD_TO_LEAVE.clone_into(&mut moved.why);
                 DISK_IS_FULL.clone_into(&mut moved.detail);
+                moved.detail_cause = ended.cause;
             }
         });
     }
@@ -356,10 +355,9 @@ impl Applier<'_> {
         let knows_disks = self.version >= version::FULL_DISKS;
         let awaits_components = self.awaits_other_components(id);
         let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
-        let is_off_gpu = self.version >= version::SHORTAGES
-            && ended.text.as_ref().is_some_and(|text| text.starts_with(NOT_BACK_ON_GPU));
-        let was_interrupted = self.version >= version::FAST_MOVES
-            && ended.text.as_ref().is_some_and(|text| text.starts_with(RESTORE_INTERRUPTED));
+        let is_off_gpu = self.version >= version::SHORTAGES && ended.end_cause() == PartEndCause::NotBackOnGpu;
+        let was_interrupted =
+            self.version >= version::FAST_MOVES && ended.end_cause() == PartEndCause::RestoreInterrupted;
         let is_lent = self.state.machines.is_lent(&name);
         let is_disk_full = self.is_for_full_disk(ended);
         let reporter = ReportingNode { id: node, name, is_lent, is_off_gpu, is_disk_full, was_interrupted };
@@ -453,7 +451,7 @@ impl Job {
     /// Fails a job that a node has killed for its disk use. Keeps the node's reason even if `srun` has ended the job first.
     fn note_end_for_disk(&mut self, node: &ReportingNode, ended: &PartEndReport, now: TimeMs) {
         let was_killed = ended.how == EndKind::Exited && ended.exit.signal > 0;
-        let is_over_limit = was_killed && ended.text.as_ref().is_some_and(|text| text.contains(PRIVATE_FOLDERS));
+        let is_over_limit = was_killed && ended.end_cause() == PartEndCause::OverDiskLimit;
         if is_over_limit || node.is_disk_full {
             self.reason_text.clone_from(&ended.text);
         }
@@ -569,6 +567,9 @@ impl Job {
             _ => return,
         };
         self.note_move(ran, left, (&why, ended.text.as_deref().unwrap_or_default()), now);
+        if let Some(moved) = &mut self.moved {
+            moved.detail_cause = ended.cause;
+        }
     }
 
     /// Decides what becomes of a job one of whose parts has ended without an order, and orders the others to end.
@@ -665,7 +666,7 @@ impl Job {
     fn count_run_lost_to_disk(&mut self, limit: FaultLimit) {
         let Some(moved) = self.moved.as_ref().filter(|moved| moved.attempt == self.attempt) else { return };
         let is_saved = self.continues() || self.training.as_deref().is_some_and(JobTraining::is_saved_for_departure);
-        if moved.detail.starts_with(DISK_IS_FULL) && !is_saved {
+        if moved.is_for_full_disk() && !is_saved {
             self.launch_faults += 1;
             self.hold_at_limit(limit, "lost runs");
         }

@@ -335,7 +335,7 @@ pub struct StepEnded {
 }
 
 /// A node's report of the end of its part of an attempt.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct PartEndReport {
     #[n(0)]
@@ -374,14 +374,18 @@ pub struct PartEndReport {
     /// `None` if the part had no GPUs that the node samples.
     #[n(23)]
     pub gpu_history: Option<Box<crate::gpu_history::GpuHistory>>,
+    /// `None` if the node or the supervisor is of an earlier version. `text` then tells the cause.
+    #[n(24)]
+    pub cause: Option<crate::moves::PartEndCause>,
 }
 
 /// The cause of the end of an attempt on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndKind {
     /// The script exited, or was ended by a signal that its user sent.
     #[n(0)]
+    #[default]
     Exited,
     /// The node ended the job at its time limit.
     #[n(1)]

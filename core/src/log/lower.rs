@@ -31,6 +31,7 @@ impl Command {
                 report.lower_task_usage(version);
                 report.lower_step_end(version);
                 report.lower_gpu_history(version);
+                report.lower_end_cause(version);
                 report.lower_spool(version);
                 report.lower_energy(version);
             }
@@ -656,6 +657,14 @@ impl JobReport {
         }
     }
 
+    fn lower_end_cause(&mut self, version: u16) {
+        if version < version::END_CAUSES
+            && let JobEvent::Ended(ended) = &mut self.event
+        {
+            ended.cause = None;
+        }
+    }
+
     fn lower_task_usage(&mut self, version: u16) {
         if version >= version::REQUEST_RULES {
             return;
@@ -681,6 +690,7 @@ impl JobReport {
         self.lower_departure(version);
         self.lower_step_end(version);
         self.lower_gpu_history(version);
+        self.lower_end_cause(version);
         if version < version::TRAINING {
             self.remove_training_of_end();
         }

@@ -226,6 +226,9 @@ pub(crate) const LOCAL_FOLDERS: u16 = 34;
 /// controller that passes on a user of its own machine says her name.
 pub const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
 
+/// A node names the cause of a part's end, which was read from its explanation before. See [`crate::moves::PartEndCause`].
+pub(crate) const END_CAUSES: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -380,6 +380,7 @@ mod tests {
                 delivered: None,
                 saved_steps: Vec::new(),
                 gpu_history: None,
+                cause: None,
             };
             let mut report = JobReport { job: JobId(1), attempt: crate::Attempt(1), event: JobEvent::Ended(ended) };
             shorten(&mut report);

@@ -16,7 +16,14 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Attempt, Digest, NodeId, State, TimeMs, job::Job, run::Run, training::MovedTraining, version};
+use crate::{
+    Attempt, Digest, NodeId, State, TimeMs,
+    command::{EndKind, PartEndReport},
+    job::Job,
+    run::Run,
+    training::MovedTraining,
+    version,
+};
 
 /// The most characters of [`Move::detail`].
 const DETAIL_MAX: usize = 512;
@@ -32,6 +39,51 @@ pub const DISK_IS_FULL: &str = "the node's disk is full";
 
 /// Words in a node's explanation if it has killed a job for what that wrote to its disk.
 pub const PRIVATE_FOLDERS: &str = "its private folders";
+
+/// What a node knows about the end of a part beyond its [`EndKind`], as far as that decides what becomes of the job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+#[non_exhaustive]
+pub enum PartEndCause {
+    #[n(0)]
+    Other,
+    /// See [`NOT_BACK_ON_GPU`].
+    #[n(1)]
+    NotBackOnGpu,
+    /// See [`RESTORE_INTERRUPTED`].
+    #[n(2)]
+    RestoreInterrupted,
+    /// See [`DISK_IS_FULL`].
+    #[n(3)]
+    DiskFull,
+    /// See [`PRIVATE_FOLDERS`].
+    #[n(4)]
+    OverDiskLimit,
+}
+
+impl PartEndCause {
+    /// Derives the cause from the explanation of a node or a supervisor from before [`version::END_CAUSES`].
+    fn from_text(text: &str, was_killed: bool) -> Self {
+        if was_killed && text.contains(PRIVATE_FOLDERS) {
+            return Self::OverDiskLimit;
+        }
+        [
+            (NOT_BACK_ON_GPU, Self::NotBackOnGpu),
+            (RESTORE_INTERRUPTED, Self::RestoreInterrupted),
+            (DISK_IS_FULL, Self::DiskFull),
+        ]
+        .into_iter()
+        .find(|(beginning, _)| text.starts_with(beginning))
+        .map_or(Self::Other, |(_, cause)| cause)
+    }
+}
+
+impl PartEndReport {
+    pub(crate) fn end_cause(&self) -> PartEndCause {
+        let was_killed = self.how == EndKind::Exited && self.exit.signal > 0;
+        self.cause.unwrap_or_else(|| PartEndCause::from_text(self.text.as_deref().unwrap_or_default(), was_killed))
+    }
+}
 
 /// For this many seconds after a restore, a job's failure is attributed to the move. A longer time would repeat more
 /// jobs that fail for reasons of their own.
@@ -124,9 +176,16 @@ pub struct Move {
     /// Set for a job with `--checkpoint=training`.
     #[n(11)]
     pub training: Option<MovedTraining>,
+    /// The cause that `detail` explains, if the node has named one.
+    #[n(12)]
+    pub detail_cause: Option<PartEndCause>,
 }
 
 impl Move {
+    pub(crate) fn is_for_full_disk(&self) -> bool {
+        self.detail_cause.unwrap_or_else(|| PartEndCause::from_text(&self.detail, false)) == PartEndCause::DiskFull
+    }
+
     /// Returns the cause, followed by the node's explanation if there is one.
     pub fn cause(&self) -> String {
         if self.detail.is_empty() { self.why.clone() } else { format!("{}: {}", self.why, self.detail) }

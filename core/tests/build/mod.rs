@@ -363,6 +363,7 @@ pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
         delivered: None,
         saved_steps: Vec::new(),
         gpu_history: None,
+        cause: None,
     }
 }
 

@@ -210,9 +210,7 @@ impl<'a> GpuJob<'a> {
 
     /// Drains the job's node, and resumes it once the job has left. Returns what the drain has printed.
     fn drain(&self, grace: &str) -> String {
-        // A job can print before its node knows that it runs. A drain at that moment would end it without saving it.
         let cluster = &self.world.cluster;
-        cluster.wait("the node reports the job's start", || (!self.why().contains("has not started")).then_some(()));
         let node = cluster.field(self.id, "%N").unwrap();
         let printed = self.world.gpun(&["drain", "--now", "--grace", grace, "--node", &node]);
         self.world.gpun(&["resume", "--node", &node]);
@@ -328,7 +326,6 @@ fn a_job_that_may_stay_is_not_saved_at_a_risk() {
     {
         let script = format!("program 1 & until [ -e go$SLURM_JOB_ID ]; do sleep 0.1; done; {line} > o$SLURM_JOB_ID");
         let job = GpuJob::start(&world, &["--gpus=1", "--prefer-home"], &script);
-        world.cluster.wait("the node reports the start", || (!job.why().contains("has not started")).then_some(()));
         let home = world.gpun(&["squeue", "-ho%N", "-j", &job.id.to_string()]);
         world.gpun(&["drain", "--now", "--node", home.trim()]);
         world.cluster.touch(&format!("go{}", job.id));

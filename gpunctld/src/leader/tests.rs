@@ -208,6 +208,7 @@ fn lose_launch(watch: &mut StartWatch, case: LaunchCase) -> Option<String> {
         delivered: None,
         saved_steps: Vec::new(),
         gpu_history: None,
+        cause: None,
     };
     match case {
         LaunchCase::OwnImage => launch.image = Some(pb::Image::default()),

@@ -3,19 +3,17 @@
 //! [`gpund::launch::folder::JobDir::shim_command`] starts it with the job's folder as its argument, the job's lock as
 //! standard input, and its listening socket as standard output.
 //!
-//! With a [`ShimMode`] as its first argument, the program instead does one task for a supervisor or for gpund. The last
-//! line that such a process prints when it fails is shown to the job's user.
+//! With a [`ShimMode`] as its first argument, the program instead does one task for a supervisor or for gpund. If such a
+//! process fails, it tells a supervisor why by a [`ReportPath`], and gpund by the last line that it prints.
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
-use std::env::ArgsOs;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,12 +21,14 @@ use clap::ValueEnum;
 use gpun_core::prefetch::ATTEMPT_AHEAD;
 use gpun_depot::{attempt::OUTBOX_FOLDER, client::Depot};
 use gpun_node::phase::ExitKind;
+use gpun_node::supervisor::{ChildFailure, FailureKind};
 use gpund::container::helpers::HelperGroup;
 use gpund::container::image::fetch::fetch_ahead;
-use gpund::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
+use gpund::launch::error::{EXIT_SHORTAGE, PrepareError, Shortage, is_shortage};
 use gpund::launch::folder::{JobDir, SUPERVISORS_LOG};
 use gpund::launch::shim_mode::ShimMode;
 use gpund::launch::spec::LaunchSpec;
+use gpund::shim::child_report::ReportPath;
 use gpund::shim::supervisor::{self, Supervisor};
 use gpund::shim::{socket, workspace};
 use gpund::step::{ahead, away, pmi, run};
@@ -42,20 +42,45 @@ use tracing::span::EnteredSpan;
 /// The most memory that unpacking an image may take, in bytes.
 const UNPACK_MEMORY: u64 = 2 << 30;
 
-fn main() -> ExitCode {
-    match run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            log_line(&format!("gpund-shim: {error:#}"));
-            if error.chain().any(is_shortage) { ExitCode::from(EXIT_SHORTAGE as u8) } else { ExitCode::FAILURE }
-        }
+fn main() {
+    let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let report = ReportPath::take_from(&mut args);
+    if let Err(error) = run(args.into_iter(), report.clone()) {
+        fail(report.as_ref(), kind_of(&error), &format!("{error:#}"));
     }
+}
+
+fn kind_of(error: &anyhow::Error) -> FailureKind {
+    if error.downcast_ref().is_some_and(checkpoint::NotBackOnGpus::is_in) {
+        FailureKind::NotBackOnGpus
+    } else if error.downcast_ref::<PrepareError>().is_some_and(|error| error.kind == ExitKind::LaunchFailed) {
+        FailureKind::Request
+    } else if error.chain().any(is_shortage) {
+        FailureKind::Shortage
+    } else {
+        FailureKind::Other
+    }
+}
+
+fn fail(report: Option<&ReportPath>, kind: FailureKind, message: &str) -> ! {
+    let failure = ChildFailure::new(kind, message);
+    if let Some(Err(error)) = report.map(|report| report.write(&failure)) {
+        log_line(&format!("cannot report a failure to the supervisor: {error}"));
+    }
+    log_line(&format!("gpund-shim: {}", failure.message));
+    std::process::exit(match kind {
+        FailureKind::Request => supervisor::UNPACK_REFUSED,
+        FailureKind::Shortage => EXIT_SHORTAGE,
+        FailureKind::Outdated => checkpoint::EXIT_OUTDATED,
+        _ => 1,
+    })
 }
 
 /// The arguments that follow the mode.
 struct ModeArguments {
     mode: ShimMode,
-    rest: ArgsOs,
+    rest: std::vec::IntoIter<OsString>,
+    report: Option<ReportPath>,
 }
 
 impl ModeArguments {
@@ -102,9 +127,8 @@ fn start_log(folder: &Path) -> Option<EnteredSpan> {
     Some(tracing::info_span!("attempt", job = %folder.file_name()?.display()).entered())
 }
 
-fn run() -> Result<()> {
-    let mut args = std::env::args_os();
-    let first = args.nth(1).context("usage: gpund-shim JOB_FOLDER; gpund starts it")?;
+fn run(mut args: std::vec::IntoIter<OsString>, report: Option<ReportPath>) -> Result<()> {
+    let first = args.next().context("usage: gpund-shim JOB_FOLDER; gpund starts it")?;
     let Some(mode) = first.to_str().and_then(|word| ShimMode::from_str(word, false).ok()) else {
         ensure!(args.next().is_none(), "unknown mode {}", first.display());
         let _attempt = start_log(first.as_ref());
@@ -115,12 +139,12 @@ fn run() -> Result<()> {
         ShimMode::Pmix | ShimMode::Prefetch | ShimMode::Porter | ShimMode::Output => None,
         // A restore hands descriptors to the runtime by their numbers.
         ShimMode::Restore => None,
-        ShimMode::Gpu => std::env::args_os().nth(3),
-        _ => std::env::args_os().nth(2),
+        ShimMode::Gpu => args.as_slice().get(1),
+        _ => args.as_slice().first(),
     };
     let _attempt = folder.and_then(|folder| start_log(folder.as_ref()));
     let _task = tracing::info_span!("task", ?mode).entered();
-    run_mode(ModeArguments { mode, rest: args })
+    run_mode(ModeArguments { mode, rest: args, report })
         .inspect_err(|error| tracing::warn!(why = format!("{error:#}"), "failed"))
 }
 
@@ -149,7 +173,7 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
             checkpoint::dump(&args.job_dir()?, args.seconds()?, false)?;
         }
         ShimMode::Keep => checkpoint::keep_and_log(&args.job_dir()?, args.seconds()?, log_line)?,
-        ShimMode::Save => save(&args.job_dir()?, args.number()?)?,
+        ShimMode::Save => save(&args.job_dir()?, args.number()?, args.report)?,
         ShimMode::SaveFallback => checkpoint::save_fallback(&args.job_dir()?)?,
         ShimMode::CopyAhead => checkpoint::copy_ahead(&args.job_dir()?)?,
         ShimMode::Fetch => fetch(&args.job_dir()?)?,
@@ -179,8 +203,12 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         }
         ShimMode::Restore => {
             let (code, error) = checkpoint::restore(&args.job_dir()?, args.rest);
-            log_line(&error.to_string());
-            std::process::exit(code)
+            let kind = match code {
+                checkpoint::EXIT_OUTDATED => FailureKind::Outdated,
+                EXIT_SHORTAGE => FailureKind::Shortage,
+                _ => FailureKind::Other,
+            };
+            fail(args.report.as_ref(), kind, &error.to_string())
         }
     }
     Ok(())
@@ -243,14 +271,13 @@ fn run_step(mut args: ModeArguments) -> Result<()> {
     run::run(&dir, step, grant, socket)
 }
 
-fn save(dir: &JobDir, at_ms: u64) -> Result<()> {
+fn save(dir: &JobDir, at_ms: u64, report: Option<ReportPath>) -> Result<()> {
     let watched = dir.clone();
     std::thread::Builder::new().spawn(move || {
         if let Err(error) = checkpoint::wait_for_cancel(&watched) {
             log_line(&format!("cannot give up the dump: {error}"));
         }
-        log_line("gpund-shim: the job was cancelled");
-        std::process::exit(1)
+        fail(report.as_ref(), FailureKind::Other, "the job was cancelled")
     })?;
     Ok(checkpoint::save(dir, at_ms)?)
 }
@@ -288,13 +315,7 @@ fn unpack(dir: &JobDir) -> Result<()> {
     // Some headers of an archive are read as a whole, however long they are.
     setrlimit(Resource::RLIMIT_AS, UNPACK_MEMORY, UNPACK_MEMORY)?;
     let spec = dir.read_launch().context("cannot read launch.json")?;
-    let Err(error) = gpund::container::image::unpack_for(&Linux, dir, &spec) else { return Ok(()) };
-    log_line(&error.reason.replace('\n', " "));
-    std::process::exit(match error.kind {
-        ExitKind::LaunchFailed => supervisor::UNPACK_REFUSED,
-        ExitKind::Shortage => EXIT_SHORTAGE,
-        _ => 1,
-    })
+    Ok(gpund::container::image::unpack_for(&Linux, dir, &spec)?)
 }
 
 /// Returns a copy of the listening socket on standard output. The OCI runtime does not inherit the copy.

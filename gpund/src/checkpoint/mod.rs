@@ -63,11 +63,12 @@ pub(crate) use restoring::restore::{may_have_resumed, may_have_resumed_before_er
 pub use saving::dump::{dump, resume_after_dump};
 pub(crate) use saving::dump::{dump_time, dumped_bytes};
 pub use saving::save::{
-    PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, save_fallback,
-    take_periodic, wait_for_cancel,
+    NotBackOnGpus, PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save,
+    save_fallback, take_periodic, wait_for_cancel,
 };
 pub(crate) use saving::unsavable::ended_processes;
 
+use gpun_node::supervisor::DumpPurpose;
 pub use gpund_store::vault;
 use gpund_store::{criu_images as images, data, room};
 
@@ -93,20 +94,6 @@ const PRIVATE_FOLDERS: [&str; 10] = [
 /// The path of CRIU's images within a checkpoint, and within a job's folder.
 const IMAGES_FOLDER: &str = "checkpoint/img";
 
-/// Why a job is dumped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DumpPurpose {
-    /// The job has to leave its node, and is killed after the dump.
-    Leaving,
-    /// The job runs on after the dump.
-    Periodic,
-}
-
-impl DumpPurpose {
-    fn need(self) -> gpun_disk::Need {
-        match self {
-            Self::Leaving => gpun_disk::Need::Leave,
-            Self::Periodic => gpun_disk::Need::Checkpoint,
-        }
-    }
+fn need_of(purpose: DumpPurpose) -> gpun_disk::Need {
+    if purpose == DumpPurpose::Periodic { gpun_disk::Need::Checkpoint } else { gpun_disk::Need::Leave }
 }

@@ -11,9 +11,9 @@ use gpun_node::Act;
 use gpun_node::agent::Key;
 use gpun_node::ledger::{self, Record};
 use gpun_node::phase::{ExitKind, ExitRecord, Phase, Running};
-use gpun_node::shimlink::{ShimCommand, Target};
+use gpun_node::shimlink::{ShimCommand, Target, UnansweredReleases};
 use gpun_proto::pb;
-use tokio::sync::mpsc::unbounded_channel;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::{Daemon, NodeEvent, cleanup, now};
 use crate::checkpoint::{saving::fallback, saving::waiting_dump};
@@ -32,6 +32,12 @@ const AGENT_ROUNDS_MAX: usize = 100;
 
 /// The pause after [`AGENT_ROUNDS_MAX`] rounds.
 const AGENT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The daemon's side of the connection to one supervisor.
+pub(super) struct SupervisorLink {
+    commands: UnboundedSender<ShimCommand>,
+    releases: UnansweredReleases,
+}
 
 /// The reason why no supervisor was started for an attempt.
 struct LaunchFailure {
@@ -86,9 +92,10 @@ impl Daemon {
     }
 
     /// Sends a command, unless the supervisor has exited. In that case the job's end is on its way to the loop.
-    pub(super) fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
-        if let Some(supervisor) = self.supervisors.get(&key) {
-            supervisor.send(command).ignore_closed();
+    pub(super) fn send_to_supervisor(&mut self, key: Key, command: ShimCommand) {
+        if let Some(supervisor) = self.supervisors.get_mut(&key) {
+            supervisor.releases.note_command(&command);
+            supervisor.commands.send(command).ignore_closed();
         }
     }
 
@@ -144,7 +151,7 @@ impl Daemon {
     /// Spawns the task that talks to an attempt's supervisor. With a program in `start`, it first starts that.
     fn spawn_watcher(&mut self, key: Key, start: Option<PathBuf>) {
         let (sender, commands) = unbounded_channel();
-        self.supervisors.insert(key, sender);
+        self.supervisors.insert(key, SupervisorLink { commands: sender, releases: UnansweredReleases::default() });
         let entry = self.node.ledger.entry(key);
         let oom_notice = entry.map(|entry| entry.notices.out_of_memory.clone()).unwrap_or_default();
         let watcher = SupervisorWatcher { key, dir: self.disk.job_dir(key), start, oom_notice, news: self.events() };
@@ -234,7 +241,14 @@ impl Daemon {
             }
             ShimEvent::NotSaved(why) => {
                 self.tell_node(NodeEvent::Kept(key, JobEvent::NotSaved { why }));
-                self.tell_node(NodeEvent::NotSaved(key));
+                if self.supervisors.get(&key).is_none_or(|supervisor| supervisor.releases.is_empty()) {
+                    self.tell_node(NodeEvent::NotSaved(key));
+                }
+            }
+            ShimEvent::ReleaseAnswered => {
+                if let Some(supervisor) = self.supervisors.get_mut(&key) {
+                    supervisor.releases.note_answer();
+                }
             }
             ShimEvent::PastFailure(why) => self.node.report_past_failure(key, why),
             ShimEvent::Training(status) => self.tell_node(NodeEvent::Training(key, status)),

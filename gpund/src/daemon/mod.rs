@@ -58,7 +58,6 @@ use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::job::Owner;
 use gpun_core::layout::GPU;
 use gpun_node::agent::Key;
-use gpun_node::shimlink::ShimCommand;
 use gpun_node::{Node, Now};
 use gpun_proto::pb::{self, FromNode};
 use nix::unistd::{SysconfVar, sysconf};
@@ -106,7 +105,7 @@ pub struct Daemon {
     events: UnboundedSender<Event>,
 
     /// The channel to each supervisor that has not closed its connection for good.
-    supervisors: BTreeMap<Key, UnboundedSender<ShimCommand>>,
+    supervisors: BTreeMap<Key, jobs::SupervisorLink>,
     /// The pid after which each attempt's processes are numbered.
     last_pids: BTreeMap<Key, u64>,
     /// The unit of a process's start time in `/proc`.

@@ -20,6 +20,7 @@ use gpun_core::{Attempt, JobId, MemoryMib};
 use gpun_host::log::Discard as _;
 use gpun_node::agent::Key;
 use gpun_node::gpu_history::GpuRecorder;
+use gpun_node::phase::ExitCause;
 use gpun_node::shimlink::{Event, ShimCommand};
 use serde::{Deserialize, Serialize};
 
@@ -522,7 +523,7 @@ fn end_job(job: &GpuJob<'_>, reason: String) -> io::Result<()> {
     let text = notice_text(job, &reason, "it is being ended");
     // The notice is written from outside, because process 1 may be killed before it has written one.
     notice::append_in_background(job.spec, text);
-    send_to_supervisor(&job.dir, ShimCommand::Fail { reason })
+    send_to_supervisor(&job.dir, ShimCommand::Fail { reason, cause: Some(ExitCause::Other) })
 }
 
 /// Sends a command, and waits for its answer: a supervisor does not read from a client that has disconnected.

@@ -27,6 +27,7 @@ use gpun_core::MemoryMib;
 use gpun_core::moves::{DISK_IS_FULL, PRIVATE_FOLDERS};
 use gpun_disk::{Claim, Need};
 use gpun_node::agent::{Eviction, Key};
+use gpun_node::phase::ExitCause;
 use gpun_node::shimlink::{Event, ShimCommand};
 use gpund_store::room::NodeStores;
 use tokio::sync::mpsc::UnboundedSender;
@@ -350,7 +351,7 @@ impl Monitor {
             return self.tell_daemon(DaemonEvent::DiskFull(key, eviction));
         }
         let dir = JobDir::new(self.jobs.join(key.to_string()));
-        end_job(&dir, &dir.read_launch_outline()?, DISK_IS_FULL);
+        end_job(&dir, &dir.read_launch_outline()?, ExitCause::DiskFull, DISK_IS_FULL);
         Ok(())
     }
 }
@@ -360,7 +361,7 @@ fn end_jobs_over_limit(survey: &Survey) -> bool {
     let mut is_any_over = false;
     for ((dir, spec), usage) in survey.jobs.iter().zip(&survey.usages) {
         if let Some(reason) = usage.violation() {
-            end_job(dir, spec, &reason);
+            end_job(dir, spec, ExitCause::OverDiskLimit, &reason);
             is_any_over = true;
         }
     }
@@ -491,8 +492,8 @@ fn order_end(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
 }
 
 /// Makes a job fail, and tells its user why.
-fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: &str) {
-    if let Err(error) = order_end(dir, ShimCommand::Fail { reason: reason.to_owned() }) {
+fn end_job(dir: &JobDir, spec: &LaunchSpec, cause: ExitCause, reason: &str) {
+    if let Err(error) = order_end(dir, ShimCommand::Fail { reason: reason.to_owned(), cause: Some(cause) }) {
         // Usually the job has ended, and its files are being removed. If not, the next measurement finds it again.
         return tracing::debug!(job = spec.job_id, %error, "a job over its share of the disk was not ended");
     }

@@ -9,7 +9,7 @@ use gpun_host::log::Discard as _;
 use gpun_host::mountinfo;
 use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
-use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Leaving, Phase, Usage};
+use gpun_node::phase::{ExitCause, ExitKind, ExitRecord, Inspection, Leaving, Phase, Usage};
 use gpun_proto::pb::DepotOccasion;
 
 use super::spool_sender::SpoolSender;
@@ -170,6 +170,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         training: None,
         tasks,
         gpu_history: crate::gpu::monitor::read_history(dir).map(Box::new),
+        cause: Some(ExitCause::Other),
     })
 }
 

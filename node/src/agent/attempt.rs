@@ -10,7 +10,7 @@ use super::{AgentAction, Cause, Eviction, Held, Instructions, Key, START_WAIT_MS
 const RELEASE_PATIENCE_S: u64 = 5;
 
 /// How long saving a job may take so that it can return to an earlier node, in seconds.
-const RETURN_S: u64 = 120;
+pub(super) const RETURN_S: u64 = 120;
 
 /// Whether the desired document lists an attempt.
 #[derive(Clone, Copy)]

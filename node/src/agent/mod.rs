@@ -30,8 +30,8 @@
 //!
 //! # Limits
 //!
-//! Actions are stored before they are carried out, so a crash in between loses a signal rather than repeating it. Only
-//! SIGKILL is repeated. All times are milliseconds on the machine's boot clock, so setting the date ends no job.
+//! Actions are stored before they are carried out, so a crash in between loses a signal rather than repeating it. SIGKILL
+//! is repeated, and so are the orders to leave, to stay and to pause. All times are milliseconds on the machine's boot clock, so setting the date ends no job.
 
 mod attempt;
 mod departure;
@@ -48,7 +48,7 @@ use gpun_core::{Attempt, JobId, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::training::TrainingStatus;
-use attempt::{AttemptFacts, Listing};
+use attempt::{AttemptFacts, Listing, RETURN_S};
 pub use training::{LeaveProgress, SavePurpose, TrainingInstructions, TrainingSent};
 
 /// How long a SIGKILL may take before it is sent again, in milliseconds.
@@ -693,6 +693,23 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
     }
     launch_ready_attempts(&mut step, &listed, view);
     step
+}
+
+/// Returns the recorded actions on a running attempt that still apply, and that do no harm if they are repeated.
+pub(crate) fn repeatable_actions(view: &View, key: Key, now_ms: u64) -> Vec<AgentAction> {
+    let Some(held) = view.held.get(&key).filter(|held| held.done.kill_ms.is_none()) else { return Vec::new() };
+    let Some(released_ms) = held.done.released_ms else {
+        let stay = held.done.before_release.map(|_| AgentAction::Stay(key));
+        return stay.into_iter().chain(held.done.frozen.then_some(AgentAction::Freeze { key, on: true })).collect();
+    };
+    let dump_s = match view.eviction_of(key, &held.wish) {
+        _ if held.done.unsaved => return Vec::new(),
+        Some(Eviction::Saved { within_s }) => held.dump_s(within_s),
+        None if held.wish.returns => RETURN_S,
+        _ => return Vec::new(),
+    };
+    let end_ms = after(held.training_grace_start_ms().unwrap_or(released_ms), dump_s);
+    vec![AgentAction::Release { key, within_s: (end_ms.saturating_sub(now_ms) / 1000).max(1) }]
 }
 
 /// Kills an attempt, at most once in [`KILL_AGAIN_MS`].

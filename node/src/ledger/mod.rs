@@ -22,7 +22,7 @@ use gpun_core::{Digest, MemoryMib, TimeMs};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentAction, Cause, Held, Instructions, Key, Sent, Stage, View, Warning};
-use crate::phase::{ExitKind, ExitRecord, Leaving};
+use crate::phase::{ExitCause, ExitKind, ExitRecord, Leaving};
 
 /// The most jobs whose newest attempt is remembered after it was forgotten.
 const PAST_MAX: usize = 100_000;
@@ -664,21 +664,26 @@ fn exit_status(exit: &ExitRecord, done: &Sent) -> ExitStatus {
     ExitStatus { code: exit.code, signal: exit.signal }
 }
 
-fn end_text(exit: &ExitRecord, done: &Sent) -> Option<String> {
-    if done.disk_eviction.is_none() || ended_how(exit, done) != EndKind::Released {
-        return exit.reason.clone();
+/// Only the daemon knows that it has sent a job away from a full disk.
+fn cause_and_text(exit: &ExitRecord, done: &Sent) -> (Option<ExitCause>, Option<String>) {
+    let is_for_disk = done.disk_eviction.is_some() && ended_how(exit, done) == EndKind::Released;
+    if !is_for_disk || exit.cause == Some(ExitCause::DiskFull) {
+        return (exit.cause, exit.reason.clone());
     }
-    let reason = exit.reason.as_ref().filter(|reason| *reason != DISK_IS_FULL);
-    Some(reason.map_or_else(|| DISK_IS_FULL.to_owned(), |reason| format!("{DISK_IS_FULL}; {reason}")))
+    // A supervisor of an earlier version says only in words that it has noticed the full disk itself.
+    let detail = exit.reason.as_deref().filter(|reason| *reason != DISK_IS_FULL);
+    (Some(ExitCause::DiskFull), Some(ExitCause::DiskFull.explain(detail.unwrap_or_default())))
 }
 
 /// Builds the report of an attempt's end.
 pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndReport {
+    let (cause, text) = cause_and_text(exit, done);
     PartEndReport {
         at: TimeMs(exit.ended_ms),
         how: ended_how(exit, done),
         exit: exit_status(exit, done),
-        text: end_text(exit, done),
+        text,
+        cause: cause.map(Into::into),
         usage: Usage {
             max_rss_kib: exit.usage.max_rss_kib,
             user_ms: exit.usage.user_us / 1000,

@@ -17,7 +17,7 @@ const INTERVAL_MS: u64 = 10_000;
 /// An attempt's first reports on a stream are prompt. They tell that its fits have begun, and at which step.
 const PROMPT_REPORTS: u32 = 16;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct LastReport {
     training: PartTraining,
     sent_ms: u64,
@@ -39,7 +39,7 @@ impl LastReport {
 }
 
 /// The last report about each attempt's trainings on the current stream.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TrainingReporter(BTreeMap<Key, LastReport>);
 
 impl TrainingReporter {

@@ -5,6 +5,7 @@ use gpun_core::{
     checkpoint::Checkpoint,
     command::{EndKind, JobEvent, JobReport, PartEndReport, StepEnded},
     job::{ExitStatus, Job, Usage},
+    moves::PartEndCause,
     run::PartEnd,
     shortage::Stall,
     testing,
@@ -12,6 +13,14 @@ use gpun_core::{
 };
 
 use super::Draw;
+
+const CAUSES: [PartEndCause; 5] = [
+    PartEndCause::Other,
+    PartEndCause::NotBackOnGpu,
+    PartEndCause::RestoreInterrupted,
+    PartEndCause::DiskFull,
+    PartEndCause::OverDiskLimit,
+];
 
 impl Draw<'_> {
     pub(super) fn report(&self) -> Command {
@@ -78,6 +87,7 @@ impl Draw<'_> {
             delivered: self.maybe(50, Default::default),
             saved_steps: self.list(10, || (self.below(2), Default::default())),
             gpu_history: None,
+            cause: self.maybe(20, || CAUSES[self.below(CAUSES.len() as u32) as usize]),
         }
     }
 

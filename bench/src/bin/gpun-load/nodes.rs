@@ -156,6 +156,7 @@ fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
         delivered: None,
         saved_steps: Vec::new(),
         gpu_history: None,
+        cause: None,
     };
     let mut reports = Vec::new();
     for launch in launches {

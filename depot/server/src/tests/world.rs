@@ -339,6 +339,7 @@ impl World {
             delivered: None,
             saved_steps: Vec::new(),
             gpu_history: None,
+            cause: None,
         };
         self.report(attempt, JobEvent::Ended(ended));
     }

@@ -235,6 +235,7 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         delivered: Some(gpun_core::delivery::Delivered::default()),
         saved_steps: Vec::new(),
         gpu_history: None,
+        cause: Some(gpun_core::moves::PartEndCause::Other),
     });
     assert!(events(&stored).is_empty());
     stored.ledger.running(key(1), TimeMs(1_000), 60);

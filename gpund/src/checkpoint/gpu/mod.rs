@@ -39,16 +39,17 @@ use std::time::{Duration, Instant};
 
 use gpun_host::log::Discard as _;
 use gpun_node::phase::Chip;
+use gpun_node::supervisor::{FailureKind, MOVER_DEATHS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{DumpPurpose, saving::handover};
 use crate::container::bundle;
-use crate::container::runtime_error::last_line;
 use crate::gpu::driver_command;
-use crate::launch::error::{EXIT_SHORTAGE, Shortage};
+use crate::launch::error::Shortage;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuSet, JobGpus};
 use crate::launch::spec::LaunchSpec;
+use crate::shim::child_report::ChildReport;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, wait_until};
 use mover::Mover;
@@ -77,9 +78,6 @@ const RESTORED_FILE: &str = "gpu.restored";
 
 /// How long a job that has no dump to leave with waits for others to free its GPUs' memory.
 const GPU_MEMORY_PATIENCE: Duration = Duration::from_secs(600);
-
-/// The most movers that may die while they put one job on its GPUs.
-pub(crate) const MOVER_DEATHS_MAX: u32 = 3;
 
 /// The longest that [`run_park`] takes, unless its caller allows less.
 const PARK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -288,13 +286,15 @@ fn callers_time() -> Option<Duration> {
 
 /// Starts a mover, and waits for it. If it fails while the job is off its GPUs, the job is frozen.
 fn run_mover(dir: &JobDir, command: &mut Command, within: Duration) -> Result<(), MoveError> {
-    let mut mover = command.spawn()?;
+    let report = ChildReport::new()?;
+    let mut mover = command.arg(report.argument()).spawn()?;
     let error = match wait_until(&mut mover, Instant::now() + within)? {
         Some(status) if status.success() => return Ok(()),
         Some(status) if status.signal().is_some() => MoveError::MoverKilled(status),
         Some(status) => {
-            let why = last_line(&dir.log_from(0)).trim_start_matches("gpund-shim: ").to_owned();
-            let is_short = status.code() == Some(EXIT_SHORTAGE);
+            let exit = report.into_exit((status.code().unwrap_or(1), 0));
+            let why = exit.explain("the process that calls the GPU driver");
+            let is_short = exit.kind() == Some(FailureKind::Shortage);
             MoveError::Failed(if is_short { Shortage(why).into() } else { io::Error::other(why) })
         }
         None => io::Error::other("the GPU driver did not answer in time").into(),

@@ -13,6 +13,7 @@ use gpun_core::savable::WHY_OWN_NAMESPACES;
 use gpun_disk::{Claim, Need};
 use gpun_host::log::Discard as _;
 use gpun_init::Order;
+use gpun_node::supervisor::{DumpTries, FailedTry, NextTry};
 use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
 
@@ -37,9 +38,6 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, is_in_vfork};
 use crate::sys::{self, Linux, ProcessHandle, Sys};
 
-/// How often a dump is tried. The count starts again whenever a process that was in the way has been ended.
-const DUMP_TRIES: u32 = 3;
-
 /// How long the job runs between two tries.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -60,7 +58,7 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<PausedSte
     let spec = dir.read_launch()?;
     let deadline = Instant::now() + dump_time(within);
     let vacates = !stays && read_record(dir).is_some_and(|record| record.done.disk_eviction.is_some());
-    let claim = room::dump_claim(dir, &spec, if vacates { Need::Vacate } else { purpose.need() });
+    let claim = room::dump_claim(dir, &spec, if vacates { Need::Vacate } else { crate::checkpoint::need_of(purpose) });
     let dump_and_claim = || -> io::Result<PausedSteps> {
         let paused_steps = dump_into(&claim, dir, dump_time(within), purpose)?;
         if !stays {
@@ -245,65 +243,79 @@ struct Dumper<'a> {
     deadline: Instant,
 }
 
+/// The result of one try of a dump.
+enum Try {
+    Dumped,
+    /// The driver has refused the job. The next try differs, because what was in the way has been ended or now may be.
+    Refused,
+    Failed {
+        error: io::Error,
+        has_left_gpus: bool,
+    },
+}
+
 impl Dumper<'_> {
-    /// Takes the job off its GPUs and dumps it. A failure is often transient: a command in the job may have been
-    /// talking to the controller, or have just begun to use a GPU. So the job runs for a moment and is tried again.
     fn dump_with_retries(&self, paused_steps: &mut PausedSteps, obstacles: &mut ObstacleRemover<'_>) -> io::Result<()> {
-        let mut tries_left = DUMP_TRIES;
+        let mut tries = DumpTries::new(self.purpose, self.spec.moves.session);
         loop {
-            tries_left -= 1;
             let had_page_server_failed = page_server::has_failed(self.dir);
-            // CRIU would refuse the job, and only after it has been copied off its GPUs and frozen.
-            let has_own_namespaces = !obstacles.processes_in_other_namespaces()?.is_empty();
-            let dumped = if has_own_namespaces {
-                Err(io::Error::other(WHY_OWN_NAMESPACES))
-            } else if gpu::is_released(self.dir) {
-                self.freeze_and_dump(paused_steps)
-            } else {
-                let purpose = if obstacles.may_harm() { DumpPurpose::Leaving } else { DumpPurpose::Periodic };
-                match gpu::take_off(self.dir, self.spec, self.cgroups, purpose, self.deadline) {
-                    Ok(()) => {
-                        self.reserve_for_gpu_memory()?;
-                        let dumped = self.freeze_and_dump(paused_steps);
-                        if gpu::is_off(self.dir) && !gpu::is_released(self.dir) {
-                            tries_left = tries_left.min(self.retries_after_a_copy());
-                        }
-                        dumped
-                    }
-                    Err(error @ MoveError::MoverKilled(_)) => Err(io::Error::other(error)),
-                    Err(MoveError::Failed(error)) => {
-                        let has_to_leave_now = purpose == DumpPurpose::Periodic && obstacles.may_harm();
-                        if !has_to_leave_now {
-                            self.end_gpu_users(obstacles, &error)?;
-                        }
-                        tries_left = DUMP_TRIES;
-                        continue;
+            let (error, has_left_gpus) = match self.try_dump(paused_steps, obstacles)? {
+                Try::Dumped => return Ok(()),
+                Try::Refused => {
+                    tries.restart();
+                    continue;
+                }
+                Try::Failed { error, has_left_gpus } => (error, has_left_gpus),
+            };
+            let mut failed = FailedTry::default();
+            failed.has_left_gpus = has_left_gpus;
+            failed.are_gpus_released = gpu::is_released(self.dir);
+            failed.has_page_server_failed = page_server::has_failed(self.dir) && !had_page_server_failed;
+            failed.is_asked_to_leave = handover::leaving_deadline(self.dir).is_some();
+            failed.is_late = Instant::now() + RETRY_INTERVAL >= self.deadline;
+            match tries.after(failed) {
+                NextTry::AfterThawing => gpu::thaw_briefly(self.dir, self.deadline).map_err(cannot_save)?,
+                NextTry::AfterResuming => {
+                    self.resume_briefly()?;
+                    if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
+                        tries.restart();
                     }
                 }
-            };
-            let Err(error) = dumped else { return Ok(()) };
-            // The page server only saves time, so its failure costs no try.
-            if page_server::has_failed(self.dir) && !had_page_server_failed {
-                tries_left += 1;
-            }
-            let is_released = gpu::is_released(self.dir);
-            // The dump of a job that has to leave may do more, so a periodic one makes way for it. But no other dump
-            // can begin once the GPUs are released.
-            let makes_way = handover::leaving_deadline(self.dir).is_some() && !is_released;
-            if tries_left == 0 || makes_way || Instant::now() + RETRY_INTERVAL >= self.deadline {
-                return Err(cannot_save(error));
-            }
-            if is_released {
-                gpu::thaw_briefly(self.dir, self.deadline).map_err(cannot_save)?;
-                continue;
-            }
-            gpu::put_on(self.dir, self.deadline).map_err(cannot_save)?;
-            self.cgroups.freeze(&Linux, &self.spec.cgroup(), false)?;
-            std::thread::sleep(RETRY_INTERVAL);
-            if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
-                tries_left = DUMP_TRIES;
+                _ => return Err(cannot_save(error)),
             }
         }
+    }
+
+    /// Takes the job off its GPUs and dumps it. After an error, no other try can succeed.
+    fn try_dump(&self, paused_steps: &mut PausedSteps, obstacles: &ObstacleRemover<'_>) -> io::Result<Try> {
+        let failed = |error| Try::Failed { error, has_left_gpus: false };
+        // CRIU would refuse the job, and only after it has been copied off its GPUs and frozen.
+        if !obstacles.processes_in_other_namespaces()?.is_empty() {
+            return Ok(failed(io::Error::other(WHY_OWN_NAMESPACES)));
+        }
+        if !gpu::is_released(self.dir) {
+            let purpose = if obstacles.may_harm() { DumpPurpose::Leaving } else { DumpPurpose::Periodic };
+            match gpu::take_off(self.dir, self.spec, self.cgroups, purpose, self.deadline) {
+                Ok(()) => self.reserve_for_gpu_memory()?,
+                Err(error @ MoveError::MoverKilled(_)) => return Ok(failed(io::Error::other(error))),
+                // The job has had to leave since this try began.
+                Err(MoveError::Failed(_)) if purpose == DumpPurpose::Periodic && obstacles.may_harm() => {
+                    return Ok(Try::Refused);
+                }
+                Err(MoveError::Failed(error)) => return self.end_gpu_users(obstacles, &error).map(|()| Try::Refused),
+            }
+        }
+        Ok(match self.freeze_and_dump(paused_steps) {
+            Ok(()) => Try::Dumped,
+            Err(error) => Try::Failed { error, has_left_gpus: gpu::is_off(self.dir) },
+        })
+    }
+
+    fn resume_briefly(&self) -> io::Result<()> {
+        gpu::put_on(self.dir, self.deadline).map_err(cannot_save)?;
+        self.cgroups.freeze(&Linux, &self.spec.cgroup(), false)?;
+        std::thread::sleep(RETRY_INTERVAL);
+        Ok(())
     }
 
     /// Releases the job's GPUs to an owner who waits for them. A session keeps them, because it must be able to run
@@ -312,16 +324,6 @@ impl Dumper<'_> {
         let has_to_leave = self.purpose == DumpPurpose::Leaving || handover::leaving_deadline(self.dir).is_some();
         if has_to_leave && self.spec.gpus.is_some() && !self.spec.moves.session {
             gpu::release_if_claimed(self.dir);
-        }
-    }
-
-    /// Returns how many more tries are worth copying the job onto its GPUs and off again.
-    fn retries_after_a_copy(&self) -> u32 {
-        match self.purpose {
-            DumpPurpose::Periodic => 0,
-            // A session needs all tries to find the process that is in the way.
-            DumpPurpose::Leaving if self.spec.moves.session => DUMP_TRIES,
-            DumpPurpose::Leaving => 1,
         }
     }
 

@@ -41,6 +41,17 @@ pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
 /// How often a saver looks whether its job has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The error for a job that has a whole periodic dump, but could not be put back on its GPUs. It stays frozen.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NotBackOnGpus(String);
+
+impl NotBackOnGpus {
+    pub fn is_in(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
+}
+
 /// Whether a dump may be needed again if storing it fails or is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DumpUse {
@@ -161,7 +172,8 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
 /// and its supervisor ends it and calls [`save`].
 ///
 /// # Errors
-/// The message tells the job's user why it cannot be saved. The job's supervisor must then let it continue.
+/// The message tells the job's user why it cannot be saved. The job's supervisor must then let it continue, unless the
+/// error is [`NotBackOnGpus`].
 pub fn take_periodic(dir: &JobDir, within: Duration) -> io::Result<()> {
     keep_and_log(dir, within, |line| tracing::warn!("{line}"))
 }
@@ -172,7 +184,11 @@ pub fn take_periodic(dir: &JobDir, within: Duration) -> io::Result<()> {
 pub fn keep_and_log(dir: &JobDir, within: Duration, log: fn(&str)) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let claim = room::dump_claim(dir, &spec, Need::Checkpoint);
-    take_periodic_checkpoint(&claim, dir, &spec, within, log).inspect_err(|_| discard_failed_dump(dir))
+    take_periodic_checkpoint(&claim, dir, &spec, within, log).inspect_err(|error| {
+        if !NotBackOnGpus::is_in(error) {
+            discard_failed_dump(dir);
+        }
+    })
 }
 
 fn take_periodic_checkpoint(
@@ -209,10 +225,7 @@ fn take_periodic_checkpoint(
     fallback::mark(&copy, at_ms);
     // The mark comes first, because the job may die on its way back.
     handover::mark_whole(dir)?;
-    if let Err(error) = gpu::put_on(dir, Instant::now() + within) {
-        log(&error.to_string());
-        return Ok(());
-    }
+    gpu::put_on(dir, Instant::now() + within).map_err(|error| io::Error::other(NotBackOnGpus(error.to_string())))?;
     resume_after_dump(&Linux, dir, spec, &cgroups)?;
     drop(paused_steps);
     if has_to_leave(dir) {

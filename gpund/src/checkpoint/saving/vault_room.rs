@@ -32,7 +32,8 @@ pub(crate) fn check_before_dump(
         // A job that leaves is measured exactly after its dump, which is too late only if its GPUs are given away.
         let is_estimated = purpose == DumpPurpose::Periodic || spec.gpus.is_some();
         // On one disk the dump's own claim covers the memory, because its chunks are linked into the vault.
-        if let Some(claim) = room::vault_claim(spec, purpose.need()).filter(|_| is_estimated && !shares_disk(dir, spec))
+        if let Some(claim) = room::vault_claim(spec, crate::checkpoint::need_of(purpose))
+            .filter(|_| is_estimated && !shares_disk(dir, spec))
         {
             claim.reserve(memory_bytes)?;
         }
@@ -85,7 +86,9 @@ pub(crate) fn claim_before_kill(dir: &JobDir, spec: &LaunchSpec, deadline: Insta
 
 /// Returns the claim with which a dump is stored: the one of [`claim_before_kill`], or else a new one.
 pub(crate) fn claim_for_store(spec: &LaunchSpec, purpose: DumpPurpose) -> io::Result<Option<Claim>> {
-    room::vault_claim(spec, purpose.need()).map(|claim| claim.take_over().map(|()| claim)).transpose()
+    room::vault_claim(spec, crate::checkpoint::need_of(purpose))
+        .map(|claim| claim.take_over().map(|()| claim))
+        .transpose()
 }
 
 fn store_files(dir: &JobDir, spec: &LaunchSpec, deadline: Instant) -> io::Result<()> {

@@ -4,9 +4,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_core::moves::{DISK_IS_FULL, NOT_BACK_ON_GPU};
 use gpun_init::ScriptExit;
-use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase, Usage};
+use gpun_node::phase::{ExitCause, ExitKind, ExitRecord, Leaving, Phase, Usage};
+use gpun_node::supervisor::{Container as _, Departure, EndFacts, Event};
 
 use super::{KILL_PATIENCE, Supervisor, log};
 use crate::launch::error::PrepareError;
@@ -26,7 +26,7 @@ const SIGKILL: u8 = libc::SIGKILL as u8;
 
 /// How far an attempt got.
 pub(super) enum Outcome {
-    NotStarted(PrepareError),
+    NotStarted(ExitCause, PrepareError),
     /// Process 1 has exited. `signal` is the signal that killed it, or 0.
     Ran {
         started_ms: u64,
@@ -39,12 +39,17 @@ impl Supervisor<'_> {
     /// [`Supervisor::conclude`]. The job's files are left for [`Supervisor::remove_files`].
     pub(super) fn finish(&mut self, outcome: Outcome) {
         self.end_replication();
-        if self.dumped_ms.is_some() && self.spec.sealed.is_some() {
+        self.handle_or_log(Event::Exited);
+        if self.supervision.is_dumped() && self.spec.sealed.is_some() {
             // The disk works while the dump is sent.
             self.flush_volume_in_background();
         }
         let mut record = self.build_record(outcome);
-        self.vacate_gpus(&mut record);
+        let mut end = EndFacts::default();
+        end.has_failed = record.code != 0 || record.signal != 0;
+        end.gpu_fault = self.vacate_gpus(&mut record);
+        let departure = self.supervision.departure(&self.facts(), end);
+        explain_departure(&mut record, departure.as_ref());
         if let Err(error) = release_resources(self.sys, &self.spec, &self.cgroups) {
             let problem = format!("clean-up is incomplete: {error}");
             record.reason = Some(match record.reason {
@@ -52,22 +57,19 @@ impl Supervisor<'_> {
                 None => problem,
             });
         }
-        if !self.is_killed {
+        if !self.is_killed() {
             self.wait_for_steps();
         }
         self.close_control_dir(&mut record);
-        // This is read first, because `record_leaving` clears `dumped_ms`.
-        let is_unsaved = self.dumped_ms.is_none() && !self.is_eviction_withdrawn;
-        let is_off_gpus = record.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_BACK_ON_GPU));
         self.note_full_disk();
-        self.record_leaving(&mut record);
+        self.record_leaving(&mut record, departure);
         if record.started_ms > 0 {
             // Only a sealed job's files outlast it.
             let check = if self.spec.sealed.is_some() { volume::flush } else { volume::check };
             self.note_volume(check(self.dir.path()));
         }
         if record.leaving.is_none() && self.may_have_lost_writes(&record) {
-            record.reason = Some(DISK_IS_FULL.to_owned());
+            record.set_cause(ExitCause::DiskFull, "");
             record.leaving = Some(Leaving::Lost);
         }
         self.save_fallback(&record);
@@ -75,16 +77,9 @@ impl Supervisor<'_> {
         if self.spec.has_depot() {
             self.hand_over_files(&mut record);
         }
-        // If a later problem has replaced these words, the controller would say that the owner took the machine back.
-        if is_off_gpus
-            && let Some(reason) = &mut record.reason
-            && !reason.starts_with(NOT_BACK_ON_GPU)
-        {
-            *reason = format!("{NOT_BACK_ON_GPU}, and {reason}");
-        }
         // This reason is added last, because it is not the job's error and must not appear in its output as one.
-        if is_unsaved && record.reason.is_none() {
-            record.reason = self.unsaved_reason.take();
+        if record.reason.is_none() {
+            record.reason = self.supervision.eviction_failure().map(str::to_owned);
         }
         record.drain = self.drain_reason.take();
         self.prepare_epilog(&record);
@@ -99,13 +94,13 @@ impl Supervisor<'_> {
         let end = recover::read_script_end(self.sys, &self.dir);
         let mut record = self.blank_record(usage, oom);
         match outcome {
-            Outcome::NotStarted(_) if self.is_killed => {
+            Outcome::NotStarted(..) if self.is_killed() => {
                 record.signal = SIGKILL;
                 record.reason = Some("killed before it started".into());
             }
-            Outcome::NotStarted(error) => {
+            Outcome::NotStarted(cause, error) => {
                 record.kind = error.kind;
-                record.reason = Some(error.reason);
+                record.set_cause(cause, &error.reason);
             }
             Outcome::Ran { started_ms, signal } => {
                 record.started_ms = started_ms;
@@ -118,8 +113,10 @@ impl Supervisor<'_> {
             self.record_starvation(&mut record);
         }
         // The job may have ended by itself just before it was killed for its fault.
-        if record.signal == SIGKILL && self.fault.is_some() {
-            record.reason.clone_from(&self.fault);
+        if record.signal == SIGKILL
+            && let Some((reason, cause)) = self.supervision.fault()
+        {
+            (record.reason, record.cause) = (Some(reason.to_owned()), cause);
         }
         record
     }
@@ -141,6 +138,7 @@ impl Supervisor<'_> {
             training: None,
             tasks: None,
             gpu_history: None,
+            cause: Some(ExitCause::Other),
         }
     }
 
@@ -155,23 +153,22 @@ impl Supervisor<'_> {
     }
 
     /// Records whether the job continues elsewhere, and from what. Saves the dump of an evicted job for that.
-    fn record_leaving(&mut self, record: &mut ExitRecord) {
-        if let Some(dumped_ms) = self.dumped_ms.take() {
+    fn record_leaving(&mut self, record: &mut ExitRecord, departure: Option<Departure>) {
+        if let Some(Departure::Dumped { at_ms, .. }) = departure {
             if record.reason.is_none() {
                 record.reason = checkpoint::ended_processes(&self.dir);
             }
-            match self.save_dump(dumped_ms) {
+            match self.save_dump(at_ms) {
                 Ok(saved) => record.leaving = Some(saved),
                 Err(why) => {
-                    record.reason = Some(format!("its checkpoint cannot be kept: {why}"));
+                    record.set_later_problem(&format!("its checkpoint cannot be kept: {why}"));
                     record.leaving = Some(Leaving::Lost);
                 }
             }
-        } else if let Some(eviction) = self.gpu_eviction.take() {
-            record.reason = Some(eviction.reason);
-            record.leaving = Some(eviction.leaving);
+        } else if let Some(Departure::Unsaved { leaving, .. }) = departure {
+            record.leaving = Some(leaving);
         } else if self.is_shutting_down {
-            record.reason = Some(format!("{} shut down before the job was saved", self.spec.node_name));
+            record.set_cause(ExitCause::Other, &format!("{} shut down before the job was saved", self.spec.node_name));
             record.leaving = Some(Leaving::Lost);
         } else if self.is_restore() && record.kind == ExitKind::NodeFailed && record.started_ms == 0 {
             record.leaving = self.restore_failure.take();
@@ -184,6 +181,14 @@ impl Supervisor<'_> {
             // gpund moves the folder to its trash, and reports what it cannot remove from there.
             log(&format!("cannot remove all files of {}: {error}", self.dir.path().display()));
         }
+    }
+}
+
+fn explain_departure(record: &mut ExitRecord, departure: Option<&Departure>) {
+    match departure {
+        Some(Departure::Dumped { gpu_failure: Some(why), .. }) => record.set_cause(ExitCause::NotBackOnGpu, why),
+        Some(Departure::Unsaved { cause, why, .. }) => record.set_cause(*cause, why),
+        _ => {}
     }
 }
 

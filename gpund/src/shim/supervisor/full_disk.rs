@@ -7,6 +7,7 @@ use gpun_disk::start_room::is_full;
 use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord};
 use gpun_node::shimlink::ShimCommand;
+use gpun_node::supervisor::Event;
 
 use super::{Supervisor, log};
 use crate::checkpoint::saving::sizes::uses_node_disk;
@@ -42,11 +43,11 @@ impl RanOnFullDisk {
 impl Supervisor<'_> {
     /// Warns the job's user once a full disk has room again. Returns when to call this again.
     pub(in crate::shim) fn check_disk(&mut self) -> Duration {
-        if !self.is_running() || self.frozen_ms.is_some() {
+        if !self.is_running() || self.supervision.is_paused() {
             return Duration::MAX;
         }
-        if !self.is_killed && !self.note_volume(volume::check(self.dir.path())) {
-            self.kill().warn_err("cannot end a job whose files are damaged");
+        if !self.is_killed() && !self.note_volume(volume::check(self.dir.path())) {
+            self.handle_or_log(Event::Kill);
         }
         self.note_full_disk();
         if self.ran_on_full_disk == RanOnFullDisk::Unwarned && !is_full(self.dir.path()) {
@@ -65,7 +66,7 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn note_full_disk(&mut self) {
-        if self.frozen_ms.is_none()
+        if !self.supervision.is_paused()
             && !self.has_damaged_files()
             && is_full(self.dir.path())
             && uses_node_disk(&self.dir)
@@ -97,7 +98,7 @@ impl Supervisor<'_> {
     pub(super) fn may_have_lost_writes(&self, record: &ExitRecord) -> bool {
         let has_exited = record.kind == ExitKind::Exited && record.started_ms > 0 && !record.oom;
         has_exited
-            && self.fault.is_none()
+            && self.supervision.fault().is_none()
             && self.ran_on_full_disk.puts_in_doubt(record.code != 0, record.signal.into(), self.spec.sealed.is_some())
             && end_cause(&self.dir).is_none()
     }

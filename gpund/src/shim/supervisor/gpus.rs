@@ -3,17 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_core::moves::NOT_BACK_ON_GPU;
 use gpun_host::log::Discard as _;
 use gpun_init::Order;
-use gpun_node::phase::{ExitRecord, Leaving};
+use gpun_node::phase::{ExitCause, ExitRecord};
+use gpun_node::supervisor::{ChildExit, GpuMove};
 
-use super::{ChildTask, GpuEviction, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild, log};
-use crate::checkpoint::{gpu, saving::handover};
+use super::{ChildTask, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild, log};
+use crate::checkpoint::gpu;
 use crate::gpu::monitor;
-use crate::launch::error::{EXIT_SHORTAGE, PrepareError};
+use crate::launch::error::PrepareError;
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::ReapedChild;
 
 /// The longest that taking restored programs off their GPUs delays SIGKILL. The machine's owner may be waiting.
 const PARK_BEFORE_KILL: Duration = Duration::from_secs(2);
@@ -26,59 +25,42 @@ pub(super) struct Parking {
 }
 
 impl Supervisor<'_> {
-    /// Freezes the job, and starts a child that puts its programs on their GPUs. `deaths` counts the earlier tries.
-    pub(super) fn start_gpu_move(&mut self, deaths: u32) {
-        let arguments = [ShimMode::Gpu.word(), "on".to_owned(), self.folder_argument()];
-        let frozen = self.cgroups.freeze(self.sys, &self.spec.cgroup(), true);
-        match frozen.and_then(|()| self.sys.spawn(Path::new(OWN_PROGRAM), &arguments)) {
-            Ok(pid) => self.child = Some(WorkingChild { pid, task: ChildTask::PutOnGpus { deaths } }),
-            Err(error) => self.fail_gpu_move(format!("cannot start a process to put it on its GPUs: {error}")),
+    /// Freezes the job, and starts a child that puts its programs on their GPUs.
+    pub(super) fn start_mover(&mut self, task: ChildTask) -> Result<(), String> {
+        let explain = |why: String| format!("cannot start a process to put it on its GPUs: {why}");
+        self.cgroups.freeze(self.sys, &self.spec.cgroup(), true).map_err(|error| explain(error.to_string()))?;
+        let arguments = vec![ShimMode::Gpu.word(), "on".to_owned(), self.folder_argument()];
+        let process = self.spawn_own_program(arguments).map_err(|error| explain(error.reason))?;
+        self.child = Some(WorkingChild { process, task });
+        Ok(())
+    }
+
+    /// `deaths` counts the earlier tries.
+    pub(super) fn put_restored_job_on_gpus(&mut self, deaths: u32) {
+        if let Err(why) = self.start_mover(ChildTask::PutOnGpus { deaths }) {
+            self.fail_start_for(ExitCause::NotBackOnGpu, PrepareError::node(why));
         }
     }
 
-    pub(super) fn on_gpu_move_exit(&mut self, child: &ReapedChild, deaths: u32) {
-        if self.has_ended() {
-            return;
-        }
-        let (code, signal) = child.code_signal();
-        // A mover that dies releases the threads that it has held, so a restored job may have run.
-        let may_have_run = signal != 0 || deaths > 0;
-        if may_have_run && self.restored.is_some() {
+    pub(super) fn on_restored_gpus_exit(&mut self, exit: &ChildExit, deaths: u32) {
+        // A mover that dies releases the threads that it has held, so the job may have run.
+        let may_have_run = matches!(exit, ChildExit::Signal(_)) || deaths > 0;
+        if may_have_run {
             self.restore_failure = None;
         }
-        match (code, signal) {
-            (0, 0) => self.complete_gpu_move(),
-            (EXIT_SHORTAGE, 0) if self.restored.is_some() && !may_have_run => {
-                self.restored = None;
-                self.fail_start(PrepareError::shortage(self.last_log_line()));
+        match GpuMove::after(exit, deaths) {
+            GpuMove::Done => {
+                if let Some(running) = self.restored.take() {
+                    self.enter_running(running);
+                }
             }
-            (EXIT_SHORTAGE, 0) if self.restored.is_none() => self.leave_without_gpus(&self.last_log_line()),
-            (_, 0) => self.fail_gpu_move(self.last_log_line()),
-            (_, libc::SIGALRM) => self.fail_gpu_move("the GPU driver did not answer in time".to_owned()),
-            _ if !self.is_killed && deaths + 1 < gpu::MOVER_DEATHS_MAX => self.start_gpu_move(deaths + 1),
-            (_, signal) => {
-                self.fail_gpu_move(format!("the process that calls the GPU driver was killed by signal {signal}"));
+            GpuMove::TryAgain if !self.is_killed() => self.put_restored_job_on_gpus(deaths + 1),
+            GpuMove::LacksMemory(why) if !may_have_run => self.fail_start(PrepareError::shortage(why)),
+            GpuMove::LacksMemory(why) | GpuMove::Failed(why) => {
+                self.fail_start_for(ExitCause::NotBackOnGpu, PrepareError::node(why));
             }
+            _ => self.fail_start_for(ExitCause::NotBackOnGpu, PrepareError::node("killed")),
         }
-    }
-
-    /// Lets the job run, and starts an eviction that had to wait for the move.
-    fn complete_gpu_move(&mut self) {
-        if let Some(running) = self.restored.take() {
-            return self.enter_running(running);
-        }
-        self.resume_after_dump();
-        self.start_postponed_eviction();
-    }
-
-    /// Ends a job that cannot return to its GPUs, without counting that against it. It leaves with its dump if that is
-    /// whole.
-    pub(super) fn leave_without_gpus(&mut self, why: &str) {
-        if !self.is_killed && handover::has_whole_dump(&self.dir) {
-            self.dumped_ms = Some(self.sys.now_ms());
-        }
-        // Processes that do not die are named in the exit record.
-        self.evict_for_gpus(Leaving::Lost, format!("{NOT_BACK_ON_GPU}: {why}")).warn_err("cannot send the job away");
     }
 
     fn can_park(&self) -> bool {
@@ -129,35 +111,12 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Ends a job that cannot get back on its GPUs.
-    fn fail_gpu_move(&mut self, why: String) {
-        if self.restored.take().is_some() {
-            return self.fail_start(PrepareError::node(format!("{NOT_BACK_ON_GPU}: {why}")));
-        }
-        if handover::has_whole_dump(&self.dir) {
-            return self.leave_without_gpus(&why);
-        }
-        // If a failed dump came first, its reason tells the user more.
-        let why = self.unsaved_reason.take().or(self.checkpoint_failure.take()).unwrap_or(why);
-        // Processes that do not die are named in the exit record.
-        self.evict_for_gpus(Leaving::GpuUnsavable, why).warn_err("cannot send the job away");
-    }
-
-    /// Kills the job so that it returns to the queue, unless it has been killed for another reason already.
-    pub(super) fn evict_for_gpus(&mut self, leaving: Leaving, reason: String) -> Result<(), String> {
-        if !self.is_killed {
-            self.gpu_eviction = Some(GpuEviction { leaving, reason });
-        }
-        self.kill()
-    }
-
-    /// Waits until the job has left its GPUs, and records their usage and their part in its end.
+    /// Waits until the job has left its GPUs, and records their usage. Returns the fault of one of them.
     ///
     /// This must happen before the cgroup is removed, because that tells the owner that the machine is free.
-    pub(super) fn vacate_gpus(&mut self, record: &mut ExitRecord) {
+    pub(super) fn vacate_gpus(&mut self, record: &mut ExitRecord) -> Option<String> {
         self.abandon_parking();
-        self.keep_dump_of_dead_job();
-        let Some(gpus) = &self.spec.gpus else { return };
+        let gpus = self.spec.gpus.as_ref()?;
         let are_dead = self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE).is_ok();
         if are_dead {
             monitor::wait_until_empty(&self.dir, gpus);
@@ -169,44 +128,6 @@ impl Supervisor<'_> {
         if fault.is_none() && !are_dead {
             self.drain_reason = Some(format!("cannot kill the processes of job {}, which has GPUs", self.spec.job_id));
         }
-        // A job that leaves with a dump is recorded as saved, and only the reason remains of its eviction.
-        if self.dumped_ms.is_some()
-            && let Some(eviction) = self.gpu_eviction.take()
-        {
-            record.reason = Some(eviction.reason);
-        }
-        let has_failed = record.code != 0 || record.signal != 0;
-        if has_failed && !self.is_killed {
-            self.gpu_eviction = self.blame_gpus(fault);
-        }
-    }
-
-    /// Lets a job that has died on its way back to its GPUs leave with its dump. Its exit status counts for nothing,
-    /// because a script may exit with 0 after its program has died.
-    fn keep_dump_of_dead_job(&mut self) {
-        if self.is_killed || !gpu::is_off(&self.dir) || !handover::has_whole_dump(&self.dir) || self.is_starved() {
-            return;
-        }
-        if let Some(child) = self.child.take() {
-            // The child has not been collected, so this cannot fail.
-            self.sys.kill(child.pid, libc::SIGKILL).log_err();
-        }
-        self.dumped_ms = Some(self.sys.now_ms());
-        self.is_killed = true;
-        let reason = format!("{NOT_BACK_ON_GPU}: it ended on the way");
-        self.gpu_eviction = Some(GpuEviction { leaving: Leaving::Lost, reason });
-    }
-
-    /// Explains a job's failure by its GPUs, if it can. The job may have died of a GPU fault before gpund evicted it,
-    /// or of being taken off its GPUs.
-    fn blame_gpus(&self, fault: Option<String>) -> Option<GpuEviction> {
-        if let Some(reason) = fault {
-            return Some(GpuEviction { leaving: Leaving::GpuFailed, reason });
-        }
-        if gpu::is_off(&self.dir) {
-            let reason = "it ended while it was off its GPUs".to_owned();
-            return Some(GpuEviction { leaving: Leaving::GpuUnsavable, reason });
-        }
-        None
+        fault
     }
 }

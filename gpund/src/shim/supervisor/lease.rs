@@ -47,8 +47,8 @@ impl Lease {
         self.next_check_ms = 0;
     }
 
-    /// Schedules a check at once, because the end of a dump resumes the job whatever the lease says.
-    pub(super) fn on_resumed_after_dump(&mut self) {
+    /// Notes that an eviction has ended the job's pause, whatever the lease says.
+    pub(super) fn on_release(&mut self) {
         self.paused_ms = None;
         self.next_check_ms = 0;
     }
@@ -93,10 +93,8 @@ impl Supervisor<'_> {
                 && self.lease.paused_ms.is_none()
             {
                 self.end_round_pause();
-                has_paused = self.try_pause();
-                if has_paused {
-                    self.note_pause(true);
-                }
+                // A job that is dumped to leave, or is off its GPUs, is frozen already.
+                has_paused = self.supervision.may_run() && self.set_paused(true).is_ok();
                 self.lease.paused_ms = has_paused.then_some(now_ms);
                 self.lease.next_check_ms = now_ms + PAUSE_RETRY_MS;
             }
@@ -112,11 +110,6 @@ impl Supervisor<'_> {
             }
             _ => Duration::MAX,
         }
-    }
-
-    fn try_pause(&self) -> bool {
-        // While a child works on the job, the job is frozen already or has not started.
-        self.is_running() && self.child.is_none() && self.cgroups.freeze(self.sys, &self.spec.cgroup(), true).is_ok()
     }
 }
 

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_core::moves::RESTORE_INTERRUPTED;
 use gpun_host::log::Discard as _;
-use gpun_node::phase::{ExitKind, ExitRecord};
+use gpun_node::phase::{ExitCause, ExitKind, ExitRecord};
+use gpun_node::supervisor::Event;
 
 use super::Supervisor;
 use crate::container::OOM_SCORE_ADJ;
@@ -38,25 +38,21 @@ impl Supervisor<'_> {
     /// Ends a starved job, so that it is not saved and its script does not continue without the killed process. Returns
     /// the time until the next check.
     pub(in crate::shim) fn check_memory(&mut self) -> Duration {
-        if !self.cgroups.is_v2() || self.is_killed || !self.is_running() {
+        if !self.cgroups.is_v2() || self.is_killed() || !self.is_running() {
             return Duration::MAX;
         }
-        if self.is_starved()
-            && let Err(error) = self.kill()
-        {
-            super::log(&format!("cannot end the job after the machine ran out of memory: {error}"));
+        if self.is_starved() {
+            self.handle_or_log(Event::Kill);
         }
         CHECK_INTERVAL
     }
 
-    pub(super) fn record_starvation(&mut self, record: &mut ExitRecord) {
-        // A dump may lack the process that was killed.
-        self.dumped_ms = None;
+    pub(super) fn record_starvation(&self, record: &mut ExitRecord) {
         record.kind = ExitKind::NodeFailed;
         // The flag would tell the user that the job has exceeded its own limit.
         record.oom = false;
         let reason = format!("{} ran out of memory, although the job was within its limit", self.spec.node_name);
         let was_restoring = self.is_restore() && record.started_ms == 0;
-        record.reason = Some(if was_restoring { format!("{RESTORE_INTERRUPTED}: {reason}") } else { reason });
+        record.set_cause(if was_restoring { ExitCause::RestoreInterrupted } else { ExitCause::Other }, &reason);
     }
 }

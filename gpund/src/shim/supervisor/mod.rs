@@ -3,15 +3,16 @@
 //!
 //! # Method
 //!
-//! [`Supervisor`] is a state machine with one thread. [`super::socket`] waits for a child's exit, a command or a timer,
-//! and calls it. It acts on the machine through [`Sys`]. Work that may be slow or may crash runs in a child process,
+//! [`Supervisor`] has one thread. [`super::socket`] waits for a child's exit, a command or a timer, and calls it.
+//! [`Supervision`] decides when the job is saved, paused and ended, and `container` carries that out through [`Sys`].
+//! Work that may be slow or may crash runs in a child process,
 //! most often `gpund-shim` in another [`ShimMode`], and the next step begins when that child exits.
 //!
 //! | phase | children, in order | module |
 //! | --- | --- | --- |
 //! | creating | prolog, unpack the image, fetch checkpoint or files, create or restore, put on GPUs | `start` |
-//! | running | dump, put back on GPUs | `checkpoints`, `gpus`, `training` |
-//! | ended | save the dump, send the files, epilog | `finish`, `sealed`, `epilog` |
+//! | running | dump, put back on GPUs | `container`, `gpus`, `training` |
+//! | ended | save the dump, send the files, epilog | `finish`, `checkpoints`, `sealed`, `epilog` |
 //!
 //! Each child is skipped if the job does not need it. A failure before the start takes the same way out as a normal
 //! end, through `finish`. To evict a job, the supervisor dumps it, kills it, and only then moves the dump to the vault,
@@ -25,7 +26,6 @@
 //!   the supervisor has collected it, which makes signals to it safe.
 //! - The job's processes and cgroups are removed, and `exit.json` is written, before [`Phase::Ended`] is reported. A
 //!   failure to remove them is named in the record. The job's files are removed afterwards.
-//! - A job that is off its GPUs is not resumed until it is back on them.
 //!
 //! # Limits
 //!
@@ -35,6 +35,7 @@
 
 mod checkpoints;
 mod commands;
+mod container;
 mod epilog;
 mod finish;
 mod full_disk;
@@ -49,19 +50,20 @@ mod training;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
 use gpun_node::shimlink::Event;
+use gpun_node::supervisor::{self, ChildExit, Supervision};
 
 use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::checkpoint::saving::pauses::Pauses;
-use crate::container::runtime_error::last_line;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::LaunchSpec;
+use crate::shim::child_report::ChildReport;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{ReapedChild, Sys, fuse, log_line as log};
 
@@ -77,7 +79,7 @@ const LAST_PROCESSES_INTERVAL: Duration = Duration::from_secs(3);
 /// The path of this program. It stays valid when an upgrade replaces the program's file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// The exit code of `gpund-shim unpack` when the image is at fault. The last line of its output says what is wrong.
+/// The exit code of `gpund-shim unpack` when the image is at fault.
 pub const UNPACK_REFUSED: i32 = 65;
 
 /// The task of a child that works on the job.
@@ -91,31 +93,32 @@ enum ChildTask {
     LimitGpus,
     /// Starts or restores the container.
     Create,
-    Dump(DumpPurpose),
-    /// Puts the job's programs back on their GPUs. `deaths` counts the children that died trying.
+    /// Puts a restored job's programs on their GPUs. `deaths` counts the children that died trying.
     PutOnGpus {
         deaths: u32,
     },
+    /// A dumper or a mover that [`Supervision`] has started.
+    Save,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DumpPurpose {
-    /// The job continues after the dump.
-    Checkpoint,
-    /// The job is ended after the dump.
-    Eviction,
-}
-
-#[derive(Clone, Copy)]
-struct WorkingChild {
+struct ChildProcess {
     pid: i32,
-    task: ChildTask,
+    /// `None` for a program other than `gpund-shim`.
+    report: Option<ChildReport>,
 }
 
-/// Records that the job has to return to the queue because of its GPUs.
-struct GpuEviction {
-    leaving: Leaving,
-    reason: String,
+impl ChildProcess {
+    fn into_exit(self, reaped: &ReapedChild) -> ChildExit {
+        match self.report {
+            Some(report) => report.into_exit(reaped.code_signal()),
+            None => ChildExit::new(reaped.code_signal(), None),
+        }
+    }
+}
+
+struct WorkingChild {
+    process: ChildProcess,
+    task: ChildTask,
 }
 
 /// Runs one attempt, from the prolog to the exit record.
@@ -125,8 +128,9 @@ pub struct Supervisor<'a> {
     spec: LaunchSpec,
     cgroups: Cgroups,
     phase: Phase,
+    supervision: Supervision,
     child: Option<WorkingChild>,
-    /// The length of the log when this supervisor started. Its children's messages come after that.
+    /// The length of the log when this supervisor started. The OCI runtime's messages come after that.
     log_start: u64,
     /// Events that gpund is sent once, unlike those of [`Supervisor::state_events`].
     pub(super) pending_events: Vec<Event>,
@@ -158,27 +162,8 @@ pub struct Supervisor<'a> {
 
     /// The latest checkpoints of the running job, the newest last.
     checkpoints: VecDeque<Leaving>,
-    /// The reason why the last checkpoint of the running job failed. The next dump clears it.
-    checkpoint_failure: Option<String>,
-    /// The deadline of an eviction that waits for a checkpoint's dump, or for [`ChildTask::PutOnGpus`].
-    postponed_eviction: Option<Instant>,
-    /// The time at which the dump of the latest eviction is abandoned.
-    dump_deadline: Option<Instant>,
-    /// Set when gpund withdraws an eviction. The dump is then discarded, and the job continues.
-    is_eviction_withdrawn: bool,
-    /// The time at which the dump of an eviction succeeded, in Unix milliseconds. The job has not run since.
-    dumped_ms: Option<u64>,
-    /// The reason why the job could not be saved for an eviction.
-    unsaved_reason: Option<String>,
-
-    /// When gpund paused the job, by the boot clock.
-    frozen_ms: Option<u64>,
     pauses: Pauses,
     ran_on_full_disk: full_disk::RanOnFullDisk,
-    is_killed: bool,
-    /// The reason for which the job was killed, from `ShimCommand::Fail`.
-    fault: Option<String>,
-    gpu_eviction: Option<GpuEviction>,
     /// Set when the machine shuts down and ends all processes. The job's exit status then says nothing about the job.
     pub(super) is_shutting_down: bool,
     /// The reason why the node must take no more jobs.
@@ -198,6 +183,7 @@ impl<'a> Supervisor<'a> {
             spec,
             cgroups,
             phase: Phase::Creating,
+            supervision: Supervision::default(),
             child: None,
             log_start: 0,
             pending_events: Vec::new(),
@@ -216,17 +202,7 @@ impl<'a> Supervisor<'a> {
             restored: None,
             restore_failure: Some(Leaving::NotRestored),
             checkpoints: VecDeque::new(),
-            checkpoint_failure: None,
-            postponed_eviction: None,
-            dump_deadline: None,
-            is_eviction_withdrawn: false,
-            dumped_ms: None,
-            unsaved_reason: None,
-            frozen_ms: None,
             pauses: Pauses::default(),
-            is_killed: false,
-            fault: None,
-            gpu_eviction: None,
             is_shutting_down: false,
             ran_on_full_disk: full_disk::RanOnFullDisk::No,
             drain_reason: None,
@@ -241,6 +217,17 @@ impl<'a> Supervisor<'a> {
         matches!(self.phase, Phase::Running(_))
     }
 
+    fn init_pid(&self) -> Option<i32> {
+        match &self.phase {
+            Phase::Running(running) => Some(running.init_pid),
+            _ => None,
+        }
+    }
+
+    fn is_killed(&self) -> bool {
+        self.supervision.is_killed()
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended(_))
     }
@@ -249,13 +236,6 @@ impl<'a> Supervisor<'a> {
     pub(super) fn state_events(&self) -> Vec<Event> {
         let mut events = vec![Event::Phase(self.phase.clone())];
         events.extend(self.training_event());
-        // gpund signals a job that was not saved, and the job has to be back on its GPUs to act on the signals.
-        if let Some(why) = &self.unsaved_reason
-            && self.is_running()
-            && !self.is_moving_to_gpus()
-        {
-            events.push(Event::NotSaved { why: why.clone(), is_past: false });
-        }
         if let Some(since_ms) = self.lease.paused_ms {
             events.push(Event::Paused { since_ms });
         }
@@ -266,24 +246,23 @@ impl<'a> Supervisor<'a> {
     /// may have been away at the time, or have died before it reported them.
     pub(super) fn greeting(&self) -> Vec<Event> {
         let mut events = self.state_events();
-        // On a full disk, gpund could not store that it has paused the job.
-        events.extend(self.frozen_ms.map(|since_ms| Event::Paused { since_ms }));
         events.extend(self.checkpoints.back().cloned().map(Event::Saved));
-        events.extend(self.checkpoint_failure.clone().map(|why| Event::NotSaved { why, is_past: true }));
+        events.extend(self.supervision.greeting());
         events
     }
 
     /// Handles the exit of any child. Returns true if the job's state may have changed.
     pub fn child_ended(&mut self, child: ReapedChild) -> bool {
-        if let Some(working) = self.child.take_if(|working| working.pid == child.pid) {
+        if let Some(working) = self.child.take_if(|working| working.process.pid == child.pid) {
+            let exit = working.process.into_exit(&child);
             match working.task {
                 ChildTask::Prolog => self.on_prolog_exit(&child),
-                ChildTask::Unpack => self.on_unpack_exit(&child),
-                ChildTask::Fetch => self.on_fetch_exit(&child),
+                ChildTask::Unpack => self.on_unpack_exit(&exit),
+                ChildTask::Fetch => self.on_fetch_exit(&exit),
                 ChildTask::LimitGpus => self.on_gpu_limit_exit(),
-                ChildTask::Create => self.on_runtime_exit(&child),
-                ChildTask::Dump(purpose) => self.on_dump_exit(&child, purpose),
-                ChildTask::PutOnGpus { deaths } => self.on_gpu_move_exit(&child, deaths),
+                ChildTask::Create => self.on_runtime_exit(&exit),
+                ChildTask::PutOnGpus { deaths } => self.on_restored_gpus_exit(&exit, deaths),
+                ChildTask::Save => self.handle_or_log(supervisor::Event::ChildExited(exit)),
             }
             return true;
         }
@@ -321,49 +300,20 @@ impl<'a> Supervisor<'a> {
         LAST_PROCESSES_INTERVAL
     }
 
-    fn child_task(&self) -> Option<ChildTask> {
-        self.child.map(|child| child.task)
+    /// Starts `gpund-shim MODE JOB_FOLDER EXTRA…`.
+    fn spawn_shim(&self, mode: ShimMode, extra: &[String]) -> Result<ChildProcess, PrepareError> {
+        self.spawn_own_program([&[mode.word(), self.folder_argument()], extra].concat())
     }
 
-    fn is_moving_to_gpus(&self) -> bool {
-        matches!(self.child_task(), Some(ChildTask::PutOnGpus { .. }))
-    }
-
-    /// Starts `gpund-shim MODE JOB_FOLDER EXTRA…`, and returns its pid.
-    fn spawn_shim(&self, mode: ShimMode, extra: &[String]) -> Result<i32, PrepareError> {
+    fn spawn_own_program(&self, mut arguments: Vec<String>) -> Result<ChildProcess, PrepareError> {
         let program = Path::new(OWN_PROGRAM);
-        let mut arguments = vec![mode.word(), self.folder_argument()];
-        arguments.extend_from_slice(extra);
-        self.sys.spawn(program, &arguments).map_err(on_node("cannot start", program))
+        let report = ChildReport::new().map_err(on_node("cannot start", program))?;
+        arguments.push(report.argument());
+        let pid = self.sys.spawn(program, &arguments).map_err(on_node("cannot start", program))?;
+        Ok(ChildProcess { pid, report: Some(report) })
     }
 
     fn folder_argument(&self) -> String {
         self.dir.path().to_string_lossy().into_owned()
-    }
-
-    /// Returns the last line of the log, which is where a child that failed says why.
-    fn last_log_line(&self) -> String {
-        let log = self.dir.log_from(self.log_start);
-        let line = last_line(&log);
-        line.strip_prefix("gpund-shim: ").unwrap_or(line).to_owned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::launch::testing;
-    use crate::sys::Linux;
-
-    #[test]
-    fn a_new_connection_is_told_of_a_failed_checkpoint_as_a_past_failure() {
-        let root = tempfile::tempdir().unwrap();
-        let cgroups = Cgroups::detect(&Linux).unwrap();
-        let mut supervisor = Supervisor::new(&Linux, JobDir::new(root.path()), testing::spec(), cgroups);
-        let mut expected = supervisor.greeting();
-        supervisor.checkpoint_failure = Some("no space".to_owned());
-        assert_eq!(supervisor.state_events(), expected);
-        expected.push(Event::NotSaved { why: "no space".to_owned(), is_past: true });
-        assert_eq!(supervisor.greeting(), expected);
     }
 }

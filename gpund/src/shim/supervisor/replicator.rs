@@ -60,7 +60,7 @@ impl Supervisor<'_> {
         }
         let Replication::Waiting { until, delay } = self.replication else { return Duration::MAX };
         // A dump needs the disk, and its end leads to another check.
-        if self.child.is_some() || self.is_killed {
+        if self.child.is_some() || self.is_killed() {
             return Duration::MAX;
         }
         let now = Instant::now();
@@ -68,7 +68,7 @@ impl Supervisor<'_> {
             return until.saturating_duration_since(now);
         }
         match self.spawn_shim(ShimMode::Replicate, &[]) {
-            Ok(pid) => self.replication = Replication::Running { pid, delay },
+            Ok(child) => self.replication = Replication::Running { pid: child.pid, delay },
             Err(error) => {
                 log(&format!("cannot copy the job's last checkpoint; will try again: {}", error.reason));
                 self.replication = self.replication.after_failure(now);

@@ -81,7 +81,7 @@ impl Supervisor<'_> {
     }
 
     /// Calls `start` inside the job's network, for a child that creates, saves or restores the job's processes.
-    pub(super) fn in_network(&self, start: impl FnOnce() -> Result<i32, PrepareError>) -> Result<i32, PrepareError> {
+    pub(super) fn in_network<T>(&self, start: impl FnOnce() -> Result<T, PrepareError>) -> Result<T, PrepareError> {
         match &self.sidecars.network {
             Some(network) => network.inside(start).map_err(|error| PrepareError::node(error.to_string()))?,
             None => start(),
@@ -111,17 +111,17 @@ impl Supervisor<'_> {
         }
         let lacks_uploader = self.spec.has_depot() && self.sidecars.uploader.is_none();
         if turn == UPLOADER_FIRST_CHECK && lacks_uploader && self.child.is_none() {
-            self.sidecars.uploader = self.spawn_shim(ShimMode::Courier, &[]).ok();
+            self.sidecars.uploader = self.spawn_shim(ShimMode::Courier, &[]).ok().map(|child| child.pid);
         }
         CHECK_INTERVAL
     }
 
     /// Freezes the job for a round, unless something else may have frozen it.
     pub(in crate::shim) fn pause_for_round(&mut self) -> Result<(), String> {
-        let is_paused = self.frozen_ms.is_some() || self.lease.paused_ms.is_some() || self.sidecars.is_paused_for_round;
-        let is_worked_on = self.child.is_some() || self.parking.is_some() || self.dumped_ms.is_some();
+        let is_paused = self.supervision.is_paused() || self.sidecars.is_paused_for_round;
+        let is_worked_on = self.child.is_some() || self.parking.is_some();
         let is_frozen = self.cgroups.is_frozen(self.sys, &self.spec.cgroup());
-        if !self.is_running() || self.is_killed || is_paused || is_worked_on || is_frozen {
+        if !self.is_running() || self.is_killed() || is_paused || is_worked_on || is_frozen {
             return Err("it is paused, or being saved".into());
         }
         self.sidecars.is_paused_for_round = true;
@@ -162,7 +162,7 @@ impl Supervisor<'_> {
         if occasion == DepotOccasion::Ended {
             workspace::append_dropped_files(&self.dir, &self.spec);
         } else if occasion == DepotOccasion::NotStarted
-            && self.fault.is_some()
+            && self.supervision.fault().is_some()
             && let Err(error) = workspace::send_early_output(attempt)
         {
             log(&format!("cannot tell the job's user why it was ended: {error}"));
@@ -175,7 +175,7 @@ impl Supervisor<'_> {
             && !is_short
         {
             record.kind = ExitKind::NodeFailed;
-            record.reason = Some(format!("{} cannot send its results: {problem}", self.spec.node_name));
+            record.set_later_problem(&format!("{} cannot send its results: {problem}", self.spec.node_name));
         }
     }
 

@@ -4,18 +4,18 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use gpun_core::moves::RESTORE_INTERRUPTED;
 use gpun_host::log::Discard as _;
 use gpun_init::Order;
-use gpun_node::phase::{Leaving, Phase, Running};
+use gpun_node::phase::{ExitCause, Leaving, Phase, Running};
+use gpun_node::supervisor::{ChildExit, Event, FailureKind};
 
 use super::finish::Outcome;
-use super::{ChildTask, OWN_PROGRAM, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
+use super::{ChildProcess, ChildTask, Supervisor, WorkingChild, log};
 use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::{self, gpu, memory::pages_in_memory};
 use crate::container::{self, direct, image, order, runtime_error, training};
-use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
+use crate::launch::error::{PrepareError, is_shortage, on_node};
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, Root};
@@ -41,7 +41,7 @@ impl Supervisor<'_> {
         let Some(prolog) = self.prologs.front() else { return self.check_task_prolog() };
         let arguments = hooks::arguments(prolog, "prolog_slurmd", &self.spec);
         let spawned = self.sys.spawn(Path::new(hooks::RUNNER), &arguments).map_err(on_node("cannot start", prolog));
-        self.await_child(ChildTask::Prolog, spawned);
+        self.await_child(ChildTask::Prolog, spawned.map(|pid| ChildProcess { pid, report: None }));
     }
 
     /// Drains the node if its task prolog cannot run, because each plain job would fail there. This follows the prolog,
@@ -61,21 +61,25 @@ impl Supervisor<'_> {
     }
 
     /// Records the child that performs the next step, or ends the attempt if that child could not be started.
-    fn await_child(&mut self, task: ChildTask, spawned: Result<i32, PrepareError>) {
+    fn await_child(&mut self, task: ChildTask, spawned: Result<ChildProcess, PrepareError>) {
         match spawned {
-            Ok(pid) => self.child = Some(WorkingChild { pid, task }),
+            Ok(process) => self.child = Some(WorkingChild { process, task }),
             Err(error) => self.fail_start(error),
         }
     }
 
     pub(super) fn fail_start(&mut self, error: PrepareError) {
+        self.fail_start_for(ExitCause::Other, error);
+    }
+
+    pub(super) fn fail_start_for(&mut self, cause: ExitCause, error: PrepareError) {
         self.write_watch = None;
         pages_in_memory::release(self.sys, &self.dir);
-        self.finish(Outcome::NotStarted(error));
+        self.finish(Outcome::NotStarted(cause, error));
     }
 
     pub(super) fn on_prolog_exit(&mut self, child: &ReapedChild) {
-        if self.is_killed {
+        if self.is_killed() {
             return self.fail_start(PrepareError::node("killed"));
         }
         let prolog = self.prologs.pop_front().unwrap_or_default();
@@ -103,26 +107,24 @@ impl Supervisor<'_> {
         }
     }
 
-    pub(super) fn on_unpack_exit(&mut self, child: &ReapedChild) {
-        let error = match child.code_signal() {
-            (0, 0) if !self.is_killed => {
+    pub(super) fn on_unpack_exit(&mut self, exit: &ChildExit) {
+        let is_refused = exit.kind() == Some(FailureKind::Request);
+        match exit {
+            ChildExit::Succeeded if !self.is_killed() => {
                 // This check holds the layers. The child no longer does, and the fetch of the workspace may make room.
                 if let Root::Image(image) = &self.spec.root {
                     image::is_unpacked(self.sys, &self.dir, &self.spec, image);
                 }
-                return self.fetch_files();
+                self.fetch_files();
             }
-            (UNPACK_REFUSED, 0) if !self.is_killed && image::may_outlive_its_path(&self.spec) => {
-                return self.fetch_files();
-            }
-            (UNPACK_REFUSED, 0) => PrepareError::request(self.last_log_line()),
-            (EXIT_SHORTAGE, 0) => PrepareError::shortage(self.last_log_line()),
+            _ if is_refused && !self.is_killed() && image::may_outlive_its_path(&self.spec) => self.fetch_files(),
+            ChildExit::Failed(failure) if is_refused => self.fail_start(PrepareError::request(&failure.message)),
             // A Rust program aborts when an allocation fails or a stack overflows.
-            (_, libc::SIGABRT) => PrepareError::request("the image is damaged, or unpacking it needs too much memory"),
-            (_, 0) => PrepareError::node(self.last_log_line()),
-            (_, signal) => self.interruption("the process that unpacks the image", signal),
-        };
-        self.fail_start(error);
+            ChildExit::Signal(libc::SIGABRT) => {
+                self.fail_start(PrepareError::request("the image is damaged, or unpacking it needs too much memory"));
+            }
+            _ => self.fail_with_child(exit, exit.explain("the process that unpacks the image")),
+        }
     }
 
     /// Makes the job's volume, and fetches the checkpoint of a job that is restored, or the workspace of a sealed job.
@@ -134,27 +136,27 @@ impl Supervisor<'_> {
         self.await_child(ChildTask::Fetch, spawned);
     }
 
-    pub(super) fn on_fetch_exit(&mut self, child: &ReapedChild) {
-        if has_succeeded(child) && !self.is_killed {
+    pub(super) fn on_fetch_exit(&mut self, exit: &ChildExit) {
+        if *exit == ChildExit::Succeeded && !self.is_killed() {
             return self.limit_gpus();
         }
         let what = if self.is_restore() { "checkpoint" } else { "workspace" };
-        let (_, signal) = child.code_signal();
-        if signal != 0 {
-            return self.fail_start(self.interruption(&format!("the process that fetches its {what}"), signal));
-        }
-        let mut reason = self.last_log_line();
-        if self.is_restore() || self.spec.sealed.is_some() {
+        let mut reason = exit.explain(&format!("the process that fetches its {what}"));
+        if exit.kind().is_some() && (self.is_restore() || self.spec.sealed.is_some()) {
             reason = format!("cannot read its {what}: {reason}");
         }
-        let is_short = child.code_signal() == (EXIT_SHORTAGE, 0);
-        self.fail_start(if is_short { PrepareError::shortage(reason) } else { PrepareError::node(reason) });
+        self.fail_with_child(exit, reason);
     }
 
-    /// Returns the error for a child that was killed, which says nothing about the job's checkpoint.
-    fn interruption(&self, child_name: &str, signal: i32) -> PrepareError {
-        let reason = format!("{child_name} was killed by signal {signal}");
-        PrepareError::node(if self.is_restore() { format!("{RESTORE_INTERRUPTED}: {reason}") } else { reason })
+    /// Ends a start whose child has failed. One that was killed says nothing about the job's checkpoint.
+    fn fail_with_child(&mut self, exit: &ChildExit, reason: String) {
+        if matches!(exit, ChildExit::Signal(_)) && self.is_restore() {
+            self.fail_start_for(ExitCause::RestoreInterrupted, PrepareError::node(reason));
+        } else if exit.kind() == Some(FailureKind::Shortage) {
+            self.fail_start(PrepareError::shortage(reason));
+        } else {
+            self.fail_start(PrepareError::node(reason));
+        }
     }
 
     /// Returns true if this attempt continues from a checkpoint.
@@ -166,16 +168,14 @@ impl Supervisor<'_> {
         if self.spec.limits.gpu_slices.is_empty() {
             return self.create_container();
         }
-        let program = Path::new(OWN_PROGRAM);
-        let arguments = [ShimMode::Gpu.word(), "limit".to_owned(), self.folder_argument()];
-        let spawned = self.sys.spawn(program, &arguments).map_err(on_node("cannot start", program));
-        self.await_child(ChildTask::LimitGpus, spawned);
+        let arguments = vec![ShimMode::Gpu.word(), "limit".to_owned(), self.folder_argument()];
+        self.await_child(ChildTask::LimitGpus, self.spawn_own_program(arguments));
     }
 
     /// Continues whatever the driver has answered, because the node's monitor watches the slices too.
     pub(super) fn on_gpu_limit_exit(&mut self) {
-        if self.is_killed {
-            return self.fail_start(self.interruption("the process that limits its GPU memory", libc::SIGKILL));
+        if self.is_killed() {
+            return self.fail_start(PrepareError::node("killed"));
         }
         self.create_container();
     }
@@ -229,23 +229,29 @@ impl Supervisor<'_> {
         }
     }
 
-    fn spawn_runtime(&self, arguments: &[String]) -> Result<i32, PrepareError> {
+    fn spawn_runtime(&self, arguments: &[String]) -> Result<ChildProcess, PrepareError> {
         if self.is_restore() {
             return self.spawn_shim(ShimMode::Restore, arguments);
         }
-        self.sys.spawn(&self.spec.runc, arguments).map_err(on_node("cannot start the OCI runtime", &self.spec.runc))
+        let spawned = self.sys.spawn(&self.spec.runc, arguments).map(|pid| ChildProcess { pid, report: None });
+        spawned.map_err(on_node("cannot start the OCI runtime", &self.spec.runc))
     }
 
-    pub(super) fn on_runtime_exit(&mut self, child: &ReapedChild) {
+    pub(super) fn on_runtime_exit(&mut self, exit: &ChildExit) {
         pages_in_memory::release(self.sys, &self.dir);
-        if !has_succeeded(child) {
-            self.restore_failure = match child.code_signal() {
-                (checkpoint::EXIT_OUTDATED, 0) => Some(Leaving::Outdated),
-                (_, signal) if signal != 0 && checkpoint::may_have_resumed(self.sys, &self.dir, &self.spec) => None,
-                (_, 0) if self.is_restore() && checkpoint::may_have_resumed_before_error(&self.dir) => None,
-                _ => Some(Leaving::NotRestored),
+        if *exit != ChildExit::Succeeded {
+            let may_have_run = match exit {
+                ChildExit::Signal(_) => checkpoint::may_have_resumed(self.sys, &self.dir, &self.spec),
+                _ => self.is_restore() && checkpoint::may_have_resumed_before_error(&self.dir),
             };
-            return self.fail_start(self.explain_runtime_failure(child));
+            self.restore_failure = match exit.kind() {
+                Some(FailureKind::Outdated) => Some(Leaving::Outdated),
+                _ => (!may_have_run).then_some(Leaving::NotRestored),
+            };
+            return match *exit {
+                ChildExit::Code(code) => self.fail_start(self.explain_runtime_failure(code)),
+                _ => self.fail_with_child(exit, exit.explain("the OCI runtime")),
+            };
         }
         let running = match self.read_init_pid() {
             Ok(pid) => self.describe_init(pid),
@@ -260,25 +266,15 @@ impl Supervisor<'_> {
         }
         if gpu::is_off(&self.dir) {
             self.restored = Some(running);
-            return self.start_gpu_move(0);
+            return self.put_restored_job_on_gpus(0);
         }
         self.enter_running(running);
     }
 
-    fn explain_runtime_failure(&self, child: &ReapedChild) -> PrepareError {
-        let (code, signal) = child.code_signal();
-        if signal != 0 {
-            return self.interruption("the OCI runtime", signal);
-        }
-        if self.is_restore() && code == EXIT_SHORTAGE {
-            return PrepareError::shortage(self.last_log_line());
-        }
+    /// The OCI runtime and CRIU tell their failures only in their logs.
+    fn explain_runtime_failure(&self, code: i32) -> PrepareError {
         if self.is_restore() {
-            return PrepareError::node(match code {
-                // These codes come from the shim's own checks, and not from CRIU.
-                checkpoint::EXIT_NOT_ON_THIS_NODE | checkpoint::EXIT_OUTDATED => self.last_log_line(),
-                _ => checkpoint::restore_problem(&self.dir),
-            });
+            return PrepareError::node(checkpoint::restore_problem(&self.dir));
         }
         let message = runtime_error::message(&self.dir.log_from(self.log_start));
         let reason = if message.is_empty() { format!("exit code {code}") } else { message };
@@ -321,10 +317,7 @@ impl Supervisor<'_> {
         {
             log(&format!("cannot watch for writes to local disks: {error}"));
         }
-        if self.is_killed {
-            // The kill came while the container was being created, and may have missed its processes.
-            self.kill_container().log_err();
-        }
+        self.handle_or_log(Event::Started);
         if self.is_restore() {
             self.raise_oom_scores();
             self.begin_replication();

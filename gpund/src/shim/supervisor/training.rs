@@ -10,9 +10,10 @@ use std::time::Duration;
 use gpun_host::log::Discard as _;
 use gpun_node::phase::{ExitKind, ExitRecord, Phase};
 use gpun_node::shimlink::{Event, ShimCommand};
+use gpun_node::supervisor::ChildExit;
 use gpun_node::training::{CommittedSave, ControlDir, Request, Storage, TrainingStatus};
 
-use super::{Supervisor, has_succeeded, log};
+use super::{ChildProcess, Supervisor, log};
 use crate::checkpoint::{handled_bytes, saving::handover};
 use crate::container::spool;
 use crate::gpu::monitor;
@@ -34,9 +35,8 @@ const IDLE_INTERVAL_MS: u64 = 1_000;
 const REMOVAL_WAIT: Duration = Duration::from_secs(10);
 
 /// The child that sends a save to the depot.
-#[derive(Clone, Copy)]
 struct Delivery {
-    pid: i32,
+    child: ChildProcess,
     save: CommittedSave,
 }
 
@@ -141,7 +141,7 @@ impl Supervisor<'_> {
     pub(super) fn ask_training(&mut self, request: Option<Request>) -> Result<(), String> {
         let trainings = self.trainings.as_mut().ok_or("it does not run, or does not save its training")?;
         // The answer of a job that has been killed says what it has lost, and has to stay.
-        if !self.is_killed {
+        if !self.supervision.is_killed() {
             trainings.control_dir.set_request(request);
             trainings.show_request();
             trainings.next_reading_ms = 0;
@@ -159,7 +159,7 @@ impl Supervisor<'_> {
     /// Reads the ranks' reports if that is due. Returns the time until the next reading.
     pub(in crate::shim) fn check_trainings(&mut self) -> Duration {
         let Some(trainings) = &mut self.trainings else { return Duration::MAX };
-        if self.is_killed {
+        if self.supervision.is_killed() {
             trainings.control_dir.record_kill();
             return Duration::MAX;
         }
@@ -217,7 +217,7 @@ impl Supervisor<'_> {
         let spawned = self.spawn_shim(ShimMode::SendTraining, &[]);
         let Some(trainings) = &mut self.trainings else { return };
         match spawned {
-            Ok(pid) => trainings.delivery = Some(Delivery { pid, save }),
+            Ok(child) => trainings.delivery = Some(Delivery { child, save }),
             Err(error) => trainings.control_dir.record_delivery(save, Err(error.reason)),
         }
     }
@@ -225,18 +225,19 @@ impl Supervisor<'_> {
     fn stop_delivery(&mut self) {
         if let Some(delivery) = self.trainings.as_mut().and_then(|trainings| trainings.delivery.take()) {
             // The child may have exited just now.
-            self.sys.kill(delivery.pid, libc::SIGKILL).log_err();
+            self.sys.kill(delivery.child.pid, libc::SIGKILL).log_err();
         }
     }
 
     /// Returns false if this child was not sending a save.
     pub(super) fn on_delivery_exit(&mut self, child: &ReapedChild) -> bool {
         let Some(trainings) = &mut self.trainings else { return false };
-        let Some(delivery) = trainings.delivery.take_if(|delivery| delivery.pid == child.pid) else { return false };
-        let result = match child.code_signal() {
-            _ if has_succeeded(child) => Ok(()),
-            (_, 0) => Err(self.last_log_line()),
-            (_, signal) => Err(format!("the process that sends it to the depot was killed by signal {signal}")),
+        let Some(delivery) = trainings.delivery.take_if(|delivery| delivery.child.pid == child.pid) else {
+            return false;
+        };
+        let result = match delivery.child.into_exit(child) {
+            ChildExit::Succeeded => Ok(()),
+            exit => Err(exit.explain("the process that sends it to the depot")),
         };
         if let Err(why) = &result {
             let text = lost_save_notice(self.spec.job_id, why) + "\n";
@@ -276,7 +277,7 @@ impl Supervisor<'_> {
         let has_succeeded = record.kind == ExitKind::Exited && (record.code, record.signal) == (0, 0) && !record.oom;
         let was_sent_away = status.is_leaving() || record.leaving.is_some() || self.dir.sent_away().exists();
         let Some(agent) = read_record(&self.dir) else { return false };
-        let was_ended = self.is_killed || agent.done.cause.is_some() || agent.wish.end.is_some();
+        let was_ended = self.is_killed() || agent.done.cause.is_some() || agent.wish.end.is_some();
         // Another node may have sent the job away without a controller. The script's exit code then counts for nothing.
         let is_in_doubt = agent.wish.relays_departure && !self.have_fits_finished;
         if was_sent_away || is_in_doubt {
