@@ -16,34 +16,14 @@ use gpund_sys::volume;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::shim_client::{SOCKET, socket_path};
+use super::shim_client::socket_path;
 use super::spec::LaunchSpec;
+use crate::entry::JobEntry;
 
 /// The subfolder of a node's folder for what its jobs share.
 pub const SHARE: &str = "share";
 
-/// The folder of one `(job, attempt)` on a node. Only root can enter it.
-///
-/// | name | contents |
-/// | --- | --- |
-/// | `launch.json` | [`LaunchSpec`], written by gpund |
-/// | `shim.lock` | locked for as long as the shim lives |
-/// | `shim.sock` | see [`gpun_node::shimlink`] |
-/// | `shim.log` | messages of the shim and the runtime; mostly empty |
-/// | `bundle/` | the OCI bundle |
-/// | `run/` | `/.gpun` of the container: `init`, `script`, `task`, `exit`, and what [`super::training`] names |
-/// | `tmp/`, `vartmp/`, `runuser/` | the container's `/tmp`, `/var/tmp` and `/run/user` |
-/// | `editors/` | a session's own folders of editors |
-/// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
-/// | `volume/` | the [`volume`] that holds what a job with an image writes; `workspace` is then a link into it |
-/// | `checkpoint/` | a dump |
-/// | `page-server.failed` | CRIU writes files of pages from now on |
-/// | `salt` | the secret salt of the names of the job's chunks |
-/// | `parcel/` | see [`super::pending_upload`] |
-/// | `spool-target.json` | the path of a training's state folder on the machine |
-/// | `phase.json` | [`Running`] |
-/// | `before-epilog.json` | [`ExitRecord`], only on a node with an epilog |
-/// | `exit.json` | [`ExitRecord`] |
+/// The folder of one `(job, attempt)` on a node. Only root can enter it. [`JobEntry`] names its contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobDir {
     path: PathBuf,
@@ -76,7 +56,7 @@ impl JobDir {
     /// Fails with `WouldBlock` if a supervisor of this folder is alive.
     pub fn shim_command(&self, shim: &Path) -> io::Result<Command> {
         let mut command = self.locked_command(shim)?;
-        file::ignore_not_found(fs::remove_file(self.path.join(SOCKET)))?;
+        file::ignore_not_found(fs::remove_file(self.entry(JobEntry::Socket)))?;
         let dir = File::open(&self.path)?;
         let socket: OwnedFd = UnixListener::bind(socket_path(&dir))?.into();
         command.arg(&self.path).stdout(Stdio::from(socket));
@@ -86,7 +66,7 @@ impl JobDir {
     /// Returns a command that holds the supervisor's lock, and writes to its log. Fails like [`JobDir::shim_command`].
     pub fn locked_command(&self, shim: &Path) -> io::Result<Command> {
         let lock = self.lock()?.ok_or(io::ErrorKind::WouldBlock)?;
-        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.path.join("shim.log"))?;
+        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.entry(JobEntry::Log))?;
         let mut command = Command::new(shim);
         command.env_clear().env("PATH", self.search_path()).current_dir("/");
         command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(Stdio::from(log));
@@ -109,7 +89,7 @@ impl JobDir {
     }
 
     fn open_lock(&self) -> io::Result<File> {
-        OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(self.path.join("shim.lock"))
+        OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(self.entry(JobEntry::Lock))
     }
 
     /// Reads `launch.json`. A file that a power cut left empty fails with `InvalidData`.
@@ -144,7 +124,7 @@ impl JobDir {
 
     /// Returns the file that holds the attempt's end from the time when only its epilog is left.
     pub fn before_epilog(&self) -> PathBuf {
-        self.path.join("before-epilog.json")
+        self.entry(JobEntry::BeforeEpilog)
     }
 
     /// Returns the tail of `shim.log`, beginning no earlier than the offset `start`. It is empty if the log cannot be
@@ -154,7 +134,7 @@ impl JobDir {
     }
 
     fn read_log_tail(&self, start: u64) -> io::Result<String> {
-        let mut file = File::open(self.path.join("shim.log"))?;
+        let mut file = File::open(self.entry(JobEntry::Log))?;
         let tail_start = file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES);
         file.seek(SeekFrom::Start(start.max(tail_start)))?;
         let mut bytes = Vec::new();
@@ -188,31 +168,35 @@ impl JobDir {
     }
 
     fn reserved_exit_file(&self) -> PathBuf {
-        self.path.join("exit.json.new")
+        self.entry(JobEntry::ReservedExit)
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
+    pub fn entry(&self, entry: JobEntry) -> PathBuf {
+        self.path.join(entry.name())
+    }
+
     /// Returns the path of `launch.json`.
     pub fn launch(&self) -> PathBuf {
-        self.path.join("launch.json")
+        self.entry(JobEntry::Launch)
     }
 
     /// Returns the path of `phase.json`.
     pub fn running(&self) -> PathBuf {
-        self.path.join("phase.json")
+        self.entry(JobEntry::Running)
     }
 
     /// Returns the path of `exit.json`.
     pub fn exit(&self) -> PathBuf {
-        self.path.join("exit.json")
+        self.entry(JobEntry::Exit)
     }
 
     /// Returns the folder of the OCI bundle.
     pub fn bundle(&self) -> PathBuf {
-        self.path.join("bundle")
+        self.entry(JobEntry::Bundle)
     }
 
     /// Returns the file into which the runtime writes the container's pid.
@@ -222,7 +206,7 @@ impl JobDir {
 
     /// Returns the folder of the checkpoint that is being taken or restored.
     pub fn checkpoint(&self) -> PathBuf {
-        self.path.join(CHECKPOINT)
+        self.entry(JobEntry::Checkpoint)
     }
 
     /// Returns the folder with CRIU's images and the saved state of the steps.
@@ -232,7 +216,7 @@ impl JobDir {
 
     /// Returns the run folder, which the job sees as `/.gpun`.
     pub fn run(&self) -> PathBuf {
-        self.path.join("run")
+        self.entry(JobEntry::Run)
     }
 
     /// Returns the folder with the folders in which the job writes: its volume, or else this one.
@@ -262,7 +246,7 @@ impl JobDir {
 
     /// Returns the folder with commands and sockets that a sealed job gets in place of the cluster's folder.
     pub fn socket_dir(&self) -> PathBuf {
-        self.path.join(COMMANDS_AND_SOCKETS)
+        self.entry(JobEntry::CommandsAndSockets)
     }
 
     /// Returns the file whose text process 1 writes to the job's standard error: at its start, and when it is ordered
@@ -273,7 +257,7 @@ impl JobDir {
 
     /// Returns the file that exists once the job was told to end because the machine's owner is waiting.
     pub fn sent_away(&self) -> PathBuf {
-        self.path.join("sent-away")
+        self.entry(JobEntry::SentAway)
     }
 
     /// Returns the folder with the `criu` that the runtime must find in its `PATH`. Some versions of runc have no
@@ -289,21 +273,21 @@ impl JobDir {
 
     /// Returns the copy of the batch script.
     pub fn script(&self) -> PathBuf {
-        self.path.join("run/script")
+        self.run().join("script")
     }
 }
 
 /// The name of [`JobDir::workspace`].
-pub const WORKSPACE: &str = "workspace";
+pub const WORKSPACE: &str = JobEntry::Workspace.name();
 /// The name of [`JobDir::checkpoint`].
-pub const CHECKPOINT: &str = "checkpoint";
+pub const CHECKPOINT: &str = JobEntry::Checkpoint.name();
 /// The folder of a periodic dump that a drain has set aside.
-pub const FALLBACK: &str = "fallback";
+pub const FALLBACK: &str = JobEntry::Fallback.name();
 /// The file with the secret salt of the names of the job's chunks.
-pub const SALT: &str = "salt";
+pub const SALT: &str = JobEntry::Salt.name();
 
 /// The subfolder with the sockets, and for a sealed job the commands, that the node gives to the job.
-pub const COMMANDS_AND_SOCKETS: &str = "doors";
+pub const COMMANDS_AND_SOCKETS: &str = JobEntry::CommandsAndSockets.name();
 
 /// The name of [`JobDir::notice`].
 pub const NOTICE: &str = "notice";
@@ -312,7 +296,7 @@ pub const NOTICE: &str = "notice";
 pub const STREAMS: [&str; 2] = ["stdout", "stderr"];
 
 /// The file that passes the addresses of a job's first node from a restore to the job's next dump.
-pub const FIRST_ADDRESSES: &str = "first-addresses.json";
+pub const FIRST_ADDRESSES: &str = JobEntry::FirstAddresses.name();
 
 /// The folders in which the runtime's helpers look for programs.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

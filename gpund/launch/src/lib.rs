@@ -6,6 +6,7 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod attempts;
+pub mod entry;
 pub mod error;
 pub mod folder;
 mod former;

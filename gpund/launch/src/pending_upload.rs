@@ -22,7 +22,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use gpun_depot::attempt::{AttemptFiles, IMAGE_LAYER, OUTBOX_FOLDER, SealedAttempt, WAITS_MARK};
+use gpun_depot::attempt::{AttemptFiles, OUTBOX_FOLDER, SealedAttempt, WAITS_MARK};
 use gpun_proto::pb::DepotOccasion;
 use gpund_sys::{ignore_not_found, tree, volume};
 use serde::{Deserialize, Serialize};
@@ -30,9 +30,10 @@ use serde::{Deserialize, Serialize};
 use super::attempts::boot_id;
 use super::folder::{JobDir, STREAMS, WORKSPACE, read_json, write_json};
 use super::spec::LaunchSpec;
+use crate::entry::JobEntry;
 
 /// The pending upload's folder in that of a running attempt.
-pub const UPLOAD_FOLDER: &str = "parcel";
+pub const UPLOAD_FOLDER: &str = JobEntry::Upload.name();
 
 const LABEL_FILE: &str = "parcel.json";
 
@@ -83,7 +84,7 @@ pub struct PendingUpload(PathBuf);
 
 /// Describes a running attempt whose workspace and home lie in `files_in`: its own folder, or a checkpoint's copy.
 pub fn running_attempt(dir: &JobDir, spec: &LaunchSpec, files_in: &Path) -> SealedAttempt {
-    let files = attempt_files(files_in, dir.streams(), dir.path().join(UPLOAD_FOLDER));
+    let files = attempt_files(files_in, dir.streams(), dir.entry(JobEntry::Upload));
     SealedAttempt { socket: spec.depot.clone(), job_id: spec.job_id, number: spec.attempt, uid: spec.user().0, files }
 }
 
@@ -129,7 +130,7 @@ impl PendingUpload {
 
     /// Returns the pending upload that an attempt has before it is packed.
     pub fn unpacked(dir: &JobDir) -> Self {
-        Self(dir.path().join(UPLOAD_FOLDER))
+        Self(dir.entry(JobEntry::Upload))
     }
 
     /// Returns the pending upload that an attempt has in the outbox once it is packed.
@@ -173,7 +174,8 @@ impl PendingUpload {
         let upload = Self::unpacked(dir);
         File::create(upload.0.join(occasion.as_str_name()))?;
         if occasion != DepotOccasion::NotStarted {
-            let folders = [volume::FOLDER, WORKSPACE, "home", IMAGE_LAYER].map(|name| dir.path().join(name));
+            let folders = [JobEntry::Volume, JobEntry::Workspace, JobEntry::Home, JobEntry::ImageLayer]
+                .map(|entry| dir.entry(entry));
             for path in folders.into_iter().chain(dir.streams()) {
                 ignore_not_found(fs::rename(&path, upload.0.join(path.file_name().unwrap_or_default())))?;
             }

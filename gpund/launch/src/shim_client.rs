@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::entry::JobEntry;
 use gpun_node::shimlink::{Event, Request, ShimCommand};
 
 /// Returns the path of the supervisor's socket in an open job folder. It is short enough for a socket address however
@@ -16,7 +17,7 @@ pub fn socket_path(dir: &File) -> PathBuf {
 }
 
 /// The socket's name in the job's folder.
-pub const SOCKET: &str = "shim.sock";
+pub const SOCKET: &str = JobEntry::Socket.name();
 
 /// A blocking connection to a supervisor. The daemon itself speaks the same protocol asynchronously.
 pub struct ShimClient {

@@ -11,13 +11,14 @@ use gpun_init::{ResourceUsage, ScriptExit};
 use gpun_node::usage::{JobCounters, Samples, TaskCounters, TaskId, TasksAtEnd};
 
 use super::folder::{JobDir, read_json, write_json};
+use crate::entry::JobEntry;
 
 fn current_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("used.json")
+    dir.entry(JobEntry::Usage)
 }
 
 fn earlier_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("used-earlier.json")
+    dir.entry(JobEntry::EarlierUsage)
 }
 
 pub fn read_samples(dir: &JobDir) -> Samples {

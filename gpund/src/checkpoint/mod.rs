@@ -68,27 +68,26 @@ pub use saving::save::{
 };
 pub(crate) use saving::unsavable::ended_processes;
 
+use crate::launch::entry::JobEntry;
 use gpun_node::supervisor::DumpPurpose;
 pub use gpund_store::vault;
-use gpund_store::{criu_images as images, data, room};
-
-use crate::container::{editors, runtime_folder, scratch_folder};
+use gpund_store::{criu_images as images, room};
 
 #[doc(hidden)]
 pub use crate::former::checkpoint::*;
 
 /// The folders in a job's folder that belong to a checkpoint: the dump refers to them, and no other node has them.
 const PRIVATE_FOLDERS: [&str; 10] = [
-    "tmp",
-    "vartmp",
-    runtime_folder::FOLDER,
-    scratch_folder::FOLDER,
-    "upper",
-    data::CHANGES_FOLDER,
-    "workspace",
-    "home",
-    editors::FOLDER,
-    "run",
+    JobEntry::Tmp.name(),
+    JobEntry::VarTmp.name(),
+    JobEntry::RunUser.name(),
+    JobEntry::Scratch.name(),
+    JobEntry::ImageLayer.name(),
+    JobEntry::DataChanges.name(),
+    JobEntry::Workspace.name(),
+    JobEntry::Home.name(),
+    JobEntry::Editors.name(),
+    JobEntry::Run.name(),
 ];
 
 /// The path of CRIU's images within a checkpoint, and within a job's folder.

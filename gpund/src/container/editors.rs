@@ -10,6 +10,7 @@ use std::path::Path;
 use gpun_init::ssh_files::EDITORS;
 
 use super::hostroot::Bind;
+use crate::launch::entry::JobEntry;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -17,7 +18,7 @@ use crate::sys::identity::Identity;
 use crate::sys::{Sys, as_user, ensure_dir};
 
 /// The subfolder of a job's folder that holds the editors' folders.
-pub(crate) const FOLDER: &str = "editors";
+pub(crate) const FOLDER: &str = JobEntry::Editors.name();
 
 /// Makes the editors' folders, unless a checkpoint has brought them, and returns their binds. An editor is skipped if
 /// the user cannot make its mount point in the home, because it could not install itself there either.
@@ -28,7 +29,7 @@ pub(super) fn binds(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Ve
     if !spec.moves.session || home.parent().is_none() {
         return Ok(binds);
     }
-    let folder = dir.path().join(FOLDER);
+    let folder = dir.entry(JobEntry::Editors);
     for name in EDITORS {
         let source = folder.join(name);
         let target = home.join(name);
@@ -52,7 +53,7 @@ fn ensure_mount_point(target: &Path, user: &Identity) -> bool {
 
 /// Returns true if a mount's source is one of the editors' folders, wherever the supervisor has staged it.
 pub(crate) fn is_editor_folder(dir: &JobDir, source: &Path) -> bool {
-    EDITORS.into_iter().any(|name| is_same_file(&dir.path().join(FOLDER).join(name), source))
+    EDITORS.into_iter().any(|name| is_same_file(&dir.entry(JobEntry::Editors).join(name), source))
 }
 
 /// Returns true if both paths lead to the same file. `other` is examined only if `own` exists.

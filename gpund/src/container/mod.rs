@@ -57,13 +57,13 @@ use std::path::{Component, Path, PathBuf};
 use gpun_host::log::Discard as _;
 use gpun_init::{END_FILE_SIZE, Task};
 
+use crate::launch::entry::JobEntry;
 use crate::launch::error::{self, PrepareError};
-use crate::launch::folder::{JobDir, SALT};
-use crate::launch::pending_upload::UPLOAD_FOLDER;
+use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Mount, OpenMode, Root};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::text::RawText;
-use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, ignore_not_found, slot, volume};
+use crate::sys::{Sys, ensure_dir, ignore_not_found, slot, volume};
 use bundle::BundleParts;
 use hostroot::Bind;
 use job_tmp::JobTmp;
@@ -83,27 +83,27 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The files and folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_ENTRIES: [&str; 20] = [
-    order::UNORDERED_FILE,
-    SALT,
-    crate::launch::folder::FIRST_ADDRESSES,
-    "tmp",
-    "vartmp",
-    runtime_folder::FOLDER,
-    scratch_folder::FOLDER,
-    "workspace",
-    "home",
-    editors::FOLDER,
-    "doors",
-    "upper",
-    gpund_store::data::CHANGES_FOLDER,
-    "work",
-    OWNED_LAYERS,
-    "run",
-    "bundle",
-    "checkpoint",
-    crate::launch::folder::FALLBACK,
-    UPLOAD_FOLDER,
+const TEMPORARY_ENTRIES: [JobEntry; 20] = [
+    JobEntry::Unordered,
+    JobEntry::Salt,
+    JobEntry::FirstAddresses,
+    JobEntry::Tmp,
+    JobEntry::VarTmp,
+    JobEntry::RunUser,
+    JobEntry::Scratch,
+    JobEntry::Workspace,
+    JobEntry::Home,
+    JobEntry::Editors,
+    JobEntry::CommandsAndSockets,
+    JobEntry::ImageLayer,
+    JobEntry::DataChanges,
+    JobEntry::OverlayWork,
+    JobEntry::OwnedLayers,
+    JobEntry::Run,
+    JobEntry::Bundle,
+    JobEntry::Checkpoint,
+    JobEntry::Fallback,
+    JobEntry::Upload,
 ];
 
 /// Makes everything that the runtime needs, and moves the calling thread into a new mount namespace.
@@ -241,8 +241,8 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
     saved_order::remove(sys, dir)?;
     scratch_folder::remove(sys, dir)?;
     volume::remove(dir.path())?;
-    for name in TEMPORARY_ENTRIES {
-        sys.remove_tree(&dir.path().join(name))?;
+    for entry in TEMPORARY_ENTRIES {
+        sys.remove_tree(&dir.entry(entry))?;
     }
     // A supervisor that was killed may have left the record of the running job under a temporary name.
     let temporary_prefix = dir.running().with_added_extension("new");
@@ -293,7 +293,7 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
     }
     data::environment::write_activation_script(sys, dir, spec)?;
     ssh_client::write_rules(sys, dir, spec)?;
-    let own_tmp = dir.path().join("tmp");
+    let own_tmp = dir.entry(JobEntry::Tmp);
     if root.binds.iter().any(|bind| bind.target == Path::new("/tmp") && bind.source != own_tmp) {
         sys.create(&run.join(gpun_init::KEPT_TMP_FILE), &[], 0o644, None)?;
     }

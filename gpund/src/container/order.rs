@@ -12,13 +12,11 @@ use gpun_host::log::Discard as _;
 use gpund_store::data::trees::ORDER_IMAGE;
 use gpund_store::room::{self, NodeStores};
 
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, WORKSPACE};
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::volume::Volume;
 use crate::sys::{Linux, Overlay, Sys, ensure_dirs, raw};
-
-/// The file in a job's folder that says why the job has the order of the node's disk. It exists only then.
-pub(super) const UNORDERED_FILE: &str = "unordered";
 
 /// An empty volume takes less than this, unless its disk is so large that the reserve covers the rest.
 const EMPTY_VOLUME_BYTES: u64 = 2 << 20;
@@ -36,7 +34,7 @@ pub(crate) fn create_volume(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     match Volume::create(dir.path(), std::os::unix::process::parent_id()) {
         Ok(_) if spec.sealed.is_none() => Ok(()),
         // The machine's owner finds the job's files at the same path with and without a volume.
-        Ok(volume) => symlink(volume.live_files().join(WORKSPACE), dir.path().join(WORKSPACE)),
+        Ok(volume) => symlink(volume.live_files().join(WORKSPACE), dir.entry(JobEntry::Workspace)),
         Err(error) => note_failure(&Linux, dir, &format!("cannot mount ext4 through a loop device ({error})")),
     }
 }
@@ -56,7 +54,7 @@ pub(super) fn mount_sorted(sys: &dyn Sys, dir: &JobDir, mut overlay: Overlay, na
 }
 
 fn note_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(UNORDERED_FILE)
+    dir.entry(JobEntry::Unordered)
 }
 
 /// Records the first reason, in words that follow the node's name.

@@ -16,6 +16,7 @@ use super::{
     RESERVED_FOLDERS, accounts, data, driver_error, editors, fetched_folder, gpus, hosts, image, order, other_folders,
     runtime_folder, scratch_folder, search_paths, ssh_client,
 };
+use crate::launch::entry::JobEntry;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::node_folders::FolderScope;
@@ -155,8 +156,8 @@ pub(super) fn from_host(
     mounts: Vec<Bind>,
     mut restrictions: Restrictions<'_>,
 ) -> Result<PreparedRoot, PrepareError> {
-    let tmp = dir.path().join("tmp");
-    let var_tmp = dir.path().join("vartmp");
+    let tmp = dir.entry(JobEntry::Tmp);
+    let var_tmp = dir.entry(JobEntry::VarTmp);
     for private in [&tmp, &var_tmp] {
         ensure_dir(sys, private, 0o1777, None).map_err(on_node("cannot create", private))?;
     }
@@ -270,7 +271,7 @@ fn add_host_bind(
     let kind = if bind.pin { sys.kind_as(&bind.source, &spec.identity) } else { sys.kind(&bind.source) };
     let is_dir = matches!(kind, Ok(FileKind::Dir));
     let user_controls_target = bind.pin
-        || bind.source.starts_with(dir.path().join(editors::FOLDER))
+        || bind.source.starts_with(dir.entry(JobEntry::Editors))
         || (is_empty_cover(dir, &bind) && !is_fixed(sys, &bind.target, binds));
     let index = binds.len();
     binds.push(bind);

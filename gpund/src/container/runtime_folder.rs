@@ -5,13 +5,14 @@
 use std::path::Path;
 
 use super::hostroot::Bind;
+use crate::launch::entry::JobEntry;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{Sys, ensure_dir};
 
 /// The subfolder of a job's folder that the job sees at [`TARGET`].
-pub(crate) const FOLDER: &str = "runuser";
+pub(crate) const FOLDER: &str = JobEntry::RunUser.name();
 
 /// The parent of the user's folder is bound, so that all users can share one skeleton.
 const TARGET: &str = "/run/user";
@@ -24,7 +25,7 @@ pub(super) fn provide(
     spec: &LaunchSpec,
     other: &[Bind],
 ) -> Result<Option<Bind>, PrepareError> {
-    let folder = dir.path().join(FOLDER);
+    let folder = dir.entry(JobEntry::RunUser);
     let bind = Bind::plain(&folder, Path::new(TARGET), false);
     // A restored job must get the same mounts that it had before.
     if spec.resume.is_some() {

@@ -14,6 +14,7 @@ use gpun_host::log::Discard as _;
 
 use super::hostroot::Bind;
 use super::{check_target, fetched_folder, saved_order};
+use crate::launch::entry::JobEntry;
 use crate::launch::error::{PrepareError, Shortage, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -21,10 +22,7 @@ use crate::sys::text::RawText;
 use crate::sys::{FileKind, Sys, ensure_dir, ignore_not_found};
 
 /// The subfolder of a job's folder in which the supervisor sees the files.
-pub(crate) const FOLDER: &str = "scratch";
-
-/// The link in a job's folder that leads to its store.
-const STORE_LINK: &str = "scratch.store";
+pub(crate) const FOLDER: &str = JobEntry::Scratch.name();
 
 /// The subfolder of a store that the job sees.
 const FILES: &str = "files";
@@ -103,13 +101,13 @@ fn reopen(sys: &dyn Sys, dir: &JobDir) -> io::Result<Option<Bind>> {
 fn share_with_step(sys: &dyn Sys, dir: &JobDir) -> Option<Bind> {
     let job = JobDir::new(dir.path().ancestors().nth(2)?);
     let target = recorded_target(sys, &job.run())?;
-    let source = if saved_order::is_overlaid(&job, FOLDER) { job.path().join(FOLDER) } else { files(sys, &job) };
+    let source = if saved_order::is_overlaid(&job, FOLDER) { job.entry(JobEntry::Scratch) } else { files(sys, &job) };
     Some(Bind::plain(&source, &target, false))
 }
 
 /// Returns the path of the job's scratch folder on its disk.
 pub(super) fn files(sys: &dyn Sys, dir: &JobDir) -> PathBuf {
-    store_of(sys, dir).map_or_else(|| dir.path().join(FOLDER), |store| store.join(FILES))
+    store_of(sys, dir).map_or_else(|| dir.entry(JobEntry::Scratch), |store| store.join(FILES))
 }
 
 /// Returns the path at which the job with this run folder has its scratch folder.
@@ -120,7 +118,7 @@ fn recorded_target(sys: &dyn Sys, run: &Path) -> Option<PathBuf> {
 }
 
 pub(crate) fn store_of(sys: &dyn Sys, dir: &JobDir) -> Option<PathBuf> {
-    match sys.kind(&dir.path().join(STORE_LINK)) {
+    match sys.kind(&dir.entry(JobEntry::ScratchLink)) {
         Ok(FileKind::Link(store)) => Some(store),
         _ => None,
     }
@@ -134,13 +132,13 @@ fn make_store(sys: &dyn Sys, dir: &JobDir, disk: &Path) -> io::Result<PathBuf> {
         sys.remove_dir(&store)?;
         return Err(io::Error::other("users could rename what is in it: give it to root, with mode 755 or 1777"));
     }
-    sys.symlink(&store, &dir.path().join(STORE_LINK))?;
+    sys.symlink(&store, &dir.entry(JobEntry::ScratchLink))?;
     Ok(store)
 }
 
 /// Binds the store's files into the job's folder, if the job has a store. Returns the path in the job's folder.
 fn mount_store(sys: &dyn Sys, dir: &JobDir) -> io::Result<PathBuf> {
-    let folder = dir.path().join(FOLDER);
+    let folder = dir.entry(JobEntry::Scratch);
     ensure_dir(sys, &folder, 0o1777, None)?;
     if let Some(store) = store_of(sys, dir) {
         sys.bind(&store.join(FILES), &folder)?;
@@ -173,10 +171,10 @@ pub(crate) fn receive(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Res
 pub(crate) fn remove(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let Some(store) = store_of(sys, dir) else { return Ok(()) };
     // The bind exists only in the supervisor's mount namespace.
-    sys.unmount(&dir.path().join(FOLDER)).log_err();
+    sys.unmount(&dir.entry(JobEntry::Scratch)).log_err();
     // An epilog may have removed the store, and a user may have made something else under its name since.
     if matches!(sys.only_root_changes(&store), Ok(true)) {
         sys.remove_tree(&store)?;
     }
-    ignore_not_found(sys.remove_file(&dir.path().join(STORE_LINK)))
+    ignore_not_found(sys.remove_file(&dir.entry(JobEntry::ScratchLink)))
 }

@@ -22,6 +22,7 @@ use crate::checkpoint::saving::forecast::{SaveNeed, differs_notably};
 use crate::checkpoint::{dump_time, gpu, handled_bytes, saving::handover, saving::sizes, saving::timing};
 use crate::container::image;
 use crate::disk_use::DiskUse;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::{notice, policy};
 
@@ -37,9 +38,6 @@ const TRIAL_DELAY: Duration = Duration::from_secs(300);
 const TRIAL_MEMORY_BYTES: u64 = 1 << 30;
 
 const TRIAL_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
-
-/// The file in a job's folder that says that its standard error has had the warning.
-const WARNED_FILE: &str = "slow-save.told";
 
 pub(super) struct GraceWatch {
     started: Instant,
@@ -134,7 +132,7 @@ impl Daemon {
         let reported = self.grace.reported.get(&key).copied();
         let verdict = judge(forecast, allowed_time(held, grace_s), grace_s, reported.flatten());
         let dir = self.disk.job_dir(key);
-        let warned_file = dir.path().join(WARNED_FILE);
+        let warned_file = dir.entry(JobEntry::SlowSaveTold);
         // A job that saves its training loses little without a dump, so its output is left alone.
         if let Some(slow) = verdict
             && File::create_new(&warned_file).is_ok()

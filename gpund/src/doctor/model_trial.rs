@@ -19,6 +19,7 @@ use crate::config::MachineConfig;
 use crate::gpu::program::{self, ProgramMode};
 use crate::gpu::proof::{DRIVER_MIN, TrialOutcome, why_never_saved};
 use crate::gpu::{NodeGpus, slice};
+use crate::launch::entry::JobEntry;
 use crate::launch::error::{Shortage, is_shortage};
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit, JobGpus, SavePermit};
@@ -476,7 +477,7 @@ fn checkpoint_duration_ms(call: &str) -> Option<u64> {
 fn read_job_file(dir: &JobDir, path: &str) -> Option<String> {
     let below_tmp = Path::new(path).strip_prefix("/tmp").ok()?;
     // Root reads what the job has written, so a link must not lead out of the folder.
-    let file = open_in_root(&dir.path().join("tmp"), below_tmp).ok()?;
+    let file = open_in_root(&dir.entry(JobEntry::Tmp), below_tmp).ok()?;
     let mut text = String::new();
     file.take(1 << 20).read_to_string(&mut text).ok()?;
     Some(text)

@@ -33,6 +33,7 @@ use super::sample::{EMPTY_TIMEOUT, GpuSample};
 use super::slice::{self, HostMemory};
 use super::split::{GpuHolder, split};
 use super::{NodeGpus, boot_id, driver_command, health, nvidia};
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuUnit, JobGpus};
 use crate::launch::shim_client::ShimClient;
@@ -155,7 +156,7 @@ fn read_launch_with_gpus(job_dir: &Path) -> io::Result<Option<LaunchSpec>> {
 }
 
 fn usage_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu-used.json")
+    dir.entry(JobEntry::GpuUsage)
 }
 
 /// Returns what a job has used of its GPUs, or `None` if they were never sampled.
@@ -169,7 +170,7 @@ pub(crate) fn read_energy_j(dir: &JobDir) -> Option<u64> {
 }
 
 fn history_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu-history.json")
+    dir.entry(JobEntry::GpuHistory)
 }
 
 /// Returns a job's use of its GPUs over time, or `None` if they were not sampled since its container started.

@@ -12,6 +12,7 @@ use gpun_proto::pb;
 
 use super::nvidia;
 use super::sample::GpuSample;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuKind, GpuSet};
 use crate::launch::spec::LaunchSpec;
@@ -34,7 +35,7 @@ pub(crate) fn of_launch(offered: &GpuSet, limits: &pb::Limits) -> BTreeMap<Strin
 }
 
 fn answer_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu-limit.json")
+    dir.entry(JobEntry::GpuLimit)
 }
 
 /// Asks the driver to limit a job that is about to start, and records the answer. Runs in a child of the supervisor.

@@ -12,6 +12,7 @@ use std::path::Path;
 use gpun_host::log::Discard as _;
 use gpun_node::training::{FitReport, REPORT_BYTES_MAX, Request, is_report_file};
 
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::training::{CONTROL_DIR, REPORTS, REQUEST};
 use crate::sys::identity::Identity;
@@ -46,7 +47,7 @@ impl ControlFiles {
         let file = raw::descriptor_path(&control_dir).join(REQUEST);
         let Some(request) = request else { return ignore_not_found(fs::remove_file(file)) };
         // The new file is made outside the run folder, which a checkpoint may be copying.
-        let new = self.dir.path().join("training-request.new");
+        let new = self.dir.entry(JobEntry::NewTrainingRequest);
         gpun_host::file::replace_unsynced(&new, request.line().as_bytes(), 0o644)?;
         fs::rename(new, file)
     }

@@ -378,7 +378,7 @@ mod tests {
         let folder = temp.path().join(Key::new(7, 2).to_string());
         let dir = JobDir::prepare(&folder, &spec(), b"").unwrap();
         dir.reserve_exit().unwrap();
-        for file in [dir.launch(), dir.running(), folder.join("agent.json"), dir.exit()] {
+        for file in [dir.launch(), dir.running(), dir.entry(crate::launch::entry::JobEntry::AgentRecord), dir.exit()] {
             std::fs::write(file, "").unwrap();
         }
         let sys = RecordingSys::with(&[("/proc/self/mountinfo", "")]);

@@ -13,6 +13,7 @@ use gpun_host::log::Discard as _;
 use gpun_node::shimlink::Event;
 use gpund_store::room::NodeStores;
 
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
@@ -23,9 +24,6 @@ use crate::sys::{Linux, volume};
 /// The two lines that a round sends on the supervisor's socket. Each is answered by an [`Event::Done`].
 pub(super) const PAUSE: &[u8] = b"pause";
 pub(super) const RESUME: &[u8] = b"resume";
-
-/// In the job's folder: the time, by the boot clock, before which no round may pause the job again.
-const NEXT_PAUSE_FILE: &str = "next-pause";
 
 /// The job runs at least this many times as long as a pause has exceeded [`BRIEF_PAUSE`].
 const RUN_FACTOR: u32 = 20;
@@ -49,7 +47,7 @@ impl PausableJob {
     }
 
     fn next_pause_file(&self) -> PathBuf {
-        self.dir.path().join(NEXT_PAUSE_FILE)
+        self.dir.entry(JobEntry::NextPause)
     }
 
     /// The job stays paused at most until the returned connection is dropped.

@@ -11,6 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::round_pause::{PAUSE, RESUME};
 use super::supervisor::Supervisor;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::sys::{self, Sys, ignore_not_found};
 
@@ -224,5 +225,5 @@ fn answer(supervisor: &mut Supervisor<'_>, line: &[u8], client: &mut Client) -> 
 
 /// Removes the supervisor's socket, once nothing listens on it any more.
 pub fn remove_socket(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
-    ignore_not_found(sys.remove_file(&dir.path().join(crate::launch::shim_client::SOCKET)))
+    ignore_not_found(sys.remove_file(&dir.entry(JobEntry::Socket)))
 }

@@ -8,10 +8,9 @@ use std::path::{Component, Path, PathBuf};
 
 use gpun_host::mountinfo::{self, Mount};
 
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, is_missing_or_torn, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
-
-const FILE: &str = "spool-target.json";
 
 /// Records the folder, unless the running container cannot write to all that the machine has at that path.
 pub(super) fn record(dir: &JobDir, spec: &LaunchSpec, init_pid: i32) -> io::Result<()> {
@@ -22,12 +21,12 @@ pub(super) fn record(dir: &JobDir, spec: &LaunchSpec, init_pid: i32) -> io::Resu
     if place.is_none() || place != writable_place(&machine, &outside) {
         return Ok(());
     }
-    write_json(&dir.path().join(FILE), &outside, false)
+    write_json(&dir.entry(JobEntry::SpoolTarget), &outside, false)
 }
 
 /// Returns the recorded folder. The record holds only if no part of the path is a link.
 pub(super) fn read(dir: &JobDir) -> io::Result<Option<PathBuf>> {
-    match read_json(&dir.path().join(FILE)) {
+    match read_json(&dir.entry(JobEntry::SpoolTarget)) {
         Err(error) if is_missing_or_torn(&error) => Ok(None),
         other => other.map(Some),
     }

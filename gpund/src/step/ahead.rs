@@ -11,6 +11,7 @@ use tokio::process::{Child, Command};
 
 use super::grant::{SESSION_KEY_VARIABLE, StepGrant};
 use crate::event::StepRequest;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::text::to_hex;
@@ -28,7 +29,7 @@ pub(super) struct GatedProcess {
 impl GatedProcess {
     /// Starts the process for a request that has been authenticated. The job's supervisor must have been started.
     pub fn spawn(shim: &Path, dir: &JobDir, step: &DesiredStep, request: &StepRequest) -> io::Result<Self> {
-        let log = std::fs::OpenOptions::new().append(true).open(dir.path().join("shim.log"))?;
+        let log = std::fs::OpenOptions::new().append(true).open(dir.entry(JobEntry::Log))?;
         let (gate_reader, gate) = io::pipe()?;
         let mut command = Command::new(shim);
         command.arg(ShimMode::Step.word()).arg(dir.path()).arg(step.step.to_string());

@@ -30,6 +30,7 @@ use super::grant::StepGrant;
 use super::handover;
 use super::record::{StepEnd, StepFiles};
 use super::x11::SavedDisplay;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Sys, ignore_not_found};
@@ -217,7 +218,7 @@ pub(super) fn is_away(dir: &JobDir) -> bool {
 
 /// Lets srun reconnect and new steps begin, for a job that continues on this node after a dump.
 pub fn resume_steps(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
-    let folder = dir.path().join("steps");
+    let folder = dir.entry(JobEntry::Steps);
     for name in sys.list(&folder).unwrap_or_default() {
         if name.ends_with(".left") {
             ignore_not_found(sys.remove_file(&folder.join(name)))?;
@@ -240,7 +241,7 @@ pub fn start_again(dir: &JobDir, images: &Path) -> io::Result<()> {
         let mut command = Command::new("/proc/self/exe");
         command.arg(ShimMode::StepAgain.word()).arg(dir.path()).arg(step.to_string());
         // The child must not inherit this process's standard error, because the parent waits for that to close.
-        let log = fs::OpenOptions::new().append(true).create(true).open(dir.path().join("shim.log"))?;
+        let log = fs::OpenOptions::new().append(true).create(true).open(dir.entry(JobEntry::Log))?;
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
         let mut answer = String::new();
         if let Some(stdout) = child.stdout.take() {

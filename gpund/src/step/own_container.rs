@@ -18,6 +18,7 @@ use tokio::process::{Child, Command};
 use super::enroot;
 use super::image_settings::{self, read_task};
 use crate::container::embed::install_init;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{DepotImage, Hooks, ImageRoot, LaunchSpec, Mount, MoveFacts, OpenMode, Root, Stdio};
 use crate::sys::cgroup::Cgroups;
@@ -29,7 +30,7 @@ use crate::sys::{Linux, tree};
 pub use crate::former::step::own_container::*;
 
 /// The subfolder of a job's folder that holds its steps' containers.
-pub const FOLDER: &str = "containers";
+pub const FOLDER: &str = JobEntry::StepContainers.name();
 
 /// The time between two checks of a container that is being created.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -63,7 +64,7 @@ impl OwnContainer {
             return Err(io::Error::other("the steps of a job with --workspace=sync run in its own image"));
         }
         let name = part_name(&wanted.name, step)?;
-        let folder = job.path().join(FOLDER);
+        let folder = job.entry(JobEntry::StepContainers);
         DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         // Two steps may name the same container at once, and only one of them must create it.
         let creation_lock = File::create(folder.join("lock"))?;

@@ -23,6 +23,7 @@ use gpun_node::usage::TaskCounters;
 use serde::{Deserialize, Serialize};
 
 use crate::gpu::monitor::read_energy_j;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::sys::{Linux, Sys};
 
@@ -73,7 +74,7 @@ impl StepEnd {
     }
 }
 
-const FOLDER: &str = "steps";
+const FOLDER: &str = JobEntry::Steps.name();
 
 const LOCK: &str = "lock";
 const SOCKET: &str = "sock";

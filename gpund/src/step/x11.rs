@@ -29,6 +29,7 @@ use tokio::sync::mpsc::Sender;
 
 use super::placed::ContainerInit;
 use super::task::PipeFolder;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{ignore_not_found, raw};
@@ -52,7 +53,7 @@ pub struct SavedDisplay {
 
 /// Returns the path of the file that exists if the job's latest dump was begun because the job has to leave.
 fn leaving_marker(dir: &JobDir) -> PathBuf {
-    dir.path().join("steps/leaving")
+    dir.entry(JobEntry::Steps).join("leaving")
 }
 
 /// Tells a job's steps whether they may close their X11 connections for the dump that follows.

@@ -16,6 +16,7 @@ use gpun_node::phase::ExitRecord;
 use serde::{Deserialize, Serialize};
 
 use super::folder::{JobDir, read_json, write_json};
+use crate::entry::JobEntry;
 
 #[doc(hidden)]
 pub use crate::former::attempts::*;
@@ -264,7 +265,7 @@ pub fn read_record(dir: &JobDir) -> Option<Record> {
 }
 
 fn record_path(dir: &JobDir) -> PathBuf {
-    dir.path().join("agent.json")
+    dir.entry(JobEntry::AgentRecord)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::checkpoint::PRIVATE_FOLDERS;
 use crate::container::editors;
 use crate::container::pin::user_sources_folder;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::identity::Identity;
@@ -71,7 +72,7 @@ impl ContainerView {
     pub fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
         let BundleConfig { mounts, root } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
         let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.private_folder(name)).collect();
-        let has_editors = dir.path().join(editors::FOLDER).exists();
+        let has_editors = dir.entry(JobEntry::Editors).exists();
         for Mount { source, .. } in &mounts {
             let is_staged = spec.sealed.is_some() && source.starts_with(user_sources_folder(spec));
             if is_staged || (has_editors && editors::is_editor_folder(dir, source)) {

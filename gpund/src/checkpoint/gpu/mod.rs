@@ -45,6 +45,7 @@ use serde::{Deserialize, Serialize};
 use super::{DumpPurpose, saving::handover};
 use crate::container::bundle;
 use crate::gpu::driver_command;
+use crate::launch::entry::JobEntry;
 use crate::launch::error::Shortage;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuSet, JobGpus};
@@ -64,7 +65,7 @@ pub(crate) use release::{claim, is_released, withdraw_claim};
 pub use crate::former::checkpoint::gpu::*;
 
 /// The name of the [`MoveRecord`], both in the job's folder and among the images of its checkpoint.
-const RECORD_FILE: &str = "gpu.json";
+const RECORD_FILE: &str = JobEntry::GpuMove.name();
 
 /// The environment variable that tells the mover how much time its caller has left, in milliseconds. A supervisor that
 /// does not wait for the mover does not set it.
@@ -72,9 +73,6 @@ const TIME_VARIABLE: &str = "GPUN_WITHIN_MS";
 
 /// The environment variable that is set for [`run_take_off`] if the job runs on after its dump.
 const STAYS_VARIABLE: &str = "GPUN_STAYS";
-
-/// The file in a job's folder that says that the driver has restored its programs at least once.
-const RESTORED_FILE: &str = "gpu.restored";
 
 /// How long a job that has no dump to leave with waits for others to free its GPUs' memory.
 const GPU_MEMORY_PATIENCE: Duration = Duration::from_secs(600);
@@ -159,12 +157,12 @@ impl MoveRecord {
 }
 
 fn record_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(RECORD_FILE)
+    dir.entry(JobEntry::GpuMove)
 }
 
 /// Returns the file that logs each call of the driver, with its duration in milliseconds and its result.
 pub(crate) fn log_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu.log")
+    dir.entry(JobEntry::GpuLog)
 }
 
 /// Returns whether the job is wholly or partly off its GPUs, and so must not run before [`run_put_on`] has succeeded.
@@ -262,7 +260,7 @@ pub(super) fn thaw_briefly(dir: &JobDir, deadline: Instant) -> io::Result<()> {
 /// Returns whether the job has programs that the driver has restored, and that can be asked to leave their GPUs.
 pub(crate) fn can_park(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> bool {
     // A frozen job may run on another node by now, so it is not thawed for this.
-    dir.path().join(RESTORED_FILE).exists()
+    dir.entry(JobEntry::GpusRestored).exists()
         && !is_off(dir)
         && !handover::is_under_way(dir)
         && !cgroups.is_frozen(&Linux, &spec.cgroup())
@@ -376,9 +374,9 @@ pub fn run_thaw_briefly(dir: &JobDir) -> io::Result<()> {
 }
 
 /// Returns the file that exists once a mover of the job has failed for a lack of memory. `gpun doctor --gpu` looks for
-/// it, because the supervisor passes on only the text of the failure.
+/// it, because the daemon gets only the text of the failure.
 pub(crate) fn shortage_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu-shortage")
+    dir.entry(JobEntry::GpuShortage)
 }
 
 fn note_shortage(dir: &JobDir, error: &io::Error) {

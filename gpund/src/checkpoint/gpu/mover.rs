@@ -10,13 +10,14 @@ use gpun_host::log::Discard as _;
 use super::obstacle::{self, GpuHolder, GpuWorkload, ManagedMemory, is_stopped};
 use super::ptrace_stop::{detach_from_gpus, stop_and_thaw};
 use super::{
-    MoveRecord, MoveStage, RESTORED_FILE, STAYS_VARIABLE, callers_time, driver_share, find_holders, is_off, log_file,
-    memory, pair_gpus, record_file,
+    MoveRecord, MoveStage, STAYS_VARIABLE, callers_time, driver_share, find_holders, is_off, log_file, memory,
+    pair_gpus, record_file,
 };
 use crate::checkpoint::saving::dump::{RETRY_INTERVAL, freeze, has_own_files};
 use crate::checkpoint::{DumpPurpose, saving::handover, saving::timing};
 use crate::container::gpus::kept_libraries;
 use crate::gpu::{Sampler, account, nvidia};
+use crate::launch::entry::JobEntry;
 use crate::launch::error::Shortage;
 use crate::launch::folder::{JobDir, read_json};
 use crate::launch::gpus::{GpuSet, JobGpus, SavePermit};
@@ -431,7 +432,7 @@ impl<'a> Mover<'a> {
 
     fn copy_to_gpus(&self, pid: i32, pairs: &[(&str, &str)]) -> io::Result<()> {
         // Without this file the program is merely not parked before it is killed.
-        fs::write(self.dir.path().join(RESTORED_FILE), "").log_err();
+        fs::write(self.dir.entry(JobEntry::GpusRestored), "").log_err();
         match self.call("Restore", |cuda| cuda.restore(pid, pairs)) {
             Err(error) if CudaError::code_of(&error) == Some(cuda::OUT_OF_MEMORY) => {
                 Err(Shortage(format!("its GPU has too little free memory: {error}")).into())

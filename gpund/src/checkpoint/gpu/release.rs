@@ -14,6 +14,7 @@ use gpun_host::log::Discard as _;
 
 use super::obstacle::dies_of;
 use super::{MoveRecord, record_file};
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json};
 use crate::sys::ignore_not_found;
 
@@ -21,11 +22,11 @@ use crate::sys::ignore_not_found;
 const LAUNCHERS: [&str; 5] = ["srun", "torchrun", "pt_elastic", "timeout", "uv"];
 
 fn claim_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu.claimed")
+    dir.entry(JobEntry::GpusClaimed)
 }
 
 fn release_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("gpu.released")
+    dir.entry(JobEntry::GpusReleased)
 }
 
 /// Notes that the machine's owner waits for the job's GPUs.

@@ -30,6 +30,7 @@ use crate::checkpoint::vault::Vault;
 use crate::checkpoint::vault::journal::{Journal, JournalKind};
 use crate::checkpoint::vault::received::{ArrivingChunks, ChunkIntake, KnownChunks, ReceivedFile};
 use crate::checkpoint::{DumpPurpose, criu, memory::live_memory};
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::version::{Version, find_version};
@@ -40,9 +41,6 @@ const MEMORY_BYTES_MIN: u64 = 16 << 20;
 
 /// The versions of CRIU whose protocol `page_stream` knows.
 const KNOWN_VERSIONS: RangeInclusive<Version> = (4, 0)..=(4, 2);
-
-/// This file in a job's folder has CRIU write files of pages. It holds the cause, for operators.
-const FAILURE_MARK: &str = "page-server.failed";
 
 /// The least number of the descriptor that CRIU inherits. runc reuses low numbers when it starts a program.
 const SOCKET_NUMBER_MIN: i32 = 200;
@@ -75,7 +73,7 @@ pub(crate) fn receive_during(
 ) -> io::Result<()> {
     let note_failure = |error: &io::Error| {
         // Without the mark, the next try uses a page server again.
-        fs::write(dir.path().join(FAILURE_MARK), format!("{error}\n")).log_err();
+        fs::write(dir.entry(JobEntry::PageServerFailed), format!("{error}\n")).log_err();
     };
     let server = PageServer::start(dir, spec, purpose, memory_bytes).inspect_err(note_failure)?;
     let dumped = run_criu();
@@ -87,7 +85,7 @@ pub(crate) fn receive_during(
 }
 
 pub(crate) fn has_failed(dir: &JobDir) -> bool {
-    dir.path().join(FAILURE_MARK).exists()
+    dir.entry(JobEntry::PageServerFailed).exists()
 }
 
 fn is_fault_of_server(criu_failure: &io::Error, received: &io::Result<()>) -> bool {

@@ -12,17 +12,15 @@ use gpun_host::log::Discard as _;
 use gpun_node::phase::Leaving;
 
 use super::dump::copy_folder;
-use crate::launch::folder::{FALLBACK, JobDir, read_json, write_json};
+use crate::launch::entry::JobEntry;
+use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::sys::{ignore_not_found, tree};
 
 /// This file in a dump's folder holds the time of the dump, in Unix milliseconds.
 const MARK_FILE: &str = "taken.json";
 
-/// Holds the checkpoint that the dump has become.
-const RESULT_FILE: &str = "fallback.json";
-
 pub(crate) fn folder(dir: &JobDir) -> PathBuf {
-    dir.path().join(FALLBACK)
+    dir.entry(JobEntry::Fallback)
 }
 
 /// Notes that `base` holds a whole periodic dump. Without the mark it is still stored, unless a drain comes.
@@ -64,12 +62,12 @@ pub(crate) fn discard(dir: &JobDir) {
 }
 
 pub(crate) fn write_result(dir: &JobDir, saved: &Leaving) -> io::Result<()> {
-    write_json(&dir.path().join(RESULT_FILE), saved, false)
+    write_json(&dir.entry(JobEntry::FallbackResult), saved, false)
 }
 
 /// Returns the checkpoint that was stored after the job's end, which the daemon must report before that end.
 pub(crate) fn read_result(dir: &JobDir) -> Option<Leaving> {
-    read_json(&dir.path().join(RESULT_FILE)).ok()
+    read_json(&dir.entry(JobEntry::FallbackResult)).ok()
 }
 
 #[cfg(test)]

@@ -4,9 +4,8 @@
 use gpun_host::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
-
-const PAUSES_FILE: &str = "pauses.json";
 
 /// The start and end of each pause, in Unix milliseconds. A total would not do, because a job can be paused between
 /// its dump and the end of the upload.
@@ -15,7 +14,7 @@ pub(crate) struct Pauses(Vec<(u64, Option<u64>)>);
 
 impl Pauses {
     pub fn read(dir: &JobDir) -> Self {
-        read_json(&dir.path().join(PAUSES_FILE)).unwrap_or_default()
+        read_json(&dir.entry(JobEntry::Pauses)).unwrap_or_default()
     }
 
     pub fn record(&mut self, dir: &JobDir, is_paused: bool, now_ms: u64) {
@@ -24,7 +23,7 @@ impl Pauses {
             (None | Some((_, Some(_))), true) => self.0.push((now_ms, None)),
             _ => return,
         }
-        write_json(&dir.path().join(PAUSES_FILE), self, false).warn_err("cannot record the job's pause");
+        write_json(&dir.entry(JobEntry::Pauses), self, false).warn_err("cannot record the job's pause");
     }
 
     pub fn total_ms_before(&self, at_ms: u64) -> u64 {

@@ -9,9 +9,10 @@ use gpun_node::phase::Leaving;
 use serde::de::DeserializeOwned;
 
 use super::in_depot;
-use super::save::{PERIODIC_CHECKPOINTS_FILE, last_saved, manifest_of, periodic_checkpoints, result_file};
+use super::save::{last_saved, manifest_of, periodic_checkpoints, result_file};
 use crate::checkpoint::vault::Vault;
 use crate::checkpoint::vault::index::JobIndex;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Linux;
@@ -25,7 +26,7 @@ pub(crate) fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) ->
 
 /// Works like [`newest_manifests`] for a caller that removes all others, and so fails at a record that it cannot read.
 pub(super) fn needed_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> io::Result<Vec<String>> {
-    let periodic: Option<Vec<Leaving>> = read_if_present(&dir.path().join(PERIODIC_CHECKPOINTS_FILE))?;
+    let periodic: Option<Vec<Leaving>> = read_if_present(&dir.entry(JobEntry::PeriodicCheckpoints))?;
     let last: Option<Leaving> = read_if_present(&result_file(dir))?;
     Ok(newest_of(spec, periodic.into_iter().flatten().chain(last), count))
 }
@@ -85,7 +86,7 @@ mod tests {
             [|path| fs::write(path, ""), |path| fs::create_dir(path), |path| std::os::unix::fs::symlink(path, path)];
         let spec = crate::launch::testing::spec();
         for damage in damages {
-            for name in [PERIODIC_CHECKPOINTS_FILE, "saved.json"] {
+            for name in [JobEntry::PeriodicCheckpoints, JobEntry::LastSaved].map(JobEntry::name) {
                 let temp = tempfile::tempdir().unwrap();
                 let dir = JobDir::new(temp.path());
                 needed_manifests(&dir, &spec, CHECKPOINTS_KEPT).unwrap();

@@ -7,7 +7,8 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use crate::launch::folder::{JobDir, SALT};
+use crate::launch::entry::JobEntry;
+use crate::launch::folder::JobDir;
 
 pub(crate) fn job_salt(dir: &JobDir) -> io::Result<[u8; 32]> {
     propose_salt(dir, rand::random())
@@ -15,13 +16,13 @@ pub(crate) fn job_salt(dir: &JobDir) -> io::Result<[u8; 32]> {
 
 /// Works like [`job_salt`], but waits for no other process if the salt exists. It never changes once it is complete.
 pub(crate) fn salt_of_frozen_job(dir: &JobDir) -> io::Result<[u8; 32]> {
-    let written = fs::read(dir.path().join(SALT)).unwrap_or_default();
+    let written = fs::read(dir.entry(JobEntry::Salt)).unwrap_or_default();
     written.try_into().or_else(|_| job_salt(dir))
 }
 
 /// Makes `proposed` the attempt's salt unless it has one already, and returns the one that it has now.
 pub(crate) fn propose_salt(dir: &JobDir, proposed: [u8; 32]) -> io::Result<[u8; 32]> {
-    let path = dir.path().join(SALT);
+    let path = dir.entry(JobEntry::Salt);
     let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(path)?;
     file.lock()?;
     let mut salt = [0; 32];

@@ -29,6 +29,7 @@ use crate::checkpoint::{
 };
 use crate::container::spool;
 use crate::launch::attempts::read_record;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
@@ -36,7 +37,7 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::{self, Linux, Sys, volume};
 
 /// The file in a job's folder that lists the checkpoints taken while the job ran.
-pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
+pub const PERIODIC_CHECKPOINTS_FILE: &str = JobEntry::PeriodicCheckpoints.name();
 
 /// How often a saver looks whether its job has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -327,7 +328,7 @@ pub(crate) fn manifest_of(outcome: Leaving) -> Option<String> {
 }
 
 pub(super) fn result_file(dir: &JobDir) -> PathBuf {
-    dir.path().join("saved.json")
+    dir.entry(JobEntry::LastSaved)
 }
 
 /// Returns the checkpoint that [`save`] or [`take_periodic`] stored last.
@@ -337,7 +338,7 @@ pub fn last_saved(sys: &dyn Sys, dir: &JobDir) -> Option<Leaving> {
 
 /// Returns the checkpoints in `PERIODIC_CHECKPOINTS_FILE`, oldest first. A missing or damaged file counts as empty.
 pub fn periodic_checkpoints(dir: &JobDir) -> Vec<Leaving> {
-    let Ok(bytes) = fs::read(dir.path().join(PERIODIC_CHECKPOINTS_FILE)) else { return Vec::new() };
+    let Ok(bytes) = fs::read(dir.entry(JobEntry::PeriodicCheckpoints)) else { return Vec::new() };
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 

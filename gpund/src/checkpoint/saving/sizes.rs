@@ -8,6 +8,7 @@ use gpun_host::log::Discard as _;
 use gpund_store::room;
 
 use crate::checkpoint::{PRIVATE_FOLDERS, saving::fallback};
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::tree::bytes_below;
@@ -51,7 +52,7 @@ pub(crate) fn copy_bytes(dir: &JobDir) -> u64 {
 
 /// Returns whether the file system copies a file without taking room, as Btrfs and XFS do.
 fn shares_blocks(dir: &JobDir) -> bool {
-    let trial = dir.path().join("reflink.trial");
+    let trial = dir.entry(JobEntry::ReflinkTrial);
     let copied =
         Command::new("cp").arg("--reflink=always").arg(dir.launch()).arg(&trial).stderr(Stdio::null()).status();
     fs::remove_file(trial).log_err();

@@ -13,6 +13,7 @@ use gpun_init::ssh_files;
 
 use crate::checkpoint::{DumpPurpose, criu};
 use crate::launch::attempts::read_record;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::record::StepFiles;
@@ -38,7 +39,7 @@ pub(crate) struct ObstacleRemover<'a> {
 }
 
 fn ended_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(ssh_files::ENDED)
+    dir.entry(JobEntry::EndedProcesses)
 }
 
 /// Returns one line that says what was ended so that the job could be saved, or `None` if nothing was.

@@ -8,19 +8,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use gpun_depot::attempt::DUMP_WAITS_MARK;
 use gpun_node::phase::Leaving;
 
 use super::in_depot;
 use super::save::{last_saved, periodic_checkpoints};
 use crate::checkpoint::vault::is_unreachable;
 use crate::launch::attempts::read_record;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Linux, ignore_not_found, raw, volume};
-
-/// Exists if the dump must not wait on this machine.
-const NO_WAIT_FILE: &str = "dump.nowait";
 
 const ABSENCE_WAIT: Duration = Duration::from_secs(7 * 86_400);
 const ROOM_WAIT_MIN: Duration = Duration::from_secs(60);
@@ -116,17 +113,17 @@ fn time_of(checkpoint: &Leaving) -> Option<u64> {
 }
 
 fn mark_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(DUMP_WAITS_MARK)
+    dir.entry(JobEntry::DumpWaits)
 }
 
 /// Tells the job's saver, now or later, to give up instead of waiting.
 pub(crate) fn forbid(dir: &JobDir) -> io::Result<()> {
-    fs::write(dir.path().join(NO_WAIT_FILE), "")
+    fs::write(dir.entry(JobEntry::DumpMayNotWait), "")
 }
 
 /// A controller that has ordered the attempt's end would not use its checkpoint.
 fn may_wait(dir: &JobDir) -> bool {
-    !dir.path().join(NO_WAIT_FILE).exists() && read_record(dir).is_none_or(|record| record.wish.end.is_none())
+    !dir.entry(JobEntry::DumpMayNotWait).exists() && read_record(dir).is_none_or(|record| record.wish.end.is_none())
 }
 
 /// Notes that the saver has given up.

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::ports::{self, state};
 use crate::checkpoint::images::{FILES_IMAGE, Image, file};
-use crate::launch::folder::{FIRST_ADDRESSES, JobDir, write_json};
+use crate::launch::entry::JobEntry;
+use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::ebpf::{CONTEXT, Hook, Instruction, exit_with, instruction, opcode};
@@ -46,7 +47,7 @@ pub(crate) fn record(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Option<First
     if spec.sealed.is_some() {
         return Ok(None);
     }
-    match fs::read(dir.path().join(FIRST_ADDRESSES)) {
+    match fs::read(dir.entry(JobEntry::FirstAddresses)) {
         Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes)?)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
@@ -72,7 +73,7 @@ pub(crate) fn redirect(first: &FirstAddresses, dir: &JobDir, spec: &LaunchSpec) 
     if spec.sealed.is_some() {
         return Ok(None);
     }
-    write_json(&dir.path().join(FIRST_ADDRESSES), first, false)?;
+    write_json(&dir.entry(JobEntry::FirstAddresses), first, false)?;
     let foreign: Vec<IpAddr> = first.addresses.iter().copied().filter(|address| ports::is_foreign(*address)).collect();
     let Some(example) = foreign.first() else { return Ok(None) };
     let failure = attach_programs(&foreign, &first.other_ports, spec).err();

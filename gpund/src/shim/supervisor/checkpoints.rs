@@ -9,6 +9,7 @@ use gpun_node::shimlink::Event;
 use super::{OWN_PROGRAM, Supervisor, log};
 use crate::checkpoint::saving::retention::{self, CHECKPOINTS_KEPT};
 use crate::checkpoint::{self, saving::fallback, saving::waiting_dump};
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
 use crate::shim::child_report::ChildReport;
@@ -32,7 +33,7 @@ impl Supervisor<'_> {
     fn record_checkpoint(&mut self, saved: Leaving) {
         self.checkpoints.push_back(saved.clone());
         // gpund reads this list after the attempt's end, to remove these checkpoints from the vault.
-        write_json(&self.dir.path().join(checkpoint::PERIODIC_CHECKPOINTS_FILE), &self.checkpoints, false)
+        write_json(&self.dir.entry(JobEntry::PeriodicCheckpoints), &self.checkpoints, false)
             .warn_err("cannot record the job's periodic checkpoints");
         self.pending_events.push(Event::Saved(saved));
     }

@@ -7,8 +7,8 @@ use gpun_node::shimlink::{ShimCommand, Target};
 use gpun_node::supervisor::Event;
 
 use super::{ChildTask, Supervisor};
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
-use crate::step::own_container;
 use crate::step::record::StepFiles;
 use crate::sys::process::hold_init;
 
@@ -126,7 +126,7 @@ impl Supervisor<'_> {
 
     /// Sends an order to process 1 of each step that has a container of its own.
     fn order_step_containers(&self, order: Order) {
-        let folder = self.dir.path().join(own_container::FOLDER);
+        let folder = self.dir.entry(JobEntry::StepContainers);
         for name in self.sys.list_dirs(&folder).unwrap_or_default() {
             if let Ok(Some(running)) = JobDir::new(folder.join(name)).read_running()
                 && let Ok(init) = hold_init(&running)

@@ -125,20 +125,11 @@ impl Supervisor<'_> {
         ExitRecord {
             job_id: self.spec.job_id,
             attempt: self.spec.attempt,
-            kind: ExitKind::Exited,
-            code: 0,
-            signal: 0,
             oom,
-            reason: None,
-            started_ms: 0,
             ended_ms: self.sys.now_ms(),
             usage,
-            drain: None,
-            leaving: None,
-            training: None,
-            tasks: None,
-            gpu_history: None,
             cause: Some(ExitCause::Other),
+            ..ExitRecord::default()
         }
     }
 

@@ -31,6 +31,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use gpun_depot::client::Depot;
+use gpund_launch::entry::JobEntry;
 use gpund_launch::spec::LaunchSpec;
 
 pub use self::contents::Content;
@@ -41,7 +42,7 @@ use self::user_folder::UserFolder;
 use super::image::{self, IMAGE_PERCENT};
 
 /// The subfolder of a job's folder with its changes to each scratch folder. They count as the job's use of the disk.
-pub const CHANGES_FOLDER: &str = "overlays";
+pub const CHANGES_FOLDER: &str = JobEntry::DataChanges.name();
 
 /// Opens a connection to the depot on which the job's files may be fetched.
 type OpenDepot<'a> = dyn Fn() -> io::Result<Depot> + 'a;

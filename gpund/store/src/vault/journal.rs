@@ -16,6 +16,7 @@ use gpun_node::moving::{JournalPosition, NAMES_PER_MESSAGE};
 
 use super::draft::{ChunkPlace, ImageId};
 use super::secret::SecretName;
+use gpund_launch::entry::JobEntry;
 
 const ROUND_BYTES: u64 = size_of::<u64>() as u64;
 
@@ -31,7 +32,7 @@ pub enum JournalKind {
 impl JournalKind {
     fn file_in(self, job_folder: &Path) -> PathBuf {
         job_folder.join(match self {
-            Self::Names => "chunks.journal",
+            Self::Names => JobEntry::ChunkJournal.name(),
             // It holds keys, and is removed with the dump.
             Self::Places => "checkpoint/places.journal",
         })
