@@ -1,4 +1,4 @@
-//! Simulates how a job's supervisor saves a job, so that the job can resume on another node.
+//! Simulates the dumps of a job, from which it can resume on another node.
 //!
 //! The simulation needs no vault, because a checkpoint's digest encodes its whole content: a [`Progress`].
 

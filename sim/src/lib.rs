@@ -31,6 +31,7 @@ pub mod load;
 pub mod message;
 pub mod node;
 mod rights;
+mod supervisor;
 pub mod world;
 
 use gpun_core::TimeMs;

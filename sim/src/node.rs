@@ -31,6 +31,7 @@ use crate::{
     leave::{self, Progress, SaveOutcome},
     load::Script,
     message::{FromNode, Launch, Ms, Session, ToNode},
+    supervisor::{Effect, SimSupervisor, node_events},
 };
 
 /// The time between two heartbeats, and the longest time between two turns.
@@ -41,6 +42,8 @@ const STREAM_TIMEOUT: Ms = 15_000;
 const DIAL_INTERVAL: Ms = 3_000;
 /// How long SIGKILL takes.
 const KILL_DELAY: Ms = 100;
+/// How long a periodic checkpoint takes.
+const CHECKPOINT_DURATION: Ms = 200;
 /// How long it takes to fetch an image ahead.
 const FETCH_DURATION: Ms = 4_000;
 /// The most launches that may be in progress at once.
@@ -71,10 +74,7 @@ pub struct Process {
     resumed_from: Progress,
     /// False if the job's client is outside, or other nodes have a part of the job.
     can_be_saved: bool,
-    /// The outcome of the save that is in progress, and when that is done.
-    leaving: Option<(SaveOutcome, Ms)>,
-    /// Whether a save has failed and the daemon has not been told yet.
-    save_failed: bool,
+    supervisor: SimSupervisor,
     /// Whether the restore of the checkpoint fails on this node.
     restore_fails: bool,
     /// Set for a job with `--checkpoint=training`.
@@ -392,7 +392,7 @@ impl SimNode {
             self.serve_stream(now);
         }
         for process in self.processes.values() {
-            let save_done = process.leaving.map_or(0, |(_, done)| done);
+            let save_done = process.supervisor.dump_end().unwrap_or(0);
             let fits_change = process.fits.as_ref().and_then(Fits::next_change).map_or(0, |at| at + self.booted);
             for moment in [process.starts, process.ends, save_done, fits_change] {
                 if moment > now {
@@ -414,7 +414,7 @@ impl SimNode {
                 fits.advance(frozen.is_some(), now - self.booted);
             }
             let Some(process) = self.processes.get(&key).cloned() else { continue };
-            if process.leaving.is_some_and(|(_, done)| done <= now) {
+            if process.supervisor.dump_end().is_some_and(|end| end <= now) {
                 self.finish_save(key, now);
                 continue;
             }
@@ -422,6 +422,9 @@ impl SimNode {
             let at = self.wall(process.starts);
             if started && let Some(folder) = self.folders.get_mut(&key) {
                 folder.started.get_or_insert(at);
+            }
+            if started && let Some(process) = self.processes.get_mut(&key) {
+                process.supervisor.start(now);
             }
             if now >= process.ends && process.frozen.is_none() {
                 self.record_exit(key, &process, now);
@@ -465,12 +468,6 @@ impl SimNode {
         }
         if started && let Some(fits) = &process.fits {
             self.handle(Event::Training(key, fits.status()), now);
-        }
-        if let Some(process) = self.processes.get_mut(&key)
-            && process.save_failed
-        {
-            process.save_failed = false;
-            self.handle(Event::NotSaved(key), now);
         }
         if let Some(exit) = folder.and_then(|folder| folder.exit) {
             self.handle(Event::Ended(key, exit), now);
@@ -569,7 +566,7 @@ impl SimNode {
                     desired.jobs.iter().any(|job| job.job == key.job && job.attempt == key.attempt)
                 });
                 if wanted || self.broken != Some(Break::KeepsUnwanted) {
-                    self.end_process(key, now + KILL_DELAY, (0, SIGKILL));
+                    self.supervise(key, &command, now);
                 }
             }
             ShimCommand::AbortLaunch
@@ -583,28 +580,9 @@ impl SimNode {
                 }
             }
             ShimCommand::Freeze { .. } if self.broken == Some(Break::GoesOnAlone) => {}
-            ShimCommand::Freeze { on } => {
-                if let Some(process) = self.processes.get_mut(&key) {
-                    process.freeze(on, now);
-                }
-            }
-            ShimCommand::Release { within_s } if within_s > 0 => {
-                self.node.report_move(key, true);
-                let seed = self.seed;
-                if let Some(process) = self.processes.get_mut(&key).filter(|process| process.leaving.is_none()) {
-                    let (fate, duration) = leave::fate(seed, key, now);
-                    let fate = if process.can_be_saved { fate } else { SaveOutcome::Refused };
-                    process.freeze(true, now);
-                    process.leaving = Some((fate, if fate == SaveOutcome::Stuck { Ms::MAX } else { now + duration }));
-                }
-            }
-            ShimCommand::Stay => {
-                self.node.report_move(key, false);
-                if let Some(process) = self.processes.get_mut(&key)
-                    && process.leaving.take().is_some()
-                {
-                    process.freeze(false, now);
-                }
+            ShimCommand::Release { within_s: 1.. } | ShimCommand::Stay => {
+                self.node.report_move(key, command != ShimCommand::Stay);
+                self.supervise(key, &command, now);
             }
             ShimCommand::SendAway if self.processes.get(&key).is_some_and(|process| process.script.held) => {
                 self.sent_away.push(key);
@@ -614,49 +592,56 @@ impl SimNode {
                     fits.ask(request, now - self.booted);
                 }
             }
-            ShimCommand::Save => self.take_checkpoint(key, now),
-            // No simulated script reacts to the other commands and signals.
-            _ => {}
+            _ => self.supervise(key, &command, now),
         }
     }
 
-    /// Completes a save: the job either exits with a checkpoint, or keeps running because it cannot be saved.
+    fn supervise(&mut self, key: Key, command: &ShimCommand, now: Ms) {
+        let Some(process) = self.processes.get_mut(&key) else { return };
+        let next_dump = if *command == ShimCommand::Save {
+            (SaveOutcome::Saved, CHECKPOINT_DURATION)
+        } else {
+            leave::fate(self.seed, key, now)
+        };
+        let effects = process.supervisor.obey(command, process.can_be_saved.then_some(next_dump), now);
+        self.apply_effects(key, effects, now);
+    }
+
+    fn apply_effects(&mut self, key: Key, effects: Vec<Effect>, now: Ms) {
+        for effect in effects {
+            match effect {
+                Effect::Freeze(on) => {
+                    self.processes.get_mut(&key).into_iter().for_each(|process| process.freeze(on, now))
+                }
+                Effect::Kill => self.end_process(key, now + KILL_DELAY, (0, SIGKILL)),
+                Effect::Report(report) if self.daemon => {
+                    let started = self.folders.get(&key).and_then(|folder| folder.started).unwrap_or(TimeMs(0));
+                    node_events(key, report, started).into_iter().for_each(|event| self.handle(event, now));
+                }
+                Effect::Report(_) => {}
+            }
+        }
+    }
+
+    /// Ends a dump. The job then exits with a checkpoint, or runs on.
     fn finish_save(&mut self, key: Key, now: Ms) {
         let wall = self.wall(now);
         let Some(process) = self.processes.get(&key) else { return };
         let ended = self.end_time(key, process, now);
         let Some(process) = self.processes.get_mut(&key) else { return };
-        if let Some((SaveOutcome::Saved, _)) = process.leaving.take() {
-            let saved = process.progress(now).saved(wall.0);
-            let training = process.fits.as_ref().map(Fits::status);
-            self.processes.remove(&key);
-            if let Some(folder) = self.folders.get_mut(&key) {
-                let exit = exit_record(key, ExitKind::Exited, (0, SIGKILL), folder.started, ended);
-                folder.exit = Some(ExitRecord { leaving: Some(saved), training, ..exit });
-            }
-        } else {
-            process.freeze(false, now);
-            process.save_failed = true;
+        let saved = process.progress(now).saved(wall.0);
+        let effects = process.supervisor.end_dump(saved.clone(), now);
+        if !process.supervisor.is_dumped() {
+            return self.apply_effects(key, effects, now);
         }
-        if self.daemon
-            && let Some(exit) = self.folders.get(&key).and_then(|folder| folder.exit.clone())
-        {
+        let training = process.fits.as_ref().map(Fits::status);
+        self.processes.remove(&key);
+        let Some(folder) = self.folders.get_mut(&key) else { return };
+        let exit = exit_record(key, ExitKind::Exited, (0, SIGKILL), folder.started, ended);
+        let exit = folder.exit.insert(ExitRecord { leaving: Some(saved), training, ..exit }).clone();
+        if self.daemon {
             self.handle(Event::Ended(key, exit), now);
             self.handle(Event::Closed(key), now);
-        }
-    }
-
-    /// Takes a checkpoint of a job that keeps running.
-    fn take_checkpoint(&mut self, key: Key, now: Ms) {
-        let started = self.folders.get(&key).and_then(|folder| folder.started).map_or(0, |at| at.0);
-        let wall = self.wall(now);
-        let Some(process) = self.processes.get(&key) else { return };
-        if !process.can_be_saved || !process.is_live(now) {
-            return;
-        }
-        let saved = gpun_node::ledger::checkpoint(&process.progress(now).saved(wall.0), started, &[]);
-        if let Some(event) = saved.map(JobEvent::Saved) {
-            self.handle(Event::Kept(key, event), now);
         }
     }
 
@@ -699,8 +684,7 @@ impl SimNode {
                 killed_while_frozen: false,
                 resumed_from,
                 can_be_saved,
-                leaving: None,
-                save_failed: false,
+                supervisor: SimSupervisor::default(),
                 restore_fails,
                 fits,
             },
@@ -725,7 +709,6 @@ impl SimNode {
             && !(process.script.held && self.broken == Some(Break::HoldsOn))
         {
             process.ends = at;
-            process.leaving = None;
             let was_frozen = process.frozen.take().is_some();
             let (_, signal) = exit;
             if was_frozen && signal == SIGKILL {

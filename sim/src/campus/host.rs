@@ -1,13 +1,12 @@
-//! A machine of a campus: the real node logic over containers whose supervisors are simulated.
+//! A machine of a campus: the real decisions of the daemon and the supervisors, over simulated programs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use gpun_core::{Digest, NodeId, TimeMs, command::JobEvent};
+use gpun_core::{Digest, NodeId, TimeMs};
 use gpun_node::{
     Act, Event, Node, Now,
     agent::Key,
     idle::Work,
-    ledger,
     phase::{Chip, ExitKind, ExitRecord, Leaving},
     shimlink::ShimCommand,
     training::{ControlDir, Storage, TrainingStatus},
@@ -20,9 +19,10 @@ use super::{
 };
 use crate::{
     START,
-    leave::Progress,
+    leave::{Progress, SaveOutcome},
     message::Ms,
     node::{SIGKILL, SIGTERM, exit_record},
+    supervisor::{Effect, SimSupervisor, node_events},
 };
 
 /// The data from which a container is started.
@@ -40,29 +40,15 @@ pub(super) struct Launch {
     pub gpus: u32,
 }
 
-/// The reason why a container is paused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PauseReason {
-    /// The container is starting, which takes time only if it restores a checkpoint.
-    Restore,
-    /// The program's memory is being saved, and it will keep running.
-    Save,
-    /// The program's memory is being saved, and it will then exit.
-    Leave,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Pause {
-    reason: PauseReason,
-    since: Ms,
-    until: Ms,
-}
-
 #[derive(Debug)]
 struct Container {
     launch: Launch,
-    started: Option<Ms>,
-    pause: Option<Pause>,
+    /// When the script starts. That takes time only if it is restored.
+    starts: Ms,
+    has_started: bool,
+    /// Since when the container is being restored or dumped.
+    paused: Option<Ms>,
+    supervisor: SimSupervisor,
     /// Set from the start of a job with `--checkpoint=training` or `best`.
     control_dir: Option<ControlDir>,
     /// The last status of the control directory that the node has received.
@@ -72,8 +58,9 @@ struct Container {
 impl Container {
     /// Returns when the pause ends, or else when the program changes by itself. Only the script's part drives that.
     fn next_change(&self, key: Key, programs: &Programs) -> Option<Ms> {
-        match self.pause {
-            Some(pause) => Some(pause.until),
+        match self.supervisor.dump_end() {
+            _ if !self.has_started => Some(self.starts),
+            Some(end) => Some(end),
             None if self.launch.runs_script => programs.next_change(key),
             None => None,
         }
@@ -218,41 +205,44 @@ impl Host {
 
     /// Handles a container whose pause is over, or whose program is due to change.
     fn advance(&mut self, key: Key, programs: &mut Programs, now: Ms) {
-        let Some(pause) = self.end_pause(key, now) else {
+        let Some(container) = self.containers.get_mut(&key) else { return };
+        if !container.has_started {
+            return self.start(key, programs, now);
+        }
+        let Some(paused) = container.paused else {
             if programs.advance(key, now) == Advanced::Complete {
                 self.end(key, 0, None, programs, now);
             }
             return;
         };
-        let Some(container) = self.containers.get_mut(&key) else { return };
-        let started = *container.started.get_or_insert(now);
         let progress = Progress { job: key.job, begun: key.attempt.0, ran: programs.frozen_work(key) };
-        let mut saved = progress.saved(wall(pause.since).0);
+        let mut saved = progress.saved(wall(paused).0);
         if let Leaving::Saved { gpus, .. } = &mut saved {
             *gpus = (container.launch.gpus > 0).then(|| Box::new((self.chip.clone(), container.launch.gpus)));
         }
-        match pause.reason {
-            PauseReason::Restore => self.start(key, programs, now),
-            PauseReason::Leave => self.end(key, SIGKILL, Some(saved), programs, now),
-            PauseReason::Save => {
-                container.set_frozen(key, false, programs, now);
-                if let Some(checkpoint) = ledger::checkpoint(&saved, wall(started).0, &[]) {
-                    self.handle(Event::Kept(key, JobEvent::Saved(checkpoint)), now);
-                }
-            }
+        let effects = container.supervisor.end_dump(saved.clone(), now);
+        if container.supervisor.is_dumped() {
+            return self.end(key, SIGKILL, Some(saved), programs, now);
+        }
+        self.apply_effects(key, effects, programs, now);
+    }
+
+    /// Ends a container's pause, if it has one, and counts its time.
+    fn end_pause(&mut self, key: Key, now: Ms) {
+        if let Some(container) = self.containers.get_mut(&key)
+            && let Some(paused) = container.paused.take()
+        {
+            self.saving_ms += (now - paused) * container.launch.program.weight;
         }
     }
 
-    /// Removes a container's pause, if it has one, and counts its time.
-    fn end_pause(&mut self, key: Key, now: Ms) -> Option<Pause> {
-        let container = self.containers.get_mut(&key)?;
-        let pause = container.pause.take()?;
-        self.saving_ms += (now - pause.since) * container.launch.program.weight;
-        Some(pause)
-    }
-
     fn start(&mut self, key: Key, programs: &mut Programs, now: Ms) {
-        let Some(Container { launch, control_dir, .. }) = self.containers.get_mut(&key) else { return };
+        self.end_pause(key, now);
+        let Some(Container { launch, has_started, supervisor, control_dir, .. }) = self.containers.get_mut(&key) else {
+            return;
+        };
+        *has_started = true;
+        supervisor.start(now);
         if launch.runs_script {
             programs.start(key, launch.program.clone(), launch.resume, now);
         }
@@ -270,25 +260,35 @@ impl Host {
         let training = container
             .control_dir
             .map(|control_dir| Box::new(control_dir.close(last_report.as_slice(), now).status().clone()));
-        let exit = exit_record(key, ExitKind::Exited, (0, signal), container.started.map(wall), wall(now));
+        let exit = exit_record(
+            key,
+            ExitKind::Exited,
+            (0, signal),
+            container.has_started.then(|| wall(container.starts)),
+            wall(now),
+        );
         self.handle(Event::Ended(key, ExitRecord { leaving, training, ..exit }), now);
         self.handle(Event::Closed(key), now);
     }
 
-    /// Pauses a container for a checkpoint of its memory, or reports that it cannot be saved.
-    fn save(&mut self, key: Key, reason: PauseReason, programs: &mut Programs, now: Ms) {
-        let Some(container) = self.containers.get_mut(&key) else { return };
-        let Some(takes) = container.launch.save_takes else {
-            self.handle(Event::Kept(key, JobEvent::NotSaved { why: "it cannot be saved".to_owned() }), now);
-            return self.handle(Event::NotSaved(key), now);
-        };
-        match &mut container.pause {
-            // The checkpoint that is being taken serves for both.
-            Some(pause) if reason == PauseReason::Leave => pause.reason = reason,
-            Some(_) => {}
-            None => {
-                container.pause = Some(Pause { reason, since: now, until: now + takes });
-                container.set_frozen(key, true, programs, now);
+    fn apply_effects(&mut self, key: Key, effects: Vec<Effect>, programs: &mut Programs, now: Ms) {
+        for effect in effects {
+            let Some(container) = self.containers.get_mut(&key) else { return };
+            match effect {
+                Effect::Freeze(true) => {
+                    container.paused.get_or_insert(now);
+                    container.set_frozen(key, true, programs, now);
+                }
+                Effect::Freeze(false) => {
+                    container.set_frozen(key, false, programs, now);
+                    self.end_pause(key, now);
+                }
+                Effect::Kill => self.end(key, SIGKILL, None, programs, now),
+                Effect::Report(report) => {
+                    node_events(key, report, wall(container.starts))
+                        .into_iter()
+                        .for_each(|event| self.handle(event, now));
+                }
             }
         }
     }
@@ -297,9 +297,16 @@ impl Host {
         match act {
             Act::Launch(key, launch, _) => {
                 let takes = launch.resume.and(launch.save_takes).unwrap_or(0);
-                let pause = Some(Pause { reason: PauseReason::Restore, since: now, until: now + takes });
-                self.containers
-                    .insert(key, Container { launch, started: None, pause, control_dir: None, reported: None });
+                let container = Container {
+                    launch,
+                    starts: now + takes,
+                    has_started: false,
+                    paused: Some(now),
+                    supervisor: SimSupervisor::default(),
+                    control_dir: None,
+                    reported: None,
+                };
+                self.containers.insert(key, container);
             }
             Act::Order(key, command) => self.obey(key, command, programs, now),
             Act::Forget(key, as_of) => self.handle(Event::Forgotten(key, as_of), now),
@@ -311,23 +318,22 @@ impl Host {
     fn obey(&mut self, key: Key, command: ShimCommand, programs: &mut Programs, now: Ms) {
         let Some(container) = self.containers.get_mut(&key) else { return };
         match command {
-            ShimCommand::Kill | ShimCommand::AbortLaunch => self.end(key, SIGKILL, None, programs, now),
+            ShimCommand::AbortLaunch => self.end(key, SIGKILL, None, programs, now),
             ShimCommand::Signal { signal, .. } if signal == i32::from(SIGTERM) => {
                 self.end(key, SIGTERM, None, programs, now);
-            }
-            ShimCommand::Save => self.save(key, PauseReason::Save, programs, now),
-            ShimCommand::Release { within_s } if within_s > 0 => self.save(key, PauseReason::Leave, programs, now),
-            ShimCommand::Stay => {
-                if let Some(pause) = &mut container.pause {
-                    pause.reason = PauseReason::Save;
-                }
             }
             ShimCommand::AskTraining(request) => {
                 if let Some(control_dir) = &mut container.control_dir {
                     control_dir.set_request(request);
                 }
             }
-            _ => {}
+            // No job of a campus is suspended or cut off.
+            ShimCommand::Freeze { .. } => {}
+            _ => {
+                let next_dump = container.launch.save_takes.map(|takes| (SaveOutcome::Saved, takes));
+                let effects = container.supervisor.obey(&command, next_dump, now);
+                self.apply_effects(key, effects, programs, now);
+            }
         }
     }
 }
