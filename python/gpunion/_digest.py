@@ -15,7 +15,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 from . import _generators, _job, _program, _weights
 from ._tensors import is_dense, is_instance, is_torch
@@ -37,34 +37,43 @@ _TIME_MAX = 1e10
 
 @dataclasses.dataclass(frozen=True)
 class Varying:
-    """A property that may be another on the next machine. A fit's name has `exact`, and its traits have the rest."""
+    """A property that may be another on the next machine. Saved trainings hold these, so the fields keep their names."""
 
+    # The whole value. It is part of a fit's name.
     exact: object
+    # The part that is the same on every machine.
     steady: object = None
     # Groups of computed values, which are compared with a tolerance.
     numbers: Sequence[Sequence[float]] = ()
 
 
+class Fingerprint(NamedTuple):
+    """Identifies a value across machines. In JSON it is a list of its fields."""
+
+    # Leaves out what depends on the machine.
+    digest: str
+    # See `Varying.numbers`.
+    numbers: Sequence[Sequence[float]]
+
+    def matches(self, other: Fingerprint) -> bool:
+        return self.digest == other.digest and all(map(_are_close, self.numbers, other.numbers))
+
+
 def digest(value: object) -> str:
     """Returns a digest of a value. An object of an unknown class counts only by the name of that class."""
-    return _job.hash_text(repr(_outline(value, _DEPTH_MAX, _exact)))
+    return _job.hash_text(repr(_canonical(value, _DEPTH_MAX, _exact)))
 
 
-def trait(value: object) -> list[Any]:
-    """Returns what `is_alike` compares: a digest without what depends on the machine, and groups of numbers."""
+def fingerprint(value: object) -> Fingerprint:
     numbers: list[Sequence[float]] = []
 
-    def steady(item: Any) -> Any:
+    def without_varying_parts(item: Any) -> Any:
         if not isinstance(item, Varying):
             return item
         numbers.extend(item.numbers)
         return item.steady
 
-    return [_job.hash_text(repr(_outline(value, _DEPTH_MAX, steady))), numbers]
-
-
-def is_alike(first: Sequence[Any], second: Sequence[Any]) -> bool:
-    return first[0] == second[0] and all(map(_are_close, first[1], second[1]))
+    return Fingerprint(_job.hash_text(repr(_canonical(value, _DEPTH_MAX, without_varying_parts))), numbers)
 
 
 def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
@@ -110,7 +119,7 @@ def data(dataset: Any, *, in_save: bool = False) -> list[object]:
         # A child cannot read samples that lie on a GPU.
         with _generators.preserved(), contextlib.suppress(Exception):
             samples = _sample(dataset, size)
-    return [size, Varying(*json.loads(samples)) if samples else ""]
+    return [size, Varying(**json.loads(samples)) if samples else ""]
 
 
 def _sample(dataset: Any, size: int) -> str:
@@ -125,7 +134,7 @@ def _sample(dataset: Any, size: int) -> str:
         exact.append([known for known, _ in agreed])
         steady.append([_without_floats(field, group) for (_, field), group in zip(agreed, numbers)])
         steady.append(exact[-1][_FIELDS_MAX:])
-    return json.dumps([digest(exact), digest(steady), numbers])
+    return json.dumps(dataclasses.asdict(Varying(digest(exact), digest(steady), numbers)))
 
 
 def _fields(dataset: Any, index: int) -> Sequence[Any]:
@@ -148,11 +157,11 @@ def _without_floats(field: Any, numbers: list[float]) -> str:
         found.extend(_thinned(item.reshape(-1), _ITEMS_MAX).tolist())
         return tuple(item.shape)
 
-    outline = _outline(field, _DEPTH_MAX, take)
+    canonical = _canonical(field, _DEPTH_MAX, take)
     finite = list(filter(math.isfinite, found))
     if finite:
         numbers += [*_thinned(finite, _FLOATS_SHOWN), sum(finite) / len(finite)]
-    return _job.hash_text(repr(outline))
+    return _job.hash_text(repr(canonical))
 
 
 def _in_child(action: Callable[[], str], limit_s: float) -> str | None:
@@ -184,7 +193,8 @@ def _in_child(action: Callable[[], str], limit_s: float) -> str | None:
                 os.waitpid(child, 0)
 
 
-def _outline(value: Any, depth: int, convert: Callable[[Any], Any]) -> object:
+def _canonical(value: Any, depth: int, convert: Callable[[Any], Any]) -> object:
+    """Returns plain data whose `repr` is the same in every attempt. `convert` replaces each item first."""
     value = convert(value)
     if isinstance(value, enum.Enum):
         return value.name
@@ -199,17 +209,17 @@ def _outline(value: Any, depth: int, convert: Callable[[Any], Any]) -> object:
     if isinstance(value, argparse.Namespace) or (dataclasses.is_dataclass(value) and hasattr(value, "__dict__")):
         value = vars(value)
     if isinstance(value, Mapping):
-        return sorted(repr(_outline(item, depth - 1, convert)) for item in value.items())
+        return sorted(repr(_canonical(item, depth - 1, convert)) for item in value.items())
     if isinstance(value, (set, frozenset)):
-        return sorted(repr(_outline(item, depth - 1, convert)) for item in value)
+        return sorted(repr(_canonical(item, depth - 1, convert)) for item in value)
     if isinstance(value, (list, tuple)):
-        return len(value), [_outline(item, depth - 1, convert) for item in _thinned(value, _ITEMS_MAX)]
+        return len(value), [_canonical(item, depth - 1, convert) for item in _thinned(value, _ITEMS_MAX)]
     if _is_array(value):
-        return _outline_array(value)
+        return _canonical_array(value)
     if is_torch(value, "Tensor"):
         return tuple(value.shape)
     if is_instance(value, "numpy", "ndarray"):
-        return _outline(value.tolist(), depth - 1, convert)
+        return _canonical(value.tolist(), depth - 1, convert)
     return type(value).__name__
 
 
@@ -226,7 +236,7 @@ def _thinned(values: Any, count: int) -> Any:
     return values[:: len(values) // count + 1]
 
 
-def _outline_array(array: Any) -> object:
+def _canonical_array(array: Any) -> object:
     values = _thinned(array.reshape(-1), _ITEMS_MAX).tolist()
     if not (_is_floating(array) and values):
         return tuple(array.shape), values

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any, Callable, NamedTuple
 
 from . import _job, _program
-from ._digest import digest, is_alike, trait
+from ._digest import Fingerprint, digest, fingerprint
 from ._ranks import Ranks
 
 BATCH_SIZE = "the batch size"
@@ -42,15 +42,21 @@ class Identity(NamedTuple):
     name: str
     # A digest of each property, by a name for messages.
     parts: dict[str, str]
-    # For each property that the framework describes, the ranks' traits, or a single one if all have the same.
-    traits: dict[str, list[Any]]
+    # For each property that the framework describes, the ranks' fingerprints, or a single one if all match.
+    fingerprints: dict[str, list[Fingerprint]]
 
     def for_manifest(self) -> dict[str, Any]:
-        return {"fit": self.name, "parts": self.parts, "traits": self.traits, "allocation": _allocation()}
+        return {"fit": self.name, "parts": self.parts, "traits": self.fingerprints, "allocation": _allocation()}
 
     def has_equal_ranks(self) -> bool:
         """Returns false if the program itself has divided the data or the model among the ranks."""
-        return all(len(traits) == 1 for name, traits in self.traits.items() if name != _SEED)
+        return all(len(of_ranks) == 1 for name, of_ranks in self.fingerprints.items() if name != _SEED)
+
+
+class _RankDescription(NamedTuple):
+    digests: dict[str, str]
+    # Between ranks, each becomes a list of its fields.
+    fingerprints: dict[str, Sequence[Any]]
 
 
 def agree(kind: str, describe: Callable[[], Mapping[str, object]], ranks: Ranks) -> Identity:
@@ -58,16 +64,17 @@ def agree(kind: str, describe: Callable[[], Mapping[str, object]], ranks: Ranks)
 
     The data and the seed count for each rank, in the order of the ranks. The program counts as the set of the tasks'.
     """
-    shares, traits = zip(*ranks.each(lambda: _describe_share(describe)))
+    shares = [_RankDescription(*share) for share in ranks.each(lambda: _describe_share(describe))]
     programs = ranks.each(_describe_program)
-    parts = {name: digest([share.get(name) for share in shares]) for name in shares[0]}
+    parts = {name: digest([share.digests.get(name) for share in shares]) for name in shares[0].digests}
     parts.update(programs[0] if ranks.size == 1 else _merge_programs(programs))
     parts[_RANKS] = str(ranks.size)
     stem = f"{kind}-{_job.hash_text(repr(sorted(parts.items())))}"
     # Each node counts for itself, so the same node must count, whichever ranks it has.
     counter = min(range(ranks.size), key=lambda rank: programs[rank]["$SLURM_NODEID"])
     number = ranks.each(lambda: _job.count(stem) if ranks.rank == counter else None)[counter]
-    return Identity(f"{stem}-{number}", parts, {name: _merge_traits(name, traits) for name in traits[0]})
+    fingerprints = {name: _merge_fingerprints(name, shares) for name in shares[0].fingerprints}
+    return Identity(f"{stem}-{number}", parts, fingerprints)
 
 
 def differences(identity: Identity, manifest: dict[str, Any]) -> list[str]:
@@ -78,9 +85,10 @@ def differences(identity: Identity, manifest: dict[str, Any]) -> list[str]:
     can_resize = int(identity.parts[_RANKS]) in manifest.get("rank counts", ())
     if _RANKS in names and can_resize and manifest["allocation"] != _allocation():
         names.difference_update(_OF_THE_SIZE)
-    for name in names.intersection(identity.traits, manifest.get("traits", ())):
-        saved, present = manifest["traits"][name], identity.traits[name]
-        if (len(saved) == len(present) or name == _SEED) and all(map(is_alike, saved, present)):
+    for name in names.intersection(identity.fingerprints, manifest.get("traits", ())):
+        saved = [Fingerprint(*fields) for fields in manifest["traits"][name]]
+        present = identity.fingerprints[name]
+        if (len(saved) == len(present) or name == _SEED) and all(map(Fingerprint.matches, saved, present)):
             names.remove(name)
     return sorted(names)
 
@@ -89,9 +97,9 @@ def _allocation() -> list[str]:
     return [_job.variable("SLURM_JOB_NUM_NODES"), _job.variable("SLURM_GPUS_ON_NODE")]
 
 
-def _merge_traits(name: str, shares: Sequence[dict[str, Any]]) -> list[Any]:
-    traits = [share.get(name, trait(None)) for share in shares]
-    return traits[:1] if all(is_alike(traits[0], other) for other in traits) else traits
+def _merge_fingerprints(name: str, shares: Sequence[_RankDescription]) -> list[Fingerprint]:
+    of_ranks = [Fingerprint(*share.fingerprints.get(name, fingerprint(None))) for share in shares]
+    return of_ranks[:1] if all(map(of_ranks[0].matches, of_ranks)) else of_ranks
 
 
 def difference(identity: Identity, manifests: list[dict[str, Any]]) -> str:
@@ -128,11 +136,11 @@ def _merge_programs(programs: list[dict[str, str]]) -> dict[str, str]:
     return {name: " ".join(sorted({program.get(name, "") for program in tasks.values()})) for name in names}
 
 
-def _describe_share(describe: Callable[[], Mapping[str, object]]) -> list[dict[str, Any]]:
-    """Returns this rank's digests and its traits."""
+def _describe_share(describe: Callable[[], Mapping[str, object]]) -> _RankDescription:
     torch = sys.modules.get("torch")
     parts = {_SEED: torch.initial_seed() if torch is not None else None, **describe()}
-    return [{name: summarize(value) for name, value in parts.items()} for summarize in (digest, trait)]
+    digests = {name: digest(value) for name, value in parts.items()}
+    return _RankDescription(digests, {name: fingerprint(value) for name, value in parts.items()})
 
 
 def _calling_code() -> Iterator[object]:

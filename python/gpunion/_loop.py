@@ -383,7 +383,7 @@ def _describe_data(loader: Any, *, in_save: bool = False) -> list[object]:
 def _is_same_data(saved: object, present: object) -> bool:
     if saved is None or _digest.digest(saved) == _digest.digest(present):
         return True
-    return _digest.is_alike(_digest.trait(saved), _digest.trait(present))
+    return _digest.fingerprint(saved).matches(_digest.fingerprint(present))
 
 
 def _capture_loader(loader: object) -> dict[str, Any]:

@@ -138,10 +138,10 @@ def test_a_save_names_the_gpus_that_its_pytorch_can_use(monkeypatch, kernels, de
 
 @pytest.mark.parametrize(("shift", "label", "is_alike"), [(1e-3, 0, True), (0.1, 0, False), (0, 1, False)])
 def test_computed_data_is_compared_with_a_tolerance(node, shift, label, is_alike):
-    def trait(shift, label):
-        return _digest.trait(_digest.data([([index / 10 + shift, -1.0], label) for index in range(20)]))
+    def fingerprint(shift, label):
+        return _digest.fingerprint(_digest.data([([index / 10 + shift, -1.0], label) for index in range(20)]))
 
-    assert node.attempt(lambda: _digest.is_alike(trait(0, 0), trait(shift, label))) == is_alike
+    assert node.attempt(lambda: fingerprint(0, 0).matches(fingerprint(shift, label))) == is_alike
 
 
 def test_only_public_numbers_that_changed_are_carried():

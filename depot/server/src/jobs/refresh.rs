@@ -48,6 +48,103 @@ struct HomeCopy {
 
 pub(super) type EntriesByPath = BTreeMap<Vec<u8>, FileEntry>;
 
+/// The lists that describe a workspace, or their names.
+#[derive(Debug, PartialEq)]
+struct WorkspaceLists<T> {
+    /// What was at home when the workspace was last sent or pulled.
+    last_at_home: T,
+    snapshot: Option<SnapshotLists<T>>,
+}
+
+/// The lists of the job's latest snapshot, by the names of its fields.
+#[derive(Debug, PartialEq)]
+struct SnapshotLists<T> {
+    results: T,
+    workspace: T,
+    restart: T,
+}
+
+impl<T> WorkspaceLists<T> {
+    /// Returns the list from which the job would start.
+    fn of_job(&self) -> &T {
+        self.snapshot.as_ref().map_or(&self.last_at_home, |snapshot| &snapshot.restart)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &T> {
+        let of_snapshot = self.snapshot.iter().flat_map(|lists| [&lists.results, &lists.workspace, &lists.restart]);
+        std::iter::once(&self.last_at_home).chain(of_snapshot)
+    }
+
+    fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        let of_snapshot =
+            self.snapshot.iter_mut().flat_map(|lists| [&mut lists.results, &mut lists.workspace, &mut lists.restart]);
+        std::iter::once(&mut self.last_at_home).chain(of_snapshot)
+    }
+
+    fn try_map<U, E>(&self, mut convert: impl FnMut(&T) -> Result<U, E>) -> Result<WorkspaceLists<U>, E> {
+        let last_at_home = convert(&self.last_at_home)?;
+        let snapshot = self.snapshot.as_ref().map(|lists| {
+            Ok(SnapshotLists {
+                results: convert(&lists.results)?,
+                workspace: convert(&lists.workspace)?,
+                restart: convert(&lists.restart)?,
+            })
+        });
+        Ok(WorkspaceLists { last_at_home, snapshot: snapshot.transpose()? })
+    }
+}
+
+/// The reason why a path differs between the last list at home and a new copy, although the user has not changed it.
+enum FalseChange {
+    /// It is the job's output or error file.
+    Output,
+    /// The job's version was delivered under another name.
+    Diverted,
+    /// The job has made it and it is still at home, but it is not sent. `.gpunignore` may name it, and `pull --all`
+    /// have brought it.
+    NotSent,
+    /// It is an earlier result for which the quota may have had no room.
+    LeftOut,
+}
+
+/// What tells the user's changes at home from those that a job's delivery has made.
+struct DeliveryHistory<'a> {
+    record: &'a JobRecord,
+    diversions: Diversions,
+    /// The files with which the job was submitted.
+    base: EntriesByPath,
+    results: EntriesByPath,
+    /// The results that any job has brought into the folder.
+    returned: EntriesByPath,
+    /// See [`HomeCopy::has_gaps`].
+    has_gaps: bool,
+}
+
+impl DeliveryHistory<'_> {
+    fn false_change(&self, path: &[u8], copy: &EntriesByPath) -> Option<FalseChange> {
+        let location = Path::new(self.record.workspace()).join(list::as_path(path));
+        if self.record.streams.iter().any(|stream| Path::new(&stream.path) == location) {
+            return Some(FalseChange::Output);
+        }
+        if self.diversions.home_path(path) != path {
+            return Some(FalseChange::Diverted);
+        }
+        if copy.contains_key(path) {
+            return None;
+        }
+        if self.has_gaps && self.returned.contains_key(path) {
+            return Some(FalseChange::LeftOut);
+        }
+        (!self.would_be_sent(path)).then_some(FalseChange::NotSent)
+    }
+
+    /// Returns true if a copy has this path whenever the folder at home does.
+    fn would_be_sent(&self, path: &[u8]) -> bool {
+        let is_returned_result = self.returned.contains_key(path) && self.results.contains_key(path);
+        self.base.contains_key(path) || (is_returned_result && !may_stay_by_name(path))
+    }
+}
+
 /// The paths that were changed at home.
 struct HomeChanges {
     /// The job gets these changes.
@@ -136,24 +233,21 @@ impl JobFiles {
         let mut at_home = by_path(&read_list(&self.store.file(self.key.uid, copy.list))?);
         let mut record = self.record.clone();
         let mut reader = self.lists();
-        let mut lists = Vec::new();
-        for list_name in workspace_lists(&mut record) {
-            lists.push(by_path(&*reader.get(list_name)?));
-        }
-        self.hide_false_changes(job, &lists[0], &mut at_home, copy.has_gaps)?;
+        let mut names = workspace_lists(&mut record);
+        let mut lists = names.try_map(|list_name| reader.get(list_name).map(|list| by_path(&list)))?;
+        self.hide_false_changes(job, &lists.last_at_home, &mut at_home, copy.has_gaps)?;
         let changes = take_home_changes(&mut lists, &at_home);
-        let lists: Vec<FileList> =
-            lists.into_iter().map(|entries| FileList { entries: entries.into_values().collect() }).collect();
-        for (list_name, list) in workspace_lists(&mut record).into_iter().zip(&lists) {
-            *list_name = self.store_list(list)?;
+        for (list_name, entries) in names.iter_mut().zip(lists.iter()) {
+            **list_name = self.store_list(&to_list(entries))?;
         }
+        let last_at_home = to_list(&lists.last_at_home);
 
         // The collector reads the base among the user's files, and keeps only what it names. So the job gets its own
         // links to the new contents, and to the old ones, which it may have copied.
         if record.delivered.is_empty() {
-            file::replace(&self.store.file(self.key.uid, name(&record.base)?), &lists[0].encode_to_vec(), 0o600)?;
+            file::replace(&self.store.file(self.key.uid, name(&record.base)?), &last_at_home.encode_to_vec(), 0o600)?;
         }
-        let contents: HashSet<Digest> = list::contents(&lists[0]).collect();
+        let contents: HashSet<Digest> = list::contents(&last_at_home).collect();
         for content in self.sent_contents().symmetric_difference(&contents) {
             self.adopt(*content)?;
         }
@@ -176,22 +270,18 @@ impl JobFiles {
         copy: &mut EntriesByPath,
         has_gaps: bool,
     ) -> Result<(), DepotError> {
-        let base = by_path(&*self.lists().get(&self.record.base)?);
-        let returned = by_path(&returned::paths_below(&self.store, self.key.uid, Path::new(&job.spec.work_dir))?);
         let results = self.record.snapshot.as_ref().map_or(&self.record.base, |snapshot| &snapshot.results);
-        let results = by_path(&*self.lists().get(results)?);
-        let diversions = Diversions::new(&self.record.diversions);
+        let history = DeliveryHistory {
+            record: &self.record,
+            diversions: Diversions::new(&self.record.diversions),
+            base: by_path(&*self.lists().get(&self.record.base)?),
+            results: by_path(&*self.lists().get(results)?),
+            returned: by_path(&returned::paths_below(&self.store, self.key.uid, Path::new(&job.spec.work_dir))?),
+            has_gaps,
+        };
         let paths: BTreeSet<Vec<u8>> = before.keys().chain(copy.keys()).cloned().collect();
         for path in paths {
-            let location = Path::new(self.record.workspace()).join(list::as_path(&path));
-            let is_output = self.record.streams.iter().any(|stream| Path::new(&stream.path) == location);
-            // The copy may lack a file that the job has made and that is still at home, such as one that `.gpunignore`
-            // names and `pull --all` has brought.
-            let would_be_sent = returned.contains_key(&path) && results.contains_key(&path) && !may_stay_by_name(&path);
-            let may_lack_room = has_gaps && returned.contains_key(&path);
-            let may_stay = may_lack_room || !(base.contains_key(&path) || would_be_sent);
-            let is_left_behind = may_stay && !copy.contains_key(&path);
-            if is_output || is_left_behind || diversions.home_path(&path) != path {
+            if history.false_change(&path, copy).is_some() {
                 copy.remove(&path);
                 copy.extend(before.get(&path).map(|entry| (path, entry.clone())));
             }
@@ -204,34 +294,44 @@ fn name_files(paths: &BTreeSet<Vec<u8>>) -> Option<String> {
     Some(first_and_more(paths.first()?, paths.len() as u64))
 }
 
-/// Returns the names of the lists that describe the workspace: first the one that was last at home, and last the job's
-/// whole one.
-fn workspace_lists(record: &mut JobRecord) -> Vec<&mut Vec<u8>> {
-    let mut names = vec![if record.delivered.is_empty() { &mut record.base } else { &mut record.delivered }];
-    if let Some(snapshot) = &mut record.snapshot {
-        names.extend([&mut snapshot.results, &mut snapshot.workspace, &mut snapshot.restart]);
+/// Returns the names of the lists in a record.
+fn workspace_lists(record: &mut JobRecord) -> WorkspaceLists<&mut Vec<u8>> {
+    WorkspaceLists {
+        last_at_home: if record.delivered.is_empty() { &mut record.base } else { &mut record.delivered },
+        snapshot: record.snapshot.as_mut().map(|snapshot| SnapshotLists {
+            results: &mut snapshot.results,
+            workspace: &mut snapshot.workspace,
+            restart: &mut snapshot.restart,
+        }),
     }
-    names
+}
+
+fn to_list(entries: &EntriesByPath) -> FileList {
+    FileList { entries: entries.values().cloned().collect() }
 }
 
 pub(super) fn by_path(list: &FileList) -> EntriesByPath {
     list.entries.iter().map(|entry| (entry.path.clone(), entry.clone())).collect()
 }
 
-/// Applies to all lists what differs between the first of them and the folder at home, as far as the lists agree on it.
-/// The lists are in the order of [`workspace_lists`].
-fn take_home_changes(lists: &mut [EntriesByPath], at_home: &EntriesByPath) -> HomeChanges {
-    let mut changed: BTreeSet<Vec<u8>> = lists[0].keys().chain(at_home.keys()).cloned().collect();
+/// Applies to all lists what differs between the last list at home and the folder now, as far as the lists agree on it.
+fn take_home_changes(lists: &mut WorkspaceLists<EntriesByPath>, at_home: &EntriesByPath) -> HomeChanges {
+    let mut changed: BTreeSet<Vec<u8>> = lists.last_at_home.keys().chain(at_home.keys()).cloned().collect();
     // An entry is no change if it is what was last at home, or what the job has anyway.
-    let known = [&lists[0], &lists[lists.len() - 1]];
+    let known = [&lists.last_at_home, lists.of_job()];
     changed.retain(|path| !known.iter().any(|list| is_same(list.get(path), at_home.get(path))));
     // Folders are changed too, but the user is told only about files and links.
     let mut files = changed.clone();
-    files.retain(|path| [lists[0].get(path), at_home.get(path)].into_iter().flatten().any(|entry| !is_folder(entry)));
+    files.retain(|path| {
+        [lists.last_at_home.get(path), at_home.get(path)].into_iter().flatten().any(|entry| !is_folder(entry))
+    });
 
     // The contents of a folder are removed before it, and added after it.
     for path in changed.iter().rev() {
-        if lists.iter().all(|list| is_same(list.get(path), lists[0].get(path)) && !has_entries_below(list, path)) {
+        if lists
+            .iter()
+            .all(|list| is_same(list.get(path), lists.last_at_home.get(path)) && !has_entries_below(list, path))
+        {
             for list in lists.iter_mut() {
                 list.remove(path);
             }
@@ -244,7 +344,7 @@ fn take_home_changes(lists: &mut [EntriesByPath], at_home: &EntriesByPath) -> Ho
             }
         }
     }
-    let (taken, refused) = files.into_iter().partition(|path| is_same(lists[0].get(path), at_home.get(path)));
+    let (taken, refused) = files.into_iter().partition(|path| is_same(lists.last_at_home.get(path), at_home.get(path)));
     HomeChanges { taken, refused }
 }
 
@@ -286,6 +386,11 @@ pub(super) mod tests {
         by_path(&list)
     }
 
+    fn lists_of(sent: &str, of_job: &str) -> WorkspaceLists<EntriesByPath> {
+        let snapshot = SnapshotLists { results: entries(of_job), workspace: entries(of_job), restart: entries(of_job) };
+        WorkspaceLists { last_at_home: entries(sent), snapshot: Some(snapshot) }
+    }
+
     #[test]
     fn only_what_the_job_has_not_touched_is_taken_from_home() {
         // As sent, the job's, at home → as sent and the job's afterwards, and how many files are taken and refused.
@@ -303,9 +408,9 @@ pub(super) mod tests {
             ("", "d d/m=job", "d d/a=2", "", "d d/m=job", (0, 1)),
         ];
         for (sent, of_job, at_home, sent_after, of_job_after, counts) in rows {
-            let mut lists = [entries(sent), entries(of_job)];
+            let mut lists = lists_of(sent, of_job);
             let changes = take_home_changes(&mut lists, &entries(at_home));
-            assert_eq!(lists, [entries(sent_after), entries(of_job_after)], "{sent}, {of_job}, {at_home}");
+            assert_eq!(lists, lists_of(sent_after, of_job_after), "{sent}, {of_job}, {at_home}");
             assert_eq!((changes.taken.len(), changes.refused.len()), counts, "{sent}, {of_job}, {at_home}");
         }
     }
