@@ -26,6 +26,7 @@ use serde_json::json;
 use super::{
     controllers,
     daemon::{self, Daemon, POLL_INTERVAL},
+    eviction::NodeSocket,
     hostnames, membership,
     nodefile::{self, Node},
     progress::Progress,
@@ -234,8 +235,10 @@ fn wait_for_nodes(
             let name = node.name.as_str();
             let view = views.iter().find(|view| view.node.name == name && has_registered(view));
             // A node still counts as up for a while after its daemon has exited, so the view may be of the old daemon.
+            // Its start can even seem recent, if the clock has been set back.
             let is_up = view.is_some_and(|view| {
-                view.node.inventory.daemon_start >= started_at || !was_started(&started, dir, name)
+                !was_started(&started, dir, name)
+                    || (view.node.inventory.daemon_start >= started_at && NodeSocket::open_in(dir, name).is_ok())
             });
             if !is_up {
                 late.push(name);
