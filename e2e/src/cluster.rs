@@ -50,6 +50,9 @@ pub struct Cluster {
 /// The folder in which clusters are created by default.
 const DEFAULT_PARENT: &str = "/var/tmp";
 
+/// `e2e/sandbox` links `gpun` here if the target folder is on the same mount, which saves a copy for each cluster.
+const LINKED_PROGRAM: &str = "/var/tmp/.gpun";
+
 /// The number of lines that [`Cluster::logs`] shows of each log.
 const LOG_TAIL_LINES: usize = 30;
 
@@ -107,7 +110,10 @@ impl Cluster {
         set_mode(&dir, 0o755);
         set_mode(&work, 0o777);
         // Guests run a copy of `gpun`, because the target folder may be closed to them, as it is below root's home.
-        fs::copy(program("gpun"), temp.path().join("gpun")).expect("the program can be copied");
+        let copy = temp.path().join("gpun");
+        if fs::hard_link(LINKED_PROGRAM, &copy).is_err() {
+            fs::copy(program("gpun"), copy).expect("the program can be copied");
+        }
         Self { dir, work, args: Vec::new(), open_files_limit: None, _temp: temp }
     }
 

@@ -4,6 +4,8 @@ use std::{fs, path::Path};
 
 use sha2::{Digest, Sha256};
 
+const CGROUP_START: &str = "/gpun_";
+
 /// The job cgroups and the mounts that exist for one cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
@@ -50,24 +52,29 @@ impl Leftovers {
 /// It must agree with `cgroup_parent` in `gpund`, on which this crate may not depend.
 fn cgroup_prefix(dir: &Path) -> String {
     let digest = format!("{:x}", Sha256::digest(dir.as_os_str().as_encoded_bytes()));
-    format!("/gpun_{}_", &digest[..8])
+    format!("{CGROUP_START}{}_", &digest[..8])
 }
 
 /// Returns the cgroups whose path contains `part`, parents first.
 fn find_cgroups(part: &str) -> Vec<String> {
     let mut found = Vec::new();
-    collect_folders(Path::new("/sys/fs/cgroup"), 5, &mut found);
+    collect_folders(Path::new("/sys/fs/cgroup"), 5, part, &mut found);
     found.retain(|path| path.contains(part));
     found
 }
 
-/// Appends the folders in `dir` to `found`, each before its children. Descends at most `depth` further levels.
-fn collect_folders(dir: &Path, depth: usize, found: &mut Vec<String>) {
+/// Appends the folders in `dir` to `found`, each before its children. Descends at most `depth` further levels, and
+/// skips the cgroups of other clusters than the one that `part` names.
+fn collect_folders(dir: &Path, depth: usize, part: &str, found: &mut Vec<String>) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        found.push(entry.path().to_string_lossy().into_owned());
+        let path = entry.path().to_string_lossy().into_owned();
+        if part.starts_with(CGROUP_START) && path.contains(CGROUP_START) && !path.contains(part) {
+            continue;
+        }
+        found.push(path);
         if depth > 0 {
-            collect_folders(&entry.path(), depth - 1, found);
+            collect_folders(&entry.path(), depth - 1, part, found);
         }
     }
 }

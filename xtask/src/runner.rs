@@ -82,6 +82,15 @@ impl TestDuration {
         let (_progress, name) = rest.split_once(") ")?;
         Some(Self { took, name: name.to_owned() })
     }
+
+    /// Returns the test's crate. The end-to-end tests are divided further, by their folders.
+    fn suite(&self) -> String {
+        let (binary, test) = self.name.split_once(' ').unwrap_or((&self.name, ""));
+        match binary.split("::").next().unwrap_or_default() {
+            "gpun-e2e" => format!("gpun-e2e {}", test.split("::").next().unwrap_or_default()),
+            package => package.to_owned(),
+        }
+    }
 }
 
 /// Installs cargo-nextest if it is missing or too old.
@@ -213,6 +222,19 @@ impl Tally {
         slowest.map(|test| format!("{:>10}  {}", seconds(test.took), test.name)).collect()
     }
 
+    /// Returns one line for each crate and suite, with the sum of its tests' times. Several tests run at once.
+    fn times_by_suite(&self) -> Vec<String> {
+        let mut suites: BTreeMap<String, (Duration, usize)> = BTreeMap::new();
+        for test in &self.durations {
+            let (took, count) = suites.entry(test.suite()).or_default();
+            *took += test.took;
+            *count += 1;
+        }
+        let mut suites: Vec<_> = suites.into_iter().collect();
+        suites.sort_by_key(|(_, (took, _))| std::cmp::Reverse(*took));
+        suites.into_iter().map(|(name, (took, count))| format!("{:>12}  {name} ({count})", seconds(took))).collect()
+    }
+
     /// Fails if any test was skipped. Call it only after a run without a filter.
     pub fn none_ignored(&self) -> Result<()> {
         let advice = "run or delete them; a long test needs `soak` in its name";
@@ -222,6 +244,7 @@ impl Tally {
 
     /// Prints the summary of a run. Fails if a part failed, a test saw a safety violation, or no test passed.
     pub fn finish(self, parts: Parts) -> Result<()> {
+        print_section("time of each crate and suite (tests)", &self.times_by_suite());
         print_section("slowest tests", &self.slowest());
         print_section("figures", &self.figures);
         print_section("flaky: passed only at the second try; the output of the first is above", &self.flaky);
@@ -294,7 +317,7 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
     }
 
     #[test]
-    fn the_slowest_tests_are_listed_first() {
+    fn the_slowest_tests_and_suites_are_listed_first() {
         let mut output = "  TRY 2 PASS [  90.500s] ( 1/31) gpun-e2e::tests drain::moves\n".to_owned();
         output += "        SLOW [>120.000s] (─────) gpun-e2e::tests drain::waits\n";
         for number in 1..=30 {
@@ -304,6 +327,10 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
         assert_eq!(slowest.len(), 20);
         assert_eq!(slowest[0], "1 min 30 s  gpun-e2e::tests drain::moves");
         assert_eq!(slowest[19], "    12.0 s  gpun-core::tests case_12");
+        assert_eq!(
+            tally(&output).times_by_suite(),
+            ["  7 min 45 s  gpun-core (30)", "  1 min 30 s  gpun-e2e drain (1)"]
+        );
     }
 
     #[test]

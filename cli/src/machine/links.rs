@@ -145,14 +145,21 @@ fn copy_with_mode(program: &Path, destination: &Path, mode: u32) -> anyhow::Resu
     }
     let temporary = destination.with_extension("new");
     fs::copy(program, &temporary)
-        .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
+        .and_then(|_| fs::File::open(&temporary)?.set_modified(fs::metadata(program)?.modified()?))
+        .and_then(|()| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
         .and_then(|()| fs::rename(&temporary, destination))
         .with_context(|| format!("cannot copy {} to {}", program.display(), destination.display()))
 }
 
 fn is_copy_of(program: &Path, copy: &Path, mode: u32) -> bool {
-    let is_program = fs::symlink_metadata(copy).is_ok_and(|file| file.is_file() && file.mode() & 0o777 == mode);
-    is_program && matches!((fs::read(program), fs::read(copy)), (Ok(first), Ok(second)) if first == second)
+    let (Ok(original), Ok(file)) = (fs::metadata(program), fs::symlink_metadata(copy)) else { return false };
+    if !file.is_file() || file.mode() & 0o777 != mode || file.len() != original.len() {
+        return false;
+    }
+    // A package manager may give each version of a program the same time, but not to the nanosecond.
+    let has_same_time = (file.mtime(), file.mtime_nsec()) == (original.mtime(), original.mtime_nsec());
+    (has_same_time && file.mtime_nsec() != 0)
+        || matches!((fs::read(program), fs::read(copy)), (Ok(first), Ok(second)) if first == second)
 }
 
 fn is_visible_in_jobs(program: &Path) -> bool {

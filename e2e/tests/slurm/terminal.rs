@@ -1,6 +1,7 @@
 //! Tests `srun --pty` by typing into an interactive shell on a node.
 
 use gpun_e2e::{Cluster, Terminal, User};
+use sha2::{Digest as _, Sha256};
 
 const TOML: &str = "[cluster]\nname = \"terminal\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -78,7 +79,7 @@ fn a_shell_on_a_node_is_a_shell() {
     let pasted = line.repeat(1024);
     terminal.press(&pasted);
     terminal.press("\x04");
-    terminal.until("  -");
+    terminal.until(&format!("{:x}  -", Sha256::digest(&pasted)));
     terminal.press("stty echo; exit 7\n");
     assert_eq!(terminal.wait(), 7);
     cluster.wait_clean();

@@ -38,6 +38,10 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
         parts.run("tests", || run_tests(context, runner::nextest(context, "default").args(EVERYTHING), &mut tally));
         // nextest cannot run doc tests.
         parts.run("doc tests", || {
+            // rustdoc would compile each library only to find nothing.
+            if !crate::tidy::read(context)?.iter().any(|(path, text)| path.ends_with(".rs") && has_doc_test(text)) {
+                return Ok(());
+            }
             let mut command = context.cargo();
             command.args(["test", "--no-fail-fast", "--workspace", "--doc"]).args(context.locked());
             run_tests(context, &mut command, &mut tally)
@@ -56,4 +60,23 @@ fn set_up(context: &mut Context) -> Result<()> {
 
 fn run_tests(context: &Context, command: &mut Command, tally: &mut Tally) -> Result<()> {
     runner::run(command, &context.target, Limits::of(TIME_LIMIT), tally)
+}
+
+/// Returns true if a doc comment has a fenced block other than one of `text`.
+fn has_doc_test(source: &str) -> bool {
+    let comments = source.lines().filter_map(|line| line.trim_start().strip_prefix("//")?.strip_prefix(['/', '!']));
+    // Every second fence closes a block.
+    comments.filter_map(|comment| comment.trim().strip_prefix("```")).step_by(2).any(|language| language != "text")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_block_of_code_is_a_doc_test() {
+        let block = |language: &str| format!("/// ```{language}\n/// a\n/// ```\n");
+        assert!(!has_doc_test(&block("text").repeat(2)));
+        assert!(has_doc_test(&(block("text") + &block(""))) && has_doc_test(&block("no_run")));
+    }
 }
