@@ -2,8 +2,8 @@
 
 use crate::build::*;
 use gpun_core::{
-    Command, Entry, JobId, Refusal,
-    command::{Act, ENTRY_VERSION, EndKind, JobChange},
+    Command, Entry, IndexSet, JobId, Refusal,
+    command::{Act, ENTRY_VERSION, EndKind, JobChange, JobRef},
     dependency::{Condition, Dependency, DependencyKind},
     job::{Job, JobState, Reason},
     partition::Partition,
@@ -265,6 +265,22 @@ fn a_singleton_waits_for_earlier_ones_and_running_ones_of_its_name() {
     run_to_end(&mut world, chain[1], Ending::Cancelled);
     run_to_end(&mut world, chain[0], Ending::Failure);
     assert_eq!(readiness(world.job(chain[2])), Ready);
+}
+
+#[test]
+fn a_task_of_a_singleton_does_not_wait_for_a_job_that_waits_for_its_array() {
+    let mut world = World::new();
+    let first = world.submit(named("a"));
+    let tasks = world.submit(JobSpec { array: array(0, 1, None).array, ..singleton("a") });
+    world.advance(1);
+    let after_tasks = all_of(&[Condition::new(DependencyKind::AfterOk, tasks)]);
+    world.submit(JobSpec { dependency: after_tasks, ..named("a") });
+    // This gives the task a record of its own.
+    let task = JobRef { tasks: Some(IndexSet::from_iter([0])), ..one(tasks) };
+    world.act(&ALICE, Act::Hold { jobs: task.clone(), as_user: true }).unwrap();
+    world.act(&ALICE, Act::Release(task)).unwrap();
+    run_to_end(&mut world, first, Ending::Success);
+    assert_eq!(readiness_of_tasks(&world, tasks, [0, 1]), [Readiness::Ready, Readiness::Ready]);
 }
 
 #[test]

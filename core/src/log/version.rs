@@ -229,6 +229,9 @@ pub const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
 /// A node names the cause of a part's end, which was read from its explanation before. See [`crate::moves::PartEndCause`].
 pub(crate) const END_CAUSES: u16 = LOCAL_FOLDERS;
 
+/// A task of a `singleton` array does not wait for a job that was submitted after the array, unless that runs.
+pub(crate) const SINGLETON_TASKS: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

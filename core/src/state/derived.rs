@@ -242,7 +242,11 @@ impl State {
         let key = NameKey::of(job);
         let running = self.derived.named.range((key, Placed::Yes, FIRST_ID)..=(key, Placed::Yes, LAST_ID));
         let earlier = self.derived.named.range((key, Placed::No, FIRST_ID)..(key, Placed::No, (job.id_round, job.id)));
-        let mut others = running.chain(earlier).filter_map(|(_, _, (_, id))| self.jobs.get(id));
+        let job_of = |(_, _, (_, id)): &(NameKey, Placed, (_, JobId))| self.jobs.get(id);
+        // A task's own record has a higher id than the jobs that were submitted after its array, and that may wait for it.
+        let goes_by_id = self.entry_version() < crate::version::SINGLETON_TASKS;
+        let earlier = earlier.filter_map(job_of).filter(|other| goes_by_id || other.submitted <= job.submitted);
+        let mut others = running.filter_map(job_of).chain(earlier);
         !others.any(|other| other.id != job.id && other.spec.name == job.spec.name && !in_same_array(other, job))
     }
 
