@@ -616,7 +616,7 @@ impl SimNode {
                 Effect::Kill => self.end_process(key, now + KILL_DELAY, (0, SIGKILL)),
                 Effect::Report(report) if self.daemon => {
                     let started = self.folders.get(&key).and_then(|folder| folder.started).unwrap_or(TimeMs(0));
-                    node_events(key, report, started).into_iter().for_each(|event| self.handle(event, now));
+                    node_events(key, *report, started).into_iter().for_each(|event| self.handle(event, now));
                 }
                 Effect::Report(_) => {}
             }

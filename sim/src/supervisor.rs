@@ -20,7 +20,7 @@ const STUCK_FOR: Ms = 10_000;
 pub(crate) enum Effect {
     Freeze(bool),
     Kill,
-    Report(shimlink::Event),
+    Report(Box<shimlink::Event>),
 }
 
 /// Returns the events that the daemon makes of a supervisor's report. `started` is the start of the attempt.
@@ -79,9 +79,9 @@ impl Container for SimContainer {
             Action::Resume => self.resume(),
             Action::Freeze { on } => self.effects.push(Effect::Freeze(on)),
             Action::KeepCheckpoint(ref saved) => {
-                self.effects.push(Effect::Report(shimlink::Event::Saved(saved.clone())))
+                self.effects.push(Effect::Report(Box::new(shimlink::Event::Saved(saved.clone()))))
             }
-            Action::Report(ref event) => self.effects.push(Effect::Report(event.clone())),
+            Action::Report(ref event) => self.effects.push(Effect::Report(Box::new(event.clone()))),
             // The others concern GPUs and files.
             _ => {}
         }

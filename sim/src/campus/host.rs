@@ -285,7 +285,7 @@ impl Host {
                 }
                 Effect::Kill => self.end(key, SIGKILL, None, programs, now),
                 Effect::Report(report) => {
-                    node_events(key, report, wall(container.starts))
+                    node_events(key, *report, wall(container.starts))
                         .into_iter()
                         .for_each(|event| self.handle(event, now));
                 }

@@ -39,6 +39,7 @@ pub(super) enum Input {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "only a few are on their way")]
 enum Message {
     Running,
     ReleaseAnswered,

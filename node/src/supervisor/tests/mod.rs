@@ -192,3 +192,11 @@ fn only_a_job_that_has_failed_by_itself_blames_a_faulty_gpu() {
         assert_eq!(supervision.departure(&job.facts, end), expected);
     }
 }
+
+#[test]
+fn a_paused_job_runs_after_an_eviction_that_has_tried_no_dump() {
+    let mut machine = after(Machine::new(Gpus::None, false), &[Start, Suspension]);
+    let release = Event::Release { within_s: 60, obstacle: Some("its training has saved it".to_owned()) };
+    machine.supervision.handle(release, &mut machine.job).unwrap();
+    assert!(!machine.job.is_frozen && !machine.supervision.is_paused());
+}
