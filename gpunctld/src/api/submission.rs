@@ -174,7 +174,7 @@ impl Service {
             let owner = self.owner(own).await?;
             // Her jobs would run without her name, groups and home, and no machine that knows her would start them.
             if let (None, Some(person)) = (owner.name(), self.view().present_person(owner.uid)) {
-                return Err(Error::Denied(format!(
+                return Err(Error::Invalid(format!(
                     "{} has no account on the leading controller's machine: ask an operator for one with the user id {} \
                      on each controller's machine",
                     person.name, owner.uid
