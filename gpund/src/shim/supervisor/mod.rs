@@ -5,8 +5,8 @@
 //!
 //! [`Supervisor`] has one thread. [`super::socket`] waits for a child's exit, a command or a timer, and calls it.
 //! [`Supervision`] decides when the job is saved, paused and ended, and `container` carries that out through [`Sys`].
-//! Work that may be slow or may crash runs in a child process,
-//! most often `gpund-shim` in another [`ShimMode`], and the next step begins when that child exits.
+//! Work that may be slow or may crash runs in a child process, most often `gpund-shim` in another [`ShimMode`], and the
+//! next step begins when that child exits.
 //!
 //! | phase | children, in order | module |
 //! | --- | --- | --- |
