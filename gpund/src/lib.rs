@@ -16,13 +16,14 @@
 //! | [`gpund_store`] | the vault, the caches, and room on the disks |
 //! | [`policy`] | the owner's terms, and what they mean for the guests |
 //! | [`gpu`] | finding and watching GPUs |
-//! | [`launch`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
+//! | [`launch`], [`child_report`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
 //! | [`sys`] | system calls, cgroups and facts about the machine |
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod as_user;
 pub mod checkpoint;
+pub mod child_report;
 pub mod config;
 pub mod container;
 pub mod daemon;

@@ -1,6 +1,5 @@
 //! The code of `gpund-shim`, which supervises one job, and the clean-up after a supervisor that was killed.
 
-pub mod child_report;
 mod control_files;
 pub mod hooks;
 pub mod recover;

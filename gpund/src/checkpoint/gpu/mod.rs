@@ -43,6 +43,7 @@ use gpun_node::supervisor::{FailureKind, MOVER_DEATHS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{DumpPurpose, saving::handover};
+use crate::child_report::ChildReport;
 use crate::container::bundle;
 use crate::gpu::driver_command;
 use crate::launch::entry::JobEntry;
@@ -50,7 +51,6 @@ use crate::launch::error::Shortage;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuSet, JobGpus};
 use crate::launch::spec::LaunchSpec;
-use crate::shim::child_report::ChildReport;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, wait_until};
 use mover::Mover;

@@ -9,10 +9,10 @@ use gpun_node::shimlink::Event;
 use super::{OWN_PROGRAM, Supervisor, log};
 use crate::checkpoint::saving::retention::{self, CHECKPOINTS_KEPT};
 use crate::checkpoint::{self, saving::fallback, saving::waiting_dump};
+use crate::child_report::ChildReport;
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
-use crate::shim::child_report::ChildReport;
 
 impl Supervisor<'_> {
     /// Records a checkpoint whose dumper has removed the older ones from the vault.

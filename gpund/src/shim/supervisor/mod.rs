@@ -59,11 +59,11 @@ use gpun_node::supervisor::{self, ChildExit, Supervision};
 
 use crate::checkpoint::files::write_watch::WriteWatch;
 use crate::checkpoint::saving::pauses::Pauses;
+use crate::child_report::ChildReport;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::LaunchSpec;
-use crate::shim::child_report::ChildReport;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{ReapedChild, Sys, fuse, log_line as log};
 
