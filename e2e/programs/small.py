@@ -216,17 +216,26 @@ def address() -> None:
 
 
 def remembered() -> None:
-    """Listen on the first address and connect to it in every step, as Ray does. Another program there has port 29501."""
+    """Listen on the first address and connect to it in every step, as Ray does.
+
+    Other programs there have the ports 29501 and 29502. The job takes the second when it has moved.
+    """
     first = socket.gethostbyname(socket.gethostname())
     lasting = socket.create_server((first, 29500))
-    for _ in steps():
+
+    def talk_to_itself(port: int) -> None:
         for host, family in ((first, socket.AF_INET), (f"::ffff:{first}", socket.AF_INET6)):
-            new = socket.create_server((host, 0), family=family, dualstack_ipv6=family == socket.AF_INET6)
-            for server in (lasting, new):
-                ping, pong = pair(server, host)
-                ping.sendall(b"x")
-                assert pong.recv(1) == b"x"
-    socket.create_connection((first, 29501)).close()
+            with socket.create_server((host, port), family=family, dualstack_ipv6=family == socket.AF_INET6) as new:
+                for server in (lasting, new):
+                    ping, pong = pair(server, host)
+                    ping.sendall(b"x")
+                    assert pong.recv(1) == b"x"
+
+    for _ in steps():
+        talk_to_itself(0)
+    talk_to_itself(29502)
+    for port in (29501, 29502):
+        socket.create_connection((first, port)).close()
 
 
 def renamed() -> None:

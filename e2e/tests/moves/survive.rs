@@ -288,7 +288,9 @@ fn a_jobs_first_address_leads_to_its_own_node_except_for_the_ports_of_others() {
     let network = Network::new();
     let cluster = start_cluster("3");
     let machines = [1, 2, 3].map(|number| network.machine(&cluster, &format!("n{number}"), number));
-    let _other_program = machines[0].within(|| TcpListener::bind("0.0.0.0:29501").unwrap());
+    let listen = |machine: usize, port| machines[machine].within(|| TcpListener::bind(("0.0.0.0", port)).unwrap());
+    let others = [listen(0, 29501), listen(0, 29502)];
+    let _same_port_on_the_last_machine = listen(2, 29501);
 
     let job = start_program(&cluster, "remembered", &[]);
     for (from, to) in [("n1", "n2"), ("n2", "n3")] {
@@ -298,6 +300,10 @@ fn a_jobs_first_address_leads_to_its_own_node_except_for_the_ports_of_others() {
     }
     let notices = finish(&cluster, job, "remembered", 1).notices;
     assert!(!notices.contains("first address"), "{notices}");
+    for other in others {
+        other.set_nonblocking(true).unwrap();
+        assert_eq!(other.incoming().map_while(Result::ok).count(), 1, "connections to {other:?}");
+    }
 }
 
 #[test]

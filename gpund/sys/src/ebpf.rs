@@ -5,19 +5,26 @@ pub type Instruction = [u8; 8];
 pub mod opcode {
     pub const LOAD: u8 = 0x61;
     pub const STORE: u8 = 0x63;
+    pub const STORE_HALF: u8 = 0x6b;
+    pub const STORE_CONSTANT: u8 = 0x62;
     pub const COPY: u8 = 0xbf;
     pub const SET: u8 = 0xb7;
+    pub const ADD: u8 = 0x07;
     pub const AND: u8 = 0x57;
     pub const SHIFT_RIGHT: u8 = 0x77;
     /// Compares the lower 32 bits.
     pub const SKIP_UNLESS_EQUAL: u8 = 0x56;
+    pub const SKIP_IF_EQUAL: u8 = 0x15;
+    pub const CALL: u8 = 0x85;
     pub const EXIT: u8 = 0x95;
 }
 
-/// The register with the program's result.
-const RESULT: u8 = 0;
+/// The register with the result of the program, or of a function that it called.
+pub const RESULT: u8 = 0;
 /// The register that points to what the kernel passes to the program.
 pub const CONTEXT: u8 = 1;
+/// The register that points to the end of the program's stack.
+pub const STACK: u8 = 10;
 
 /// The kernel's numbers for the operation that a program is run for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
