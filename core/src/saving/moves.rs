@@ -179,6 +179,28 @@ pub struct Move {
     /// The cause that `detail` explains, if the node has named one.
     #[n(12)]
     pub detail_cause: Option<PartEndCause>,
+    /// The other machines when the job left its own. Only a rehearsal has them counted.
+    #[n(13)]
+    pub machines: Option<MachineCounts>,
+}
+
+/// The numbers of machines to which a job could move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+#[non_exhaustive]
+pub struct MachineCounts {
+    #[n(0)]
+    pub can_run: u32,
+    /// Those of them that could restore its checkpoint.
+    #[n(1)]
+    pub can_restore: u32,
+}
+
+impl MachineCounts {
+    /// Returns true if some machine could only start the job again.
+    pub fn are_unlike(self) -> bool {
+        self.can_restore < self.can_run
+    }
 }
 
 impl Move {
@@ -318,11 +340,7 @@ impl Job {
             Some(previous) if was_restored => *previous,
             _ => Move::default(),
         };
-        let resumed_s = run.resumed_s.unwrap_or(0);
-        let ran_s = match ran.run_time_s(run, now) {
-            Some(this_run_s) => resumed_s.saturating_add(this_run_s),
-            None => previous.ran_s.max(resumed_s),
-        };
+        let ran_s = ran.run_time_since_start_s(now).unwrap_or(previous.ran_s.max(run.resumed_s.unwrap_or(0)));
         let (latest, failed_on) = match left {
             ProgressAtExit::Saved => (self.checkpoint.as_ref().map(|checkpoint| checkpoint.manifest), Vec::new()),
             ProgressAtExit::Unsaved => (None, Vec::new()),
@@ -341,6 +359,12 @@ impl Job {
             ..Move::default()
         }));
         self.update_course();
+    }
+
+    /// Returns the run time since the job's script last started, with that of the runs which it has continued.
+    pub fn run_time_since_start_s(&self, now: TimeMs) -> Option<u64> {
+        let run = self.run.as_ref()?;
+        Some(self.run_time_s(run, now)?.saturating_add(run.resumed_s.unwrap_or(0)))
     }
 
     /// Returns the duration of the job's `run` without suspensions, or `None` if the run was never launched.

@@ -70,6 +70,7 @@ impl JobFiles {
             self.note_lost_files()?;
         }
         if starts_from_files {
+            self.keep_files_before_restart(job)?;
             self.record.notes.extend(self.restart_line(job.attempt.0));
             self.record.notes.extend(self.incomplete_start_line(job.attempt.0));
         }

@@ -27,6 +27,7 @@ mod push;
 mod push_lists;
 mod record;
 mod refresh;
+mod restart;
 mod rounds;
 mod snapshots;
 mod status;

@@ -117,6 +117,19 @@ pub struct JobRecord {
     /// The list of the job's own files that were at home when it last went back to an earlier state. It may be empty.
     #[prost(bytes = "vec", tag = "73")]
     pub lost: Vec<u8>,
+    #[prost(message, optional, tag = "74")]
+    pub before_restart: Option<FilesBeforeRestart>,
+}
+
+/// The job's own files when it started again after a move.
+#[derive(Clone, Message)]
+pub struct FilesBeforeRestart {
+    /// The paths are those of `gpun workspace pull --all`.
+    #[prost(bytes = "vec", tag = "1")]
+    pub list: Vec<u8>,
+    /// How long the job had run by then.
+    #[prost(uint64, tag = "2")]
+    pub ran_s: u64,
 }
 
 /// The last pull went into a folder that is not proven to be the job's own.

@@ -130,8 +130,7 @@ impl JobFiles {
         let attempt = self.record.snapshot_attempt;
         let mut record = self.record.clone();
         record.previous_round = None;
-        let mut lists = self.lists().job_lists(&record)?;
-        lists.earlier.clear();
+        let lists = self.lists().job_lists(&record)?.without_earlier_versions();
         let all = targets(&lists, target_rules(&record)).complete;
         let left = only_in(&all, &[&lists.base, &lists.delivered]);
         record.earlier.retain(|earlier| !earlier.is_round || earlier.attempt != attempt);

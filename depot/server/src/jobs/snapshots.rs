@@ -7,7 +7,7 @@
 //!
 //! The node may belong to another lab. Its lists, sizes and texts are checked or cut before they are used.
 
-use std::{collections::HashSet, fs, path::PathBuf, sync::Arc, time::Instant};
+use std::{collections::HashSet, fs, path::PathBuf, time::Instant};
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, list};
@@ -322,6 +322,7 @@ fn record_with(
     if ticket.occasion == DepotOccasion::Checkpoint {
         record.has_saved_itself = false;
     }
+    record.drop_files_before_resumption(context);
     record.is_unaligned = !record.pushes.is_empty();
     record.snapshot = Some(snapshot);
     record.snapshot_attempt = ticket.attempt;
@@ -337,9 +338,7 @@ pub(super) fn add_earlier(
     attempt: u32,
     snapshot: &DepotSnapshot,
 ) -> Result<(), DepotError> {
-    let mut lists = reader.job_lists(record)?;
-    lists.earlier.clear();
-    lists.previous_round = Arc::default();
+    let mut lists = reader.job_lists(record)?.without_earlier_versions();
     // The attempt's own last snapshot is about to be replaced, so it does not count as another place.
     let is_own_last = record.snapshot_attempt == attempt && is_last(record.snapshot_occasion());
     let latest = if is_own_last { FileList::default() } else { targets(&lists, target_rules(record)).complete };

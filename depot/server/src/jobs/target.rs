@@ -10,6 +10,7 @@
 //! | in the job's image | waits | comes into `job-7.image/` |
 //! | of an attempt that the job did not continue from | waits | comes into `job-7.attempt-1/` |
 //! | replaced by the last periodic snapshot before a restart | waits | comes into `job-7.previous-round/` |
+//! | replaced or deleted after a move that started the job again | waits | comes into `job-7.before-restart/` |
 //! | a link that may lead out | is named | is named |
 //! | deleted by the job | is deleted, unless anything waits | is deleted, unless anything is still on a node |
 //!
@@ -20,7 +21,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use gpun_depot::{
-    attempt::path_in_image,
+    attempt::{is_log_name, path_in_image},
     list::{self, NAME_MAX, PATH_MAX},
     training::{TRAINING_FOLDER, is_training_path},
     walk::{LONG_PATHS_FOLDER, is_protected},
@@ -28,6 +29,7 @@ use gpun_depot::{
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 
 /// The lists that decide about a job's files. Without a snapshot, `results` and `workspace` equal `delivered`.
+#[derive(Default)]
 pub struct JobLists {
     pub base: Arc<FileList>,
     pub delivered: Arc<FileList>,
@@ -42,6 +44,14 @@ pub struct JobLists {
     pub lost: Arc<FileList>,
     /// The versions before those from which the job has started again.
     pub previous_round: Arc<FileList>,
+    /// The job's own versions from which it has started again after a move.
+    pub before_restart: Arc<FileList>,
+}
+
+impl JobLists {
+    pub fn without_earlier_versions(self) -> Self {
+        Self { earlier: Vec::new(), previous_round: Arc::default(), before_restart: Arc::default(), ..self }
+    }
 }
 
 /// The origin of files that a job did not continue from.
@@ -92,6 +102,7 @@ pub enum WithheldReason {
     /// The job did not continue from this attempt.
     Earlier(EarlierRun),
     PreviousRound,
+    BeforeRestart,
 }
 
 /// A file that waits for `gpun workspace pull --all`.
@@ -145,6 +156,9 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
         complete.add_earlier(&run.folder_name(), WithheldReason::Earlier(*run), files, &automatic);
     }
     complete.add_earlier("previous-round", WithheldReason::PreviousRound, &lists.previous_round, &automatic);
+    let mut replaced = FileList::clone(&lists.before_restart);
+    replaced.entries.retain(|old| !complete.list.still_has(old));
+    complete.add_earlier("before-restart", WithheldReason::BeforeRestart, &replaced, &automatic);
 
     let mut postponed = Vec::new();
     let provisional = [&lists.interim, &lists.lost].map(|versions| list::by_path(versions));
@@ -241,6 +255,12 @@ impl ListBuilder {
 
     fn has_same(&self, entry: &FileEntry) -> bool {
         self.0.get(&entry.path).is_some_and(|present| list::has_same_contents(present, entry))
+    }
+
+    /// Returns true if the list has the same entry, or a longer log in its place.
+    fn still_has(&self, old: &FileEntry) -> bool {
+        let has_grown = self.0.get(&old.path).is_some_and(|present| present.size > old.size);
+        self.has_same(old) || (has_grown && is_log_name(list::split_path(&old.path).1))
     }
 
     /// Returns the list sorted by path, so that each folder comes before its contents.
@@ -429,10 +449,7 @@ mod tests {
                 results: list(results),
                 workspace: list(&format!("{results} {rest}")),
                 home: list(home),
-                earlier: Vec::new(),
-                interim: list(""),
-                lost: list(""),
-                previous_round: list(""),
+                ..JobLists::default()
             };
             let found = targets(&lists, rules);
             assert_eq!([files(&found.automatic), files(&found.complete)], [automatic, complete], "{results}, {rest}");
@@ -447,10 +464,7 @@ mod tests {
             results: list("a b"),
             workspace: list("a b"),
             home: list("best.pt"),
-            earlier: Vec::new(),
-            interim: list(""),
-            lost: list(""),
-            previous_round: list(""),
+            ..JobLists::default()
         };
         for has_unsent in [false, true] {
             assert_eq!(files(&targets(&lists, TargetRules { has_unsent, ..whole_job() }).automatic), "a b c c-wal");
@@ -467,9 +481,7 @@ mod tests {
             results,
             home: list("best.pt"),
             earlier: vec![(EarlierRun { attempt: 1, is_round: false }, list("c/ c/last.pt same"))],
-            interim: list(""),
-            lost: list(""),
-            previous_round: list(""),
+            ..JobLists::default()
         };
         let found = files(&targets(&lists, whole_job()).complete);
         assert!(

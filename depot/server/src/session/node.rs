@@ -452,6 +452,11 @@ impl Session<'_> {
         if room.for_others < wanted && self.give_up_checkpoints_for_save(&state, snapshot, &lacking)? {
             room = self.snapshot_room(&state, key, ticket, wanted)?;
         }
+        if room.for_others < wanted
+            && self.with_job(&state, key, |files, context| files.drop_files_before_restart(context))?
+        {
+            room = self.snapshot_room(&state, key, ticket, wanted)?;
+        }
         // Making room may have removed the user's copy of a file that the job has moved.
         if self.depot.store.quota.used(key.uid) < used {
             lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;

@@ -159,6 +159,39 @@ fn a_job_that_loses_its_machine_starts_from_the_last_whole_files() {
 }
 
 #[test]
+fn a_new_start_destroys_no_result() {
+    let (_temp, world) = lent_world(Some(60));
+    world.submit(JobSpec::default());
+    let mut attempt = world.start();
+    for name in ["best", "deleted", "train.log", "untouched"] {
+        write(&attempt.files.workspace, name, "good");
+    }
+    write(&attempt.files.home, "state", "good");
+    write(&attempt.files.home, ".history", "1");
+    round(&world, &attempt);
+    world.end(&attempt, EndKind::Lost);
+    world.with_depot(|| attempt.deposit(DepotOccasion::Rescued)).unwrap();
+
+    attempt = world.start();
+    write(&attempt.files.workspace, "best", "bad");
+    write(&attempt.files.workspace, "train.log", "good, more");
+    fs::remove_file(attempt.files.workspace.join("deleted")).unwrap();
+    write(&attempt.files.home, "state", "bad");
+    write(&attempt.files.home, ".history", "2");
+    round(&world, &attempt);
+    write(&attempt.files.workspace, "best", "worse");
+    round(&world, &attempt);
+    finish(&world, &attempt);
+
+    assert_eq!(files(&world.workspace()), "best=worse train.log=good, more untouched=good");
+    let line = "an earlier version of \"best\" (4 bytes) did not come home: the job replaced or deleted it";
+    assert!(world.output().contains(line), "{}", world.output());
+    world.with_depot(|| world.pull(&attempt, PullScope::All)).unwrap();
+    let kept = world.workspace().join("job-1.before-restart");
+    assert_eq!([files(&kept), files(&kept.join("job-1.home"))], ["best=good deleted=good", "state=good"]);
+}
+
+#[test]
 fn a_file_of_the_user_has_a_copy_before_it_becomes_the_jobs() {
     let (_temp, world) = lent_world(Some(60));
     write(&world.workspace(), "list.txt", "mine\n");
