@@ -8,6 +8,12 @@ use gpun_proto::core::{
 };
 use serde_json::{Value, json};
 
+/// Returns the model of a node's processor. Nodes on Arm and those of earlier versions do not report it.
+pub(crate) fn processor_name(view: &NodeView) -> &str {
+    let name = &view.node.inventory.processor_name;
+    if name.is_empty() { "an unnamed processor" } else { name }
+}
+
 /// A GPU of a node.
 pub struct Device<'a> {
     /// The GPU's node.

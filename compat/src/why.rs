@@ -7,6 +7,7 @@ pub mod array;
 pub mod containers;
 pub mod delivery;
 pub mod figures;
+pub mod machines;
 pub mod mail;
 #[cfg(test)]
 mod tests;
@@ -237,11 +238,10 @@ fn describe_move(job: &Job, moved: &Move) -> String {
         return format!("\n  {}.", capitalize(&cause));
     }
     let outcome = if has_ended { past_outcome(moved) } else { present_outcome(moved) };
-    let awaits_gpus = job.gpu_wait_due().is_some() && job.may_requeue();
     let alternative = job.alternative_to_restore();
     let condition = match &alternative {
         Some(clause) => clause.as_str(),
-        None if awaits_gpus => ", if it gets the GPUs that its checkpoint needs",
+        None if job.can_start_over() => ", if it gets a machine that can restore it",
         None => "",
     };
     let mut out = format!("\n  Last move: {cause}. It {outcome}{condition}.");

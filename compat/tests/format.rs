@@ -547,6 +547,8 @@ fn sample_node(id: u32, gpus: Option<(&str, u32)>, features: &[&str], weight: u3
         saves_max: None,
         expects_jobs: false,
         disks: None,
+        processor_name: String::new(),
+        cpuid: Vec::new(),
         data_bytes_max: None,
         boot: None,
     };

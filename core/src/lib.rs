@@ -25,6 +25,7 @@
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
 //! | [`node`], [`gpu`], [`cuda`], [`lending`] | nodes, their GPUs and drivers, and their owners' terms |
+//! | [`processor`] | the processors between which a checkpoint can move |
 //! | [`cpus`], [`topology`] | the cores and sockets of a node, and the switches between nodes |
 //! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`], [`prefetch`] | images and workspaces of jobs, and the images that nodes fetch ahead |
@@ -73,8 +74,8 @@ mod values;
 // The folders group the files by subject. A module's path does not name its folder: it is `gpun_core::job`.
 use cluster::{access, primary};
 pub use cluster::{
-    cpus, cuda, desired, gpu, lending, logins, machine, node, partition, people, reboot, reservation, settings,
-    topology,
+    cpus, cuda, desired, gpu, lending, logins, machine, node, partition, people, processor, reboot, reservation,
+    settings, topology,
 };
 pub use jobs::{client, delivery, job, job_ref, mail, message, notice, rehearsal, run, session};
 use log::change;

@@ -126,6 +126,8 @@ fn entries() -> Vec<Entry> {
         saves_max: None,
         expects_jobs: false,
         disks: None,
+        processor_name: String::new(),
+        cpuid: Vec::new(),
         data_bytes_max: None,
     };
     let full = JobSpec {
@@ -314,6 +316,7 @@ fn entries() -> Vec<Entry> {
             allocs: vec![alloc],
             time_limit: None,
             priority: None,
+            starts_over: false,
         })
     };
     let report = |job, attempt, event| Command::Report {
@@ -507,6 +510,7 @@ fn entries() -> Vec<Entry> {
         allocs: vec![alloc],
         time_limit: None,
         priority: None,
+        starts_over: false,
     };
     let configure = Command::Configure { settings: Box::new(settings), partitions: vec![batch, other] };
     let register = |name: &str| Command::RegisterNode { name: name.into(), inventory: Box::new(inventory.clone()) };

@@ -4,6 +4,7 @@ use crate::build::*;
 use gpun_core::{
     JobId, TimeLimit,
     checkpoint::{Checkpoint, CheckpointOptions},
+    command::{ENTRY_VERSION, Placement},
     desired::desired,
     gpu::{Gpu, GpuModel, SavedGpus},
     job::Hold,
@@ -35,9 +36,12 @@ fn job_with_gres(name: &str) -> JobSpec {
     JobSpec { gres: vec![GresRequest { name: name.to_owned(), kind: None, count: 1, bare: false }], ..tasks(1) }
 }
 
-/// Returns a waiting job that was saved after `ran_s` seconds on driver 595.
+/// The last version of entries under which a checkpoint has a timed wait for its GPUs.
+const TIMED_WAITS: u16 = 33;
+
+/// Returns a waiting job that was saved after `ran_s` seconds on driver 595, in a cluster with [`TIMED_WAITS`].
 fn saved_job(spec: JobSpec, ran_s: u64) -> (World, JobId) {
-    let mut world = World::new();
+    let mut world = World::of_version(TIMED_WAITS);
     world.register("n1", gpu_node("595"));
     let job = world.start_job(spec);
     let gpus = Some(SavedGpus { model: model("595"), count: 1, memory: None });
@@ -101,6 +105,24 @@ fn a_checkpoint_outlasts_the_wait_and_is_kept_for_a_node_that_returns_soon() {
         assert!(world.try_place(world.placement(job, None, &["n2"])).is_err(), "{returns_s:?}");
         world.place(job, &["n1"]);
         assert_eq!(world.job(job).run.as_ref().unwrap().resumed_s, Some(100), "{returns_s:?}");
+    }
+}
+
+#[test]
+fn after_the_upgrade_only_the_planner_gives_up_a_checkpoint() {
+    for (requeue, session) in [(true, false), (false, false), (true, true)] {
+        let (mut world, job) = saved_job(JobSpec { requeue: Some(requeue), session, ..job_with_gres("gpu") }, 100);
+        world.register("n1", gpu_node("610"));
+        let start_over = Placement { starts_over: true, ..world.placement(job, None, &["n1"]) };
+        assert!(world.try_place(start_over.clone()).is_err());
+
+        world.version = ENTRY_VERSION;
+        world.advance(1000);
+        assert_eq!((world.job(job).hold, world.job(job).gpu_wait), (Hold::None, None));
+        assert!(world.try_place(world.placement(job, None, &["n1"])).is_err());
+        let may_start_over = requeue && !session;
+        assert_eq!(world.try_place(start_over).is_ok(), may_start_over);
+        assert_eq!(world.job(job).checkpoint.is_none(), may_start_over);
     }
 }
 

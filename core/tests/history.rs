@@ -3,9 +3,9 @@
 use crate::build::*;
 use gpun_core::{
     Command, JobId, Outcome, TimeMs,
-    command::{Act, EndKind, Entry},
+    command::{Act, EndKind, Entry, Placement},
     depot::{DepotEvent, PinnedImage, Workspace},
-    history::{AttemptEnd, AttemptRecord, IndexEntry, LateFailure, RecordDeletion, RecordKey},
+    history::{AttemptEnd, AttemptRecord, CorrectedMove, IndexEntry, LateFailure, RecordDeletion, RecordKey},
     job::{JobState, Reason},
     mirror::{Table, decode},
     node::Inventory,
@@ -183,6 +183,23 @@ fn job_with_kept_files() -> (World, JobId) {
     assert_eq!(world.act(&ROOT, Act::Depot(DepotEvent::Kept(job, "they were lost".into()))), Ok(1));
     assert_eq!(nth_record(&world, 0).view.job.state, JobState::Completed);
     (world, job)
+}
+
+#[test]
+fn the_record_of_a_move_is_corrected_when_the_job_starts_over() {
+    let mut world = World::new();
+    let job = world.start_job(tasks(1));
+    world.advance(117);
+    world.report("n1", job, 1, released_with(world.now, small_checkpoint()));
+    let mut recorded = nth_record(&world, 0).view.job;
+    assert!(recorded.reason_text.as_ref().unwrap().ends_with("it continues where it was"));
+
+    world.try_place(Placement { starts_over: true, ..world.placement(job, None, &["n2"]) }).unwrap();
+    let key = CorrectedMove::key(recorded.id_round, job, recorded.restarts);
+    let corrected: CorrectedMove = decode(&world.mirror.0[&(Table::RecordMove, key.to_vec())]).unwrap();
+    corrected.correct(recorded.make_mut());
+    let text = recorded.reason_text.clone().unwrap();
+    assert!(text.contains("117 s of its work lost; it starts again from its beginning: no machine"), "{text}");
 }
 
 #[test]

@@ -12,6 +12,12 @@ use gpun_e2e::{
 /// Shows the node of a machine that has just joined where the doubles of its GPU driver are.
 const LOAD_DRIVER: &str = "; cat driver >> /var/lib/gpunion/gpunion.toml; (gpun down --keep-jobs; gpun up) > /dev/null";
 
+/// The processors of the labs' machines in the pilot. Each has a capability that the other lacks.
+const UNLIKE_PROCESSORS: [(&str, &str); 2] = [
+    ("lab1", "model name : AMD Ryzen 9 5950X\nflags : avx avx2 clzero sse4a\n"),
+    ("lab2", "model name : Intel Xeon Platinum 8480+\nflags : avx avx2 avx512f\n"),
+];
+
 fn prepare_machines(hardware: &Path) -> GuideMachines {
     let pilot = GuideMachines::new(&["head", "lab1", "lab2"], LOAD_DRIVER);
     let folders = &pilot.folders;
@@ -25,10 +31,22 @@ fn prepare_machines(hardware: &Path) -> GuideMachines {
 fn the_guides_lead_from_three_machines_to_a_result() {
     let hardware = build_hardware(&[("lab1", "", gpu("A100", 128, 0, 1)), ("lab2", "", gpu("A100", 128, 1, 1))]);
     let mut pilot = prepare_machines(hardware.path());
-    let mut different = Vec::new();
-    for guide in ["pilot", "run-your-project", "lend-your-machine"] {
-        let page = fs::read_to_string(format!("{CLONE}/docs/guides/{guide}.md")).unwrap();
-        different.extend(pilot.follow(&page.replace("doctor --gpu", "doctor --gpu --yes --settle 0")));
+    let page = |guide: &str| {
+        let text = fs::read_to_string(format!("{CLONE}/docs/guides/{guide}.md")).unwrap();
+        text.replace("doctor --gpu", "doctor --gpu --yes --settle 0")
+    };
+    for (lab, cpuinfo) in UNLIKE_PROCESSORS {
+        fs::write(pilot.folders.work().join(lab).join("cpuinfo"), cpuinfo).unwrap();
+    }
+    let mut different = pilot.follow(&page("pilot"));
+
+    // The other guides show moves between equal machines.
+    for (lab, _) in UNLIKE_PROCESSORS {
+        fs::remove_file(pilot.folders.work().join(lab).join("cpuinfo")).unwrap();
+        pilot.run(lab, "root", "gpun down --keep-jobs; gpun up");
+    }
+    for guide in ["run-your-project", "lend-your-machine"] {
+        different.extend(pilot.follow(&page(guide)));
     }
     assert!(different.is_empty(), "these commands print something else than the guides show: {different:#?}");
 }

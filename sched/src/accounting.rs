@@ -150,6 +150,7 @@ impl<'a> Planner<'a> {
             allocs: nodes.iter().zip(&shares).map(|(node, share)| self.trial_alloc(node, share)).collect(),
             time_limit: limit,
             priority: None,
+            starts_over: false,
         };
         let Some(policy) = self.state.policy_of_placement(job, &placement, Some(&self.tally), self.now) else {
             return false;

@@ -112,9 +112,7 @@ impl<'a> Planner<'a> {
         if job.returns {
             return state.node(job.home?).map(|home| &**home).filter(|home| is_suitable(home));
         }
-        let mut parts = Vec::new();
-        self.add_parts_of(job, &mut parts);
-        parts.retain(|&part| self.may_run_in(job, part));
+        let parts = self.allowed_parts(job);
         let until = end_with(job, job.time_limit, self.now);
         self.work.begin_job(self.limits.job_tests_max);
         let fit = parts.iter().find_map(|&part| self.pick_preferred(job, part, until))?;

@@ -38,7 +38,7 @@ use crate::{
     Verdict,
     limits::WorkBudget,
     pick::{NodeTasks, pick_in},
-    planner::Planner,
+    planner::{PassScope, Planner},
     request::{ResourceRequest, feature_sets_of},
     reserved::NodeRestrictions,
     shape::{FitObstacle, JobShape},
@@ -102,7 +102,35 @@ impl<'a> Planner<'a> {
             }
             return;
         };
-        let planned_nodes = self.plan_start(job, &start);
+        self.reserve(job, &start, obstacle);
+    }
+
+    /// Returns true if the job can start before `latest` in one of `parts`. A start beyond the limits of
+    /// [`Self::reserve_start`] is reserved here, so that no other job counts on the same resources.
+    pub(crate) fn expects_start(&mut self, job: &'a Job, parts: &[usize], latest: TimeMs) -> bool {
+        if self.reserved_starts.get(&job.id).is_some_and(|at| *at < latest) {
+            return true;
+        }
+        let mut earliest: Option<FutureStart> = None;
+        for &part in parts {
+            for set in feature_sets_of(job) {
+                let shape = self.shape_of(job, part, set);
+                let end = earliest.as_ref().map_or(latest, |start| start.at);
+                earliest = self.earliest_start(job, part, shape, self.now..end).or(earliest);
+            }
+        }
+        let Some(start) = earliest else { return false };
+        let is_beyond_limits = self.is_at_search_limit(start.part) || start.at >= self.now.plus_s(self.limits.window_s);
+        if self.scope == PassScope::Cluster && start.at > self.now && is_beyond_limits && self.may_reserve(job) {
+            self.reserve(job, &start, None);
+        }
+        true
+    }
+
+    /// `obstacle` is the verdict of a job that would not fit now even if all running jobs ended.
+    fn reserve(&mut self, job: &'a Job, start: &FutureStart, obstacle: Option<Verdict>) {
+        let is_lab_pass = self.parts[start.part].lab.is_some();
+        let planned_nodes = self.plan_start(job, start);
         if self.parts[start.part].searches_behind_jobs == 1 && obstacle.is_none() {
             self.fetch_while_waiting(job, &planned_nodes);
         }
@@ -131,13 +159,12 @@ impl<'a> Planner<'a> {
             }
             return;
         }
-        let may_reserve = !self.state.qos_of(job).is_some_and(|qos| qos.has(QosFlag::NoReserve));
         for set in feature_sets_of(job) {
             let shape = self.shape_of(job, part, set);
             let obstacle = self.obstacle_when_idle(view, shape);
             findings.obstacle = findings.obstacle.or(obstacle);
             findings.fits_when_idle |= obstacle.is_none();
-            if !may_reserve {
+            if !self.may_reserve(job) {
                 continue;
             }
             let Some(mut latest) = self.admit_search(part, shape, obstacle) else { continue };
@@ -150,6 +177,10 @@ impl<'a> Planner<'a> {
                 findings.earliest = Some(start);
             }
         }
+    }
+
+    fn may_reserve(&self, job: &Job) -> bool {
+        !self.state.qos_of(job).is_some_and(|qos| qos.has(QosFlag::NoReserve))
     }
 
     /// Counts a search against the part's limits, and returns how far ahead it may look. `None` means no search.
@@ -398,12 +429,7 @@ impl<'s, 'a> StartSearch<'s, 'a> {
         view: &'s PartitionView,
         shape: &'s JobShape<'a>,
     ) -> Self {
-        let request = &shape.request;
-        let (role, tasks_min) = if request.may_be_one_node() && request.needs_one_node() {
-            (NodeRole::Sole, request.tasks_on_one())
-        } else {
-            (NodeRole::OneOfSeveral, request.tasks_least())
-        };
+        let (role, tasks_min) = shape.request.least_part();
         Self { job, table, reserved, view, shape, role, tasks_min, candidates: Candidates::default() }
     }
 

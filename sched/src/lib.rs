@@ -26,6 +26,7 @@
 //! | `fair`, `priority`, `queue` | the users' ranks, the jobs' priorities, and the resulting order |
 //! | `planner`, `het` | the pass over the queue, and heterogeneous jobs in it |
 //! | `start`, `preempt`, `backfill` | the three outcomes for a job: start now, preempt, or reserve a later start |
+//! | `start_over` | the choice between waiting for a restore and starting the script again |
 //! | `accounting` | the limits that depend on what a job would be allocated |
 //! | `prefetch` | the images and data that nodes fetch before a job starts |
 //! | `arrival` | the likely next node of a job that is about to move |
@@ -66,6 +67,7 @@ mod reserved;
 mod shape;
 mod sizes;
 mod start;
+mod start_over;
 mod switches;
 mod table;
 mod tenants;
@@ -76,6 +78,7 @@ mod why;
 use std::collections::BTreeSet;
 
 use gpun_core::{JobId, State, TimeMs};
+use typed_arena::Arena;
 
 pub use extend::extension;
 pub use limits::PlanLimits;
@@ -117,5 +120,6 @@ pub fn plan_after(
     watch: &mut dyn FnMut(JobId) -> bool,
 ) -> Plan {
     // The log's time can be ahead of the caller's clock, and `apply` checks the placements at the log's time.
-    planner::Planner::new(state, now.max(state.now()), *limits, aside, watch).run(last.promises.keys().copied())
+    let now = now.max(state.now());
+    planner::Planner::new(state, now, *limits, aside, &Arena::new(), watch).run(last.promises.keys().copied())
 }

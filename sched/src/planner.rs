@@ -13,8 +13,8 @@
 //! Stages 2 and 4 take jobs in the order of the [`JobQueue`], except that a job to which the previous plan promised a
 //! start goes before every job that does not outrank it. A job that passes the checks of its partition, reservation,
 //! limits and licences is started if it fits (`start.rs`). Otherwise it preempts other jobs if it may (`preempt.rs`),
-//! or else its earliest start is reserved (`backfill.rs`). Each start is charged to the user's fair share, so the order
-//! can change during the pass.
+//! or else its earliest start is reserved (`backfill.rs`). A job whose checkpoint is not worth that wait is planned
+//! without it (`start_over.rs`). Each start is charged to the user's fair share, so the order can change during the pass.
 //!
 //! # Invariants
 //!
@@ -39,6 +39,7 @@ use gpun_core::{
     partition::Partition,
     training::JobSize,
 };
+use typed_arena::Arena;
 
 use crate::{
     Plan, PlanLimits, Ranking, Verdict,
@@ -174,6 +175,11 @@ pub(crate) struct Planner<'a> {
     pub(crate) exceeded_limit: Option<(JobId, ExceededLimit)>,
     /// The size that [`Planner::request_of`] gives the job while `sizes.rs` tries one.
     pub(crate) tried_size: Option<JobSize>,
+    /// The jobs that this plan would start over.
+    pub(crate) starting_over: BTreeSet<JobId>,
+    pub(crate) job_copies: &'a Arena<Job>,
+    /// For the shapes of a job with and without its checkpoint, whether the second has more nodes.
+    pub(crate) gains: BTreeMap<(usize, usize), bool>,
 
     pub(crate) work: WorkBudget,
     user_work: UserWork,
@@ -189,6 +195,7 @@ impl<'a> Planner<'a> {
         now: TimeMs,
         limits: PlanLimits,
         aside: &'a BTreeSet<JobId>,
+        job_copies: &'a Arena<Job>,
         watch: &'a mut dyn FnMut(JobId) -> bool,
     ) -> Self {
         let parts: Vec<PartitionPass<'a>> =
@@ -229,6 +236,9 @@ impl<'a> Planner<'a> {
             tally: PlannedUsage::default(),
             exceeded_limit: None,
             tried_size: None,
+            starting_over: BTreeSet::new(),
+            job_copies,
+            gains: BTreeMap::new(),
             work: WorkBudget::default(),
             user_work: UserWork::default(),
             parts_buffer: Vec::new(),
@@ -298,9 +308,7 @@ impl<'a> Planner<'a> {
             if !job.is_ready() || job.checkpoint.is_none() {
                 continue;
             }
-            let mut parts = Vec::new();
-            self.add_parts_of(job, &mut parts);
-            parts.retain(|&part| self.may_run_in(job, part));
+            let parts = self.allowed_parts(job);
             let until = end_with(job, job.time_limit, self.now);
             self.work.begin_job(self.limits.job_tests_max);
             if parts.iter().any(|&part| self.pick_at_home(job, part, until).is_some()) {
@@ -379,6 +387,14 @@ impl<'a> Planner<'a> {
             parts.extend(self.default_part);
         }
         parts.extend(job.spec.partitions.iter().filter_map(|name| self.part_names.get(name.as_str())));
+    }
+
+    /// Returns the whole partitions whose state and limits allow the job.
+    pub(crate) fn allowed_parts(&self, job: &Job) -> Vec<usize> {
+        let mut parts = Vec::new();
+        self.add_parts_of(job, &mut parts);
+        parts.retain(|&part| self.may_run_in(job, part));
+        parts
     }
 
     /// Returns true if the partition's state and limits allow the job.
@@ -516,7 +532,10 @@ impl<'a> Planner<'a> {
             self.set_verdict(job, Verdict::of(Reason::Policy(policy)));
             return PassStep::Job;
         } else {
-            return self.leave_waiting(job, parts);
+            return match self.instead_of_waiting(job, parts) {
+                Some(copy) => self.plan_job(copy, parts),
+                None => self.leave_waiting(job, parts),
+            };
         }
         self.started.insert(job.id, task);
         if let Some(array) = job.array_id() {

@@ -134,6 +134,15 @@ impl<'a> ResourceRequest<'a> {
         self.nodes_min <= 1 && self.nodes_wanted <= 1 && self.node_list.is_empty() && !spreads
     }
 
+    /// Returns the role of a node that is of use to the job, and the fewest tasks that it must hold.
+    pub fn least_part(&self) -> (NodeRole, u32) {
+        if self.may_be_one_node() && self.needs_one_node() {
+            (NodeRole::Sole, self.tasks_on_one())
+        } else {
+            (NodeRole::OneOfSeveral, self.tasks_least())
+        }
+    }
+
     /// Returns true if the node's fixed properties allow this request.
     pub fn admits(&self, node: &Node) -> bool {
         self.demand.admits(&node.inventory)

@@ -208,6 +208,7 @@ impl<'a> Planner<'a> {
             allocs,
             time_limit: limit,
             priority: Some(self.plan.ranking.priority_in(self.state, job, partition)),
+            starts_over: job.checkpoint.is_none() && self.starting_over.contains(&job.id),
         };
         self.tally.place(self.state, job, &placement);
         self.plan.placements.push(placement);

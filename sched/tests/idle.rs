@@ -188,7 +188,7 @@ fn a_total_of_gpus_without_nodes_or_tasks_stays_on_one_node() {
 #[test]
 fn the_state_gives_a_saved_job_no_second_node() {
     let mut cluster = Cluster::with_nodes(vec![("n1", cpu_node(2))]);
-    let saved = cluster.submit(task_job(2, 600));
+    let saved = cluster.submit(JobSpec { requeue: Some(false), ..task_job(2, 600) });
     cluster.run_plan();
     cluster.launch(saved);
     cluster.end_with_checkpoint(saved, &[]);

@@ -25,6 +25,7 @@ mod resuming;
 mod sessions;
 mod shortage;
 mod slices;
+mod start_over;
 mod switches;
 mod tenants;
 mod training;

@@ -421,7 +421,7 @@ fn a_saved_job_goes_on_where_the_processor_can_do_as_much() {
     let with_avx512 = Inventory { processor: strings(&["avx", "avx512f"]), ..cpu_node(1) };
     let without_avx512 = Inventory { processor: strings(&["avx"]), ..cpu_node(1) };
     let mut cluster = Cluster::with_nodes(vec![("n1", with_avx512), ("n2", without_avx512)]);
-    let job = cluster.submit(task_job(1, 600));
+    let job = cluster.submit(JobSpec { requeue: Some(false), ..task_job(1, 600) });
     cluster.run_plan();
     cluster.launch(job);
     cluster.end_with_checkpoint(job, &["avx", "avx512f"]);
@@ -450,7 +450,9 @@ fn a_saved_job_is_restored_on_one_node() {
         assert_eq!(cluster.starts(&cluster.plan()), ["1=n1:2"]);
 
         cluster.update_node("n1", NodeChange::Drain { reason: "its owner".to_owned() });
-        assert!(cluster.plan().placements.is_empty());
+        let plan = cluster.run_plan();
+        assert_eq!(cluster.starts(&plan), ["1=n2:1,n3:1"]);
+        assert!(cluster.job(job).checkpoint.is_none());
     }
 }
 

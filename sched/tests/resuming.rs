@@ -182,14 +182,14 @@ fn a_training_grows_again_at_its_next_start() {
 
 #[test]
 fn memory_is_restored_with_the_gpus_that_the_job_had() {
-    for (free, size) in [(4, vec![2]), (1, vec![])] {
+    for (free, size, is_restored) in [(4, vec![2], true), (1, vec![1], false)] {
         let (mut cluster, job) = started(1, 4, gpu(12, 80));
         replace_nodes(&mut cluster, nodes_with(&[2]));
         cluster.launch(job);
         cluster.end_as(job, EndKind::Released, Some(cluster.checkpoint()));
         replace_nodes(&mut cluster, nodes_with(&[free]));
         assert_eq!(size_of(&cluster, job), size);
-        assert!(cluster.job(job).checkpoint.is_some());
+        assert_eq!(cluster.job(job).checkpoint.is_some(), is_restored);
     }
 }
 

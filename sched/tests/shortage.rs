@@ -218,7 +218,7 @@ fn a_reservation_is_named_only_for_nodes_that_could_run_the_job() {
 #[test]
 fn a_free_node_on_which_the_restore_failed_is_named() {
     let mut cluster = Cluster::uniform(2, cpu_node(1));
-    let [job, _] = [(); 2].map(|()| cluster.submit(task_job(1, 600)));
+    let [job, _] = [(); 2].map(|()| cluster.submit(JobSpec { requeue: Some(false), ..task_job(1, 600) }));
     cluster.run_plan();
     cluster.launch(job);
     cluster.end_with_checkpoint(job, &[]);

@@ -86,7 +86,8 @@ fn memory_is_preferred_but_not_waited_for() {
         cluster.register_node("n2", node("rtx", 24));
         cluster.register_node("n3", node("a100", 40));
         if is_in_use {
-            cluster.submit(on_nodes(gpu_job(), &["n3"]));
+            // It ends before the job could repeat the two seconds since its last save.
+            cluster.submit(on_nodes(with_gpus(task_job(1, 1), None, 1), &["n3"]));
             cluster.run_plan();
         }
         cluster.act(Act::Release(job_ref(job)));

@@ -218,6 +218,7 @@ impl MockController {
             allocs: vec![alloc],
             time_limit: None,
             priority: None,
+            starts_over: false,
         };
         let outcome = self.apply(Command::Place(placement));
         assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");

@@ -382,13 +382,8 @@ fn the_option_is_named_only_to_a_training_whose_work_is_at_risk() {
     let plain = CheckpointOptions::default();
     let training = pytorch_job(plain);
     let restarted = Job { moved: Some(Box::default()), ..training.clone() };
-    let stranded = Job {
-        state: JobState::Pending,
-        run: None,
-        checkpoint: Some(checkpoint_with_gpus()),
-        gpu_wait: Some((TimeMs(9), false)),
-        ..training.clone()
-    };
+    let stranded =
+        Job { state: JobState::Pending, run: None, checkpoint: Some(checkpoint_with_gpus()), ..training.clone() };
     // Each row has a job, whether its memory cannot be saved, and whether the option is named.
     let rows = [
         (training.clone(), true, true),

@@ -95,6 +95,9 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
         Some(why) if job.may_requeue() => format!("if it has to move{when}, it starts again, because {why}"),
         Some(why) => format!("if it has to move{when}, it ends, because {why}"),
     };
+    if let Some(outlook) = obstacle.is_none().then(|| super::machines::next_move(state, job)).flatten() {
+        line.push_str(&format!("; {outlook}"));
+    }
     if job.spec.saves_training() {
         line.push_str(
             "; a training with Trainer, Lightning or gpunion.resume is saved, and resumes on any GPU that can run it",
@@ -228,7 +231,7 @@ fn advice(answer: &WhyView) -> Option<String> {
     }
     let gain = if has_started_again(job) {
         "resume at its last step instead of starting again"
-    } else if job.state == JobState::Pending && job.gpu_wait_due().is_some() {
+    } else if job.state == JobState::Pending && job.checkpoint.as_ref().is_some_and(|saved| saved.gpus.is_some()) {
         "resume on any kind of GPU"
     } else if answer.is_unsavable {
         "resume at its last step when a machine is taken back"

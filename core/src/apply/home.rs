@@ -9,6 +9,7 @@ use crate::{
     layout::GPU,
     run::Run,
     shared::Shared,
+    version,
 };
 
 impl State {
@@ -34,6 +35,9 @@ impl Applier<'_> {
             let fits = alloc.cpus.len() <= free_cpus && alloc.memory <= free_memory && gpus <= free_gpus;
             let tenant = self.state.tenant_of(job);
             if self.state.is_excluded_from(job, node) || tenants.iter().any(|other| tenant.excludes(*other)) {
+                continue;
+            }
+            if self.version >= version::UNLIKE_MACHINES && !self.state.could_continue_on(job, node, self.now) {
                 continue;
             }
             if job.state == JobState::Running && job.end_order.is_none() && alloc.node != home && fits {

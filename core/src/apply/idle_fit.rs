@@ -54,6 +54,12 @@ pub(super) fn fits_when_idle(
     })
 }
 
+/// Returns true if `node` could run the request by itself.
+pub(super) fn fits_alone_on(state: &State, spec: &JobSpec, partition: &Partition, node: &Node) -> bool {
+    let fit = IdleFit::new(state, spec, partition, state.folder_need(spec));
+    fit.nodes_min == 1 && IdleFit { nodes_max: 1, ..fit }.fits_on_any(|| std::iter::once(node))
+}
+
 /// Splits each group into the nodes of each network. The nodes at no switch count as one more network. With
 /// `keeps_neighbours`, a group is also split wherever a node of another network lies in between.
 fn split_by_network<'a>(

@@ -37,6 +37,7 @@ impl Applier<'_> {
         if let Some(disks) = &mut inventory.disks {
             disks.mounts.truncate(crate::local_folder::MOUNTS_MAX);
         }
+        inventory.bound_processor();
         if name.is_empty() || inventory.cpus == 0 {
             return Err(Refusal::Invalid { what: "a node's name or number of CPUs".to_owned() });
         }

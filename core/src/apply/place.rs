@@ -62,7 +62,9 @@ impl Applier<'_> {
             Some(task) => self.split_task(placement.job, task)?,
             None => placement.job,
         };
-        if self.state.job(id).is_some_and(|job| self.state.may_start_over(job)) {
+        if placement.starts_over {
+            self.start_over(id);
+        } else if self.state.job(id).is_some_and(|job| self.state.may_start_over(job)) {
             self.change_job(id, Job::discard_gpu_checkpoint);
         }
         self.drop_unplaced_checkpoint(id, &placement);
@@ -208,6 +210,16 @@ fn stale<T>(why: &str) -> Result<T, Refusal> {
 /// Checks a placement against the present state.
 fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> {
     let job = state.job(placement.job).ok_or(Refusal::UnknownJob)?;
+    if !placement.starts_over {
+        return check_placement_of(state, job, placement);
+    }
+    if state.work_at_stake_s(job).is_none() {
+        return stale("it cannot start over");
+    }
+    check_placement_of(state, &job.without_checkpoint(), placement)
+}
+
+fn check_placement_of(state: &State, job: &Job, placement: &Placement) -> Result<(), Refusal> {
     check_job_may_start(state, job, placement)?;
     let Some(partition) = open_partition(state, job, &placement.partition) else {
         return stale("the partition changed");
@@ -430,6 +442,7 @@ mod tests {
                 allocs: Vec::new(),
                 time_limit: None,
                 priority: None,
+                starts_over: false,
             };
             job.begin_run(placement, None, TimeMs(1), version);
             assert_eq!(job.post.told, told, "version {version}, restored: {is_restored}");

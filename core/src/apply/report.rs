@@ -174,7 +174,7 @@ impl Applier<'_> {
     fn apply_saved(&mut self, id: JobId, node: NodeId, mut saved: Checkpoint) {
         // A requeue or a restore has already chosen where the job continues, and a late checkpoint would undo that.
         let is_ending = self.state.job(id).is_none_or(|job| job.end_order.is_some());
-        if is_ending || !self.attach_steps(id, &mut saved) {
+        if is_ending || !self.complete_checkpoint(id, node, &mut saved) {
             return;
         }
         self.reset_faults_on_progress(id, &saved);
@@ -186,6 +186,14 @@ impl Applier<'_> {
         if self.state.job(id).is_some_and(|job| self.state.is_vault_full(job.owner.uid)) {
             self.change_job_unindexed(id, |job| job.unsaved = Some(quota::VAULT_FULL_TEXT.to_owned()));
         }
+    }
+
+    /// Adds what only the controller knows to a reported checkpoint. Returns false if it cannot be used.
+    fn complete_checkpoint(&mut self, id: JobId, node: NodeId, saved: &mut Checkpoint) -> bool {
+        if let Some(node) = self.state.node(node) {
+            saved.processor = node.inventory.needs_of_checkpoint(&saved.processor);
+        }
+        self.attach_steps(id, saved)
     }
 
     fn apply_not_saved(&mut self, id: JobId, node: NodeId, why: &str) {
@@ -228,7 +236,7 @@ impl Applier<'_> {
             ended.how = EndKind::Lost;
         }
         if let Some(saved) = &mut ended.checkpoint
-            && !self.attach_steps(id, saved)
+            && !self.complete_checkpoint(id, node, saved)
         {
             ended.checkpoint = None;
         }

@@ -12,6 +12,7 @@ pub mod node;
 pub mod partition;
 pub mod people;
 pub(crate) mod primary;
+pub mod processor;
 pub mod reboot;
 pub mod reservation;
 pub mod settings;

@@ -144,6 +144,12 @@ pub struct Inventory {
     /// `None` on nodes of an earlier version, and on those that are apart.
     #[n(70)]
     pub disks: Option<Box<crate::local_folder::LocalDisks>>,
+    /// The processor's model, for people. It may be empty.
+    #[cbor(n(71), default, skip_if = "String::is_empty")]
+    pub processor_name: String,
+    /// The capabilities of an x86 processor that the kernel does not name. See [`crate::processor`].
+    #[cbor(n(72), default, skip_if = "Vec::is_empty")]
+    pub cpuid: Vec<String>,
 }
 
 /// Returns the prefix of a node's messages to its users.

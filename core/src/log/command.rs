@@ -124,7 +124,7 @@ pub use crate::job_ref::JobRef;
 /// The planner's decision to start a job on certain nodes.
 ///
 /// The state may have changed since the plan was made, so `apply` checks the placement again.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Placement {
     #[n(0)]
     pub job: JobId,
@@ -145,6 +145,9 @@ pub struct Placement {
     /// The priority that the plan computed.
     #[n(6)]
     pub priority: Option<u32>,
+    /// The job gives up its checkpoint, and starts its script again. See [`crate::State::work_at_stake_s`].
+    #[cbor(n(7), default, skip_if = "is_false")]
+    pub starts_over: bool,
 }
 
 /// The planner's decision to preempt running jobs for a pending one. `apply` checks it again, and preempts all or none.

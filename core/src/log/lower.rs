@@ -139,7 +139,12 @@ impl Command {
     fn lower_below_local_folders(&mut self) -> Result<(), Refusal> {
         match self {
             Self::Configure { settings, .. } if !settings.local_folders.is_default() => return Err(Refusal::Upgrading),
-            Self::RegisterNode { inventory, .. } => inventory.disks = None,
+            Self::RegisterNode { inventory, .. } => {
+                inventory.disks = None;
+                inventory.processor_name.clear();
+                inventory.cpuid.clear();
+            }
+            Self::Place(placement) if placement.starts_over => return Err(Refusal::Upgrading),
             Self::Submit(submit) => {
                 for spec in submit.components.iter_mut().chain([&mut submit.spec]) {
                     spec.local_folder = None;

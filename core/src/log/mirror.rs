@@ -71,6 +71,8 @@ pub enum Table {
     RecordLongStay = 34,
     /// A [`crate::gpu_use::GpuUseRecord`] for each day and machine: see [`crate::gpu_use::Day::key`].
     GpuUse = 35,
+    /// A [`crate::history::CorrectedMove`] for each record that needs one, by [`crate::history::CorrectedMove::key`].
+    RecordMove = 36,
 }
 
 impl Table {

@@ -232,6 +232,9 @@ pub(crate) const END_CAUSES: u16 = LOCAL_FOLDERS;
 /// A task of a `singleton` array does not wait for a job that was submitted after the array, unless that runs.
 pub(crate) const SINGLETON_TASKS: u16 = LOCAL_FOLDERS;
 
+/// A job starts over if no machine is expected to restore its checkpoint in time. Nodes describe their processors.
+pub(crate) const UNLIKE_MACHINES: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

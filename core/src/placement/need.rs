@@ -224,11 +224,7 @@ impl<'a> NodeRequirements<'a> {
 
     /// Returns the first processor capability that the job's checkpoint may use and `node` lacks.
     pub fn lacking(&self, node: &Inventory) -> Option<&'a str> {
-        // Nodes of an earlier version do not report their capabilities.
-        if node.processor.is_empty() {
-            return None;
-        }
-        self.processor.iter().find(|name| node.processor.binary_search(name).is_err()).map(String::as_str)
+        node.first_lacking(self.processor)
     }
 
     /// Returns the number of CPUs that the job takes on a node where it has `tasks` tasks and `gpus` GPUs.

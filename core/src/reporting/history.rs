@@ -8,7 +8,7 @@
 use minicbor::{Decode, Encode};
 
 use crate::{
-    Digest, JobId, MemoryMib, State, TimeMs,
+    Attempt, Digest, JobId, MemoryMib, State, TimeMs,
     job::{ExitStatus, Job, JobState, Usage},
     mirror::{MirrorSink, Table, encode},
     view::{JobView, shown},
@@ -350,6 +350,30 @@ impl LateFailure {
     }
 }
 
+/// The summary of a move after which the job started over, although its record had said that it would continue.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct CorrectedMove {
+    #[n(0)]
+    attempt: Attempt,
+    #[n(1)]
+    summary: String,
+}
+
+impl CorrectedMove {
+    /// Returns the key in [`Table::RecordMove`]. It lacks the record's time, which the state no longer has.
+    pub fn key(round: Option<u16>, job: JobId, restarts: u32) -> [u8; 12] {
+        step_key_in_round(round, job, restarts, 0)
+    }
+
+    /// Corrects the job of a record with that key. An attempt that a node has refused has the same key as the next.
+    pub fn correct(self, recorded: &mut Job) {
+        if recorded.attempt == self.attempt {
+            recorded.reason_text = Some(self.summary);
+        }
+    }
+}
+
 /// Everything that is needed to delete one record. The leader looks it up, because `apply` cannot read the disk.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RecordDeletion {
@@ -419,6 +443,13 @@ pub(crate) fn write_late_failure(state: &State, job: &Job, mirror: &mut dyn Mirr
     mirror.put(Table::RecordFailure, &key.key(), encode(&failure));
 }
 
+/// Writes what has become of the last move of a waiting job.
+pub(crate) fn write_corrected_move(job: &Job, mirror: &mut dyn MirrorSink) {
+    let Some(moved) = &job.moved else { return };
+    let key = CorrectedMove::key(job.id_round, job.id, job.restarts.saturating_sub(1));
+    mirror.put(Table::RecordMove, &key, encode(&CorrectedMove { attempt: moved.attempt, summary: moved.summary() }));
+}
+
 impl State {
     /// Returns the end time after which [`Table::RecordLongStay`] has every record of a job that arrived by `arrived`.
     pub fn only_long_stays_after(&self, arrived: TimeMs) -> TimeMs {
@@ -440,6 +471,7 @@ pub(crate) fn forget(state: &State, forget: &RecordDeletion, mirror: &mut dyn Mi
     let key = &forget.record;
     mirror.delete(Table::Record, &key.key());
     mirror.delete(Table::RecordFailure, &key.key());
+    mirror.delete(Table::RecordMove, &CorrectedMove::key(forget.id_round, key.job, key.restarts));
     mirror.delete(Table::RecordByTime, &key.time_key());
     mirror.delete(Table::RecordLongStay, &key.time_key());
     mirror.delete(Table::RecordByUser, &key.user_key(forget.uid));

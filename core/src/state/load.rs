@@ -104,6 +104,7 @@ impl State {
             | Table::RecordLongStay
             | Table::RecordByUser
             | Table::RecordFailure
+            | Table::RecordMove
             | Table::RecordBlob => {}
         }
         Ok(())

@@ -88,6 +88,8 @@ pub struct World {
     pub mirror: Mirror,
     /// The controller's clock, which stamps the next entry.
     pub now: TimeMs,
+    /// The version of the entries.
+    pub version: u16,
     /// The number of request ids that have been handed out.
     requests: u128,
 }
@@ -95,12 +97,24 @@ pub struct World {
 impl World {
     /// Returns a cluster without nodes and partitions.
     pub fn bare() -> Self {
-        Self { state: State::default(), replica: State::default(), mirror: Mirror::default(), now: START, requests: 0 }
+        Self {
+            state: State::default(),
+            replica: State::default(),
+            mirror: Mirror::default(),
+            now: START,
+            version: ENTRY_VERSION,
+            requests: 0,
+        }
     }
 
     /// Returns a cluster with the nodes `n1` and `n2` in the partition `batch`. Each has 4 CPUs and 4 MiB.
     pub fn new() -> Self {
-        let mut world = Self::bare();
+        Self::of_version(ENTRY_VERSION)
+    }
+
+    /// Returns that cluster, whose entries have this version.
+    pub fn of_version(version: u16) -> Self {
+        let mut world = Self { version, ..Self::bare() };
         world.configure(settings(), vec![Partition::all_nodes("batch")]);
         world.register("n1", cpus(4));
         world.register("n2", cpus(4));
@@ -122,7 +136,7 @@ impl World {
     /// Applies an entry to both replicas and checks everything that must hold after any entry.
     pub fn apply_entry(&mut self, stamp: TimeMs, commands: Vec<Command>) -> Vec<Outcome> {
         let before = self.state.clone();
-        let entry = Entry { version: ENTRY_VERSION, stamp, commands };
+        let entry = Entry { version: self.version, stamp, commands };
         let turns_time_back = entry.commands.iter().any(|command| matches!(command, Command::TurnBack { .. }));
 
         let bytes = encode(&entry);
@@ -145,7 +159,7 @@ impl World {
         if outcomes.iter().all(|outcome| matches!(outcome, Outcome::Refused(_))) {
             // Even an empty entry advances the time, so the comparison needs one.
             let mut unchanged = before;
-            unchanged.apply(Entry { version: ENTRY_VERSION, stamp, commands: Vec::new() }, &mut Mirror::default());
+            unchanged.apply(Entry { version: self.version, stamp, commands: Vec::new() }, &mut Mirror::default());
             assert_eq!(unchanged, self.state, "refused commands change nothing");
         }
         outcomes
@@ -250,6 +264,7 @@ impl World {
             allocs: nodes.iter().map(|name| self.allocate(record, self.node(name), tasks_per_node)).collect(),
             time_limit: None,
             priority: None,
+            starts_over: false,
         }
     }
 

@@ -94,6 +94,7 @@ pub fn commands(
             allocs: vec![alloc],
             time_limit: None,
             priority: Some(77),
+            starts_over: false,
         }),
         Command::Report {
             node,

@@ -516,7 +516,7 @@ fn two_jobs_do_not_count_on_the_same_host_memory() {
 }
 
 #[test]
-fn a_checkpoint_waits_for_gpus_of_its_model_and_driver() {
+fn on_another_gpu_model_a_job_starts_again_at_once_if_it_may() {
     let world = start_certified_world(&["n1", "n2"]);
 
     // The node n2 gets a GPU model for which its trial does not count, so it repeats the doctor's trial by itself.
@@ -525,13 +525,21 @@ fn a_checkpoint_waits_for_gpus_of_its_model_and_driver() {
     world.cluster.start();
     world.until(&["devices"], "n2: GPU 0 is out of service: `gpun doctor --gpu` is testing it");
 
-    // A job that was saved on n1 waits until n1 is lent again.
-    let job = GpuJob::start(&world, &["--gpus=1"], "program 1");
+    // A job that cannot start again waits until n1 is lent again.
+    let job = GpuJob::start(&world, &["--gpus=1", "--no-requeue"], "program 1");
     world.gpun(&["drain", "--now", "--node", "n1"]);
-    job.wait_for_why("Its checkpoint needs 1 x NVIDIA A100 with driver 595.45.04; none is offered");
+    job.wait_for_why("Its checkpoint needs 1 x NVIDIA A100 with driver 595.45.04");
+    job.wait_for_why("1 of 2 can restore its memory, because processors or GPUs differ; it cannot start again");
     world.gpun(&["resume", "--node", "n1"]);
     job.wait_for_step_on(&uuid(0));
     job.assert_no_step_lost();
+
+    world.gpun(&["scontrol", "update", &format!("job={}", job.id), "Requeue=1"]);
+    job.wait_for_why("0 of 1 can restore its memory, because processors or GPUs differ; it starts again unless");
+    world.gpun(&["drain", "--now", "--node", "n1"]);
+    job.wait_for_why("was expected soon enough. It starts again from its beginning");
+    let history = world.gpun(&["sacct", "-D", "-X", "-n", "-o", "SystemComment%200"]);
+    assert_eq!(["continues where", "starts again"].map(|words| history.matches(words).count()), [1, 1], "{history}");
 }
 
 #[test]

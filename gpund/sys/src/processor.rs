@@ -1,10 +1,12 @@
 //! Finds the processor's features that programs test for when they start.
 //!
 //! A program that is restored from a checkpoint does not test again, so it may only be restored on a processor that has
-//! all the same features.
+//! all the same features. [`gpun_core::processor`] compares them.
 
 use std::fs;
 use std::sync::LazyLock;
+
+use gpun_core::processor::{CPUID_PREFIX, REGISTER_LAYOUT_PREFIX};
 
 /// The sets of instructions and registers, by Linux's names for x86-64 and Arm, sorted. Features that affect only speed
 /// or safety are left out.
@@ -86,11 +88,78 @@ const RELEVANT_FEATURES: [&str; 75] = [
     "xsavec",
 ];
 
+const EAX: usize = 0;
+const EBX: usize = 1;
+const EDX: usize = 3;
+
+/// Further sets of instructions of x86-64, most of which Linux does not name. Each has its subleaf, register and bit in
+/// leaf 7 of CPUID. They are not among [`RELEVANT_FEATURES`], because nodes of earlier versions would seem to lack them.
+const CPUID_FEATURES: [(&str, usize, usize, u32); 11] = [
+    ("amx_fp16", 1, EAX, 21),
+    ("avx10", 1, EDX, 19),
+    ("avx_ifma", 1, EAX, 23),
+    ("avx_ne_convert", 1, EDX, 5),
+    ("avx_vnni_int16", 1, EDX, 10),
+    ("avx_vnni_int8", 1, EDX, 4),
+    ("clflushopt", 0, EBX, 23),
+    ("serialize", 0, EDX, 14),
+    ("sha512", 1, EAX, 0),
+    ("sm3", 1, EAX, 1),
+    ("sm4", 1, EAX, 2),
+];
+
+static CPUINFO: LazyLock<String> = LazyLock::new(|| fs::read_to_string("/proc/cpuinfo").unwrap_or_default());
+
+/// The answers of an x86-64 processor that has XSAVE.
+struct Cpuid {
+    /// The registers of the first two subleaves of leaf 7.
+    features: [[u32; 4]; 2],
+    /// The sets of registers that the kernel has enabled, which is XCR0.
+    register_sets: u64,
+    /// The size of those in XSAVE's standard format. It differs between AMD and Intel, as their places do.
+    register_bytes: u32,
+}
+
+impl Cpuid {
+    #[cfg(target_arch = "x86_64")]
+    #[expect(unsafe_code, reason = "the standard library has no safe way to read XCR0")]
+    fn read() -> Option<Self> {
+        use std::arch::x86_64::{__cpuid_count, _xgetbv};
+        if !is_x86_feature_detected!("xsave") {
+            return None;
+        }
+        let features = [0, 1].map(|subleaf| __cpuid_count(7, subleaf)).map(|got| [got.eax, got.ebx, got.ecx, got.edx]);
+        // SAFETY: the processor has XSAVE, and the kernel has enabled it.
+        let register_sets = unsafe { _xgetbv(0) };
+        Some(Self { features, register_sets, register_bytes: __cpuid_count(0xd, 0).ebx })
+    }
+
+    #[cfg(not(target_arch = "x86_64"))]
+    fn read() -> Option<Self> {
+        None
+    }
+
+    fn names(&self) -> Vec<String> {
+        let found = CPUID_FEATURES.iter().filter(|(_, subleaf, at, bit)| self.features[*subleaf][*at] >> bit & 1 == 1);
+        let layout = format!("{REGISTER_LAYOUT_PREFIX}{:x}_{}", self.register_sets, self.register_bytes);
+        found.map(|(name, ..)| format!("{CPUID_PREFIX}{name}")).chain([layout]).collect()
+    }
+}
+
 /// Returns the features that all of this machine's processors have, sorted.
 pub fn features() -> Vec<String> {
-    static FOUND: LazyLock<Vec<String>> =
-        LazyLock::new(|| common_features(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
-    FOUND.clone()
+    common_features(&CPUINFO)
+}
+
+/// Returns the names for [`gpun_core::node::Inventory::cpuid`], sorted.
+pub(crate) fn cpuid_features() -> Vec<String> {
+    Cpuid::read().map(|cpuid| cpuid.names()).unwrap_or_default()
+}
+
+/// Returns the processor's model. It is empty on Arm.
+pub(crate) fn name() -> String {
+    let mut fields = CPUINFO.lines().filter_map(|line| line.split_once(':'));
+    fields.find(|(key, _)| key.trim() == "model name").map(|(_, name)| name.trim().to_owned()).unwrap_or_default()
 }
 
 /// Returns those of [`RELEVANT_FEATURES`] that the text of `/proc/cpuinfo` lists for every processor.
@@ -113,6 +182,13 @@ fn common_features(cpuinfo: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpuid_gives_further_features_and_the_layout_of_the_registers() {
+        let features = [[0, 1 << 23, 0, 1 << 14], [1 << 23, 0, 0, 0]];
+        let names = Cpuid { features, register_sets: 0x207, register_bytes: 2696 }.names();
+        assert_eq!(names.join(" "), "cpuid_avx_ifma cpuid_clflushopt cpuid_serialize cpuid_xsave_207_2696");
+    }
 
     #[test]
     fn what_all_processors_can_counts() {

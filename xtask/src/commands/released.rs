@@ -39,6 +39,7 @@ const GROWN: &[Growth] = &[
     Growth::Fields("gpun_core::preempt::Preemption"),
     Growth::Fields("gpun_core::lending::SealedAccess"),
     Growth::Fields("gpun_core::command::PartEndReport"),
+    Growth::Fields("gpun_core::command::Placement"),
     Growth::Fields("gpun_core::moves::Move"),
     Growth::Fields("gpun_node::phase::ExitRecord"),
     Growth::Fields("gpun_proto::pb::HoldReply"),

@@ -143,7 +143,7 @@ fn fate_on_node(guest: &Guest, node_state: &OwnerAnswer) -> Option<String> {
 /// A node knows only of the saves that it has made itself, and not whether the cluster runs the job again.
 fn fate_of_former(former: &FormerGuest) -> String {
     if former.is_saved {
-        return "was saved, and can continue once the cluster has its checkpoint".to_owned();
+        return "was saved. It can continue on a machine of the same kind, or start again on another".to_owned();
     }
     let (fate, start) = match former.training_step {
         Some(step) if former.is_training_complete => {
@@ -264,7 +264,7 @@ mod tests {
             ),
             (
                 FormerGuest { is_saved: true, ..saved.clone() },
-                "was saved, and can continue once the cluster has its checkpoint",
+                "was saved. It can continue on a machine of the same kind, or start again on another",
             ),
             (saved, "can start again elsewhere, and its training was saved at step 12"),
             (

@@ -5,7 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist, why::training::sizes_to_resume};
+use gpun_compat::{
+    names::reason,
+    submit::environment::gpus_of,
+    text::hostlist,
+    why::{machines, training::sizes_to_resume},
+};
 use gpun_core::{
     JobId, NodeId, State,
     accounting::PreemptMode,
@@ -47,6 +52,7 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
     causes.extend(checkpoint_source(state, job));
     causes.extend(uid_conflicts(state, job));
     causes.extend(checkpoint_gpus(state, job));
+    causes.extend(unlike_machines(state, job));
     if why.is_some_and(|why| why.verdict.reason == Reason::BadConstraints) {
         if let Some(cause) = departed_nodes(state, job.id, &job.spec.node_list) {
             causes.insert(0, cause);
@@ -387,28 +393,26 @@ fn checkpoint_gpus(state: &State, job: &Job) -> Option<Cause> {
     match &job.run {
         // Such a job only prefers the GPUs of its checkpoint.
         None if job.may_resume_anywhere() => None,
-        None => needed_gpus(state, job),
+        None => needed_gpus(job),
         Some(run) if job.holds_resources() => unsavable_gpus(state, job, run),
         Some(_) => None,
     }
 }
 
-fn needed_gpus(state: &State, job: &Job) -> Option<Cause> {
+fn needed_gpus(job: &Job) -> Option<Cause> {
     let saved = job.checkpoint.as_ref()?.gpus.as_ref()?;
-    let outlook = if job.gpu_wait_due().is_none() || state.offers_saved_gpus(job) {
-        ""
-    } else if !job.may_requeue() {
-        "; none is offered, so it will be held once it has waited as long as it had run"
-    } else if state.expects_saved_gpus(job) {
-        "; none is offered, but it waits for one that is expected back sooner than it could redo its work"
-    } else if state.may_start_over(job) {
-        "; none is offered, so it gives up the checkpoint if it can start on another kind of GPU first"
-    } else {
-        "; none is offered, so it may give up the checkpoint for another kind of GPU once it has waited as long as it \
-         had run"
-    };
     let GpuModel { name, driver, .. } = &saved.model;
-    Some(text_cause(format!("its checkpoint needs {} x {name} with driver {driver}{outlook}", saved.count)))
+    Some(text_cause(format!("its checkpoint needs {} x {name} with driver {driver}", saved.count)))
+}
+
+/// Says what machines that cannot restore its memory mean for a job.
+fn unlike_machines(state: &State, job: &Job) -> Option<Cause> {
+    let Some(run) = job.run.as_ref().filter(|_| job.holds_resources()) else {
+        return machines::wait_for_restore(state, job).map(text_cause);
+    };
+    let is_savable = state.why_unsavable(job, &state.node(run.script_node()?)?.inventory).is_none();
+    let outlook = (is_savable && !job.is_training()).then(|| machines::next_move(state, job))??;
+    Some(text_cause(format!("if it has to move: {outlook}")))
 }
 
 fn unsavable_gpus(state: &State, job: &Job, run: &Run) -> Option<Cause> {
@@ -598,7 +602,9 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Processor(name) if name == gpun_core::checkpoint::CUT_MEMORY => {
             "a version of gpunion that can restore its checkpoint".to_owned()
         }
-        Shortage::Processor(name) => format!("a processor with {name}, as where its checkpoint was taken"),
+        Shortage::Processor(name) => {
+            format!("a processor with {}, as where its checkpoint was taken", machines::capability_text(name))
+        }
         Shortage::SavedGpus => "GPUs of its checkpoint".to_owned(),
         Shortage::Cuda(version) => format!("a driver for CUDA {version}, which its image needs"),
         Shortage::Passing => "something that it needs to start, and will be tried again".to_owned(),

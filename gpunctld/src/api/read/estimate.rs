@@ -201,6 +201,7 @@ mod tests {
             allocs: vec![alloc],
             time_limit: None,
             priority: None,
+            starts_over: false,
         });
         applied(&mut state, vec![place]);
         state

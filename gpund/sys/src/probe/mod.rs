@@ -149,6 +149,8 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         stated: stated.has_cpus(),
         taken_back: None,
         processor: with_cut_memory(&processor::features()),
+        processor_name: processor::name(),
+        cpuid: processor::cpuid_features(),
         gpu_problem: None,
         gpus: Vec::new(),
         lab: None,

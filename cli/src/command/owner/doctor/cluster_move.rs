@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, bail, ensure};
-use gpun_compat::names::reason;
+use gpun_compat::{names::reason, why::machines::capability_text};
 use gpun_proto::core::{
     JobId,
     command::JobRef,
@@ -33,11 +33,12 @@ use crate::{
 /// The name of the check.
 pub(super) const CHECK: &str = "cluster move";
 
-const ROUTE_ADVICE: &str = "both nodes need a free GPU of the same model and driver, on which `gpun doctor --gpu` has \
-                            passed; `gpun devices` shows them";
+const ROUTE_ADVICE: &str = "both nodes need processors of one kind, and a free GPU of the same model and driver on \
+                            which `gpun doctor --gpu` has passed; `gpun devices` shows them. Between other nodes, a \
+                            job starts again from its files";
 const SUBMIT_ADVICE: &str = "run this with --from where you can submit jobs: on a controller's machine or a login \
                              node. SBATCH_PARTITION, SBATCH_ACCOUNT and SBATCH_CONTAINER_IMAGE apply to the job";
-const MOVE_ADVICE: &str = "see whether both nodes have the same CRIU and processor. If they share no vault, the \
+const MOVE_ADVICE: &str = "see whether both nodes have the same CRIU. If they share no vault, the \
                            checkpoint goes from node to node, or past a firewall through the controller, unless that \
                            is of an earlier version; \
                            `sacct -D -X -o NodeList,State,SystemComment%200` shows the job's moves";
@@ -206,6 +207,11 @@ impl Route {
     fn between(source: &Device<'_>, target: &Device<'_>) -> anyhow::Result<Self> {
         let from = Station::at(source);
         let to = Station::at(target);
+        if let Some(lacking) = target.view.node.inventory.lacks_for_move_from(&source.view.node.inventory) {
+            let [own, other] = [source, target].map(|device| gpus::processor_name(device.view));
+            let lacking = capability_text(&lacking);
+            bail!("{} has {own}, so the job needs a processor with {lacking}, but {} has {other}", from.node, to.node);
+        }
         let mut partition = None;
         if std::env::var_os("SBATCH_PARTITION").is_none() {
             partition = source.view.partitions.iter().find(|name| target.view.partitions.contains(name)).cloned();

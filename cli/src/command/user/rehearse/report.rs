@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use gpun_compat::{names::job_state, text::printable::printable};
+use gpun_compat::{names::job_state, text::printable::printable, why::machines};
 use gpun_depot::{file_count, size};
 use gpun_proto::core::{
     Shared,
@@ -52,6 +52,8 @@ pub(super) fn of(job: &Job, sent: &SentFiles, outcome: &Outcome, output: &str) -
             rows.push(("memory", memory_text(job, &moved)));
             rows.push(("training", training_text(job, &moved)));
             rows.push(("move", move_text(from, to, times)));
+            let counts = moved.machines.filter(|_| job.continues());
+            rows.extend(counts.map(|counts| ("machines", machines::count_text(counts, "other machines"))));
             let verdict = verdict(job, &moved);
             has_lost_nothing = verdict.is_ok();
             rows.push(("result", verdict.map_or_else(|flaw| flaw, str::to_owned)));
@@ -136,11 +138,15 @@ fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
     let training = moved.training.as_ref();
     let is_unsaved = training.is_some_and(|training| !training.is_complete);
     let has_resumed = training.is_some_and(|training| training.loses_nothing() && training.resumed_step.is_some());
+    let fits_no_other = moved.machines.is_some_and(|counts| counts.are_unlike() && counts.can_restore == 0);
     let flaw = match problem {
         _ if job.state.is_failure() => {
             return Err(format!("it ended as {} after the move", job_state::base(job.state).long));
         }
         _ if job.continues() && is_unsaved => "only its memory was kept, which a time limit or another GPU model loses",
+        _ if job.continues() && fits_no_other => {
+            "its memory fits no other machine, so on those its script starts again"
+        }
         _ if job.continues() => return Ok("it continued where it was"),
         Some(ProblemKind::Incomplete) => "not all of its state is back, so a move may change its result",
         None | Some(ProblemKind::SaveFailed) if has_resumed => {
@@ -164,7 +170,7 @@ fn early_end_text(job: &Job) -> String {
 mod tests {
     use gpun_proto::core::{
         checkpoint::CheckpointOptions,
-        moves::Course,
+        moves::{Course, MachineCounts},
         spec::JobSpec,
         testing,
         training::{JobTraining, MovedTraining, PartTraining, TrainingProblem, TrainingSave},
@@ -193,7 +199,15 @@ mod tests {
         };
         let unsaved = MovedTraining { why_unsaved: Some("cannot pickle".to_owned()), ..MovedTraining::default() };
         let problem = |kind| Some(TrainingProblem { kind, reason: "why".to_owned() });
+        let among = |can_run, can_restore| {
+            let mut counts = MachineCounts::default();
+            (counts.can_run, counts.can_restore) = (can_run, can_restore);
+            Move { course: Course::Continues, machines: Some(counts), ..Move::default() }
+        };
         let rows = [
+            (among(3, 1), None, "1 of 3 can restore its memory, because", true),
+            (among(3, 0), None, "its script starts again", false),
+            (among(0, 0), None, "no other machines", true),
             (Move { course: Course::Continues, ..Move::default() }, None, "saved, and restored", true),
             (Move { detail: "it uses NCCL".to_owned(), ..Move::default() }, None, "not kept: it uses NCCL", false),
             (resumed_at(Some(40)), None, "saved at step 40, and resumed there", true),

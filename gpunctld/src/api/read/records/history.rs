@@ -10,7 +10,7 @@ use std::{
 
 use gpun_core::{
     JobId, Shared, State, TimeMs,
-    history::{AttemptRecord, IndexEntry, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key_in_round},
+    history::{AttemptRecord, CorrectedMove, IndexEntry, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key_in_round},
     job::Job,
     mirror::Table,
 };
@@ -78,6 +78,15 @@ pub(super) fn damaged_record(error: impl std::fmt::Display) -> Error {
 /// Returns the encoded record with this key.
 pub(super) fn read_record(mirror: &dyn MirrorRead, key: RecordKey) -> Result<Option<Vec<u8>>, Error> {
     Ok(mirror.get(Table::Record as u8, &key.key())?)
+}
+
+/// Returns the correction of what a record says about its job's next run, if it has one.
+pub(super) fn corrected_move(mirror: &dyn MirrorRead, recorded: &Job) -> Result<Option<CorrectedMove>, Error> {
+    if recorded.reason_text.is_none() {
+        return Ok(None);
+    }
+    let key = CorrectedMove::key(recorded.id_round, recorded.id, recorded.restarts);
+    mirror.get(Table::RecordMove as u8, &key)?.map(|bytes| decode(&bytes).map_err(damaged_record)).transpose()
 }
 
 /// Returns the keys of a job's latest records, the newest first.

@@ -172,6 +172,7 @@ impl RecordListing {
                 || job.spec.long.is_some()
                 || had_kept_files(job)
                 || self.hides_earlier_energy(job);
+            let has_more = has_more || history::corrected_move(&*self.mirror, job)?.is_some();
             // The filter must see the state that the answer will show.
             update_kept_files(&self.state, &*self.mirror, &mut record.view.job)?;
             if self.is_wanted(filter, &record) {
@@ -250,6 +251,9 @@ impl RecordListing {
             record.steps = steps.into_values().collect();
         }
         update_kept_files(&self.state, &*self.mirror, &mut record.view.job)?;
+        if let Some(corrected) = history::corrected_move(&*self.mirror, &record.view.job)? {
+            corrected.correct(record.view.job.make_mut());
+        }
         if self.hides_earlier_energy(&record.view.job) {
             record.view.job.make_mut().earlier_energy_j = None;
         }

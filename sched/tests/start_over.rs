@@ -1,0 +1,144 @@
+//! Tests the choice between waiting for a machine that can restore a checkpoint and starting again on another.
+
+use gpun_core::{
+    IndexSet, JobId, checkpoint::Checkpoint, command::EndKind, moves::Course, node::Inventory, partition::Partition,
+    spec::JobSpec,
+};
+use gpun_sched::PlanLimits;
+
+use crate::build::*;
+
+const SAVED_S: u64 = 3600;
+
+fn machine(processor: &str) -> Inventory {
+    Inventory { processor: strings(&[processor]), ..cpu_node(1) }
+}
+
+fn long_job() -> JobSpec {
+    task_job(1, 10 * SAVED_S)
+}
+
+/// Runs a job on the AMD machine `name`, whose owner then takes it back for `away_s` seconds or for good.
+fn evict(cluster: &mut Cluster, name: &str, spec: JobSpec, away_s: Option<u64>) -> JobId {
+    cluster.register_node(name, machine("amd"));
+    let job = cluster.submit(spec);
+    cluster.run_plan();
+    cluster.launch(job);
+    let until = away_s.map(|seconds| cluster.now.plus_s(seconds));
+    cluster.register_node(name, taken_back(machine("amd"), IndexSet::default(), until));
+    let checkpoint = Checkpoint { ran_s: SAVED_S, processor: strings(&["amd"]), ..cluster.checkpoint() };
+    cluster.end_as(job, EndKind::Released, Some(checkpoint));
+    job
+}
+
+/// Adds an AMD machine that another job has for `seconds`.
+fn add_busy_amd(cluster: &mut Cluster, seconds: u64) {
+    cluster.register_node("busy", machine("amd"));
+    let other = cluster.submit(on_nodes(task_job(1, seconds), &["busy"]));
+    cluster.run_plan();
+    cluster.launch(other);
+}
+
+fn course(cluster: &Cluster, job: JobId) -> Option<Course> {
+    let job = cluster.job(job);
+    job.run.as_ref().and(job.moved.as_ref()).map(|moved| moved.course)
+}
+
+#[test]
+fn a_job_waits_beside_an_idle_machine_only_if_that_finishes_sooner() {
+    // Each row has the time until another AMD machine is free, and until its own is lent again.
+    let rows = [
+        (None, None, false),
+        (Some(SAVED_S - 1), None, true),
+        (Some(SAVED_S + 1), None, false),
+        (None, Some(SAVED_S - 1), true),
+        (None, Some(SAVED_S + 1), false),
+    ];
+    for (busy_s, away_s, waits) in rows {
+        let mut cluster = Cluster::with_nodes(Vec::new());
+        if let Some(seconds) = busy_s {
+            add_busy_amd(&mut cluster, seconds);
+        }
+        let job = evict(&mut cluster, "n1", long_job(), away_s);
+        cluster.register_node("n2", machine("intel"));
+        let plan = cluster.run_plan();
+        assert_eq!(course(&cluster, job), (!waits).then_some(Course::StartsAgain), "{busy_s:?} {away_s:?}");
+        let expected = plan.verdicts.get(&job).and_then(|verdict| verdict.start_estimate);
+        assert_eq!(expected, waits.then(|| cluster.now.plus_s(SAVED_S - 1)), "{busy_s:?} {away_s:?}");
+    }
+}
+
+#[test]
+fn a_checkpoint_is_kept_until_the_job_starts() {
+    let mut cluster = Cluster::with_nodes(vec![("n2", machine("intel"))]);
+    let other = cluster.submit(long_job());
+    cluster.run_plan();
+    cluster.launch(other);
+    let job = evict(&mut cluster, "n1", long_job(), None);
+    cluster.advance(2 * SAVED_S);
+    let planned = cluster.run_plan().verdicts[&job].planned_nodes.clone();
+    assert_eq!(cluster.node_name(planned[0]), "n2");
+
+    cluster.end(other);
+    cluster.register_node("n1", machine("amd"));
+    cluster.run_plan();
+    assert_eq!(course(&cluster, job), Some(Course::Continues));
+}
+
+#[test]
+fn a_job_that_cannot_start_again_in_time_or_at_all_waits() {
+    let deadline = Some(START.plus_s(10 * SAVED_S + 60));
+    for spec in [
+        JobSpec { requeue: Some(false), ..long_job() },
+        JobSpec { session: true, ..long_job() },
+        JobSpec { deadline, ..long_job() },
+    ] {
+        let mut cluster = Cluster::with_nodes(Vec::new());
+        let job = evict(&mut cluster, "n1", spec.clone(), None);
+        cluster.advance(600);
+        cluster.register_node("n2", machine("intel"));
+        cluster.run_plan();
+        assert!(cluster.job(job).run.is_none() && cluster.job(job).continues(), "{spec:?}");
+    }
+}
+
+#[test]
+fn two_jobs_do_not_count_on_one_machine() {
+    for limits in [PlanLimits::default(), PlanLimits { window_s: 1, reservations_max: 1, ..PlanLimits::default() }] {
+        let mut cluster = Cluster::with_nodes(Vec::new());
+        add_busy_amd(&mut cluster, 60);
+        // The first job does not take the second's machine.
+        cluster.register_node("n2", machine("amd"));
+        evict(&mut cluster, "n1", JobSpec { exclude: strings(&["n2"]), ..long_job() }, None);
+        let second = evict(&mut cluster, "n2", long_job(), None);
+        cluster.register_node("n3", machine("intel"));
+        let plan = gpun_sched::plan(&cluster.state, cluster.now, &limits);
+        assert_eq!(cluster.starts(&plan), [format!("{second}=n3:1")]);
+    }
+}
+
+#[test]
+fn a_failed_restore_is_tried_again_unless_another_machine_is_expected_in_time() {
+    for (busy_s, waits) in [(SAVED_S - 1, true), (SAVED_S + 1, false)] {
+        let mut cluster = Cluster::with_nodes(Vec::new());
+        add_busy_amd(&mut cluster, busy_s);
+        let job = evict(&mut cluster, "n1", long_job(), None);
+        cluster.register_node("n2", machine("amd"));
+        cluster.run_plan();
+        cluster.end_as(job, EndKind::RestoreFailed, None);
+        cluster.register_node("n3", machine("intel"));
+        cluster.run_plan();
+        assert_eq!(course(&cluster, job), (!waits).then_some(Course::Continues), "{busy_s}");
+    }
+}
+
+#[test]
+fn a_restore_in_another_partition_comes_before_a_new_start() {
+    let first = Partition { priority_tier: Some(2), ..partition("first", &["n1", "n2"]) };
+    let mut cluster = Cluster::new(Vec::new(), vec![first, partition("second", &["n3"])]);
+    let job = evict(&mut cluster, "n1", JobSpec { partitions: strings(&["first", "second"]), ..long_job() }, None);
+    cluster.register_node("n2", machine("intel"));
+    cluster.register_node("n3", machine("amd"));
+    cluster.run_plan();
+    assert_eq!(course(&cluster, job), Some(Course::Continues));
+}
