@@ -118,7 +118,7 @@ impl ListReader<'_> {
             interim: self.get(&record.interim)?,
             lost: self.get(&record.lost)?,
             previous_round: self.get(record.offered_previous_round())?,
-            before_restart: self.get(record.before_restart.as_ref().map_or(&[], |kept| &kept.list))?,
+            before_restarts: Vec::new(),
         };
         if let Some(snapshot) = &record.snapshot {
             self.put_snapshot(&mut lists, snapshot)?;
@@ -126,6 +126,9 @@ impl ListReader<'_> {
         for earlier in &record.earlier {
             let run = EarlierRun { attempt: earlier.attempt, is_round: earlier.is_round };
             lists.earlier.push((run, self.get(&earlier.list)?));
+        }
+        for kept in &record.before_restarts {
+            lists.before_restarts.push((kept.attempt, self.get(&kept.list)?));
         }
         Ok(lists)
     }
@@ -215,7 +218,7 @@ fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
     }
     lists.extend(record.earlier.iter().map(|earlier| earlier.list.as_slice()));
     lists.extend(record.previous_round.iter().map(|previous| previous.list.as_slice()));
-    lists.extend(record.before_restart.iter().map(|kept| kept.list.as_slice()));
+    lists.extend(record.before_restarts.iter().map(|kept| kept.list.as_slice()));
     lists.extend(record.pushes.iter().flat_map(|push| [push.before.as_slice(), push.after.as_slice()]));
     lists.extend([&record.interim, &record.lost].map(Vec::as_slice));
     if let Some(delivery) = &record.delivery {

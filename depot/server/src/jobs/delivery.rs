@@ -656,7 +656,7 @@ impl JobFiles {
         self.record.snapshot = None;
         self.record.earlier.clear();
         self.record.previous_round = None;
-        self.record.before_restart = None;
+        self.record.before_restarts.clear();
         self.record.delivery = None;
         self.record.has_early_deliveries = false;
         self.record.needs_pull = None;

@@ -117,8 +117,8 @@ pub struct JobRecord {
     /// The list of the job's own files that were at home when it last went back to an earlier state. It may be empty.
     #[prost(bytes = "vec", tag = "73")]
     pub lost: Vec<u8>,
-    #[prost(message, optional, tag = "74")]
-    pub before_restart: Option<FilesBeforeRestart>,
+    #[prost(message, repeated, tag = "74")]
+    pub before_restarts: Vec<FilesBeforeRestart>,
 }
 
 /// The job's own files when it started again after a move.
@@ -130,6 +130,9 @@ pub struct FilesBeforeRestart {
     /// How long the job had run by then.
     #[prost(uint64, tag = "2")]
     pub ran_s: u64,
+    /// The attempt that has left these files.
+    #[prost(uint32, tag = "3")]
+    pub attempt: u32,
 }
 
 /// The last pull went into a folder that is not proven to be the job's own.

@@ -1,8 +1,7 @@
 //! Keeps the files with which a job starts again after a move, because a program that does not resume overwrites its
 //! earlier results.
 //!
-//! The versions that the new run has replaced or deleted are offered like other files that did not come home. A job
-//! that starts again several times keeps those of its longest run.
+//! The versions that the new run has replaced or deleted are offered like other files that did not come home.
 
 use std::sync::Arc;
 
@@ -14,8 +13,11 @@ use super::{
     JobContext, JobFiles,
     contents::{Garbage, target_rules},
     record::{FilesBeforeRestart, JobRecord},
-    target::{JobLists, is_setting, only_in, shown_home_path, targets, with_older_entries},
+    target::{JobLists, is_setting, only_in, shown_home_path, targets},
 };
+
+/// The most runs whose files are kept. Those of the shortest give way.
+const RUNS_MAX: usize = 10;
 
 impl JobFiles {
     /// Notes the job's own files among those from which its attempt starts.
@@ -30,25 +32,40 @@ impl JobFiles {
         if self.record.saves_training {
             files = without_training(&files);
         }
-        let kept = self.record.before_restart.clone().unwrap_or_default();
-        let older = reader.get(&kept.list)?;
-        let files = if moved.ran_s >= kept.ran_s {
-            with_older_entries(&files, &older)
-        } else {
-            with_older_entries(&older, &files)
-        };
-        let ran_s = moved.ran_s.max(kept.ran_s);
-        self.record.before_restart = Some(FilesBeforeRestart { list: self.store_list(&files)?, ran_s });
+        for kept in &self.record.before_restarts {
+            files = only_in(&files, &[&*reader.get(&kept.list)?]);
+        }
+        if files.entries.is_empty() {
+            return Ok(());
+        }
+        let list = self.store_list(&files)?;
+        let runs = &mut self.record.before_restarts;
+        runs.push(FilesBeforeRestart { list, ran_s: moved.ran_s, attempt: self.record.snapshot_attempt });
+        if runs.len() > RUNS_MAX {
+            runs.sort_by_key(|kept| kept.ran_s);
+            let shortest = runs.remove(0).attempt;
+            self.note_removal(shortest, &format!("it keeps those of the {RUNS_MAX} longest runs"));
+        }
         Ok(())
     }
 
-    /// Removes those files to make room, if the job has run as long as it had then. Returns true if it did.
-    pub fn drop_files_before_restart(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
+    /// Removes the files of the runs that the present one has outlasted, to make room. Returns false if there are none.
+    pub fn drop_outlasted_files(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
         let ran_s = context.job.and_then(|job| job.run_time_since_start_s(context.state.now())).unwrap_or(0);
-        let Some(kept) = self.record.before_restart.take_if(|kept| ran_s >= kept.ran_s) else { return Ok(false) };
-        self.add_note("the depot was short of room, and has removed the files from before the job started again");
-        self.save_and_collect(context, Garbage::NamedIn(name(&kept.list)?))?;
-        Ok(true)
+        let mut has_dropped = false;
+        while let Some(index) = self.record.before_restarts.iter().position(|kept| kept.ran_s <= ran_s) {
+            let kept = self.record.before_restarts.remove(index);
+            self.note_removal(kept.attempt, "it was short of room");
+            self.save_and_collect(context, Garbage::NamedIn(name(&kept.list)?))?;
+            has_dropped = true;
+        }
+        Ok(has_dropped)
+    }
+
+    fn note_removal(&mut self, attempt: u32, why: &str) {
+        self.add_note(&format!(
+            "the depot no longer keeps the earlier versions of files from attempt {attempt}: {why}"
+        ));
     }
 }
 
@@ -56,7 +73,7 @@ impl JobRecord {
     /// A training that has resumed replaces nothing that it would not have replaced without the move.
     pub(super) fn drop_files_before_resumption(&mut self, context: JobContext<'_>) {
         if context.job.and_then(|job| job.training_status()?.resumed_step).is_some_and(|step| step > 0) {
-            self.before_restart = None;
+            self.before_restarts.clear();
         }
     }
 }

@@ -14,7 +14,7 @@ use super::{
     JobContext, JobFiles,
     contents::{not_at_home, target_rules},
     record::{AttemptRecord, JobRecord},
-    target::{Targets, WithheldFile, WithheldReason},
+    target::{Targets, WithheldFile, WithheldReason, replaced_folder},
 };
 
 /// The most lines of one kind. If more files wait, each line is about a folder.
@@ -117,10 +117,9 @@ fn withheld_lines(withheld: &[&WithheldFile], label: &str) -> Vec<String> {
             1 => format!("{} ({})", quoted(path), size(group.bytes)),
             _ => format!("{} ({amount})", quoted(path)),
         };
-        let is_older = matches!(
-            reason,
-            WithheldReason::Earlier(_) | WithheldReason::PreviousRound | WithheldReason::BeforeRestart
-        ) && !path.is_empty();
+        let is_older =
+            matches!(reason, WithheldReason::Earlier(_) | WithheldReason::PreviousRound | WithheldReason::Replaced(_))
+                && !path.is_empty();
         let version = if is_older { "an earlier version of " } else { "" };
         lines.push(format!("{version}{subject} did not come home: {}", reason_text(*reason, label)));
     }
@@ -145,8 +144,9 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
             "it is from the copy before the one with which the job started again (`pull --all` puts it into \
              job-{label}.previous-round)"
         ),
-        WithheldReason::BeforeRestart => format!(
-            "the job replaced or deleted it after starting again (`pull --all` puts it into job-{label}.before-restart)"
+        WithheldReason::Replaced(attempt) => format!(
+            "the job replaced or deleted it after starting again (`pull --all` puts it into job-{label}.{})",
+            replaced_folder(attempt)
         ),
         WithheldReason::Earlier(run) => {
             let origin = if run.is_round {

@@ -10,7 +10,7 @@
 //! | in the job's image | waits | comes into `job-7.image/` |
 //! | of an attempt that the job did not continue from | waits | comes into `job-7.attempt-1/` |
 //! | replaced by the last periodic snapshot before a restart | waits | comes into `job-7.previous-round/` |
-//! | replaced or deleted after a move that started the job again | waits | comes into `job-7.before-restart/` |
+//! | replaced or deleted after a move that started the job again | waits | comes into `job-7.attempt-1-replaced/` |
 //! | a link that may lead out | is named | is named |
 //! | deleted by the job | is deleted, unless anything waits | is deleted, unless anything is still on a node |
 //!
@@ -44,13 +44,13 @@ pub struct JobLists {
     pub lost: Arc<FileList>,
     /// The versions before those from which the job has started again.
     pub previous_round: Arc<FileList>,
-    /// The job's own versions from which it has started again after a move.
-    pub before_restart: Arc<FileList>,
+    /// The job's own versions from which it has started again after a move, each with the attempt that left them.
+    pub before_restarts: Vec<(u32, Arc<FileList>)>,
 }
 
 impl JobLists {
     pub fn without_earlier_versions(self) -> Self {
-        Self { earlier: Vec::new(), previous_round: Arc::default(), before_restart: Arc::default(), ..self }
+        Self { earlier: Vec::new(), previous_round: Arc::default(), before_restarts: Vec::new(), ..self }
     }
 }
 
@@ -67,6 +67,11 @@ impl EarlierRun {
     pub fn folder_name(self) -> String {
         format!("attempt-{}{}", self.attempt, if self.is_round { "-round" } else { "" })
     }
+}
+
+/// Returns the name of the folder at home for [`WithheldReason::Replaced`], after `job-7.`.
+pub fn replaced_folder(attempt: u32) -> String {
+    format!("attempt-{attempt}-replaced")
 }
 
 /// The facts besides a job's lists that decide its targets.
@@ -102,7 +107,8 @@ pub enum WithheldReason {
     /// The job did not continue from this attempt.
     Earlier(EarlierRun),
     PreviousRound,
-    BeforeRestart,
+    /// The job has replaced or deleted this attempt's version after starting again.
+    Replaced(u32),
 }
 
 /// A file that waits for `gpun workspace pull --all`.
@@ -156,9 +162,11 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
         complete.add_earlier(&run.folder_name(), WithheldReason::Earlier(*run), files, &automatic);
     }
     complete.add_earlier("previous-round", WithheldReason::PreviousRound, &lists.previous_round, &automatic);
-    let mut replaced = FileList::clone(&lists.before_restart);
-    replaced.entries.retain(|old| !complete.list.still_has(old));
-    complete.add_earlier("before-restart", WithheldReason::BeforeRestart, &replaced, &automatic);
+    for (attempt, files) in &lists.before_restarts {
+        let mut replaced = FileList::clone(files);
+        replaced.entries.retain(|old| !complete.list.still_has(old));
+        complete.add_earlier(&replaced_folder(*attempt), WithheldReason::Replaced(*attempt), &replaced, &automatic);
+    }
 
     let mut postponed = Vec::new();
     let provisional = [&lists.interim, &lists.lost].map(|versions| list::by_path(versions));

@@ -453,7 +453,7 @@ impl Session<'_> {
             room = self.snapshot_room(&state, key, ticket, wanted)?;
         }
         if room.for_others < wanted
-            && self.with_job(&state, key, |files, context| files.drop_files_before_restart(context))?
+            && self.with_job(&state, key, |files, context| files.drop_outlasted_files(context))?
         {
             room = self.snapshot_room(&state, key, ticket, wanted)?;
         }

@@ -179,6 +179,10 @@ fn a_new_start_destroys_no_result() {
     write(&attempt.files.home, "state", "bad");
     write(&attempt.files.home, ".history", "2");
     round(&world, &attempt);
+    world.end(&attempt, EndKind::Lost);
+    world.with_depot(|| attempt.deposit(DepotOccasion::Rescued)).unwrap();
+
+    attempt = world.start();
     write(&attempt.files.workspace, "best", "worse");
     round(&world, &attempt);
     finish(&world, &attempt);
@@ -187,8 +191,9 @@ fn a_new_start_destroys_no_result() {
     let line = "an earlier version of \"best\" (4 bytes) did not come home: the job replaced or deleted it";
     assert!(world.output().contains(line), "{}", world.output());
     world.with_depot(|| world.pull(&attempt, PullScope::All)).unwrap();
-    let kept = world.workspace().join("job-1.before-restart");
+    let kept = world.workspace().join("job-1.attempt-1-replaced");
     assert_eq!([files(&kept), files(&kept.join("job-1.home"))], ["best=good deleted=good", "state=good"]);
+    assert_eq!(files(&world.workspace().join("job-1.attempt-2-replaced")), "best=bad");
 }
 
 #[test]
