@@ -309,7 +309,9 @@ impl<'a> Planner<'a> {
         }
         let is_contested = self.contested.iter().any(|&other| self.views[other].overlaps(&self.views[view]));
         self.contested.push(view);
-        if !is_contested && job.eligible.is_some_and(|since| self.now.since_s(since) >= PROMISE_AFTER_S) {
+        // A job that is to start over may yet come to wait for a restore, which can be later.
+        let is_certain = !is_contested && !self.starting_over.contains(&job.id);
+        if is_certain && job.eligible.is_some_and(|since| self.now.since_s(since) >= PROMISE_AFTER_S) {
             self.plan.promises.insert(job.id, at);
         }
     }

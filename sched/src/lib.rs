@@ -121,5 +121,5 @@ pub fn plan_after(
 ) -> Plan {
     // The log's time can be ahead of the caller's clock, and `apply` checks the placements at the log's time.
     let now = now.max(state.now());
-    planner::Planner::new(state, now, *limits, aside, &Arena::new(), watch).run(last.promises.keys().copied())
+    planner::Planner::new(state, now, *limits, aside, &Arena::new(), watch).run(last)
 }

@@ -1,6 +1,9 @@
 //! The result of planning.
 
-use std::{collections::BTreeMap, sync::OnceLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
 
 use gpun_core::{
     Command, JobId, NodeId, Refusal, State, TimeMs,
@@ -31,6 +34,8 @@ pub struct Plan {
     pub arrivals: Vec<(NodeId, Vec<Arrival>)>,
     /// Starts that later plans delay only for a job that the site ranks higher. See [`crate::plan_after`].
     pub promises: BTreeMap<JobId, TimeMs>,
+    /// The saved jobs that preempt others instead of waiting for a restore. The next plan keeps that choice.
+    pub chose_victims: BTreeSet<JobId>,
     /// The ranking from which this plan's priorities were computed.
     pub ranking: Ranking,
     /// The verdicts that do not follow from the job and its partition alone. Use [`Plan::verdict`] to read them.

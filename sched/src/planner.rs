@@ -177,6 +177,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) tried_size: Option<JobSize>,
     /// The jobs that this plan would start over.
     pub(crate) starting_over: BTreeSet<JobId>,
+    /// [`Plan::chose_victims`] of the previous plan.
+    pub(crate) chose_victims: BTreeSet<JobId>,
     pub(crate) job_copies: &'a Arena<Job>,
     /// For the shapes of a job with and without its checkpoint, whether the second has more nodes.
     pub(crate) gains: BTreeMap<(usize, usize), bool>,
@@ -237,6 +239,7 @@ impl<'a> Planner<'a> {
             exceeded_limit: None,
             tried_size: None,
             starting_over: BTreeSet::new(),
+            chose_victims: BTreeSet::new(),
             job_copies,
             gains: BTreeMap::new(),
             work: WorkBudget::default(),
@@ -248,8 +251,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Makes the plan. `promised_jobs` are the jobs to which the previous plan promised a start.
-    pub fn run(mut self, promised_jobs: impl Iterator<Item = JobId>) -> Plan {
+    /// Makes the plan that follows `last`.
+    pub fn run(mut self, last: &Plan) -> Plan {
+        self.chose_victims.clone_from(&last.chose_victims);
+        let promised_jobs = last.promises.keys().copied();
         let state = self.state;
         let mut promised = Vec::new();
         let mut seen = BTreeSet::new();
@@ -436,7 +441,7 @@ impl<'a> Planner<'a> {
         self.work.done() >= budget && self.user_work.total(uid) >= budget
     }
 
-    fn plan_job(&mut self, job: &'a Job, parts: &[usize]) -> PassStep {
+    pub(crate) fn plan_job(&mut self, job: &'a Job, parts: &[usize]) -> PassStep {
         if let Some(het) = job.het {
             return self.plan_heterogeneous_job(job, het);
         }
@@ -532,10 +537,7 @@ impl<'a> Planner<'a> {
             self.set_verdict(job, Verdict::of(Reason::Policy(policy)));
             return PassStep::Job;
         } else {
-            return match self.instead_of_waiting(job, parts) {
-                Some(copy) => self.plan_job(copy, parts),
-                None => self.leave_waiting(job, parts),
-            };
+            return self.plan_without_waiting(job, parts).unwrap_or_else(|| self.leave_waiting(job, parts));
         }
         self.started.insert(job.id, task);
         if let Some(array) = job.array_id() {

@@ -169,7 +169,8 @@ pub(crate) struct Preemptions<'a> {
     chosen: BTreeSet<JobId>,
     /// The resources that the chosen jobs free.
     gone: PreemptedReleases,
-    preemptors: usize,
+    /// The number of jobs that preempt others or wait for their victims.
+    pub preemptors: usize,
 }
 
 /// Returns the jobs that are planned like those with a promise: first the jobs for which sessions have left, so that

@@ -2,18 +2,37 @@
 //!
 //! A new start repeats the work that only the checkpoint holds. So waiting finishes sooner exactly if the restore begins
 //! within that time. Like every reserved start, this assumes that running jobs use their whole time limits, and that
-//! a machine returns only if its owner has said when. Each plan chooses anew, until the job has started.
+//! a machine returns only if its owner has said when. Each plan chooses anew, until the job has started or has
+//! preempted others. Victims that wait change what the job expects, so it could otherwise let them return, and so on.
 
 use gpun_core::job::Job;
 
-use crate::{eligibility, planner::Planner, timeline::TimeWindow};
+use crate::{
+    eligibility,
+    planner::{PassStep, Planner},
+    timeline::TimeWindow,
+};
+
+/// How much later than announced a machine may be lent again. It goes by its own clock, and may have been switched off.
+const RETURN_DELAY_S: u64 = 10;
 
 impl<'a> Planner<'a> {
-    /// Returns a less demanding copy of a job that cannot be restored in `parts` now, unless waiting is quicker.
+    /// Plans a saved job in another way, unless it had better wait. It cannot be restored in `parts` now.
+    pub(crate) fn plan_without_waiting(&mut self, job: &'a Job, parts: &[usize]) -> Option<PassStep> {
+        let copy = self.instead_of_waiting(job, parts)?;
+        let preemptors = self.preemptions.preemptors;
+        let step = self.plan_job(copy, parts);
+        if self.preemptions.preemptors > preemptors {
+            self.plan.chose_victims.insert(job.id);
+        }
+        Some(step)
+    }
+
+    /// Returns a less demanding copy of the job, unless waiting is quicker.
     ///
     /// A failed restore may have had a passing cause, and a second try costs little. So the first copy may use the nodes
     /// on which it failed, and only the copy of that one has no checkpoint.
-    pub(crate) fn instead_of_waiting(&mut self, job: &'a Job, parts: &[usize]) -> Option<&'a Job> {
+    fn instead_of_waiting(&mut self, job: &'a Job, parts: &[usize]) -> Option<&'a Job> {
         let at_stake_s = self.state.work_at_stake_s(job)?;
         let copy = &*self.job_copies.alloc(without_failed_restores(job).unwrap_or_else(|| job.without_checkpoint()));
         let starts_over = copy.checkpoint.is_none();
@@ -21,7 +40,8 @@ impl<'a> Planner<'a> {
             return None;
         }
         // A start that was reserved at the job's earlier turn is not a restore if the job is to start over.
-        if !self.starting_over.contains(&job.id) && self.expects_restore(job, at_stake_s) {
+        let has_chosen = self.starting_over.contains(&job.id) || self.chose_victims.contains(&job.id);
+        if !has_chosen && self.expects_restore(job, at_stake_s) {
             return None;
         }
         if starts_over {
@@ -32,8 +52,8 @@ impl<'a> Planner<'a> {
 
     fn expects_restore(&mut self, job: &'a Job, within_s: u64) -> bool {
         self.expects_start(job, &self.allowed_parts(job), self.now.plus_s(within_s))
-            // The table does not know when single GPUs return.
-            || self.state.expects_saved_gpus(job)
+            // The table knows neither the returns of single GPUs, nor those that are due just now.
+            || self.state.announced_returns(job).any(|at| at.plus_s(RETURN_DELAY_S) > self.now)
             // A search that ran out of budget proves nothing.
             || self.work.is_exhausted()
     }

@@ -69,6 +69,18 @@ fn a_job_waits_beside_an_idle_machine_only_if_that_finishes_sooner() {
 }
 
 #[test]
+fn a_machine_that_is_overdue_is_no_longer_expected() {
+    let mut cluster = Cluster::with_nodes(Vec::new());
+    let job = evict(&mut cluster, "n1", long_job(), Some(60));
+    cluster.register_node("n2", machine("intel"));
+    for (seconds, expected) in [(0, None), (69, None), (1, Some(Course::StartsAgain))] {
+        cluster.advance(seconds);
+        cluster.run_plan();
+        assert_eq!(course(&cluster, job), expected);
+    }
+}
+
+#[test]
 fn a_checkpoint_is_kept_until_the_job_starts() {
     let mut cluster = Cluster::with_nodes(vec![("n2", machine("intel"))]);
     let other = cluster.submit(long_job());
@@ -141,4 +153,25 @@ fn a_restore_in_another_partition_comes_before_a_new_start() {
     cluster.register_node("n3", machine("amd"));
     cluster.run_plan();
     assert_eq!(course(&cluster, job), Some(Course::Continues));
+}
+
+/// On its lab's machines the job is planned first, and so expects the machine that an older job gets in the end.
+#[test]
+fn a_job_takes_the_machine_from_which_it_has_displaced_a_guest() {
+    let mut cluster = Cluster::with_nodes(Vec::new());
+    cluster.add_account("lab", 1, None, &[(1, 1)]);
+    cluster.add_account("other", 100, None, &[(2, 1)]);
+    cluster.uid = 2;
+    add_busy_amd(&mut cluster, 60);
+    cluster.submit(on_nodes(long_job(), &["busy"]));
+    cluster.uid = 1;
+    let job = evict(&mut cluster, "n1", JobSpec { nice: 50_000, ..long_job() }, None);
+    cluster.register_node("own", Inventory { lab: Some("lab".into()), ..machine("intel") });
+    let guest = cluster.submit_as(2, long_job());
+
+    assert_eq!(placed_jobs(&cluster.run_plan()), [guest]);
+    assert_eq!(cluster.run_plan().preemptions.len(), 1);
+    cluster.run_plan();
+    cluster.end_as(guest, EndKind::Released, None);
+    assert_eq!(placed_jobs(&cluster.run_plan()), [job]);
 }

@@ -50,6 +50,11 @@ impl State {
         })
     }
 
+    /// Returns whether an owner will lend the GPUs for a job's checkpoint again before the job could redo its work.
+    pub fn expects_saved_gpus(&self, job: &Job) -> bool {
+        job.checkpoint.is_some() && self.announced_returns(job).next().is_some()
+    }
+
     /// Returns whether a waiting job may start from its beginning on GPUs that cannot restore its checkpoint.
     pub fn may_start_over(&self, job: &Job) -> bool {
         job.gpu_wait_is_over

@@ -32,8 +32,9 @@ impl Applier<'_> {
                 && moved.attempt == ran.attempt
             {
                 moved.loss = self.state.loss_of(ran);
-                if ran.spec.is_rehearsal && self.version >= version::UNLIKE_MACHINES {
-                    moved.machines = Some(self.state.count_machines(ran));
+                if self.version >= version::UNLIKE_MACHINES {
+                    moved.left.get_or_insert(self.now);
+                    moved.machines = ran.spec.is_rehearsal.then(|| self.state.count_machines(ran));
                 }
                 job.update_moved_training();
             }

@@ -37,20 +37,18 @@ impl State {
         has_choice.then(|| job.run_time_only_in_checkpoint_s())
     }
 
-    /// Returns whether an owner will lend the GPUs for a job's checkpoint again before the job could redo its work.
-    pub fn expects_saved_gpus(&self, job: &Job) -> bool {
-        if job.checkpoint.is_none() {
-            return false;
-        }
+    /// Returns the times at which owners will lend again what a job's checkpoint needs, as far as they come before the
+    /// job could redo its work. A time may have passed.
+    pub fn announced_returns<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = TimeMs> + 'a {
         let redone = self.now().plus_s(job.run_time_only_in_checkpoint_s());
         let need = self.needs_to_continue(job);
-        let mut nodes = self.partitions_of(job).flat_map(|partition| self.nodes_of(partition));
-        nodes.any(|node| {
-            let returns = node.inventory.taken_back.as_ref().and_then(|notice| notice.until);
-            returns.is_some_and(|returns| returns <= redone)
-                && node.liveness == Liveness::Up
+        let nodes = self.partitions_of(job).flat_map(|partition| self.nodes_of(partition));
+        nodes.filter_map(move |node| {
+            let returns = node.inventory.taken_back.as_ref()?.until.filter(|returns| *returns <= redone)?;
+            let is_of_use = node.liveness == Liveness::Up
                 && node.drain.is_none()
-                && has_saved_gpus(node, &need, |position| node.inventory.gpus[position as usize].fault.is_none())
+                && has_saved_gpus(node, &need, |position| node.inventory.gpus[position as usize].fault.is_none());
+            is_of_use.then_some(returns)
         })
     }
 
@@ -73,7 +71,12 @@ impl State {
     /// Returns true if `node` would be allowed to restore the job, given room. For a job that runs, that concerns the
     /// checkpoint which its node would take now.
     pub fn could_continue_on(&self, job: &Job, node: &Node, now: TimeMs) -> bool {
-        let mut need = self.needs_to_continue(job).in_cluster(self);
+        self.restore_test(job)(node) && !self.is_barred(job.owner.uid) && !self.is_closed_to(node, job, now)
+    }
+
+    /// Returns a test of whether a node has the processor and the GPUs for that checkpoint.
+    fn restore_test<'a>(&'a self, job: &'a Job) -> impl Fn(&Node) -> bool + 'a {
+        let of_last_checkpoint = self.needs_to_continue(job).in_cluster(self);
         let alloc = job.run.as_ref().and_then(|run| run.allocs.first());
         let source = alloc.and_then(|alloc| Some((&self.node(alloc.node)?.inventory, alloc)));
         let gpus = source.and_then(|(inventory, alloc)| {
@@ -82,28 +85,32 @@ impl State {
             Some(SavedGpus { model, count: positions.len() as u32, memory: None })
         });
         let processor = source.map(|(inventory, _)| inventory.needs_of_checkpoint(&inventory.processor));
-        if let Some(processor) = &processor {
-            need.processor = processor;
-            need.gpus.saved = gpus.as_ref();
+        move |node| {
+            let mut need = of_last_checkpoint;
+            if let Some(processor) = &processor {
+                need.processor = processor;
+                need.gpus.saved = gpus.as_ref();
+            }
+            has_saved_gpus(node, &need, |_| true)
         }
-        has_saved_gpus(node, &need, |_| true) && !self.is_barred(job.owner.uid) && !self.is_closed_to(node, job, now)
     }
 
-    /// Counts the machines to which a job on one node could move, whether or not they are free or lent now.
+    /// Counts the machines to which a job on one node could move now, whether or not they are free.
     pub fn count_machines(&self, job: &Job) -> MachineCounts {
         let mut counts = MachineCounts::default();
         let need = NodeRequirements::for_new_start(job);
+        let can_restore = self.restore_test(job);
         for node in self.nodes() {
             let is_its_own = job.run.as_ref().is_some_and(|run| run.holds(node.id));
             let mut partitions = self.partitions_of(job).filter(|partition| partition.has_node(&node.name));
             if !is_its_own
-                && !node.is_gone()
+                && node.takes_jobs()
                 && need.admits(&node.inventory)
                 && !self.is_closed_to(node, job, self.now())
                 && partitions.any(|partition| fits_alone_on(self, &job.spec, partition, node))
             {
                 counts.can_run += 1;
-                counts.can_restore += u32::from(self.could_continue_on(job, node, self.now()));
+                counts.can_restore += u32::from(can_restore(node));
             }
         }
         counts

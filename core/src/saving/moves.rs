@@ -182,6 +182,9 @@ pub struct Move {
     /// The other machines when the job left its own. Only a rehearsal has them counted.
     #[n(13)]
     pub machines: Option<MachineCounts>,
+    /// When the controller learnt that the job leaves its node. `None` under earlier versions.
+    #[n(14)]
+    pub left: Option<TimeMs>,
 }
 
 /// The numbers of machines to which a job could move.

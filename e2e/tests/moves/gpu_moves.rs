@@ -529,7 +529,7 @@ fn on_another_gpu_model_a_job_starts_again_at_once_if_it_may() {
     let job = GpuJob::start(&world, &["--gpus=1", "--no-requeue"], "program 1");
     world.gpun(&["drain", "--now", "--node", "n1"]);
     job.wait_for_why("Its checkpoint needs 1 x NVIDIA A100 with driver 595.45.04");
-    job.wait_for_why("1 of 2 can restore its memory, because processors or GPUs differ; it cannot start again");
+    job.wait_for_why("0 of 1 can restore its memory, because processors or GPUs differ; with --no-requeue it waits");
     world.gpun(&["resume", "--node", "n1"]);
     job.wait_for_step_on(&uuid(0));
     job.assert_no_step_lost();

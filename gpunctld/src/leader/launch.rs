@@ -8,7 +8,10 @@ use gpun_compat::{
     submit::environment::{AllocatedNode, AllocationFacts, environment_on_node, hook_variables},
     submit::streams::{NULL_DEVICE, StreamPaths, appends_output, stream_paths},
     text::{array, hostlist, jobid::shown_id, mount::Mount},
-    why::training::{how_to_continue, protection_line},
+    why::{
+        machines::long_wait,
+        training::{how_to_continue, protection_line},
+    },
 };
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, State,
@@ -307,15 +310,16 @@ fn protection_notice(state: &State, job: &Job, node: &Node) -> Option<String> {
 /// Returns the line that tells the user how a moved job continues, or an empty string if there is nothing to tell.
 ///
 /// The standard output of a batch job that has lost nothing must stay that of an undisturbed run. Such a job gets the
-/// line only if its errors go to another file.
+/// line only if its errors go to another file, or if it has waited long.
 fn course_line(job: &Job, node: &Node, places: &[AllocatedNode<'_>], paths: &StreamPaths) -> String {
     let Some(moved) = &job.moved else { return String::new() };
-    if job.continues() && paths.std_out == paths.std_err && !job.spec.session {
+    let wait = long_wait(job);
+    if job.continues() && paths.std_out == paths.std_err && !job.spec.session && wait.is_none() {
         return String::new();
     }
     let signature = signature(&node.name, &node.inventory.host_name);
     let nodes = hostlist::compress(places.iter().map(|(node, _)| node.name.as_str()));
-    let outcome = moved.outcome(&format!(" on {nodes}"));
+    let outcome = moved.outcome(&format!(" on {nodes}")) + &wait.unwrap_or_default();
     format!("{signature}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, cause_of(moved))
 }
 
