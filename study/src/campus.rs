@@ -45,6 +45,7 @@ pub struct CampusDescription {
     /// Whether sessions idle as the table `[sessions]` says. Otherwise they compute all the time.
     #[serde(skip)]
     pub has_idle_sessions: bool,
+    processors: Vec<String>,
     load: LoadModel,
     sessions: SessionModel,
     checkpoint: CheckpointCosts,
@@ -205,6 +206,8 @@ struct MachineGroup {
     gpu: String,
     gpu_gb: u32,
     driver: String,
+    /// `None` lets each machine draw one of the campus's `processors`.
+    processor: Option<String>,
     cpus: u32,
     memory: String,
     drains_per_week: f64,
@@ -223,6 +226,7 @@ impl MachineGroup {
             gpu: inventory.gpus.first().map(|gpu| gpu.model.name.clone()).unwrap_or_default(),
             driver: inventory.gpus.first().map(|gpu| gpu.model.driver.clone()).unwrap_or_default(),
             gpu_gb: gpu_memory.map_or(USUAL_GPU_GB, |memory| memory.0.div_ceil(1024).min(GPU_GB_MAX.into()) as u32),
+            processor: Some(inventory.processor_name.clone()),
             cpus: inventory.cpus,
             memory: format!("{}M", inventory.memory.0),
             ..Self::default()
@@ -276,6 +280,7 @@ impl Default for MachineGroup {
             gpu: String::new(),
             gpu_gb: USUAL_GPU_GB,
             driver: String::new(),
+            processor: None,
             cpus: 16,
             memory: "64G".to_owned(),
             drains_per_week: 0.0,
@@ -343,6 +348,10 @@ impl CampusDescription {
         }
         for group in &description.machines {
             group.check()?;
+        }
+        let own_processors = description.machines.iter().filter_map(|group| group.processor.as_ref());
+        for name in description.processors.iter().chain(own_processors) {
+            check_range(&format!("the length of the processor's name {name:?}"), name.len() as f64, 1.0, 64.0)?;
         }
         if description.machines.is_empty() {
             return Err("it has no [[machine]]: `gpun sim --example` prints a file to begin with".to_owned());
@@ -458,6 +467,7 @@ impl CampusDescription {
         let mut machines = Vec::new();
         let mut names = BTreeSet::new();
         let mut dice = Dice::new(self.seed);
+        let mut processor_dice = Dice::new(self.seed ^ 0xc9_0000_0000);
         let mut departures = 0;
         for group in &self.machines {
             let memory = MemoryMib(memory::parse_mib(&group.memory).map_err(|error| group.error(error))?);
@@ -472,7 +482,9 @@ impl CampusDescription {
                 let absences = group.draw_absences(length, &mut dice);
                 departures += absences.len();
                 check_range("the number of departures", departures as f64, 0.0, JOBS_MAX as f64)?;
+                let drawn = processor_dice.choose(&Vec::from_iter(&self.processors));
                 machines.push(Machine {
+                    processor: group.processor.as_ref().or(drawn).cloned().unwrap_or_default(),
                     name,
                     lab: group.lab.clone(),
                     cpus: group.cpus,

@@ -1,5 +1,7 @@
 //! The figures by which arms are compared, and their ranges over seeds. Text, JSON and SVG all use this one list.
 
+use gpun_sim::campus::JobKind;
+
 use crate::{
     arms::{ArmResult, REQUEUE_ARM, SESSION_ARMS},
     figures::{LabFigures, ratio},
@@ -26,6 +28,8 @@ pub(crate) enum Measure {
     Refused,
     MedianWait,
     LongWait,
+    MedianTurnaround(JobKind),
+    LongTurnaround(JobKind),
     Sessions,
     SessionsServed,
     MoreServed,
@@ -80,7 +84,7 @@ const SESSION_MEASURES: [MeasureRow; 13] = [
     row(Measure::Refused, "refused", "jobs refused", Quantity::Count),
 ];
 
-const MEASURES: [MeasureRow; 17] = [
+const MEASURES: [MeasureRow; 25] = [
     row(Measure::Utilisation, "utilisation", "{unit} utilisation", Quantity::Fraction),
     row(Measure::UsefulUtilisation, "useful_utilisation", "  without lost work and checkpoints", Quantity::Fraction),
     row(Measure::Completed, "completed", "jobs completed", Quantity::Count),
@@ -89,6 +93,44 @@ const MEASURES: [MeasureRow; 17] = [
     row(Measure::Refused, "refused", "jobs refused", Quantity::Count),
     row(Measure::MedianWait, "median_wait_s", "median wait", Quantity::Seconds),
     row(Measure::LongWait, "p95_wait_s", "95th percentile of waits", Quantity::Seconds),
+    row(
+        Measure::MedianTurnaround(JobKind::Training),
+        "median_to_result_s_training",
+        "to result, trainings",
+        Quantity::Seconds,
+    ),
+    row(Measure::LongTurnaround(JobKind::Training), "p95_to_result_s_training", "  95th percentile", Quantity::Seconds),
+    row(
+        Measure::MedianTurnaround(JobKind::OwnFiles),
+        "median_to_result_s_own_files",
+        "to result, jobs with files of their own",
+        Quantity::Seconds,
+    ),
+    row(
+        Measure::LongTurnaround(JobKind::OwnFiles),
+        "p95_to_result_s_own_files",
+        "  95th percentile",
+        Quantity::Seconds,
+    ),
+    row(
+        Measure::MedianTurnaround(JobKind::Memory),
+        "median_to_result_s_memory",
+        "to result, jobs with only memory",
+        Quantity::Seconds,
+    ),
+    row(Measure::LongTurnaround(JobKind::Memory), "p95_to_result_s_memory", "  95th percentile", Quantity::Seconds),
+    row(
+        Measure::MedianTurnaround(JobKind::Unsavable),
+        "median_to_result_s_unsavable",
+        "to result, jobs that cannot be saved",
+        Quantity::Seconds,
+    ),
+    row(
+        Measure::LongTurnaround(JobKind::Unsavable),
+        "p95_to_result_s_unsavable",
+        "  95th percentile",
+        Quantity::Seconds,
+    ),
     row(Measure::Sessions, "sessions", "interactive sessions", Quantity::Count),
     row(Measure::SessionsServed, "sessions_served", "  served", Quantity::Count),
     row(Measure::Moves, "moves", "moves", Quantity::Count),
@@ -134,6 +176,8 @@ impl Measure {
             Self::Refused => Some(run.outcome.refused as f64),
             Self::MedianWait => Some(total.wait_s(0.5)? as f64),
             Self::LongWait => Some(total.wait_s(0.95)? as f64),
+            Self::MedianTurnaround(kind) => Some(run.outcome.turnaround.median(kind)? as f64 / 1000.0),
+            Self::LongTurnaround(kind) => Some(run.outcome.turnaround.p95(kind)? as f64 / 1000.0),
             Self::Sessions => Some(run.outcome.sessions as f64),
             Self::SessionsServed => Some(run.outcome.sessions_served as f64),
             Self::MoreServed => {

@@ -3,7 +3,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
 
 use gpun_compat::text::saved;
-use gpun_sim::campus::{Absence, Campus, CampusJob};
+use gpun_sim::campus::{Absence, Campus, CampusJob, JobKind};
 use gpun_study::{
     arms::{ARMS, ArmResult, DEFAULTS_ARM, SESSION_ARMS, TRAINING_ARM, arms_of},
     campus::{CampusDescription, EXAMPLE},
@@ -271,9 +271,9 @@ fn the_examples_jobs_can_be_saved_as_its_shares_say() {
 
     assert_eq!(percent_of(&large, |job| job.save_takes.is_none()), 100);
     assert!((6..14).contains(&percent_of(&small, |job| job.save_takes.is_none())));
-    assert!((75..85).contains(&percent_of(&batch, |job| job.files.training_step.is_some())));
-    assert!((25..35).contains(&percent_of(&batch, |job| job.files.own_interval.is_some())));
-    assert!(batch.iter().all(|job| job.files.own_interval.is_none() || job.files.training_step.is_some()));
+    assert!((25..35).contains(&percent_of(&batch, |job| job.files.training_step.is_some())));
+    assert!((45..55).contains(&percent_of(&batch, |job| job.files.own_interval.is_some())));
+    assert!(batch.iter().all(|job| job.files.own_interval.is_some() || job.files.training_step.is_none()));
     assert!(sessions.iter().all(|job| job.files.own_interval.is_none() && job.files.training_step.is_none()));
     assert_eq!(arms_of(&campus)[ARMS.len()..], [TRAINING_ARM, DEFAULTS_ARM]);
 }
@@ -328,6 +328,22 @@ fn figures_count_the_work_that_programs_really_lose() {
         let minutes = (total.lost_ms / 2 + 30_000) / 60_000;
         assert_eq!((minutes, total.moves, total.completed), (lost_minutes, moves, 1), "{shares} {arm:?}");
         assert_eq!(run.outcome.computed_ms - total.lost_ms, 2 * 3 * HOUR_MS, "{shares} {arm:?}");
+    }
+}
+
+#[test]
+fn between_unlike_processors_a_move_takes_no_longer_than_a_requeue() {
+    // The job must leave `a` after 100 of its 180 minutes. A row has the processor of `b`, and the minutes to its result.
+    for (processor, arm, minutes) in [("zen3", DEFAULTS_ARM, 180), ("zen4", DEFAULTS_ARM, 280), ("zen4", ARMS[1], 280)]
+    {
+        let machines = [("a", "zen3"), ("b", processor)]
+            .map(|(name, processor)| format!("[[machine]]\nname = {name:?}\ngpus = 1\nprocessor = {processor:?}\n"));
+        let text = format!("days = 0.5\n[load]\nunsavable_percent = 0\n{}", machines.concat());
+        let trace = trace::read("submit,runtime,gpus\n0,3h,1\n", false).unwrap();
+        let mut campus = CampusDescription::parse(&text).unwrap().campus(Some(trace)).unwrap();
+        campus.machines[0].absences.push(Absence { from: 100 * 60_000, until: 11 * HOUR_MS, with_notice: true });
+        let turnaround = ArmResult::new(&campus, arm, &mut |_| {}).unwrap().outcome.turnaround;
+        assert_eq!(turnaround.median(JobKind::Memory).map(|ms| ms / 60_000), Some(minutes), "{processor} {arm:?}");
     }
 }
 

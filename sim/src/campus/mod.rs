@@ -8,10 +8,12 @@ mod fit;
 mod host;
 mod program;
 mod run;
+mod turnaround;
 mod user;
 
 use gpun_core::{Attempt, JobId, MemoryMib, history::AttemptRecord};
 
+pub use self::turnaround::{JobKind, Turnaround};
 use crate::{invariant::Violation, message::Ms};
 
 #[doc(hidden)]
@@ -30,6 +32,8 @@ pub struct Machine {
     pub gpu: String,
     /// The version of the GPUs' driver. A checkpoint of memory needs the same model and the same driver.
     pub driver: String,
+    /// The kind of processor. A checkpoint of memory needs the same, unless one of the two is empty.
+    pub processor: String,
     /// The memory of each GPU. An arm with slices has a shard for each GiB of it.
     pub gpu_memory: Option<MemoryMib>,
     /// The times in which the machine is away, in order and without overlap.
@@ -189,6 +193,7 @@ pub struct CampusOutcome {
     pub lost_ms: u64,
     /// Starts that were promised.
     pub promises: u64,
+    pub turnaround: Turnaround,
 }
 
 /// The work that a program had really done when an attempt ended unfinished, and what its job kept of that.

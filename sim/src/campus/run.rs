@@ -27,6 +27,7 @@ use super::{
     cluster::CommandBuilder,
     host::{Host, Launch},
     program::{ProgramSpec, Programs},
+    turnaround::Turnaround,
     user::{SessionState, SessionUser, UserAction, WaitCounts},
 };
 use crate::{
@@ -59,15 +60,21 @@ enum CampusEvent {
     Due,
 }
 
-/// A mirror that passes history records to a callback and stores nothing.
-struct RecordSink<'a>(&'a mut dyn FnMut(AttemptRecord));
+/// A mirror that passes history records to a callback, and stores only when each job has completed.
+struct RecordSink<'a> {
+    on_record: &'a mut dyn FnMut(AttemptRecord),
+    completed: BTreeMap<JobId, Ms>,
+}
 
 impl MirrorSink for RecordSink<'_> {
     fn put(&mut self, table: Table, _: &[u8], value: Vec<u8>) {
         if table == Table::Record
-            && let Ok(record) = decode(&value)
+            && let Ok(record) = decode::<AttemptRecord>(&value)
         {
-            (self.0)(record);
+            let job = &record.view.job;
+            let ended = job.ended.filter(|_| job.state == JobState::Completed);
+            self.completed.extend(ended.map(|ended| (job.id, ended.0 - START.0)));
+            (self.on_record)(record);
         }
     }
 
@@ -125,7 +132,7 @@ impl<'a> CampusRun<'a> {
             budgets,
             gpu_time: UsedTime::default(),
             commands: CommandBuilder::new(campus, arm),
-            records: RecordSink(on_record),
+            records: RecordSink { on_record, completed: BTreeMap::new() },
             now: 0,
             agenda,
             state: State::default(),
@@ -179,7 +186,7 @@ impl<'a> CampusRun<'a> {
         self.outcome.sessions_served += self.users.values().filter(|user| !user.is_waiting()).count() as u64;
         for job in self.state.jobs().filter(|job| !job.is_over()) {
             let view = history::view(&self.state, job);
-            (self.records.0)(AttemptRecord {
+            (self.records.on_record)(AttemptRecord {
                 view,
                 end: history::AttemptEnd::WithJob,
                 steps: Vec::new(),
@@ -187,7 +194,9 @@ impl<'a> CampusRun<'a> {
             });
         }
         let (times, restarts) = self.programs.finish(&self.state, self.campus.length);
+        let end_of = |id| self.records.completed.get(id).copied().unwrap_or(self.campus.length);
         let outcome = CampusOutcome {
+            turnaround: Turnaround::of(self.work.iter().map(|(id, job)| (*job, end_of(id)))),
             saving_ms: self.outcome.saving_ms + times.saving_ms,
             computed_ms: times.computed_ms,
             lost_ms: times.lost_ms,

@@ -6,7 +6,7 @@
 
 use std::slice;
 
-use super::{Cell, SessionOutcome};
+use super::{Cell, SessionOutcome, turnaround::percentile};
 use crate::message::Ms;
 
 /// The state in which a user finds her session.
@@ -52,11 +52,10 @@ pub(super) struct WaitCounts {
 impl WaitCounts {
     pub fn finish(mut self) -> SessionOutcome {
         self.wakes_took.sort_unstable();
-        let percentile = |percent: usize| self.wakes_took.get(self.wakes_took.len() * percent / 100).copied();
         SessionOutcome {
             wakes: self.wakes_took.len() as u64,
-            median_wake: percentile(50),
-            p95_wake: percentile(95),
+            median_wake: percentile(&self.wakes_took, 50),
+            p95_wake: percentile(&self.wakes_took, 95),
             ..self.outcome
         }
     }

@@ -42,6 +42,7 @@ const GROWN: &[Growth] = &[
     Growth::Fields("gpun_core::command::Placement"),
     Growth::Fields("gpun_core::moves::Move"),
     Growth::Fields("gpun_node::phase::ExitRecord"),
+    Growth::Fields("gpun_sim::campus::Machine"),
     Growth::Fields("gpun_proto::pb::HoldReply"),
     Growth::Variants("gpun_proto::pb::as_user::Task"),
     Growth::Variants("gpun_proto::pb::depot_ask::Ask"),
