@@ -720,7 +720,7 @@ fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
     // A drain reports what has happened to each guest.
     home.gpun("up");
     let said = lab.sh(owner, "gpun drain --now");
-    for words in ["was saved, and can continue", "has stopped here, and was not saved: checkpoints are turned off"] {
+    for words in ["was saved. It can continue", "has stopped here, and was not saved: checkpoints are turned off"] {
         assert_eq!(said.matches(words).count(), 1, "{said}");
     }
 }
