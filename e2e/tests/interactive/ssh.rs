@@ -10,7 +10,7 @@ use std::{
 };
 
 use gpun_e2e::{
-    Account, COUNT, Campus, Cluster, Network, Terminal, User, assert_counted, processes, rounds, small_image,
+    Account, COUNT, Campus, Cluster, DEADLINE, Network, Terminal, User, assert_counted, processes, rounds, small_image,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -102,8 +102,21 @@ fn assert_signals_arrive(account: Account<'_>) {
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for (command, signals, expected) in rows {
-        assert_eq!(runtime.block_on(run_with_signals(account, command, signals)), expected, "{command}");
+        let end = runtime
+            .block_on(async { tokio::time::timeout(DEADLINE, run_with_signals(account, command, signals)).await });
+        assert_eq!(end.as_deref(), Ok(expected), "{command}");
     }
+}
+
+/// Runs a shell line like [`Account::sh`]. If that or anything with its output hangs, it fails with a list of processes.
+#[track_caller]
+fn sh_in_time(account: Account<'_>, line: &str) -> String {
+    let line = line.replace('\'', "'\\''");
+    let piped = "{ bash -c \"$0\" 2>&1 >&3 | cat >&2; } 3>&1 | cat";
+    account.sh(&format!(
+        "timeout {} bash -o pipefail -c '{piped}' '{line}' || {{ ps -eHo pid,stat,wchan:20,args >&2; exit 1; }}",
+        DEADLINE.as_secs()
+    ))
 }
 
 /// Returns the line in which `ssh -v` reports a job's host key.
@@ -178,7 +191,7 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
         ),
     ];
     for (line, expected) in rows {
-        assert_eq!(alice.sh(line), expected, "{line}");
+        assert_eq!(sh_in_time(alice, line), expected, "{line}");
     }
     assert_signals_arrive(alice);
     cluster.wait("the steps of all connections have completed", || {
@@ -201,7 +214,7 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
 
     // A signal that is sent to the job's steps does not reach the SSH server.
     alice.sh("scancel --full --signal=USR1 2 || true; scancel --signal=USR1 1");
-    assert_eq!(alice.sh("ssh -N -L 7006:localhost:7001 gpun-1 & python3 call.py 7006; kill $!"), "HELLO\n");
+    assert_eq!(sh_in_time(alice, "ssh -N -L 7006:localhost:7001 gpun-1 & python3 call.py 7006; kill $!"), "HELLO\n");
 
     alice.sh("scancel 1 2");
     cluster.wait_clean();
