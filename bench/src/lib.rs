@@ -199,6 +199,7 @@ impl Load {
                     saved_steps: Vec::new(),
                     gpu_history: None,
                     cause: None,
+                    files: Default::default(),
                 };
                 let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
                 reports.push(Command::Report { node: alloc.node, reports: vec![report] });

@@ -284,6 +284,7 @@ fn wait_gives_the_jobs_exit_code() {
         saved_steps: Vec::new(),
         gpu_history: None,
         cause: None,
+        files: Default::default(),
     };
     let report = JobReport { job: JobId(17), attempt: Attempt(1), event: JobEvent::Ended(ended) };
     controller.apply(Command::Report { node, reports: vec![report] });

@@ -9,6 +9,7 @@ pub mod delivery;
 pub mod figures;
 pub mod machines;
 pub mod mail;
+pub mod own_files;
 #[cfg(test)]
 mod tests;
 pub mod training;
@@ -173,7 +174,7 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
         let _ = write!(out, "\n  It is checkpointed every {}.", rounded_span(answer.checkpoint_every_s));
     }
     if let Some(why) = job.spec.why_never_saved() {
-        if job.is_training() {
+        if job.is_known_training() {
             let _ = write!(out, "\n  Its memory cannot be saved: {}.", printable(why));
         } else {
             let _ = write!(out, "\n  If its machine is taken back, it will restart elsewhere: {why}.");
@@ -181,7 +182,7 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
     } else if let Some(why) = &job.unsaved {
         out.push_str(&describe_failed_save(job, why));
     } else if let Some(slow) = &job.slow_save {
-        let subject = if job.is_training() { "its memory" } else { "it" };
+        let subject = if job.is_known_training() { "its memory" } else { "it" };
         let _ = write!(out, "\n  If its machine is taken back, {subject} is unlikely to be saved: {slow}.");
     }
     out
@@ -204,13 +205,13 @@ fn describe_stall(stall: Stall, nodes: &str) -> String {
 
 /// Returns the lines about a job that could not be saved. The cause may have passed since.
 fn describe_failed_save(job: &Job, why: &str) -> String {
-    let subject = if job.is_training() { "its memory" } else { "it" };
+    let subject = if job.is_known_training() { "its memory" } else { "it" };
     let mut out = if why == gpun_core::quota::VAULT_FULL_TEXT {
         format!("\n  After its last checkpoint, saving {subject} was stopped: {why}.")
     } else {
         format!("\n  The last try to save {subject} failed: {}.", printable(why))
     };
-    if job.is_training() {
+    if job.is_known_training() {
         return out;
     }
     let prefers_checkpoint = job.checkpoint.as_ref().is_some_and(|saved| !saved.is_outdated || !job.may_requeue());

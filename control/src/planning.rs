@@ -98,9 +98,11 @@ impl PlanTimer {
     }
 }
 
-/// Returns true if a job waits, or a move needs a next node or is over.
+/// Returns true if a job waits or may go back to its spare, or a move needs a next node or is over.
 pub(crate) fn has_work(state: &State) -> bool {
-    state.queue_len() > 0 || state.nodes().any(|node| node.has_move_records())
+    state.queue_len() > 0
+        || state.jobs_with_spare().next().is_some()
+        || state.nodes().any(|node| node.has_move_records())
 }
 
 #[cfg(test)]

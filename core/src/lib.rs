@@ -33,6 +33,7 @@
 //! | [`advice`] | the way to get a refused request accepted |
 //! | [`project`] | the data folders and the environment of a sealed job, and the nodes that have them |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
+//! | [`own_files`], [`spare`] | what a job that starts again keeps of its work |
 //! | [`training`] | jobs whose programs save their training, and resume on other GPUs |
 //! | [`reboot`] | reboots of nodes at an operator's request |
 //! | [`moves`], [`shortage`] | why a job left its node or could not start there, and how much work it lost |
@@ -87,7 +88,7 @@ pub use placement::{
 };
 pub use reporting::{gpu_history, gpu_use, history, stats, task_usage, view};
 pub use requests::{advice, bounds, dependency, depot, footprint, handover, layout, long_parts, project, spec};
-pub use saving::{arrival, checkpoint, grace, interval, moves, quota, savable};
+pub use saving::{arrival, checkpoint, grace, interval, moves, own_files, quota, savable, spare};
 use values::calendar;
 pub use values::{id, index_set, name_order, shared, unit};
 

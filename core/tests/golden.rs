@@ -23,6 +23,7 @@ mod shares;
 mod shortages;
 mod sites;
 mod slices;
+mod spares;
 mod stalls;
 mod steps;
 mod trainings;
@@ -339,6 +340,7 @@ fn entries() -> Vec<Entry> {
             saved_steps: Vec::new(),
             gpu_history: None,
             cause: None,
+            files: Default::default(),
         })
     };
     let checkpoint = Checkpoint {
@@ -654,6 +656,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, handovers::commands(&act, &submit)),
         entry(5002, unused_sessions::commands()),
         entry(5002, local_folders::commands(&submit)),
+        entry(5002, spares::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -817,7 +820,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 28];
+    let mut seen = [false; 29];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -849,10 +852,11 @@ fn every_command_is_in_it() {
             Command::RevokeToken { .. } => 25,
             Command::RecordGpuUse { .. } => 26,
             Command::ForgetGpuUse(_) => 27,
+            Command::GoBack(_) => 28,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 28]);
+    assert_eq!(seen, [true; 29]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

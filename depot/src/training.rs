@@ -20,6 +20,11 @@ pub(crate) fn is_state_of_a_job(path: &[u8]) -> bool {
     is_job_id && names.next() == Some(TRAINING_FOLDER.as_bytes())
 }
 
+/// True for the marks by which a job's processes agree on what to say. A program that saves no training has them too.
+pub fn is_mark_of_attempt(path: &[u8]) -> bool {
+    is_training_path(path) && path.split(|byte| *byte == b'/').nth(2) == Some(b"attempts")
+}
+
 /// True for a path that belongs to a save which is not committed.
 pub(crate) fn is_unfinished_save(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').any(|name| name.ends_with(b".part"))

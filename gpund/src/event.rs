@@ -86,6 +86,8 @@ pub enum ShimEvent {
     AwaitsEpilog(Option<ExitRecord>),
     /// The state of the job's trainings.
     Training(Box<TrainingStatus>),
+    /// The job has read a file that an earlier run wrote.
+    Resumed,
     /// The supervisor has exited. This is always the last event of an attempt.
     Closed,
 }

@@ -325,6 +325,13 @@ impl NodeSettings {
                 session: launch.session,
                 can_stay_whole: true,
                 cuts_memory: launch.cuts_memory,
+                earlier_runs_ms: (launch.earlier_runs_until_ms > 0)
+                    .then_some((launch.earlier_runs_from_ms, launch.earlier_runs_until_ms)),
+                watches_writes: launch.watches_writes,
+                prefers_signal: launch.prefers_signal,
+                may_start_again: launch.may_start_again,
+                spare: checkpoint_name(&launch.spare).map(|manifest| (manifest, launch.spare_until_ms)),
+                source_wait_s: (launch.source_wait_s > 0).then_some(launch.source_wait_s),
             },
             job_nodes: launch
                 .job_nodes

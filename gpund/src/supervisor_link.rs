@@ -158,6 +158,7 @@ impl SupervisorWatcher {
             }
             ShimMessage::Paused { since_ms } => self.report(ShimEvent::Paused(since_ms)),
             ShimMessage::AwaitsEpilog { script_end } => self.report(ShimEvent::AwaitsEpilog(script_end)),
+            ShimMessage::Resumed => self.report(ShimEvent::Resumed),
             ShimMessage::Training(status) => self.report(ShimEvent::Training(status)),
             ShimMessage::Done { seq, error: Some(error), .. } => {
                 tracing::warn!(seq, error, "the supervisor could not carry out a command");

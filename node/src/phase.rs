@@ -2,6 +2,7 @@
 
 use gpun_core::gpu::GpuModel;
 use gpun_core::moves::{DISK_IS_FULL, NOT_BACK_ON_GPU, PartEndCause, RESTORE_INTERRUPTED};
+use gpun_core::own_files::FileUse;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Key;
@@ -70,6 +71,28 @@ pub struct ExitRecord {
     /// `None` if a program of an earlier version has named the cause only in `reason`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<ExitCause>,
+    #[serde(default)]
+    pub files: FileFindings,
+}
+
+/// A [`FileUse`], for the node's own files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FileFindings {
+    pub has_resumed: bool,
+    pub has_written: bool,
+    pub has_saved_on_signal: bool,
+}
+
+impl From<FileFindings> for FileUse {
+    fn from(found: FileFindings) -> Self {
+        let mut files = Self::default();
+        files.has_resumed = found.has_resumed;
+        files.has_written = found.has_written;
+        files.has_saved_on_signal = found.has_saved_on_signal;
+        files
+    }
 }
 
 /// A [`PartEndCause`], for the node's own files.

@@ -89,6 +89,7 @@ fn subject(report: &JobReport) -> Said {
         | JobEvent::ImageFetched
         | JobEvent::Training(_)
         | JobEvent::RunsPyTorch
+        | JobEvent::Resumed
         | JobEvent::SlowSave(_)
         | JobEvent::MoveExpected(_)
         | JobEvent::Stalled(_)

@@ -141,6 +141,8 @@ pub enum Event {
     },
     /// The state of the trainings of a job with `--checkpoint=training`. It is sent like [`Event::Phase`].
     Training(Box<TrainingStatus>),
+    /// The job has read a file that an earlier run wrote. See [`gpun_core::own_files`].
+    Resumed,
     /// The answer to a request.
     Done {
         /// The request's number.

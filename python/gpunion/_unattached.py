@@ -12,9 +12,9 @@ from . import _job
 from ._messages import guard, say
 
 _LINE = (
-    "this training is not attached, so only a checkpoint of memory can keep it, and it cannot go past the time limit;"
-    " to attach it, import gpunion and use run = gpunion.resume(model, optimizer), run.range(epochs) and"
-    " run.batches(loader)"
+    "this training is not attached, so only a checkpoint of memory or its own files can keep it; if the program has an"
+    " option to resume, pass it whenever its checkpoint exists; to attach a loop of your own, import gpunion and use"
+    " run = gpunion.resume(model, optimizer), run.range(epochs) and run.batches(loader)"
 )
 _TOPIC = "unattached"
 

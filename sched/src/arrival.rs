@@ -82,7 +82,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Takes as much of `node` out of this plan as a running job has. The room of a job that returns is taken already.
-    fn take_room_of(&mut self, job: &Job, node: NodeId) {
+    pub(crate) fn take_room_of(&mut self, job: &Job, node: NodeId) {
         if !job.returns
             && let Some(alloc) = job.run.as_ref().and_then(|run| run.allocs.first())
             && let Some(slot) = self.table.slot_of(node)

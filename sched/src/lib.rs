@@ -29,6 +29,7 @@
 //! | `start_over` | the choice between waiting for a restore and starting the script again |
 //! | `accounting` | the limits that depend on what a job would be allocated |
 //! | `prefetch` | the images and data that nodes fetch before a job starts |
+//! | `spare` | the jobs that go back to the checkpoint of an earlier run |
 //! | `arrival` | the likely next node of a job that is about to move |
 //! | `data` | the preference for nodes that have a job's data |
 //! | `grace` | the preference for nodes that can save a job in time |
@@ -66,6 +67,7 @@ mod request;
 mod reserved;
 mod shape;
 mod sizes;
+mod spare;
 mod start;
 mod start_over;
 mod switches;

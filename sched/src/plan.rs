@@ -10,6 +10,7 @@ use gpun_core::{
     arrival::Arrival,
     command::{Placement, Preempt},
     job::{Job, JobState, Reason},
+    spare::GoBack,
 };
 
 use crate::{Ranking, eligibility};
@@ -28,6 +29,8 @@ pub struct Plan {
     pub together: Vec<Vec<Placement>>,
     /// The jobs to preempt, and for which waiting job. `apply` checks each again.
     pub preemptions: Vec<Preempt>,
+    /// The running jobs that go back to their spare checkpoints.
+    pub go_backs: Vec<GoBack>,
     /// The waiting jobs whose image a node must fetch, each with that node.
     pub fetches: Vec<(JobId, NodeId)>,
     /// The nodes whose records of moves must change, each with all the jobs that it expects.
@@ -101,7 +104,8 @@ impl Plan {
         let fetches = self.fetches.drain(..).map(|(job, node)| Command::FetchImage { job, node });
         let arrivals = self.arrivals.drain(..).map(|(node, arrivals)| Command::ExpectJobs { node, arrivals });
         let starts = self.placements.drain(..).map(Command::Place).chain(together);
-        starts.chain(preemptions).chain(fetches).chain(arrivals).collect()
+        let go_backs = self.go_backs.drain(..).map(Command::GoBack);
+        starts.chain(preemptions).chain(go_backs).chain(fetches).chain(arrivals).collect()
     }
 
     /// Records that the state has refused a job's placement, so that the job has a reason to show.

@@ -275,6 +275,7 @@ impl<'a> Planner<'a> {
             self.pass(promised);
         }
         if !self.plan.unfinished {
+            self.plan_go_backs();
             self.plan_arrivals();
         }
         Plan { tests: self.work.done(), ..self.plan }
@@ -285,7 +286,7 @@ impl<'a> Planner<'a> {
     fn set_aside_for_returning_jobs(&mut self) {
         for (home, job) in self.state.homebound() {
             if job.state == JobState::Running
-                && job.returns
+                && (job.returns || (job.has_gone_back() && job.is_requeuing()))
                 && let Some(run) = &job.run
                 && let Some(alloc) = run.allocs.first()
                 && let Some(slot) = self.table.slot_of(home)

@@ -1,17 +1,29 @@
 //! Tests the choice between waiting for a machine that can restore a checkpoint and starting again on another.
 
 use gpun_core::{
-    IndexSet, JobId, checkpoint::Checkpoint, command::EndKind, moves::Course, node::Inventory, partition::Partition,
+    IndexSet, JobId,
+    checkpoint::Checkpoint,
+    command::{EndKind, JobEvent, PartEndReport},
+    job::ExitStatus,
+    moves::{Course, RestartRisk},
+    node::Inventory,
+    partition::Partition,
     spec::JobSpec,
 };
 use gpun_sched::PlanLimits;
 
-use crate::build::*;
+use crate::{build::*, data::with_data};
 
 const SAVED_S: u64 = 3600;
 
 fn machine(processor: &str) -> Inventory {
-    Inventory { processor: strings(&[processor]), ..cpu_node(1) }
+    Inventory {
+        processor: strings(&[processor]),
+        cpuid: strings(&["cpuid_sm3"]),
+        has_depot: true,
+        seals: true,
+        ..cpu_node(1)
+    }
 }
 
 fn long_job() -> JobSpec {
@@ -174,4 +186,104 @@ fn a_job_takes_the_machine_from_which_it_has_displaced_a_guest() {
     cluster.run_plan();
     cluster.end_as(guest, EndKind::Released, None);
     assert_eq!(placed_jobs(&cluster.run_plan()), [job]);
+}
+
+/// Returns a cluster in which a job has left the AMD machine n1, and has started again on the Intel machine n2.
+fn started_again(spec: JobSpec) -> (Cluster, JobId) {
+    let mut cluster = Cluster::with_nodes(Vec::new());
+    let job = evict(&mut cluster, "n1", spec, None);
+    cluster.register_node("n2", machine("intel"));
+    cluster.run_plan();
+    cluster.launch(job);
+    (cluster, job)
+}
+
+#[test]
+fn a_sealed_job_goes_back_to_its_checkpoint_until_it_has_caught_up() {
+    // Each row says whether the job is sealed, how long its new run has lasted, and whether that has resumed.
+    let rows = [
+        (true, 60, false, true),
+        (true, SAVED_S - 61, false, true),
+        (true, SAVED_S - 60, false, false),
+        (true, 60, true, false),
+        (false, 60, false, false),
+    ];
+    for row @ (is_sealed, ran_s, has_resumed, goes_back) in rows {
+        let (mut cluster, job) = started_again(if is_sealed { with_data(long_job(), &[]) } else { long_job() });
+        cluster.advance(ran_s);
+        if has_resumed {
+            cluster.report(job, JobEvent::Resumed);
+        }
+        assert!(cluster.run_plan().go_backs.is_empty());
+        cluster.register_node("n1", machine("amd"));
+        assert_eq!(cluster.run_plan().go_backs.len(), usize::from(goes_back), "{row:?}");
+        if goes_back {
+            cluster.submit(long_job());
+            assert_eq!(placed_jobs(&cluster.run_plan()), [], "its room is kept");
+            cluster.end_as(job, EndKind::Ordered, None);
+            cluster.run_plan();
+            let (run, moved) = cluster.job(job).run.as_ref().zip(cluster.job(job).moved.as_ref()).unwrap();
+            let found = (cluster.node_name(run.allocs[0].node), run.resumed_s, moved.course, moved.lost_s);
+            assert_eq!(found, ("n1", Some(SAVED_S), Course::GoesBack, ran_s));
+        }
+    }
+}
+
+#[test]
+fn a_job_whose_new_start_fails_waits_for_its_spare() {
+    let (mut cluster, job) = started_again(with_data(long_job(), &[]));
+    let failed = PartEndReport { at: cluster.now, exit: ExitStatus { code: 1, signal: 0 }, ..PartEndReport::default() };
+    cluster.report(job, JobEvent::Ended(failed));
+    assert_eq!(placed_jobs(&cluster.run_plan()), []);
+    cluster.register_node("n1", machine("amd"));
+    cluster.run_plan();
+    assert_eq!(cluster.job(job).run.as_ref().unwrap().resumed_s, Some(SAVED_S));
+}
+
+#[test]
+fn a_spare_outlasts_a_shorter_runs_checkpoint_and_delays_no_waiting_job() {
+    let (mut cluster, job) = started_again(with_data(long_job(), &[]));
+    cluster.advance(600);
+    cluster.register_node("n2", taken_back(machine("intel"), IndexSet::default(), None));
+    let manifest = gpun_core::Digest([8; 32]);
+    let shorter = Checkpoint { manifest, ran_s: 600, processor: strings(&["intel"]), ..cluster.checkpoint() };
+    cluster.end_as(job, EndKind::Released, Some(shorter));
+    cluster.register_node("n3", machine("third"));
+    cluster.run_plan();
+    cluster.launch(job);
+
+    let other = cluster.submit(long_job());
+    cluster.register_node("n1", machine("amd"));
+    let plan = cluster.run_plan();
+    assert_eq!((placed_jobs(&plan), plan.go_backs), (vec![other], vec![]));
+
+    // It takes the spare at once if it is placed on a machine that fits.
+    cluster.end(other);
+    cluster.register_node("n3", taken_back(machine("third"), IndexSet::default(), None));
+    cluster.end_as(job, EndKind::Released, None);
+    cluster.run_plan();
+    assert_eq!(cluster.job(job).run.as_ref().unwrap().resumed_s, Some(SAVED_S));
+}
+
+#[test]
+fn a_job_is_likely_to_start_again_only_if_all_other_machines_in_service_are_unlike() {
+    let no_requeue = JobSpec { requeue: Some(false), ..long_job() };
+    let rows: [(_, &[&str], _); 6] = [
+        (long_job(), &["intel"], RestartRisk::Likely),
+        (long_job(), &["intel", "drained"], RestartRisk::Likely),
+        (long_job(), &["intel", "amd"], RestartRisk::Possible),
+        (long_job(), &["amd"], RestartRisk::None),
+        (long_job(), &[], RestartRisk::None),
+        (no_requeue, &["intel"], RestartRisk::None),
+    ];
+    for (spec, others, expected) in rows {
+        let mut cluster = Cluster::with_nodes(vec![("n1", machine("amd"))]);
+        let job = cluster.submit(spec);
+        cluster.run_plan();
+        for processor in others {
+            let drained = taken_back(machine("amd"), IndexSet::default(), None);
+            cluster.register_node(processor, if *processor == "drained" { drained } else { machine(processor) });
+        }
+        assert_eq!(cluster.state.restart_risk(cluster.job(job)), expected, "{others:?}");
+    }
 }

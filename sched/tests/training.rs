@@ -61,6 +61,7 @@ fn evicted_job(spec: JobSpec, answer: LeaveAnswer) -> (Cluster, JobId) {
         saved_steps: Vec::new(),
         gpu_history: None,
         cause: None,
+        files: Default::default(),
     };
     cluster.report(job, JobEvent::Ended(end));
     (cluster, job)

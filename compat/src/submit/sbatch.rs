@@ -36,7 +36,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer, from a file"),
     row("begin", Some('b'), Value("time"), &[], Done, set::begin, "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
     row("chdir", Some('D'), Value("directory"), &[], Done, set::chdir, "run the script in this folder"),
-    row("checkpoint", None, Value("how"), &["SBATCH_CHECKPOINT"], Done, set::checkpoint, "how running work is kept: best (in each way that the job allows), with total=TIME to train past the time limit; or auto, signal, none, training, every=TIME"),
+    row("checkpoint", None, Value("how"), &["SBATCH_CHECKPOINT"], Done, set::checkpoint, "how running work is kept: best (in each way that the job allows), with total=TIME to go on past the time limit; or auto, signal, none, training, every=TIME"),
     row("cluster-constraint", None, Value("list"), &["SBATCH_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), ignore, "features of the cluster to submit to"),
     row("clusters", Some('M'), Value("names"), &["SBATCH_CLUSTERS", "SLURM_CLUSTERS"], Done, set::clusters, "cluster to submit to; only this one's own name"),
     row("comment", None, Value("text"), &[], Done, set::comment, "free text, shown by squeue and scontrol"),

@@ -40,6 +40,7 @@ pub fn wait_for_restore(state: &State, job: &Job) -> Option<String> {
     }
     let counts = state.count_machines(job);
     let outcome = match state.work_at_stake_s(job).map(rounded_span) {
+        Some(_) if job.own_files().has_resumed => "it resumes from its own files on the first that is free".to_owned(),
         Some(span) => format!(
             "it waits for one that can only if that is expected within {span}, the work that it would repeat, and \
              otherwise starts again on the first that is free"

@@ -98,7 +98,7 @@ fn advice(job: &Job, letter: &Letter) -> Option<String> {
         Some(Notice::IdleGpus | Notice::IdleGpusEnd) => {
             "Check that its program runs on the GPU. If it needs none, end it and start it without one.".to_owned()
         }
-        None if letter.occasion == MailEvent::Requeue && job.moved.is_some() && !job.is_training() => {
+        None if letter.occasion == MailEvent::Requeue && job.moved.is_some() && !job.is_known_training() => {
             format!("{next}\nA job that is saved keeps its work: see --checkpoint in sbatch(1).")
         }
         None => return None,

@@ -5,7 +5,7 @@
 use gpun_core::{
     State,
     job::{Job, JobState},
-    moves::Course,
+    moves::{Course, RestartRisk},
     node::Node,
     partition::Partition,
     savable::Unsavable,
@@ -13,7 +13,7 @@ use gpun_core::{
     view::WhyView,
 };
 
-use super::rounded_span;
+use super::{own_files::OWN_OPTION, rounded_span};
 use crate::text::jobid::shown_id;
 
 /// The time that an owner's drain allows by default.
@@ -32,9 +32,13 @@ const SAVE_NOT_FOUND: &str = "Its training began at step 0 although a save was r
 /// Returns the sentences about a job's training, one for each line. They may contain the job's own words.
 pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
     let job = &answer.job.job;
-    if !job.is_training() {
-        return Vec::from_iter(advice(answer));
-    }
+    let mut lines = if job.is_known_training() { of_training(answer) } else { Vec::from_iter(advice(answer)) };
+    lines.extend(super::own_files::sentences(job));
+    lines
+}
+
+fn of_training(answer: &WhyView) -> Vec<String> {
+    let job = &answer.job.job;
     let mut lines = Vec::new();
     if let Some(why) = job.moved.as_ref().and_then(|moved| moved.training.as_ref()?.why_unsaved.as_ref()) {
         lines.push(with_reason("The last save before that move failed", why));
@@ -48,14 +52,6 @@ pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
         _ => {
             lines.extend(job.training_save().map(last_save));
             lines.extend(job.training_status().and_then(|status| status.problem).map(problem_sentence));
-            if let total_s @ 1.. = job.spec.protection().total_s
-                && job.state == JobState::Timeout
-            {
-                lines.push(format!(
-                    "A job returns at its limit only if that run has saved, and its total of {} is not used up.",
-                    rounded_span(total_s)
-                ));
-            }
         }
     }
     if job.is_resumable() {
@@ -97,6 +93,9 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
     };
     if let Some(outlook) = obstacle.is_none().then(|| super::machines::next_move(state, job)).flatten() {
         line.push_str(&format!("; {outlook}"));
+    }
+    if obstacle.is_none() && state.restart_risk(job) == RestartRisk::Likely {
+        line.push_str("; if it handles SIGTERM or has --signal, it gets those signals instead of a checkpoint");
     }
     if job.spec.saves_training() {
         line.push_str(
@@ -164,12 +163,6 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
         job.training.iter().flat_map(|training| training.parts.values()).any(|part| part.saved.is_some());
     lines.extend(saved.filter(|save| has_saved_in_run || status.resumed_step <= Some(save.step)).map(last_save));
     lines.extend(status.problem.map(problem_sentence));
-    if let Some(training) = &job.training
-        && let total_s @ 1.. = job.spec.protection().total_s
-    {
-        let [used, total] = [training.used_s, total_s].map(rounded_span);
-        lines.push(format!("Its earlier runs have taken {used} of its total of {total}."));
-    }
     if status.live_fits > 0 {
         lines.push(schedule_sentence(answer.training_every_s, saved.is_some()));
         lines.extend(slowness_warning(status.step_ms, saved));
@@ -240,7 +233,8 @@ fn advice(answer: &WhyView) -> Option<String> {
     };
     let condition = if job.may_requeue() { "" } else { " and without --no-requeue" };
     Some(format!(
-        "It uses PyTorch. A training that is submitted with --checkpoint=training{condition} can {gain}: see sbatch(1)."
+        "It uses PyTorch. A training with Trainer, Lightning or gpunion.resume that is submitted with \
+         --checkpoint=training{condition} can {gain}. Any other program needs {OWN_OPTION}."
     ))
 }
 

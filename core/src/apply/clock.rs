@@ -73,6 +73,9 @@ impl ClockCorrection {
         if let Some(checkpoint) = &mut job.checkpoint {
             self.correct(&mut checkpoint.at);
         }
+        if let Some(spare) = job.moved.as_mut().and_then(|moved| moved.spare.as_mut()) {
+            self.correct(&mut spare.until);
+        }
         if let Some(wait) = &mut job.shortage {
             self.correct(&mut wait.until);
         }

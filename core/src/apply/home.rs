@@ -71,7 +71,8 @@ impl Job {
     pub(super) fn note_arrival(&mut self, node: Option<NodeId>) {
         self.returns = false;
         self.yielded = None;
-        if self.home == node {
+        // A job that goes back to its spare has a home for that start only.
+        if self.home == node || !self.spec.prefer_home {
             self.home = None;
         }
     }

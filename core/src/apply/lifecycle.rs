@@ -106,6 +106,9 @@ impl Job {
         }
         self.end_order = None;
         self.checkpoint = None;
+        if let Some(moved) = &mut self.moved {
+            moved.spare = None;
+        }
         self.sleep = None;
         self.yielded = None;
         self.signals.clear();

@@ -55,11 +55,13 @@ mod report;
 mod reserve;
 mod session;
 mod shrink;
+mod spare;
 mod start_over;
 mod step;
 pub(crate) mod submit;
 mod suspend;
 mod tick;
+mod time_limit;
 mod training;
 mod update;
 
@@ -177,6 +179,7 @@ impl Applier<'_> {
             Command::Place(placement) => self.place(placement).map(|()| done(1)),
             Command::PlaceTogether(placements) => self.place_together(placements).map(done),
             Command::Preempt(order) => self.preempt(&order).map(done),
+            Command::GoBack(order) => self.go_back(order).map(done),
             Command::FetchImage { job, node } => self.order_fetch(job, node).map(done),
             Command::ExpectJobs { node, arrivals } => self.expect_jobs(node, arrivals).map(done),
             Command::Report { node, reports } => self.apply_reports(node, reports).map(done),

@@ -62,7 +62,8 @@ impl Applier<'_> {
             Some(task) => self.split_task(placement.job, task)?,
             None => placement.job,
         };
-        if placement.starts_over {
+        let goes_back = self.start_from_spare(id, &placement);
+        if placement.starts_over && !goes_back {
             self.start_over(id);
         } else if self.state.job(id).is_some_and(|job| self.state.may_start_over(job)) {
             self.change_job(id, Job::discard_gpu_checkpoint);
@@ -83,6 +84,7 @@ impl Applier<'_> {
             job.begin_run(placement, bill, now, version);
             job.set_slices(slices);
         });
+        self.renew_spare(id);
         self.note_throttled_tasks(id);
         self.begin_training(id);
         self.resume_steps(id);
@@ -192,6 +194,11 @@ impl Job {
         // A restored job keeps its run time, so it would otherwise repeat its letters about the time limit at once.
         if self.checkpoint.is_none() || version < version::RESTORED_MAIL {
             self.post.told = None;
+        }
+        if self.checkpoint.is_none()
+            && let Some(moved) = self.moved.as_mut().filter(|moved| moved.own_files.saves_since.is_some())
+        {
+            moved.own_files.last_start = Some(now);
         }
         self.note_arrival(placement.allocs.first().map(|alloc| alloc.node));
         self.run = Some(Run {

@@ -7,7 +7,7 @@ use crate::{
     JobId, TimeMs,
     history::{self, AttemptEnd, RecordDeletion},
     job::{EndCause, Job, JobState, Reason},
-    moves::{MOVE_IS_LIKELY_CAUSE, ProgressAtExit},
+    moves::{Loss, MOVE_IS_LIKELY_CAUSE, ProgressAtExit},
     version,
 };
 
@@ -33,10 +33,16 @@ impl Applier<'_> {
             {
                 moved.loss = self.state.loss_of(ran);
                 if self.version >= version::UNLIKE_MACHINES {
+                    let files = &mut moved.own_files;
+                    let middle = ran.run.as_ref().map(|run| TimeMs(run.placed.0.midpoint(self.now.0)));
+                    files.saves_since = files.saves_since.or(middle);
+                    if files.has_resumed || files.has_passed_limit || files.has_saved_on_signal {
+                        moved.loss = Loss::Unknown;
+                    }
                     moved.left.get_or_insert(self.now);
                     moved.machines = ran.spec.is_rehearsal.then(|| self.state.count_machines(ran));
                 }
-                job.update_moved_training();
+                job.update_moved_training(self.version);
             }
             if self.version >= version::BROKEN_MOVES {
                 explain_failure_after_restore(job, ran, self.now);
@@ -46,7 +52,8 @@ impl Applier<'_> {
             && let Some(count) = self.state.step_counts.get(&id)
             && let Some(moved) = &mut job.moved
         {
-            moved.next_step = count.next;
+            // A spare has counted its own steps.
+            moved.next_step = if moved.went_back_to.is_some() { moved.next_step.max(count.next) } else { count.next };
         }
     }
 
@@ -111,7 +118,8 @@ impl Applier<'_> {
 
 /// Notes why a job leaves its nodes, if this change is the one that sends it back to the queue.
 fn note_ordered_move(job: &mut Job, ran: &Job, now: TimeMs) {
-    if ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
+    let is_noted = job.has_gone_back() && !ran.has_gone_back();
+    if is_noted || ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
         return;
     }
     let why_preempted = job.ended_by_preemption().map(|preemption| preemption.cause_text());

@@ -7,7 +7,7 @@
 use super::{
     Applier,
     lifecycle::RequeueMode,
-    record::{WHY_HAD_TO_LEAVE, WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_TAKEN_BACK, WHY_TIME_LIMIT},
+    record::{WHY_HAD_TO_LEAVE, WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_TAKEN_BACK},
 };
 use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
@@ -15,7 +15,7 @@ use crate::{
     command::{EndKind, JobEvent, JobReport, PartEndReport},
     grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::{DISK_IS_FULL, MOVE_IS_LIKELY_CAUSE, PartEndCause, ProgressAtExit},
+    moves::{DISK_IS_FULL, Loss, MOVE_IS_LIKELY_CAUSE, PartEndCause, ProgressAtExit},
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
@@ -90,6 +90,7 @@ impl Applier<'_> {
                 JobEvent::Leaving { warning_s } => self.begin_departure(id, warning_s),
                 JobEvent::Training(part) => self.apply_training(id, node, *part),
                 JobEvent::RunsPyTorch => self.apply_runs_pytorch(id),
+                JobEvent::Resumed => self.apply_resumed(id),
                 JobEvent::SlowSave(slow) => self.apply_slow_save(id, slow),
                 JobEvent::Stalled(stall) => self.apply_stall(id, stall),
                 JobEvent::GpusIdle(idle) => self.apply_idle_gpus(id, node, idle),
@@ -208,6 +209,19 @@ impl Applier<'_> {
         self.change_node(node, |_| {});
     }
 
+    fn apply_resumed(&mut self, id: JobId) {
+        if self.state.job(id).is_none_or(|job| job.times_of_earlier_runs().is_none()) {
+            return;
+        }
+        self.change_job(id, |job| {
+            if let Some(moved) = &mut job.moved {
+                moved.own_files.has_resumed = true;
+                moved.loss = Loss::Unknown;
+                moved.spare = None;
+            }
+        });
+    }
+
     fn apply_slow_save(&mut self, id: JobId, slow: Option<SlowSave>) {
         self.change_job_unindexed(id, |job| job.slow_save = slow.map(Box::new));
     }
@@ -255,6 +269,9 @@ impl Applier<'_> {
             self.change_node(node, |node| {
                 node.drain.get_or_insert(NodeMark { reason, uid: 0, since });
             });
+        }
+        if ended.files.has_resumed {
+            self.apply_resumed(id);
         }
         self.apply_training_at_end(id, node, &ended);
         // This needs the end as reported. Below, the ends of all parts of a departing job become `Released`.
@@ -355,7 +372,7 @@ impl Applier<'_> {
     /// history.
     fn end_deciding_part(&mut self, mut attempt: Shared<Job>, node: NodeId, ended: &PartEndReport) {
         let id = attempt.id;
-        let now = self.now;
+        let (now, version) = (self.now, self.version);
         let fault_limit = self.fault_limit();
         let ends_all_parts = !self.nodes_report_parts();
         let notes_moves = self.version >= version::MOVES;
@@ -387,6 +404,12 @@ impl Applier<'_> {
             }
             if repeats_broken_moves && job.end_order.is_none() {
                 job.requeue_if_broken_by_move(&attempt, &reporter, ended, now);
+            }
+            if job.end_order.is_none() && ended.files.has_saved_on_signal {
+                job.let_own_files_win();
+            }
+            if job.end_order.is_none() && job.effective_end(node, ended.how) == EndKind::TimeLimit {
+                job.pass_time_limit(&attempt, node, ended, version, now);
             }
             if job.end_order.is_none() {
                 job.update_checkpoint_at_end(&reporter, ended);
@@ -440,7 +463,7 @@ impl Job {
     }
 
     /// Makes `new` the job's checkpoint, and keeps the previous one as the only fallback.
-    fn store_checkpoint(&mut self, node: NodeId, new: &Checkpoint) {
+    pub(super) fn store_checkpoint(&mut self, node: NodeId, new: &Checkpoint) {
         // A node repeats its last checkpoint on each new stream. Storing it again would push out the fallback.
         if self.checkpoint.as_ref().is_some_and(|last| last.manifest == new.manifest) {
             return;
@@ -469,7 +492,7 @@ impl Job {
         }
     }
 
-    /// Orders a job to start again if its script has failed soon after a restore. See [`crate::moves`].
+    /// Orders a job to start again if its script has failed soon after a restore (see [`crate::moves`]), or back to its spare.
     fn requeue_if_broken_by_move(&mut self, ran: &Self, node: &ReportingNode, ended: &PartEndReport, now: TimeMs) {
         let how = match (self.effective_end(node.id, ended.how), ended.exit) {
             (EndKind::Exited, ExitStatus { code: 1.., signal: 0 }) => format!("exit code {}", ended.exit.code),
@@ -477,14 +500,25 @@ impl Job {
             _ => return,
         };
         // A signal from the user explains the failure better, and a rehearsal exists to show it.
-        if !self.is_freshly_restored(now) || !self.signals.is_empty() || !self.may_requeue() || self.spec.is_rehearsal {
+        if !self.signals.is_empty() || !self.may_requeue() || self.spec.is_rehearsal {
             return;
+        }
+        if !self.is_freshly_restored(now) {
+            return self.go_back_after_failure(&how, now);
         }
         // An older checkpoint would break in the same way.
         self.checkpoint = None;
         let why = format!("it failed with {how} soon after its restore on {}", node.name);
         self.note_move(ran, ProgressAtExit::Unsaved, (&why, MOVE_IS_LIKELY_CAUSE), now);
         self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
+    }
+
+    /// Drops the checkpoints of a job that has saved its own work since. Those of a sealed job have their own files, and
+    /// still serve one that cannot start again.
+    fn let_own_files_win(&mut self) {
+        if self.may_requeue() || !self.spec.is_sealed() {
+            self.checkpoint = None;
+        }
     }
 
     /// Stores the checkpoint of a part that was sent away, or discounts a checkpoint that could not be restored.
@@ -496,8 +530,6 @@ impl Job {
             }
             (None, EndKind::RestoreFailed) => self.count_failed_restore(node),
             (None, EndKind::FilesChanged) => self.checkpoint = None,
-            // A restored job would have only the rest of its time limit.
-            (_, EndKind::TimeLimit) if self.is_first_node(node.id) && self.returns_at_limit() => self.checkpoint = None,
             (_, EndKind::GpuUnsavable) => self.gpu_unsavable = true,
             _ => {}
         }
@@ -571,12 +603,12 @@ impl Job {
             EndKind::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
             EndKind::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
             EndKind::Lost if has_begun => (left, WHY_NODE_LOST.to_owned()),
-            EndKind::TimeLimit if self.returns_at_limit() => (left, WHY_TIME_LIMIT.to_owned()),
             _ => return,
         };
         self.note_move(ran, left, (&why, ended.text.as_deref().unwrap_or_default()), now);
         if let Some(moved) = &mut self.moved {
             moved.detail_cause = ended.cause;
+            moved.own_files.has_saved_on_signal |= ended.files.has_saved_on_signal;
         }
     }
 
@@ -585,10 +617,6 @@ impl Job {
         self.reason_text.clone_from(&ended.text);
         let requeue_order = EndOrder { cause: EndCause::Requeue { hold: false }, since: now };
         let (state, reason) = match self.effective_end(node.id, ended.how) {
-            EndKind::TimeLimit if self.returns_at_limit() => {
-                self.end_order = Some(requeue_order);
-                return;
-            }
             EndKind::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
             EndKind::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
             EndKind::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),

@@ -10,19 +10,26 @@ use crate::{
     gpu::SavedGpus,
     history,
     job::{Job, JobState},
-    moves::MachineCounts,
+    moves::{MachineCounts, RestartRisk},
     need::NodeRequirements,
-    node::{Liveness, Node},
+    node::{Inventory, Liveness, Node},
     version,
 };
 
 /// This is stored, so changing it needs a new version of entries.
 const NOT_EXPECTED: &str = "no machine that can restore its checkpoint was expected soon enough";
 
+/// A node's daemon restarts within this time.
+const SOURCE_WAIT_MIN_S: u64 = 30;
+
 impl Applier<'_> {
     /// Drops the checkpoint of a job that is about to start, and corrects the history, which says that it continues.
     pub(super) fn start_over(&mut self, id: JobId) {
-        self.change_job(id, Job::give_up_checkpoint);
+        let now = self.now;
+        self.change_job(id, |job| {
+            job.keep_spare(now);
+            job.give_up_checkpoint();
+        });
         if let Some(job) = self.state.job(id) {
             history::write_corrected_move(job, self.mirror);
         }
@@ -98,22 +105,40 @@ impl State {
     /// Counts the machines to which a job on one node could move now, whether or not they are free.
     pub fn count_machines(&self, job: &Job) -> MachineCounts {
         let mut counts = MachineCounts::default();
-        let need = NodeRequirements::for_new_start(job);
         let can_restore = self.restore_test(job);
-        for node in self.nodes() {
-            let is_its_own = job.run.as_ref().is_some_and(|run| run.holds(node.id));
-            let mut partitions = self.partitions_of(job).filter(|partition| partition.has_node(&node.name));
-            if !is_its_own
-                && node.takes_jobs()
-                && need.admits(&node.inventory)
-                && !self.is_closed_to(node, job, self.now())
-                && partitions.any(|partition| fits_alone_on(self, &job.spec, partition, node))
-            {
-                counts.can_run += 1;
-                counts.can_restore += u32::from(can_restore(node));
-            }
+        for node in self.nodes().filter(|node| node.takes_jobs() && self.could_start_on(job, node)) {
+            counts.can_run += 1;
+            counts.can_restore += u32::from(can_restore(node));
         }
         counts
+    }
+
+    /// Says how likely a running job is to start again if it has to move. Its node is told that at the launch, because a
+    /// drain waits for no controller. So a machine that is out of service may start it again, but is not relied on.
+    pub fn restart_risk(&self, job: &Job) -> RestartRisk {
+        let Some([alloc]) = job.run.as_ref().map(|run| run.allocs.as_slice()) else { return RestartRisk::None };
+        let has_choice =
+            self.entry_version() >= version::UNLIKE_MACHINES && job.het.is_none() && job.may_repeat_script();
+        let Some(own) = self.node(alloc.node).filter(|_| has_choice) else { return RestartRisk::None };
+        let can_restore = self.restore_test(job);
+        let mut unlike = self.nodes().filter(|node| !are_alike(&node.inventory, &own.inventory) && !can_restore(node));
+        if !unlike.any(|node| self.could_start_on(job, node)) {
+            RestartRisk::None
+        } else if self.nodes().any(|node| node.takes_jobs() && can_restore(node) && self.could_start_on(job, node)) {
+            RestartRisk::Possible
+        } else {
+            RestartRisk::Likely
+        }
+    }
+
+    /// Returns true if `node` could start a job on one node, which does not run there.
+    fn could_start_on(&self, job: &Job, node: &Node) -> bool {
+        let is_its_own = job.run.as_ref().is_some_and(|run| run.holds(node.id));
+        let mut partitions = self.partitions_of(job).filter(|partition| partition.has_node(&node.name));
+        !is_its_own
+            && NodeRequirements::for_new_start(job).admits(&node.inventory)
+            && !self.is_closed_to(node, job, self.now())
+            && partitions.any(|partition| fits_alone_on(self, &job.spec, partition, node))
     }
 
     /// Returns true if the node's users or its owner's terms keep the job from starting there.
@@ -126,6 +151,12 @@ impl State {
     }
 }
 
+/// This is much quicker than a test of a checkpoint's needs, and settles all nodes of a uniform cluster.
+fn are_alike(one: &Inventory, other: &Inventory) -> bool {
+    let has_same_gpus = one.gpus.iter().map(|gpu| &gpu.model).eq(other.gpus.iter().map(|gpu| &gpu.model));
+    one.processor == other.processor && one.cpuid == other.cpuid && has_same_gpus
+}
+
 /// Returns whether a node could restore a checkpoint on those of its GPUs whose position passes `is_usable`.
 pub(super) fn has_saved_gpus(node: &Node, need: &NodeRequirements<'_>, is_usable: impl Fn(u32) -> bool) -> bool {
     let gpus_needed = need.gpus.saved.map_or(0, |saved| saved.count as usize);
@@ -136,9 +167,22 @@ pub(super) fn has_saved_gpus(node: &Node, need: &NodeRequirements<'_>, is_usable
 impl Job {
     /// Returns true if the job waits with a checkpoint, and its script may start again instead.
     pub fn can_start_over(&self) -> bool {
-        // A rehearsal exists to try its checkpoint.
-        let may_repeat_script = self.may_requeue() && !self.spec.session && !self.spec.is_rehearsal;
-        self.state == JobState::Pending && self.checkpoint.is_some() && may_repeat_script
+        self.state == JobState::Pending && self.checkpoint.is_some() && self.may_repeat_script()
+    }
+
+    /// A rehearsal exists to try its checkpoint.
+    fn may_repeat_script(&self) -> bool {
+        self.may_requeue()
+            && !self.spec.session
+            && !self.spec.is_rehearsal
+            && !self.own_files().has_failed_to_start_again
+    }
+
+    /// Returns how long a plain job's node waits for the silent machine that has its checkpoint, or `None` if the job
+    /// cannot start again instead. Nothing says when that machine returns, so the wait risks little of the work at stake.
+    pub fn wait_for_source_s(&self) -> Option<u64> {
+        let may_start_again = self.checkpoint.is_some() && self.may_repeat_script();
+        may_start_again.then(|| (self.run_time_only_in_checkpoint_s() / 20).max(SOURCE_WAIT_MIN_S))
     }
 
     /// Returns the job as it would wait without its checkpoint.

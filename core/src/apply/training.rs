@@ -30,14 +30,14 @@ impl Applier<'_> {
             }
         }
         let orders_before = self.state.desired_training(job);
-        let outlasts_job = self.version >= version::LASTING_TRAININGS;
+        let version = self.version;
         self.change_job_unindexed(id, |job| job.note_gpu_memory(part.gpu_memory));
         let needs = part.needs.take().unwrap_or_default();
         if part.saved.is_some() && self.version >= version::RESUME_CONDITIONS {
             self.note_resume_conditions(id, &needs);
         }
         for component in self.state.component_ids(id, |component| component.training.is_some()) {
-            let store = |job: &mut Job| job.store_training((id, node), part.clone(), outlasts_job);
+            let store = |job: &mut Job| job.store_training((id, node), part.clone(), version);
             // A component that has left its nodes before this one may be in the index of the queue.
             if self.state.job(component).is_some_and(|job| job.holds_resources()) {
                 self.change_job_unindexed(component, store);
@@ -159,7 +159,7 @@ impl State {
     }
 
     /// Returns true if a placement has what the job's checkpoint needs.
-    fn can_restore_at(&self, job: &Job, placement: &Placement) -> bool {
+    pub(super) fn can_restore_at(&self, job: &Job, placement: &Placement) -> bool {
         let [alloc] = placement.allocs.as_slice() else { return false };
         let Some(node) = self.node(alloc.node) else { return false };
         let need = self.needs_to_continue(job);
@@ -182,10 +182,10 @@ impl Job {
     }
 
     /// Stores the report of one part, which may belong to another component.
-    fn store_training(&mut self, key: (JobId, NodeId), part: PartTraining, outlasts_job: bool) {
+    fn store_training(&mut self, key: (JobId, NodeId), part: PartTraining, version: u16) {
         let Some(training) = &mut self.training else { return };
         let saved = part.saved;
-        training.has_saves |= outlasts_job && saved.or(training.saved).is_some();
+        training.has_saves |= version >= version::LASTING_TRAININGS && saved.or(training.saved).is_some();
         let saved_fit = part.saved_fit;
         let spool = part.spool;
         let is_not_loaded = part.has_not_loaded();
@@ -200,7 +200,7 @@ impl Job {
         {
             self.store_training_save(save, saved_fit);
         }
-        self.update_moved_training();
+        self.update_moved_training(version);
     }
 
     fn store_training_save(&mut self, save: TrainingSave, fit: Option<FitId>) {
@@ -254,8 +254,10 @@ impl Job {
 
     /// Updates what the job's last move says about its training: from the reports of the attempt that is ending, or
     /// from the step at which a later one has resumed.
-    pub(super) fn update_moved_training(&mut self) {
-        if !self.is_training() {
+    pub(super) fn update_moved_training(&mut self, version: u16) {
+        let is_training =
+            if version >= version::UNLIKE_MACHINES { self.is_known_training() } else { self.is_training() };
+        if !is_training {
             return;
         }
         let (Some(training), Some(moved)) = (&self.training, &mut self.moved) else { return };

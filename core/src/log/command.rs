@@ -217,6 +217,7 @@ impl JobReport {
             | JobEvent::MoveExpected(_)
             | JobEvent::Stalled(_)
             | JobEvent::GpusIdle(_)
+            | JobEvent::Resumed
             | JobEvent::RunsPyTorch => {}
         }
     }
@@ -294,6 +295,9 @@ pub enum JobEvent {
     /// The part leaves its GPUs idle. `None` means that this is no longer so.
     #[n(50)]
     GpusIdle(#[n(0)] Option<crate::notice::IdleGpuReport>),
+    /// The job has read a file that an earlier run wrote. See [`crate::own_files`].
+    #[n(51)]
+    Resumed,
 }
 
 /// A node's report of the end of a step.
@@ -380,6 +384,8 @@ pub struct PartEndReport {
     /// `None` if the node or the supervisor is of an earlier version. `text` then tells the cause.
     #[n(24)]
     pub cause: Option<crate::moves::PartEndCause>,
+    #[cbor(n(25), default, skip_if = "crate::own_files::FileUse::is_empty")]
+    pub files: crate::own_files::FileUse,
 }
 
 /// The cause of the end of an attempt on a node.
@@ -834,6 +840,9 @@ pub enum Command {
         #[n(1)]
         arrivals: Vec<crate::arrival::Arrival>,
     },
+    /// Ends a job's run, so that it continues from the checkpoint of an earlier one.
+    #[n(102)]
+    GoBack(#[n(0)] crate::spare::GoBack),
     /// Orders a node to fetch the image of a waiting job. See [`crate::prefetch`].
     #[n(49)]
     FetchImage {

@@ -11,6 +11,7 @@ use crate::{
     command::{Act, EndKind, JobEvent, JobReport, NodeChange, PartEndReport, PartitionChange, Submit},
     depot::DepotEvent,
     machine::Role,
+    own_files::FileUse,
     partition::Partition,
     settings::Settings,
     spec::JobSpec,
@@ -145,6 +146,7 @@ impl Command {
                 inventory.cpuid.clear();
             }
             Self::Place(placement) if placement.starts_over => return Err(Refusal::Upgrading),
+            Self::GoBack(_) => return Err(Refusal::Upgrading),
             Self::Submit(submit) => {
                 for spec in submit.components.iter_mut().chain([&mut submit.spec]) {
                     spec.local_folder = None;
@@ -494,7 +496,7 @@ impl Command {
             }
             Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
             Self::SetCrontab(_) | Self::RefreshCrontab { .. } => true,
-            Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_) => true,
+            Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_) | Self::GoBack(_) => true,
             Self::CompareReplicas | Self::HoldBrokenJob { .. } | Self::SetUserId { .. } | Self::RevokeToken { .. } => {
                 true
             }
@@ -586,6 +588,7 @@ impl JobReport {
             JobEvent::Unused(_) => version >= version::YIELDING_SESSIONS,
             JobEvent::Stalled(_) => version >= version::FULL_DISKS,
             JobEvent::GpusIdle(_) => version >= version::NOTICES,
+            JobEvent::Resumed => version >= version::UNLIKE_MACHINES,
             _ => true,
         }
     }
@@ -667,6 +670,7 @@ impl JobReport {
             && let JobEvent::Ended(ended) = &mut self.event
         {
             ended.cause = None;
+            ended.files = FileUse::default();
         }
     }
 
@@ -732,6 +736,7 @@ impl JobReport {
             | JobEvent::InEpilog(_)
             | JobEvent::Training(_)
             | JobEvent::RunsPyTorch
+            | JobEvent::Resumed
             | JobEvent::SlowSave(_)
             | JobEvent::MoveExpected(_)
             | JobEvent::Stalled(_)

@@ -233,6 +233,7 @@ pub(crate) const END_CAUSES: u16 = LOCAL_FOLDERS;
 pub(crate) const SINGLETON_TASKS: u16 = LOCAL_FOLDERS;
 
 /// A job starts over if no machine is expected to restore its checkpoint in time. Nodes describe their processors.
+/// A sealed job keeps that checkpoint as a spare. A job's memory or its own files take it past its time limit.
 pub(crate) const UNLIKE_MACHINES: u16 = LOCAL_FOLDERS;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

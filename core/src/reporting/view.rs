@@ -419,10 +419,14 @@ pub fn shown(job: &Shared<Job>) -> Shared<Job> {
             None => at_start,
         };
     }
-    if job.moved.as_ref().is_some_and(|moved| moved.latest.is_some())
+    if job.moved.as_ref().is_some_and(|moved| moved.latest.or(moved.went_back_to).is_some() || moved.spare.is_some())
         && let Some(moved) = &mut shown.make_mut().moved
     {
         moved.latest = None;
+        moved.went_back_to = None;
+        if let Some(spare) = &mut moved.spare {
+            hide_access(&mut spare.checkpoint);
+        }
     }
     if !job.messages.is_empty() {
         shown.make_mut().messages.clear();
@@ -435,10 +439,14 @@ pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     if job.checkpoint.is_some() {
         let mut next = shown.make_mut().checkpoint.as_mut();
         while let Some(checkpoint) = next {
-            checkpoint.manifest = Digest([0; 32]);
-            checkpoint.kept.clear();
+            hide_access(checkpoint);
             next = checkpoint.before.as_deref_mut();
         }
     }
     shown
+}
+
+fn hide_access(checkpoint: &mut crate::checkpoint::Checkpoint) {
+    checkpoint.manifest = Digest([0; 32]);
+    checkpoint.kept.clear();
 }

@@ -381,6 +381,7 @@ mod tests {
                 saved_steps: Vec::new(),
                 gpu_history: None,
                 cause: None,
+                files: Default::default(),
             };
             let mut report = JobReport { job: JobId(1), attempt: crate::Attempt(1), event: JobEvent::Ended(ended) };
             shorten(&mut report);

@@ -123,7 +123,7 @@ pub struct CheckpointOptions {
     /// then set too, unless the job's script cannot start again.
     #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
     pub best: bool,
-    /// The time that all runs may take together. Until then, a saved training goes back to the queue at its time limit.
+    /// The time that all runs may take together. Until then, a job that is saved goes back to the queue at its time limit.
     /// 0 means that it does not.
     #[cbor(n(5), default, skip_if = "is_zero")]
     pub total_s: u64,

@@ -5,5 +5,7 @@ pub mod checkpoint;
 pub mod grace;
 pub mod interval;
 pub mod moves;
+pub mod own_files;
 pub mod quota;
 pub mod savable;
+pub mod spare;

@@ -20,7 +20,9 @@ use crate::{
     Attempt, Digest, NodeId, State, TimeMs,
     command::{EndKind, PartEndReport},
     job::Job,
+    own_files::OwnFiles,
     run::Run,
+    spare::Spare,
     training::MovedTraining,
     version,
 };
@@ -121,7 +123,7 @@ pub enum Loss {
     /// [`Move::lost_s`] is an upper bound.
     #[n(1)]
     AtMost,
-    /// The job has turned checkpoints off, asks for a warning or has outdated its checkpoint, so it probably saves its
+    /// The job has turned checkpoints off, asks for a warning or has used its own files as a save, so it probably saves its
     /// own work. Or its training has begun before its last save. No figure is reported.
     #[n(2)]
     Unknown,
@@ -185,6 +187,16 @@ pub struct Move {
     /// When the controller learnt that the job leaves its node. `None` under earlier versions.
     #[n(14)]
     pub left: Option<TimeMs>,
+    #[cbor(n(15), default, skip_if = "OwnFiles::is_empty")]
+    pub own_files: OwnFiles,
+    /// The run time in the job's memory from before its last time limit. No other run time includes it.
+    #[cbor(n(16), default, skip_if = "crate::checkpoint::is_zero")]
+    pub before_limit_s: u64,
+    #[n(17)]
+    pub spare: Option<Box<Spare>>,
+    /// The manifest of the last spare to which the job has gone back.
+    #[n(18)]
+    pub went_back_to: Option<Digest>,
 }
 
 /// The numbers of machines to which a job could move.
@@ -197,6 +209,16 @@ pub struct MachineCounts {
     /// Those of them that could restore its checkpoint.
     #[n(1)]
     pub can_restore: u32,
+}
+
+/// Says whether a job that is saved may have to start again, on a machine that cannot restore it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum RestartRisk {
+    None,
+    /// Other machines could restore it, but may be busy.
+    Possible,
+    Likely,
 }
 
 impl MachineCounts {
@@ -338,11 +360,11 @@ impl Job {
             self.checkpoint.take_if(|checkpoint| checkpoint.is_outdated);
         }
         let was_restored = run.resumed_s.is_some();
-        // A run that started from the beginning inherits nothing from the move before it.
-        let previous = match self.moved.take() {
-            Some(previous) if was_restored => *previous,
-            _ => Move::default(),
-        };
+        let mut last = self.moved.take().unwrap_or_default();
+        let (own_files, went_back_to) = (last.own_files, last.went_back_to);
+        let spare = last.spare.take().filter(|spare| now < spare.until);
+        // A run that started from the beginning inherits nothing else from the move before it.
+        let previous = if was_restored { *last } else { Move::default() };
         let ran_s = ran.run_time_since_start_s(now).unwrap_or(previous.ran_s.max(run.resumed_s.unwrap_or(0)));
         let (latest, failed_on) = match left {
             ProgressAtExit::Saved => (self.checkpoint.as_ref().map(|checkpoint| checkpoint.manifest), Vec::new()),
@@ -359,6 +381,10 @@ impl Job {
             failed_on,
             // A run that was not restored has not changed the training.
             training: if matches!(left, ProgressAtExit::NotRestored(_)) { previous.training } else { None },
+            own_files,
+            before_limit_s: previous.before_limit_s,
+            spare,
+            went_back_to,
             ..Move::default()
         }));
         self.update_course();
@@ -382,7 +408,7 @@ impl Job {
         (moved.course, moved.lost_s) = match &self.checkpoint {
             Some(checkpoint) if Some(checkpoint.manifest) == moved.latest => (Course::Continues, 0),
             Some(checkpoint) => (Course::GoesBack, moved.ran_s.saturating_sub(checkpoint.ran_s)),
-            None => (Course::StartsAgain, moved.ran_s),
+            None => (Course::StartsAgain, moved.ran_s.saturating_add(moved.before_limit_s)),
         };
         moved.update_loss_of_training();
         if self.checkpoint.is_none() {

@@ -54,6 +54,8 @@ pub(crate) struct Derived {
     pub(crate) bytes_of: OrdMap<u32, u64>,
     /// Jobs that want to return to a node, by that node.
     pub(crate) homebound: OrdSet<(NodeId, JobId)>,
+    /// Jobs that hold resources and have a spare checkpoint.
+    pub(crate) with_spare: OrdSet<JobId>,
     /// Jobs with `--exclusive=user` that are not over, by user.
     pub(crate) exclusive_users: OrdSet<(u32, JobId)>,
     /// Jobs with letters to send.
@@ -322,6 +324,9 @@ impl Derived {
             op.on_key(&mut self.named, (NameKey::of(job), placed, (job.id_round, id)));
             if let Some(home) = job.home {
                 op.on_key(&mut self.homebound, (home, id));
+            }
+            if job.holds_resources() && job.moved.as_ref().is_some_and(|moved| moved.spare.is_some()) {
+                op.on_key(&mut self.with_spare, id);
             }
             if job.spec.exclusive_user {
                 op.on_key(&mut self.exclusive_users, (job.owner.uid, id));

@@ -97,10 +97,14 @@ impl JobSpec {
         self.protection().training
     }
 
-    /// Returns true if the user has said that the job is a training. Under `best` alone, it may be any program.
+    /// Returns true if the user has said that the job is a training, or by a total that its script may start again.
     pub fn is_training(&self) -> bool {
-        let options = self.protection();
-        options.training && (!options.best || options.total_s > 0 || self.resume.is_some())
+        self.names_training() || (self.saves_training() && self.protection().total_s > 0)
+    }
+
+    /// Returns true if the user has said that the job is a training. Under `best` alone, it may be any program.
+    pub(crate) fn names_training(&self) -> bool {
+        self.saves_training() && (!self.protection().best || self.resume.is_some())
     }
 
     /// Gives a batch job the `best` of its partition, and leaves trainings out of a `best` that cannot have them.
@@ -143,10 +147,15 @@ impl JobSpec {
 }
 
 impl Job {
-    /// Returns true if the job is known to be a training that saves itself: by its options, or by a fit's report.
+    /// Returns true if the job is a training that saves itself, or has a total and so is treated like one.
     pub fn is_training(&self) -> bool {
+        self.spec.is_training() || self.is_known_training()
+    }
+
+    /// Returns true if the job is known to be a training that saves itself: by its options, or by a fit's report.
+    pub fn is_known_training(&self) -> bool {
         let has_fit = |training: &JobTraining| training.has_saves || training.has_seen_fit();
-        self.spec.is_training() || self.training.as_deref().is_some_and(has_fit)
+        self.spec.names_training() || self.training.as_deref().is_some_and(has_fit)
     }
 
     /// Returns the conditions of the job's saves, or of those that it will take over.
@@ -182,8 +191,18 @@ impl Job {
 
     /// Returns the run time that the job would repeat if it started again instead of continuing from its checkpoint.
     pub(crate) fn run_time_only_in_checkpoint_s(&self) -> u64 {
-        let in_checkpoint_s = self.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.ran_s);
-        in_checkpoint_s.saturating_sub(self.training_save().map_or(0, |save| save.ran_s))
+        match self.training_save().filter(|save| save.ran_s > 0) {
+            Some(save) => self.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.ran_s.saturating_sub(save.ran_s)),
+            // The age of its last save is not known, and a requeue would lose as much.
+            None if self.own_files().has_resumed => 0,
+            None => self.run_time_in_checkpoint_s(),
+        }
+    }
+
+    /// Returns the run time in the job's checkpoint, with that before its earlier time limits.
+    pub(crate) fn run_time_in_checkpoint_s(&self) -> u64 {
+        let before_limit_s = self.moved.as_ref().map_or(0, |moved| moved.before_limit_s);
+        self.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.ran_s.saturating_add(before_limit_s))
     }
 
     /// Returns the memory that each GPU must have because the job has used as much. `--vram` replaces it.

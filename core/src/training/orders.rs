@@ -7,6 +7,7 @@ use crate::{
     job::Job,
     node::Node,
     run::Run,
+    version,
 };
 
 impl State {
@@ -15,12 +16,13 @@ impl State {
         if !job.spec.saves_training() {
             return None;
         }
+        let takes_any_save = self.entry_version() >= version::UNLIKE_MACHINES;
         Some(DesiredTraining {
             every_s: self.training_interval_s(job),
             departure: self.training_departure(job),
             returns_at_limit: job.has_time_after_limit(),
-            has_saved_in_run: job.returns_at_limit(),
-            is_optional: !job.spec.is_training(),
+            has_saved_in_run: job.has_time_after_limit() && job.has_saved_training_in_run(),
+            is_optional: !job.spec.is_training() || (takes_any_save && !job.spec.names_training()),
             has_killed_part: job.training.as_ref().is_some_and(|training| training.has_killed_part()),
         })
     }

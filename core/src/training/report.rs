@@ -214,7 +214,7 @@ pub struct DesiredTraining {
     /// At its time limit, the job saves and waits as at a drain. It then goes back to the queue if it has saved.
     #[cbor(n(2), default, skip_if = "std::ops::Not::not")]
     pub returns_at_limit: bool,
-    /// The job has only `best`, and may run no training at all.
+    /// The job has only `best`, and may run no training at all. With `returns_at_limit`, its memory is then saved instead.
     #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
     pub is_optional: bool,
     /// Set only with `returns_at_limit`: the job has saved since its script began, perhaps on its previous node.

@@ -176,18 +176,15 @@ impl Job {
     }
 
     /// Returns true if some of the job's total will be left at the time limit of its present run.
-    pub(crate) fn has_time_after_limit(&self) -> bool {
+    pub fn has_time_after_limit(&self) -> bool {
         self.limit_of_total().is_some_and(|limit| limit > self.time_limit)
     }
 
-    /// Returns true if the job goes back to the queue now that it has reached its time limit. A script that has saved
-    /// nothing since its start would only be repeated.
-    pub(crate) fn returns_at_limit(&self) -> bool {
+    /// Returns true if the job's training has saved since its script began.
+    pub(crate) fn has_saved_training_in_run(&self) -> bool {
         let mut parts = self.training.iter().flat_map(|training| training.parts.values());
         // A restored job may have saved on its previous node.
-        let has_saved =
-            parts.any(|part| part.saved.is_some()) || self.training_save().is_some_and(|save| save.ran_s > 0);
-        self.has_time_after_limit() && has_saved
+        parts.any(|part| part.saved.is_some()) || self.training_save().is_some_and(|save| save.ran_s > 0)
     }
 
     /// Counts the run that has just ended against the total. `ran` is the job as it was during that run.

@@ -379,6 +379,7 @@ pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
         saved_steps: Vec::new(),
         gpu_history: None,
         cause: None,
+        files: Default::default(),
     }
 }
 

@@ -200,6 +200,60 @@ fn a_job_that_is_restored_just_before_its_limit_returns_with_the_save_of_its_mov
 }
 
 #[test]
+fn any_job_passes_its_limit_with_its_memory_and_then_has_a_whole_limit() {
+    let mut world = new_world();
+    let job = world.submit(with_total(25 * 60));
+    for (number, limit) in [(1, 10), (2, 10), (3, 5)] {
+        world.start_again("n1", job);
+        assert_eq!(world.orders_of("n1").time_limit, minutes(limit));
+        world.advance(limit * 60);
+        let dump = Checkpoint { manifest: digest(number), ran_s: limit * 60, ..small_checkpoint() };
+        let end = PartEndReport { checkpoint: Some(dump), ..ended(world.now, AT_LIMIT.0, AT_LIMIT.1) };
+        world.report_now("n1", job, JobEvent::Ended(end));
+        if number < 3 {
+            assert!(world.job(job).continues());
+            assert_eq!(world.state.work_at_stake_s(world.job(job)), Some(u64::from(number) * 600));
+        }
+    }
+    assert_eq!(world.job_state(job), JobState::Timeout);
+}
+
+#[test]
+fn its_own_files_take_a_job_past_one_limit_and_past_more_only_if_it_resumes() {
+    // Each word is a run, which writes a file, reads one of an earlier run, or neither. The last one ends the job.
+    for runs in ["-", "w w", "w wr w wr -", "w r"] {
+        let mut world = new_world();
+        let job = world.submit(with_total(DAY_S));
+        for run in runs.split(' ') {
+            assert_eq!(world.job_state(job), JobState::Pending, "{runs}");
+            world.start_again("n1", job);
+            world.advance(600);
+            let mut end = ended(world.now, AT_LIMIT.0, AT_LIMIT.1);
+            (end.files.has_written, end.files.has_resumed) = (run.contains('w'), run.contains('r'));
+            world.report_now("n1", job, JobEvent::Ended(end));
+        }
+        assert_eq!(world.job_state(job), JobState::Timeout, "{runs}");
+    }
+}
+
+#[test]
+fn what_a_handler_saves_wins_over_a_periodic_checkpoint() {
+    for how in [EndKind::Released, EndKind::TimeLimit] {
+        for (has_saved, expected) in [(true, Course::StartsAgain), (false, Course::GoesBack)] {
+            let mut world = new_world();
+            let job = world.submit(with_total(DAY_S));
+            world.start_again("n1", job);
+            world.advance(600);
+            world.report_now("n1", job, JobEvent::Saved(Checkpoint { ran_s: 500, ..small_checkpoint() }));
+            let mut end = ended(world.now, how, BY_SIGKILL);
+            (end.files.has_written, end.files.has_saved_on_signal) = (has_saved, has_saved);
+            world.report_now("n1", job, JobEvent::Ended(end));
+            assert_eq!(world.last_move(job).course, expected, "{how:?}");
+        }
+    }
+}
+
+#[test]
 fn best_saves_the_training_of_each_job_whose_script_can_start_again() {
     let signal = Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
     // The partition's options and the request → whether the job has `best`, and whether its training is saved.

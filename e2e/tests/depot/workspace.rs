@@ -200,7 +200,7 @@ fn a_chain_continues_from_what_git_ignores_and_tasks_append_to_one_file() {
     assert_eq!(project.cluster.wait_over(last), "COMPLETED");
     project.cluster.wait_clean();
     assert_eq!(project.sh("cat checkpoints/last; sort rows.csv"), "epoch\nepoch\nepoch\n1\n2\n3\ntask\n");
-    assert!(project.sh(&format!("gpun workspace pull {tasks}_2")).contains("no new files arrived"));
+    assert!(project.sh(&format!("gpun workspace pull {tasks}_2")).contains(": the results in "));
 }
 
 #[test]

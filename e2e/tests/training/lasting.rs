@@ -12,7 +12,12 @@ use super::{ALICE, TOML, TRAINING_ONLY, TrainingJob, drain};
 
 /// The cluster forgets an ordinary job at once, and gives batch jobs `best`.
 fn start_cluster() -> Cluster {
-    let toml = format!("{TOML}min_job_age_s = 2\n[[partition]]\nname = \"main\"\ncheckpoint = \"best\"\n");
+    start_cluster_with_age(2)
+}
+
+fn start_cluster_with_age(min_job_age_s: u32) -> Cluster {
+    let toml =
+        format!("{TOML}min_job_age_s = {min_job_age_s}\n[[partition]]\nname = \"main\"\ncheckpoint = \"best\"\n");
     Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], &toml.replace("kill_wait_s = 2", "kill_wait_s = 60"))
 }
 
@@ -96,8 +101,50 @@ fn a_sealed_training_passes_its_limit_by_itself_and_then_in_another_job() {
 }
 
 #[test]
-fn a_job_that_trains_nothing_notices_nothing_of_its_partitions_best() {
-    let cluster = start_cluster();
+fn a_job_that_trains_nothing_passes_its_limit_and_notices_nothing_else_of_best() {
+    let cluster = start_cluster_with_age(600);
+    assert_best_is_not_noticed(&cluster);
+    assert_limits_are_passed(&cluster);
+}
+
+fn assert_limits_are_passed(cluster: &Cluster) {
+    let count = "echo begins at $n; while :; do echo $((n += 1)) > new; mv new state; sleep 0.1; done";
+    let resuming = format!("n=0; [ -e state ] && read n < state; {count}");
+    let from_zero = format!("n=0; {count}");
+    let own_files = "--checkpoint=best,signal,total=1h";
+    let sealed = format!("{own_files} --workspace=sync --container-image={}", small_image(cluster));
+    // Each row has a job's options and script, how many of its runs begin at 0, and why it ends by itself.
+    let rows = [
+        ("--checkpoint=total=1h", &from_zero, 1, None),
+        (own_files, &resuming, 1, None),
+        (&sealed, &resuming, 1, None),
+        (own_files, &from_zero, 2, Some("may begin from zero each time")),
+        (own_files, &"echo begins at 0; sleep 1000".to_owned(), 1, Some("that run saved nothing")),
+    ];
+    let mut jobs = Vec::new();
+    for (number, (options, script, ..)) in rows.iter().enumerate() {
+        let submit = format!("mkdir {number}; cd {number}; sbatch --parsable -o out -t 10 {options} --wrap '{script}'");
+        let id: u32 = cluster.sh(ALICE, &submit).trim().parse().unwrap();
+        cluster.wait("it begins", || cluster.read_if(&format!("{number}/out")).filter(|out| out.contains("begins at")));
+        cluster.sh(ALICE, &format!("scontrol update jobid={id} timelimit=0:4"));
+        jobs.push(id);
+    }
+    for (number, (id, (options, _, starts, why))) in jobs.into_iter().zip(rows).enumerate() {
+        if let Some(why) = why {
+            assert_eq!(cluster.wait_over(id), "TIMEOUT");
+            let said = cluster.sh(ALICE, &format!("gpun why {id}"));
+            assert!(said.contains(why), "{said}");
+        } else {
+            cluster.wait(options, || (cluster.shown(id, "Restarts").parse::<u32>().unwrap() >= 2).then_some(()));
+            cluster.sh(ALICE, &format!("scancel {id}"));
+            assert_eq!(cluster.wait_over(id), "CANCELLED");
+        }
+        let output = cluster.read(&format!("{number}/out"));
+        assert_eq!(output.matches("begins at 0\n").count(), starts, "{options}: {output}");
+    }
+}
+
+fn assert_best_is_not_noticed(cluster: &Cluster) {
     let script = "python3 -c 'import random; print(1)'; exit 3";
     let plain = cluster.sbatch(ALICE, &["-o", "plain.out", "--wrap", script]);
     let asking = cluster.sbatch(ALICE, &["--checkpoint=best", "-N", "2", "-o", "asking.out", "--wrap", "true"]);

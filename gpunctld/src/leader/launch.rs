@@ -10,6 +10,7 @@ use gpun_compat::{
     text::{array, hostlist, jobid::shown_id, mount::Mount},
     why::{
         machines::long_wait,
+        own_files::restart_line,
         training::{how_to_continue, protection_line},
     },
 };
@@ -21,7 +22,7 @@ use gpun_core::{
     layout::GPU,
     long_parts::LongParts,
     mirror::Table,
-    moves::{Course, MOVE_IS_LIKELY_CAUSE, Move},
+    moves::{Course, MOVE_IS_LIKELY_CAUSE, Move, RestartRisk},
     node::{Inventory, Node, signature},
     run::Run,
 };
@@ -136,6 +137,8 @@ pub fn assemble(
         let separator = if course.is_empty() { "" } else { "\n" };
         course = format!("{course}{separator}gpun: job {}: warning: {warning}", shown_id(job));
     }
+    let restart_risk = state.restart_risk(job);
+    let (earlier_runs_from, earlier_runs_until) = job.times_of_earlier_runs().unwrap_or_default();
     Ok(pb::Launch {
         args: args.iter().map(|arg| arg.clone().into_bytes()).collect(),
         environment: script_environment(
@@ -153,6 +156,11 @@ pub fn assemble(
         script: read_blob(blobs, id, job.script)?,
         course,
         notices: Some(notices(job, node)),
+        earlier_runs_from_ms: earlier_runs_from.0,
+        earlier_runs_until_ms: earlier_runs_until.0,
+        watches_writes: job.spec.protection().total_s > 0,
+        prefers_signal: restart_risk == RestartRisk::Likely,
+        may_start_again: restart_risk >= RestartRisk::Possible,
         ..container
     })
 }
@@ -272,6 +280,11 @@ fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
     launch.resume_is_latest = job.continues();
     launch.keeps_newer = job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.undone().is_some());
     launch.cuts_memory = round.cuts_memory();
+    launch.source_wait_s = job.wait_for_source_s().unwrap_or(0);
+    if let Some(spare) = job.spare() {
+        launch.spare = spare.checkpoint.manifest.0.to_vec();
+        launch.spare_until_ms = spare.until.0;
+    }
     // Restored processes still believe that they are on the node where they first started, so its name is needed.
     if job.checkpoint.is_some()
         && let Some(moved) = &job.moved
@@ -320,7 +333,11 @@ fn course_line(job: &Job, node: &Node, places: &[AllocatedNode<'_>], paths: &Str
     let signature = signature(&node.name, &node.inventory.host_name);
     let nodes = hostlist::compress(places.iter().map(|(node, _)| node.name.as_str()));
     let outcome = moved.outcome(&format!(" on {nodes}")) + &wait.unwrap_or_default();
-    format!("{signature}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, cause_of(moved))
+    let line = format!("{signature}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, cause_of(moved));
+    match restart_line(job) {
+        Some(restart) => format!("{line}\ngpun: job {}: {restart}", shown_id(job)),
+        None => line,
+    }
 }
 
 /// Returns the cause of a move. For a training that starts again, a failed save replaces the node's explanation, which

@@ -209,6 +209,7 @@ fn lose_launch(watch: &mut StartWatch, case: LaunchCase) -> Option<String> {
         saved_steps: Vec::new(),
         gpu_history: None,
         cause: None,
+        files: Default::default(),
     };
     match case {
         LaunchCase::OwnImage => launch.image = Some(pb::Image::default()),

@@ -70,6 +70,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::Place(_)
         | Command::PlaceTogether(_)
         | Command::Preempt(_)
+        | Command::GoBack(_)
         | Command::FetchImage { .. }
         | Command::ExpectJobs { .. }
         | Command::Configure { .. }

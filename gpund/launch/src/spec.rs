@@ -178,6 +178,18 @@ pub struct MoveFacts {
     pub can_stay_whole: bool,
     /// At the launch, all nodes could read a checkpoint whose memory is cut by address.
     pub cuts_memory: bool,
+    /// If the job reads a file that was changed between these Unix milliseconds, it has resumed.
+    pub earlier_runs_ms: Option<(u64, u64)>,
+    /// The controller must know whether the job has written a file.
+    pub watches_writes: bool,
+    /// No other machine could restore the job. See [`gpun_core::State::restart_risk`].
+    pub prefers_signal: bool,
+    /// Some machine could only start it again.
+    pub may_start_again: bool,
+    /// The manifest of a [`gpun_core::spare::Spare`], and the Unix milliseconds until which it is kept.
+    pub spare: Option<(String, u64)>,
+    /// See [`gpun_core::job::Job::wait_for_source_s`].
+    pub source_wait_s: Option<u64>,
 }
 
 /// A node on which the job's `ssh` enters the job.

@@ -44,6 +44,7 @@
 mod criu;
 pub(crate) mod files;
 pub mod gpu;
+pub(crate) mod handlers;
 pub(crate) mod memory;
 mod notes;
 pub(crate) mod restoring;

@@ -305,6 +305,7 @@ const ROOT_CAPABILITIES: [&str; 9] = [
 /// separate keyrings, and the other calls are favourite ways to attack a kernel. A sealed job also gets the filter of
 /// [`super::allowed_calls`].
 fn seccomp(spec: &LaunchSpec) -> Value {
+    const ARCH_REQ_XCOMP_PERM: u32 = 0x1023;
     // A call of an architecture that is not listed kills the process.
     let architectures: &[&str] = match std::env::consts::ARCH {
         "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
@@ -338,6 +339,14 @@ fn seccomp(spec: &LaunchSpec) -> Value {
         let is_multipath = json!({"index": 2, "value": libc::IPPROTO_MPTCP, "op": "SCMP_CMP_EQ"});
         let errno = libc::EPROTONOSUPPORT;
         calls.push(json!({"names": ["socket"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno, "args": [is_multipath]}));
+    }
+    // It saves neither the registers of AMX nor the permission to use them. Libraries that are refused it use AVX-512.
+    if !is_never_saved && cfg!(target_arch = "x86_64") {
+        let asks_for_amx = json!({"index": 0, "value": ARCH_REQ_XCOMP_PERM, "op": "SCMP_CMP_EQ"});
+        let errno = libc::EINVAL;
+        calls.push(
+            json!({"names": ["arch_prctl"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno, "args": [asks_for_amx]}),
+        );
     }
     json!({"defaultAction": "SCMP_ACT_ALLOW", "architectures": architectures, "syscalls": calls})
 }

@@ -252,6 +252,7 @@ impl Daemon {
             }
             ShimEvent::PastFailure(why) => self.node.report_past_failure(key, why),
             ShimEvent::Training(status) => self.tell_node(NodeEvent::Training(key, status)),
+            ShimEvent::Resumed => self.tell_node(NodeEvent::Reports(vec![key.report(JobEvent::Resumed)])),
             ShimEvent::Paused(since_ms) => self.tell_node(NodeEvent::Paused(key, since_ms)),
             ShimEvent::AwaitsEpilog(mut script_end) => {
                 // During an upgrade the controller may be older than this node.

@@ -215,7 +215,7 @@ impl TrialJob {
                 Some(Event::Phase(phase)) => return Ok(Some(phase)),
                 Some(Event::Saved(_)) => return Ok(None),
                 Some(Event::NotSaved { why, .. } | Event::Done { error: Some(why), .. }) => bail!(why),
-                Some(Event::Done { .. } | Event::Paused { .. } | Event::AwaitsEpilog { .. } | Event::Training(_)) => {}
+                Some(_) => {}
                 None => bail!("the job's supervisor has exited: {}", self.dir.log_from(0).trim()),
             }
         }

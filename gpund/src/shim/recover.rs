@@ -171,6 +171,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         tasks,
         gpu_history: crate::gpu::monitor::read_history(dir).map(Box::new),
         cause: Some(ExitCause::Other),
+        files: Default::default(),
     })
 }
 

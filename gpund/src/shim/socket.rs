@@ -85,7 +85,7 @@ pub fn run(
         let timeout = lease.wait.min(supervisor.check_sidecars()).min(supervisor.check_memory());
         let timeout = timeout.min(supervisor.check_last_processes()).min(supervisor.check_trainings());
         let timeout = timeout.min(supervisor.check_replication()).min(supervisor.check_disk());
-        let timeout = timeout.min(supervisor.check_dumper());
+        let timeout = timeout.min(supervisor.check_dumper()).min(supervisor.check_resumption());
         let mut news = std::mem::take(&mut supervisor.pending_events);
         news.extend(supervisor.take_training_news());
         clients.retain_mut(|client| client.send_all(&news).is_ok());

@@ -88,6 +88,9 @@ const RELEVANT_FEATURES: [&str; 75] = [
     "xsavec",
 ];
 
+/// The bit of XCR0 for the 16 further registers of APX.
+const APX_REGISTERS: u32 = 19;
+
 const EAX: usize = 0;
 const EBX: usize = 1;
 const EDX: usize = 3;
@@ -139,6 +142,10 @@ impl Cpuid {
         None
     }
 
+    fn has_apx(&self) -> bool {
+        self.register_sets >> APX_REGISTERS & 1 == 1
+    }
+
     fn names(&self) -> Vec<String> {
         let found = CPUID_FEATURES.iter().filter(|(_, subleaf, at, bit)| self.features[*subleaf][*at] >> bit & 1 == 1);
         let layout = format!("{REGISTER_LAYOUT_PREFIX}{:x}_{}", self.register_sets, self.register_bytes);
@@ -154,6 +161,12 @@ pub fn features() -> Vec<String> {
 /// Returns the names for [`gpun_core::node::Inventory::cpuid`], sorted.
 pub(crate) fn cpuid_features() -> Vec<String> {
     Cpuid::read().map(|cpuid| cpuid.names()).unwrap_or_default()
+}
+
+/// Returns the reason if programs may use registers that CRIU does not save. They need no permission for those of APX.
+pub fn why_unsavable() -> Option<&'static str> {
+    let why = "CRIU does not save the APX registers of this node's processor; an owner can boot with clearcpuid=apx";
+    Cpuid::read().is_some_and(|cpuid| cpuid.has_apx()).then_some(why)
 }
 
 /// Returns the processor's model. It is empty on Arm.
@@ -188,6 +201,9 @@ mod tests {
         let features = [[0, 1 << 23, 0, 1 << 14], [1 << 23, 0, 0, 0]];
         let names = Cpuid { features, register_sets: 0x207, register_bytes: 2696 }.names();
         assert_eq!(names.join(" "), "cpuid_avx_ifma cpuid_clflushopt cpuid_serialize cpuid_xsave_207_2696");
+        for (register_sets, expected) in [(0x602e7, false), (0xe02e7, true)] {
+            assert_eq!(Cpuid { features, register_sets, register_bytes: 11008 }.has_apx(), expected);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::{AgentAction, Cause, Eviction, Held, Instructions, Key, START_WAIT_MS
 /// How much longer than its allowance a supervisor may take to save a job that returns, in seconds.
 const RELEASE_PATIENCE_S: u64 = 5;
 
-/// How long saving a job may take so that it can return to an earlier node, in seconds.
+/// How long saving a job may take so that it can return to an earlier node or pass its time limit, in seconds.
 pub(super) const RETURN_S: u64 = 120;
 
 /// Whether the desired document lists an attempt.
@@ -260,6 +260,9 @@ impl AttemptFacts<'_> {
         if held.done.kill_ms.is_some() && held.waits_to_be_killed() {
             return self.kill(step, held.done.cause.unwrap_or(Cause::Released));
         }
+        if self.await_dump_at_limit(step) {
+            return;
+        }
         if held.done.released_ms.is_some() {
             // The release is no longer wanted. But a job is paused while it is saved, and must stay so while cut off.
             if !is_cut_off || held.done.unsaved {
@@ -309,6 +312,18 @@ impl AttemptFacts<'_> {
             return step.acts.push(AgentAction::Term { key, cause: Cause::TimeLimit });
         }
         self.warn_before_limit(step, since_ms);
+    }
+
+    /// Waits for the dump of a job at its time limit, and sends the job SIGTERM if that fails. Returns false if no such
+    /// dump is wanted.
+    fn await_dump_at_limit(&self, step: &mut Step) -> bool {
+        let Self { key, held, now_ms, .. } = *self;
+        let is_wanted = held.done.is_dumped_at_limit() && self.is_at_passable_limit();
+        let Some(since_ms) = held.done.released_ms.filter(|_| is_wanted) else { return false };
+        if held.done.unsaved || step.due(after(since_ms, RETURN_S + RELEASE_PATIENCE_S), now_ms) {
+            step.acts.extend([AgentAction::Stay(key), AgentAction::Term { key, cause: Cause::TimeLimit }]);
+        }
+        true
     }
 
     fn warn_before_limit(&self, step: &mut Step, since_ms: u64) {

@@ -361,6 +361,13 @@ pub struct Sent {
     pub disk_eviction: Option<Eviction>,
 }
 
+impl Sent {
+    /// Returns true if the job's memory is being saved, or was, because it has reached a time limit after which it runs on.
+    pub fn is_dumped_at_limit(&self) -> bool {
+        self.released_ms.is_some() && self.training.purpose() == Some(SavePurpose::TimeLimit)
+    }
+}
+
 /// The agent's state for one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
@@ -705,7 +712,7 @@ pub(crate) fn repeatable_actions(view: &View, key: Key, now_ms: u64) -> Vec<Agen
     let dump_s = match view.eviction_of(key, &held.wish) {
         _ if held.done.unsaved => return Vec::new(),
         Some(Eviction::Saved { within_s }) => held.dump_s(within_s),
-        None if held.wish.returns => RETURN_S,
+        None if held.wish.returns || held.done.is_dumped_at_limit() => RETURN_S,
         _ => return Vec::new(),
     };
     let end_ms = after(held.training_grace_start_ms().unwrap_or(released_ms), dump_s);

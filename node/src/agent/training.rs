@@ -6,7 +6,7 @@
 use gpun_core::training::{DesiredTraining, TrainingDeparture};
 use serde::{Deserialize, Serialize};
 
-use super::attempt::AttemptFacts;
+use super::attempt::{AttemptFacts, RETURN_S};
 use super::departure::{Grace, RELAY_WAIT_MS};
 use super::{AgentAction, Cause, Held, Key, Step, after};
 use crate::training::{Answer, Request, RequestKind, TrainingStatus};
@@ -220,13 +220,18 @@ impl AttemptFacts<'_> {
         self.progress_of_all_parts() == Some(LeaveProgress::Saved) && !runs_script && !has_ended
     }
 
-    /// Has the fits save and wait if the job has reached a time limit after which it runs again, so that no step is
-    /// repeated. They get the time that any job has to exit. Returns false if none of that applies.
+    /// Returns true if the job has reached a time limit after which it may run again.
+    pub(super) fn is_at_passable_limit(&self) -> bool {
+        let Self { held, wish, now_ms, .. } = *self;
+        let returns = wish.training.is_some_and(|training| training.returns_at_limit) && wish.end.is_none();
+        returns && !self.is_cut_off && held.end_ms(wish).is_some_and(|end_ms| now_ms >= end_ms)
+    }
+
+    /// Has the fits save and wait at such a limit, so that no step is repeated. They get the time that any job has to
+    /// exit. A job without a saved fit is dumped if it may be, and otherwise gets SIGTERM. Returns false before that limit.
     pub(super) fn save_at_limit(&self, step: &mut Step) -> bool {
         let Self { key, held, wish, now_ms, .. } = *self;
-        let returns = wish.training.is_some_and(|training| training.returns_at_limit) && wish.end.is_none();
-        let Some(end_ms) = held.end_ms(wish) else { return false };
-        if !returns || !self.may_save_training() || self.is_cut_off || held.done.frozen || now_ms < end_ms {
+        if !self.is_at_passable_limit() || !self.may_save_training() || held.done.frozen {
             return false;
         }
         if held.done.training.purpose() != Some(SavePurpose::TimeLimit) {
@@ -236,6 +241,9 @@ impl AttemptFacts<'_> {
         let action = match held.training_answer() {
             Some(Answer::Saved) => AgentAction::Kill { key, cause: Cause::TimeLimit },
             None if !step.due(after(held.done.training.asked_ms, wish.kill_wait_s), now_ms) => return true,
+            _ if self.may_dump() && wish.training.is_some_and(|training| training.is_optional) => {
+                AgentAction::Release { key, within_s: RETURN_S }
+            }
             _ => AgentAction::Term { key, cause: Cause::TimeLimit },
         };
         step.acts.push(action);

@@ -341,6 +341,7 @@ fn a_job_that_returns_at_its_limit_is_saved_there_and_gets_no_signal() {
         job.time_limit = TimeLimit::Seconds(40);
         job.training = Some(DesiredTraining { returns_at_limit: true, ..Default::default() });
     });
+    const ANY_PROGRAM: Happening = Document(|job| job.training.as_mut().unwrap().is_optional = true);
     let gets_more_time = Document(|job| job.time_limit = TimeLimit::Seconds(600));
     let until_limit = [(0, RETURNS_AT_40_S), (0, TRAINS), (21, SAVES)];
     let then = |later: &[(u64, Happening)]| [&until_limit[..], later].concat();
@@ -352,6 +353,17 @@ fn a_job_that_returns_at_its_limit_is_saved_there_and_gets_no_signal() {
             ("no answer", &until_limit, "20 keep, 40 leave, 70 term"),
             ("no fit", &[(0, RETURNS_AT_40_S)], "20 keep, 40 leave, 40 term, 70 kill"),
             ("a longer limit", &then(&[(41, gets_more_time)]), "20 keep, 40 leave, 41 withdraw"),
+            ("any program", &[(0, RETURNS_AT_40_S), (0, ANY_PROGRAM)], "20 keep, 40 leave, 40 release(120)"),
+            (
+                "its dump fails",
+                &[(0, RETURNS_AT_40_S), (0, ANY_PROGRAM), (45, DumpFails)],
+                "20 keep, 40 leave, 40 release(120), 45 stay, 45 term, 75 kill",
+            ),
+            (
+                "it saves itself",
+                &[(0, RETURNS_AT_40_S), (0, ANY_PROGRAM), (0, WITH_SIGNAL)],
+                "20 keep, 40 leave, 40 term, 70 kill",
+            ),
         ],
     );
 }

@@ -123,7 +123,8 @@ impl Record {
     fn ends_training_at_limit(&self, exit: &ExitRecord) -> bool {
         let Some(status) = &exit.training else { return false };
         let training = self.wish.training.unwrap_or_default();
-        let returns = training.returns_at_limit && (status.saved.is_some() || training.has_saved_in_run);
+        let is_dumped = matches!(exit.leaving, Some(Leaving::Saved { .. }));
+        let returns = training.returns_at_limit && (status.saved.is_some() || training.has_saved_in_run || is_dumped);
         ended_how(exit, &self.done) == EndKind::TimeLimit && !returns
     }
 
@@ -630,6 +631,7 @@ fn ended_how(exit: &ExitRecord, done: &Sent) -> EndKind {
             Leaving::Outdated => EndKind::FilesChanged,
             Leaving::GpuUnsavable => EndKind::GpuUnsavable,
             Leaving::GpuFailed => EndKind::GpuFailed,
+            Leaving::Saved { .. } | Leaving::Lost if done.is_dumped_at_limit() => EndKind::TimeLimit,
             Leaving::Saved { .. } | Leaving::Lost => EndKind::Released,
         };
     }
@@ -684,6 +686,7 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
         exit: exit_status(exit, done),
         text,
         cause: cause.map(Into::into),
+        files: exit.files.into(),
         usage: Usage {
             max_rss_kib: exit.usage.max_rss_kib,
             user_ms: exit.usage.user_us / 1000,

@@ -12,7 +12,7 @@ use gpun_core::{
         Act, Blob, ENTRY_VERSION, EndKind, Identity, JobEvent, JobRef, JobReport, NodeChange, PartEndReport, Placement,
         Submit,
     },
-    job::{ExitStatus, Job, Owner, Usage},
+    job::{Job, Owner},
     mirror::Discard,
     node::{GresInventory, Inventory},
     partition::Partition,
@@ -225,22 +225,7 @@ impl Cluster {
     }
 
     pub fn end_as(&mut self, job: JobId, how: EndKind, checkpoint: Option<Checkpoint>) {
-        let ended = PartEndReport {
-            at: self.now,
-            how,
-            exit: ExitStatus::default(),
-            text: None,
-            usage: Usage::default(),
-            drain: None,
-            checkpoint,
-            ran_ms: None,
-            training: None,
-            script_usage: None,
-            delivered: None,
-            saved_steps: Vec::new(),
-            gpu_history: None,
-            cause: None,
-        };
+        let ended = PartEndReport { at: self.now, how, checkpoint, ..PartEndReport::default() };
         self.report(job, JobEvent::Ended(ended));
     }
 

@@ -92,6 +92,7 @@ impl Draw<'_> {
             1 SkipJobNumbers => Command::SkipJobNumbers { count: self.below(9) },
             1 EndLogin => Command::EndLogin { owner: LoginOwner::User(self.uid()), login: self.login() },
             1 ExpectJobs => Command::ExpectJobs { node: self.node(), arrivals: self.arrival().into_iter().collect() },
+            1 GoBack => Command::GoBack(self.go_back()),
             1 FetchImage => Command::FetchImage { job: self.job_id(|job| job.spec.image.is_some()), node: self.node() },
             1 RecordGpuUse => Command::RecordGpuUse { node: self.node(), days: self.gpu_use() },
             1 ForgetGpuUse => Command::ForgetGpuUse(vec![(Day::of(self.moment()), self.name(NODES))]),
@@ -100,6 +101,12 @@ impl Draw<'_> {
             1 SetUserId => Command::SetUserId { name: self.user(), uid: self.maybe(70, || self.uid()) },
             1 RevokeToken => Command::RevokeToken { user: self.user(), token: self.login() },
         })
+    }
+
+    fn go_back(&self) -> gpun_core::spare::GoBack {
+        let job = self.job_id(|job| job.spare().is_some());
+        let attempt = self.state.job(job).map(|job| job.attempt).unwrap_or_default();
+        gpun_core::spare::GoBack::new(job, attempt, self.node())
     }
 
     /// Returns a command of the real planner, or a tick if it has none that is wanted.

@@ -51,6 +51,7 @@ impl Draw<'_> {
                 ends_in_s: self.one_of([None, Some(0), Some(u32::MAX)]),
             })),
             1 RunsPyTorch => JobEvent::RunsPyTorch,
+            1 Resumed => JobEvent::Resumed,
             1 SlowSave => JobEvent::SlowSave(None),
             1 MoveExpected => JobEvent::MoveExpected(self.percent(70)),
             1 Stalled => JobEvent::Stalled(self.one_of([None, Some(Stall::PausedForDisk), Some(Stall::DumpWaits)])),
@@ -58,6 +59,9 @@ impl Draw<'_> {
     }
 
     fn part_end(&self) -> PartEndReport {
+        let mut files = gpun_core::own_files::FileUse::default();
+        [files.has_resumed, files.has_written, files.has_saved_on_signal] =
+            [20, 50, 10].map(|percent| self.percent(percent));
         let how = variant!(self, EndKind {
             6 Exited => EndKind::Exited,
             2 TimeLimit => EndKind::TimeLimit,
@@ -87,6 +91,7 @@ impl Draw<'_> {
             delivered: self.maybe(50, Default::default),
             saved_steps: self.list(10, || (self.below(2), Default::default())),
             gpu_history: None,
+            files,
             cause: self.maybe(20, || CAUSES[self.below(CAUSES.len() as u32) as usize]),
         }
     }

@@ -157,6 +157,7 @@ fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
         saved_steps: Vec::new(),
         gpu_history: None,
         cause: None,
+        files: Default::default(),
     };
     let mut reports = Vec::new();
     for launch in launches {

@@ -35,8 +35,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         print_table(&checkpoints, out);
     } else if saved_training.is_some() {
         out.line(&format!("Job {id} has no checkpoint of its memory."));
-    } else {
+    } else if job.spare().is_none() {
         out.line(&no_checkpoint_message(id, job.state));
+    }
+    if job.spare().is_some() {
+        out.line(&format!(
+            "Job {id} has started again, and keeps the checkpoint of its earlier run until it has caught up."
+        ));
     }
     if let Some(save) = saved_training {
         out.line(&training::last_save(save));

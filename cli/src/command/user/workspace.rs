@@ -336,7 +336,8 @@ fn format_pull_summary(job_id: u32, report: &PullReport) -> String {
         Some(time) if has_new_files => {
             format!("Job {label}: {arrived} to {folder}. The results there are as of {time}.")
         }
-        Some(time) => format!("Job {label}: no new files arrived. The results in {folder} are as of {time}."),
+        // The node's own sync agent may have brought the files for this pull.
+        Some(time) => format!("Job {label}: the results in {folder} are as of {time}."),
         None if has_new_files => format!("Job {label}: {arrived} to {folder}."),
         None => format!("Job {label}: no files arrived, and the depot has none of its results."),
     }

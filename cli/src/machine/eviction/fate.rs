@@ -154,7 +154,7 @@ fn fate_of_former(former: &FormerGuest) -> String {
             return format!("has stopped here. If it may run again, it starts from its training's save at step {step}");
         }
         Some(step) => ("its training was not saved again", format!("the save at step {step}")),
-        None => ("was not saved", "an earlier save or its beginning".to_owned()),
+        None => ("was not saved", "an earlier save, its own files or its beginning".to_owned()),
     };
     let reason = if former.training_problem.is_empty() { &former.reason } else { &former.training_problem };
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
@@ -260,7 +260,7 @@ mod tests {
             (
                 plain,
                 "has stopped here, and was not saved: it uses NCCL. If it may run again, it starts from an earlier \
-                 save or its beginning",
+                 save, its own files or its beginning",
             ),
             (
                 FormerGuest { is_saved: true, ..saved.clone() },
@@ -274,8 +274,8 @@ mod tests {
             ),
             (
                 late,
-                "has stopped here, and was not saved: no answer. If it may run again, it starts from an earlier save \
-                 or its beginning",
+                "has stopped here, and was not saved: no answer. If it may run again, it starts from an earlier save, \
+                 its own files or its beginning",
             ),
         ];
         for (former, expected) in rows {

@@ -16,7 +16,7 @@ pub const SUBMISSION: Texts = &[
     ("chdir", "File names that do not begin with `/` are taken from there too. Default: the folder of the submission."),
     ("checkpoint", "With `best` the job gets each protection that it can have, and a line of its standard error says which: its PyTorch \
         trainings are saved, its memory is saved where that works, and a sealed job's files come home every five minutes. With `total=3d`, a job \
-        whose training is saved goes back to the queue at its time limit, until its runs have taken that time together; the time has a unit, or is \
+        whose training, memory or own files hold its progress goes back to the queue at its time limit, until its runs have taken that time together; the time has a unit, or is \
         written as for `--time`. The other words choose one protection. With `auto` the node saves the job's processes when the machine's owner wants it back, and the job goes on elsewhere at the same \
         instruction. With `signal` or `none` the job gets the signal of `--signal` and then SIGTERM instead, and starts again elsewhere; only such a job has \
         io_uring. `every=30m` also saves it that \

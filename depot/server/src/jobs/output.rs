@@ -113,10 +113,13 @@ impl JobFiles {
         let old_length = self.stream_length(number);
         let file = self.open_stream(number)?;
         let stream = &mut self.record.streams[number];
-        if lengths.is_empty() {
-            stream.base = if keeps_output { old_length } else { 0 };
+        let mut kept_length = lengths.get(number).copied().unwrap_or(0);
+        if lengths.is_empty() || job.has_gone_back() {
+            // A later run has overwritten the output of a spare unless it appends, and the node then sends all of it.
+            kept_length = if keeps_output { kept_length } else { 0 };
+            stream.base = if keeps_output { old_length.saturating_sub(kept_length) } else { 0 };
         }
-        let length = old_length.min(stream.base.saturating_add(lengths.get(number).copied().unwrap_or(0)));
+        let length = old_length.min(stream.base.saturating_add(kept_length));
         file.set_len(length)?;
         stream.freed = stream.freed.min(length);
         if stream.is_displaced && length == 0 && !keeps_output {

@@ -312,7 +312,7 @@ impl CompleteTarget<'_> {
 
     /// Adds a file of the training's state. A completed job leaves only an empty folder, which is of no use.
     fn add_training(&mut self, entry: &FileEntry) {
-        if entry.kind() == Kind::Folder {
+        if entry.kind() == Kind::Folder || gpun_depot::training::is_mark_of_attempt(&entry.path) {
             return;
         }
         let withheld = WithheldFile {

@@ -197,6 +197,27 @@ fn a_new_start_destroys_no_result() {
 }
 
 #[test]
+fn replaced_results_give_way_beyond_ten_runs_and_for_room() {
+    for (quota_mib, runs, why) in [(100, 12, "those of the 10 longest runs"), (4, 4, "it was short of room")] {
+        let (_temp, world) = lent_world(Some(60));
+        world.set_quota(quota_mib << 20);
+        world.submit(JobSpec::default());
+        for run in 1..=runs {
+            let attempt = world.start();
+            write(&attempt.files.workspace, "best", vec![run; 1 << 20]);
+            if run == runs {
+                finish(&world, &attempt);
+            } else {
+                world.end(&attempt, EndKind::Released);
+                world.with_depot(|| attempt.deposit(DepotOccasion::Evicted)).unwrap();
+            }
+        }
+        assert_eq!(fs::read(world.workspace().join("best")).unwrap()[0], runs);
+        assert!(world.output().contains(why), "{}", world.output());
+    }
+}
+
+#[test]
 fn a_file_of_the_user_has_a_copy_before_it_becomes_the_jobs() {
     let (_temp, world) = lent_world(Some(60));
     write(&world.workspace(), "list.txt", "mine\n");

@@ -340,6 +340,7 @@ impl World {
             saved_steps: Vec::new(),
             gpu_history: None,
             cause: None,
+            files: Default::default(),
         };
         self.report(attempt, JobEvent::Ended(ended));
     }

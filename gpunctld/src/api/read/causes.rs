@@ -411,7 +411,7 @@ fn unlike_machines(state: &State, job: &Job) -> Option<Cause> {
         return machines::wait_for_restore(state, job).map(text_cause);
     };
     let is_savable = state.why_unsavable(job, &state.node(run.script_node()?)?.inventory).is_none();
-    let outlook = (is_savable && !job.is_training()).then(|| machines::next_move(state, job))??;
+    let outlook = (is_savable && !job.is_known_training()).then(|| machines::next_move(state, job))??;
     Some(text_cause(format!("if it has to move: {outlook}")))
 }
 
@@ -425,7 +425,7 @@ fn unsavable_gpus(state: &State, job: &Job, run: &Run) -> Option<Cause> {
                 None if job.gpu_unsavable => "an earlier attempt to save it killed it",
                 None => continue,
             };
-            let subject = if job.is_training() { "the memory of its GPU" } else { "programs on its GPU" };
+            let subject = if job.is_known_training() { "the memory of its GPU" } else { "programs on its GPU" };
             return Some(text_cause(format!("{subject} cannot be saved: {why}")));
         }
     }

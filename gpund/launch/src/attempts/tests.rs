@@ -236,6 +236,7 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         saved_steps: Vec::new(),
         gpu_history: None,
         cause: Some(gpun_core::moves::PartEndCause::Other),
+        files: Default::default(),
     });
     assert!(events(&stored).is_empty());
     stored.ledger.running(key(1), TimeMs(1_000), 60);

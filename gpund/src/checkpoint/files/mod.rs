@@ -9,6 +9,7 @@ pub(super) mod listings;
 pub(super) mod local_writes;
 pub(super) mod named_files;
 pub(super) mod overlay_watches;
+pub(crate) mod own_files;
 pub(super) mod view;
 pub(crate) mod walks;
 pub(super) mod watches;

@@ -60,6 +60,10 @@ impl Mount {
     pub fn is_recursive(&self) -> bool {
         self.options.iter().any(|option| option == "rbind")
     }
+
+    pub fn is_read_only(&self) -> bool {
+        self.options.iter().any(|option| option == "ro")
+    }
 }
 
 /// Returns true for paths in the folders that show the kernel and its devices.

@@ -352,7 +352,7 @@ fn mark(group: &Fanotify, scope: MarkFlags, path: &Path) -> io::Result<()> {
 }
 
 /// Returns a file's mount, device and inode.
-fn status(file: impl AsFd) -> io::Result<Statx> {
+pub(super) fn status(file: impl AsFd) -> io::Result<Statx> {
     let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID | StatxFlags::INO)?;
     if status.stx_mask & StatxFlags::MNT_ID.bits() == 0 {
         return Err(io::Error::other("the kernel does not name a file's mount"));

@@ -13,6 +13,7 @@ use super::{
     MoveRecord, MoveStage, STAYS_VARIABLE, callers_time, driver_share, find_holders, is_off, log_file, memory,
     pair_gpus, record_file,
 };
+use crate::checkpoint::handlers::{self, dies_of, read_status};
 use crate::checkpoint::saving::dump::{RETRY_INTERVAL, freeze, has_own_files};
 use crate::checkpoint::{DumpPurpose, saving::handover, saving::timing};
 use crate::container::gpus::kept_libraries;
@@ -242,8 +243,7 @@ impl<'a> Mover<'a> {
         let used_bytes: Vec<u64> =
             samples.iter().map(|sample| account::job_share(sample, &members).memory.0 << 20).collect();
         let used_gpus = samples.iter().zip(&used_bytes).filter(|(_, bytes)| **bytes > 0);
-        let without_init = members.iter().filter(|pid| pid_in_job(**pid) != Some(1));
-        let statuses: BTreeMap<i32, String> = without_init.map(|&pid| (pid, read_status(pid))).collect();
+        let statuses = handlers::read_statuses(&members);
         let cuda_pids: Vec<i32> = threads.keys().copied().collect();
         let record = MoveRecord {
             stage: MoveStage::Locking,
@@ -255,7 +255,7 @@ impl<'a> Mover<'a> {
             spare_mib: used_gpus.filter_map(|(sample, _)| sample.free_mib).min().unwrap_or(0),
             arriving_bytes: 0,
             is_vacated: false,
-            uses_last_signal: super::release::uses_last_signal(&statuses, &cuda_pids),
+            uses_last_signal: handlers::uses_last_signal(&statuses, &cuda_pids),
         };
 
         let (with_cuda, without_cuda): (Vec<&GpuHolder>, Vec<&GpuHolder>) =
@@ -310,7 +310,7 @@ impl<'a> Mover<'a> {
         let holders = find_holders(&self.cgroups, &self.spec, &self.given.found);
         let victims =
             holders.iter().filter(|holder| holder.obstacle.is_none() && !holder.seems_managed).map(|holder| holder.pid);
-        let threads = self.find_restore_threads(victims.filter(|pid| obstacle::dies_of(&read_status(*pid), signal)))?;
+        let threads = self.find_restore_threads(victims.filter(|pid| dies_of(&read_status(*pid), signal)))?;
         let pids: Vec<i32> = threads.into_keys().collect();
         if pids.is_empty() {
             return Ok(());
@@ -482,13 +482,7 @@ fn driver_of_job(spec: &LaunchSpec, found: &GpuSet) -> GpuSet {
     driver
 }
 
-/// Returns the text of `/proc/PID/status`, which is empty if the process has exited.
-fn read_status(pid: i32) -> String {
-    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status")).unwrap_or_default()).into_owned()
-}
-
 /// Translates a pid of the machine into the job's PID namespace.
 pub(in crate::checkpoint) fn pid_in_job(pid: i32) -> Option<i32> {
-    // `NSpid` lists the pid in each nested namespace, beginning with the machine's.
-    read_status(pid).lines().find_map(|line| line.strip_prefix("NSpid:")?.split_whitespace().nth(1)?.parse().ok())
+    handlers::pid_in_job(&read_status(pid))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::unistd::{Pid, getsid};
 
-use crate::checkpoint::DumpPurpose;
+use crate::checkpoint::{DumpPurpose, handlers::dies_of};
 use crate::launch::gpus::{GpuSet, SavePermit};
 use crate::sys::device::Device;
 use crate::sys::raw;
@@ -156,17 +156,6 @@ fn parse_address_range(line: &str) -> Option<(u64, u64)> {
 pub(crate) fn is_stopped(pid: i32) -> bool {
     let stat = fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
     String::from_utf8_lossy(&stat).rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
-}
-
-/// Returns whether `signal` ends a process at once, according to the text of its `/proc/PID/status`.
-pub(super) fn dies_of(status: &str, signal: i32) -> bool {
-    let mut survived = 0;
-    for line in status.lines() {
-        if let Some(("SigBlk" | "SigIgn" | "SigCgt", mask)) = line.split_once(':') {
-            survived |= u64::from_str_radix(mask.trim(), 16).unwrap_or(0);
-        }
-    }
-    (1..=64).contains(&signal) && survived & (1 << (signal - 1)) == 0
 }
 
 /// Returns whether a process survives one of the signals on which programs commonly save their own work.

@@ -6,20 +6,15 @@
 //! A job is not put back on GPUs that are released. If its dump fails, it is killed without a signal, because a program
 //! that began to save its own work would block on its first CUDA call. So a job that could do that keeps its GPUs.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{fs, io};
 
 use gpun_host::log::Discard as _;
 
-use super::obstacle::dies_of;
 use super::{MoveRecord, record_file};
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json};
 use crate::sys::ignore_not_found;
-
-/// The names of processes that handle SIGTERM only to pass it on. `torchrun` renames itself to `pt_elastic`.
-const LAUNCHERS: [&str; 5] = ["srun", "torchrun", "pt_elastic", "timeout", "uv"];
 
 fn claim_file(dir: &JobDir) -> PathBuf {
     dir.entry(JobEntry::GpusClaimed)
@@ -56,75 +51,10 @@ pub(crate) fn is_released(dir: &JobDir) -> bool {
     release_file(dir).exists()
 }
 
-/// Returns whether a job could save its own work after SIGTERM. `statuses` has the text of `/proc/PID/status` for each
-/// of its processes except process 1, and `cuda_pids` are those that use CUDA.
-///
-/// The processes that a CUDA program has started, such as data loader workers, have nothing to save if it dies at once.
-pub(super) fn uses_last_signal(statuses: &BTreeMap<i32, String>, cuda_pids: &[i32]) -> bool {
-    for (&pid, status) in statuses {
-        if dies_of(status, libc::SIGTERM) {
-            continue;
-        }
-        if cuda_pids.contains(&pid) {
-            return true;
-        }
-        let is_launcher = status_field(status, "Name:").is_some_and(|name| LAUNCHERS.contains(&name));
-        if !is_launcher && !descends_from(pid, cuda_pids, statuses) {
-            return true;
-        }
-    }
-    false
-}
-
-fn descends_from(pid: i32, ancestors: &[i32], statuses: &BTreeMap<i32, String>) -> bool {
-    let lineage = std::iter::successors(parent_of(pid, statuses), |&child| parent_of(child, statuses));
-    // The job ran while the statuses were read, so a reused pid can make a cycle.
-    lineage.take(statuses.len()).any(|parent| ancestors.contains(&parent))
-}
-
-fn parent_of(pid: i32, statuses: &BTreeMap<i32, String>) -> Option<i32> {
-    status_field(statuses.get(&pid)?, "PPid:")?.parse().ok()
-}
-
-fn status_field<'a>(status: &'a str, label: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(label)).map(str::trim)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::checkpoint::gpu::MoveStage;
-
-    #[test]
-    fn only_a_handler_that_could_save_work_keeps_the_gpus() {
-        // Each word is a process, which is the child of the one before, or of the first if it begins with `+`.
-        // Processes named `cuda` use CUDA, and those that end with `!` handle SIGTERM.
-        let rows = [
-            ("bash cuda", false),
-            ("bash cuda worker!", false),
-            ("bash cuda forkserver worker!", false),
-            ("bash srun! uv! pt_elastic! cuda worker!", false),
-            ("bash cuda! worker!", true),
-            ("bash cuda cuda!", true),
-            ("bash! cuda worker!", true),
-            ("bash python! cuda", true),
-            ("bash cuda +database!", true),
-        ];
-        for (processes, expected) in rows {
-            let mut statuses = BTreeMap::new();
-            let mut cuda_pids = Vec::new();
-            for (pid, word) in (2_i32..).zip(processes.split(' ')) {
-                let name = word.trim_matches(['+', '!']);
-                let parent = if word.starts_with('+') { 2 } else { pid - 1 };
-                let caught = if word.ends_with('!') { "4000" } else { "0" };
-                statuses.insert(pid, format!("Name:\t{name}\nPPid:\t{parent}\nSigCgt:\t{caught}\n"));
-                if name == "cuda" {
-                    cuda_pids.push(pid);
-                }
-            }
-            assert_eq!(uses_last_signal(&statuses, &cuda_pids), expected, "{processes}");
-        }
-    }
 
     #[test]
     fn only_gpus_that_are_claimed_and_vacated_are_released() {

@@ -24,7 +24,7 @@ use crate::checkpoint::room::{self, NodeStores};
 use crate::checkpoint::saving::salt::propose_salt;
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::vault::spool::Spool;
-use crate::checkpoint::vault::{FetchRequest, Vault, is_unreachable};
+use crate::checkpoint::vault::{FetchRequest, Vault, is_source_silent, is_unreachable};
 use crate::checkpoint::{
     IMAGES_FOLDER, PRIVATE_FOLDERS, criu, files::named_files, memory::pages_in_memory, notes, saving::in_depot,
     saving::retention,
@@ -77,7 +77,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     // The private folders are unpacked on the file system on which the job gets them.
     let private = fetched_folder(&JobDir::new(dir.files()));
     let request = request.with_claim(Arc::clone(&claim)).with_volume_folder(&private);
-    let unpacked = retry_while_unreachable(|| {
+    let unpacked = retry_while_unreachable(spec.moves.source_wait_s, || {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
         pages_in_memory::release(&Linux, dir);
         sys::tree::remove(&folder)?;
@@ -98,7 +98,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         if vault.postpone_replica(manifest, spec.resume_at, spec.job_id)? {
             File::create(folder.join(REPLICA_MARK))?;
         } else {
-            retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
+            retry_while_unreachable(spec.moves.source_wait_s, || vault.replicate(manifest, spec.resume_at))?;
         }
     }
     if in_depot::uses_depot(&spec) {
@@ -115,10 +115,15 @@ fn open_for_replica(spec: &LaunchSpec, class: TrafficClass) -> io::Result<Vault>
     Ok(room::for_writing(Vault::open_as(&spec.means.vault, class)?, spec, room::vault_claim(spec, Need::Checkpoint)))
 }
 
-fn retry_while_unreachable<T>(mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// With `source_wait_s`, a node that has the checkpoint and stays silent for that long makes the restore fail.
+fn retry_while_unreachable<T>(source_wait_s: Option<u64>, mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let started = Instant::now();
+    let source_wait = source_wait_s.map(|seconds| Duration::from_secs(seconds).min(UNREACHABLE_TIMEOUT));
     loop {
         match act() {
+            Err(error) if is_source_silent(&error) && source_wait.is_some_and(|wait| started.elapsed() >= wait) => {
+                return Err(io::Error::other(error.to_string()));
+            }
             Err(error) if is_unreachable(&error) && started.elapsed() < UNREACHABLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_secs(1));
             }
@@ -141,8 +146,8 @@ pub fn replicate(dir: &JobDir) -> io::Result<()> {
     sys::raw::keep_freed_memory();
     let timer = StageTimer::start();
     let vault = open_for_replica(&spec, TrafficClass::Normal)?;
-    retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
-    retry_while_unreachable(|| vault.confirm_replica(manifest, spec.resume_at))?;
+    retry_while_unreachable(None, || vault.replicate(manifest, spec.resume_at))?;
+    retry_while_unreachable(None, || vault.confirm_replica(manifest, spec.resume_at))?;
     timer.record(&spec, Stage::Replicate, Volume { bytes: 0, transferred_bytes: vault.transferred_bytes() });
     Ok(())
 }

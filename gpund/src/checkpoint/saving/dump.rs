@@ -114,7 +114,7 @@ pub(crate) fn dump_into(
     if spec.moves.nodes > 1 {
         return Err(cannot_save("it runs on several nodes"));
     }
-    if let Some(why) = image::why_unsavable(dir, &spec) {
+    if let Some(why) = image::why_unsavable(dir, &spec).or_else(crate::sys::processor::why_unsavable) {
         return Err(cannot_save(why));
     }
     // A controller of an earlier version would not restore such a job.

@@ -1,4 +1,4 @@
-//! Keeps a job's last two checkpoints, and removes all else that it has stored.
+//! Keeps a job's last two checkpoints and its spare, and removes all else that it has stored.
 //!
 //! One would be too few, because the newest may not be in the replicated log yet, or may be damaged.
 
@@ -15,7 +15,7 @@ use crate::checkpoint::vault::index::JobIndex;
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json};
 use crate::launch::spec::LaunchSpec;
-use crate::sys::Linux;
+use crate::sys::{Linux, Sys as _};
 
 pub(crate) const CHECKPOINTS_KEPT: usize = 2;
 
@@ -28,7 +28,10 @@ pub(crate) fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) ->
 pub(super) fn needed_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> io::Result<Vec<String>> {
     let periodic: Option<Vec<Leaving>> = read_if_present(&dir.entry(JobEntry::PeriodicCheckpoints))?;
     let last: Option<Leaving> = read_if_present(&result_file(dir))?;
-    Ok(newest_of(spec, periodic.into_iter().flatten().chain(last), count))
+    let mut needed = newest_of(spec, periodic.into_iter().flatten().chain(last), count);
+    let spare = spec.moves.spare.as_ref().filter(|(_, until_ms)| Linux.now_ms() < *until_ms);
+    needed.extend(spare.map(|(manifest, _)| manifest.clone()));
+    Ok(needed)
 }
 
 fn read_if_present<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
@@ -79,6 +82,16 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_spare_is_kept_until_its_time() {
+        let temp = tempfile::tempdir().unwrap();
+        let mut spec = LaunchSpec { resume: Some("last".to_owned()), ..crate::launch::testing::spec() };
+        for (until_ms, expected) in [(u64::MAX, "last spare"), (1, "last")] {
+            spec.moves.spare = Some(("spare".to_owned(), until_ms));
+            assert_eq!(needed_manifests(&JobDir::new(temp.path()), &spec, 1).unwrap().join(" "), expected);
+        }
+    }
 
     #[test]
     fn a_record_that_cannot_be_read_does_not_count_as_no_checkpoint() {

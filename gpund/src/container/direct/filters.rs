@@ -25,8 +25,9 @@ struct SystemCall {
 }
 
 /// The calls that a filter can refuse.
-const KNOWN_CALLS: [SystemCall; 13] = [
+const KNOWN_CALLS: [SystemCall; 14] = [
     SystemCall { name: "add_key", x86_64: 248, x32: 248, i386: Some(286) },
+    SystemCall { name: "arch_prctl", x86_64: 158, x32: 158, i386: Some(384) },
     SystemCall { name: "bpf", x86_64: 321, x32: 321, i386: Some(357) },
     SystemCall { name: "delete_module", x86_64: 176, x32: 176, i386: Some(129) },
     SystemCall { name: "finit_module", x86_64: 313, x32: 313, i386: Some(350) },

@@ -67,7 +67,7 @@ impl Supervisor<'_> {
         let obstacle = match within_s {
             0 if end_cause(&self.dir) == Some(Cause::TimeLimit) => Some("it had reached its time limit".to_owned()),
             0 => Some(format!("{kind} are turned off for it")),
-            _ => self.reason_to_skip_dump(),
+            _ => self.reason_to_skip_dump().or_else(|| self.reason_to_signal()),
         };
         self.lease.on_release();
         self.handle(Event::Release { within_s, obstacle })
@@ -75,6 +75,7 @@ impl Supervisor<'_> {
 
     fn signal(&mut self, signal: i32, to: Target) -> Result<(), String> {
         let Ok(number @ 1..=64) = u8::try_from(signal) else { return Err(format!("there is no signal {signal}")) };
+        self.watch_signal_handlers();
         if signal == libc::SIGTERM && to == Target::All {
             // An earlier gpund sends no `SendAway`.
             if self.supervision.eviction_failure().is_some() {

@@ -45,6 +45,7 @@ impl Supervisor<'_> {
             self.flush_volume_in_background();
         }
         let mut record = self.build_record(outcome);
+        record.files = std::mem::take(&mut self.file_watches).finish();
         let mut end = EndFacts::default();
         end.has_failed = record.code != 0 || record.signal != 0;
         end.gpu_fault = self.vacate_gpus(&mut record);

@@ -42,6 +42,7 @@ mod full_disk;
 mod gpus;
 mod lease;
 mod memory;
+mod own_files;
 mod replicator;
 mod sealed;
 mod start;
@@ -148,6 +149,7 @@ pub struct Supervisor<'a> {
     host_mounts: Option<File>,
     /// Exists from just before the container is created until it runs.
     write_watch: Option<WriteWatch>,
+    file_watches: own_files::FileWatches,
 
     /// The time at which the runtime was started, in Unix milliseconds.
     runtime_started_ms: u64,
@@ -196,6 +198,7 @@ impl<'a> Supervisor<'a> {
             prologs: VecDeque::new(),
             host_mounts: None,
             write_watch: None,
+            file_watches: own_files::FileWatches::default(),
             runtime_started_ms: 0,
             early_exits: Vec::new(),
             queued_orders: VecDeque::new(),
@@ -248,6 +251,7 @@ impl<'a> Supervisor<'a> {
         let mut events = self.state_events();
         events.extend(self.checkpoints.back().cloned().map(Event::Saved));
         events.extend(self.supervision.greeting());
+        events.extend(self.file_watches.has_resumed.then_some(Event::Resumed));
         events
     }
 

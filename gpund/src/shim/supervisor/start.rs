@@ -199,6 +199,7 @@ impl Supervisor<'_> {
             log(&format!("cannot watch for writes to local disks: {error}"));
             None
         });
+        self.prepare_file_watches();
         self.runtime_started_ms = self.sys.now_ms();
         if direct::suits(&self.spec) {
             match direct::start(&self.dir, &self.cgroups) {
@@ -306,6 +307,7 @@ impl Supervisor<'_> {
         write_json(&self.dir.running(), &running, false).warn_err("cannot record that the job runs");
         self.phase = Phase::Running(running);
         self.open_control_dir(init_pid);
+        self.start_file_watches();
         if let Some(index) = self.early_exits.iter().position(|child| child.pid == init_pid) {
             let init = self.early_exits.swap_remove(index);
             self.child_ended(init);

@@ -5,7 +5,7 @@ use std::io;
 use blake3::Hash;
 use gpun_depot::error::DepotError;
 
-/// An S3 service, the depot or the node that saved a checkpoint does not answer. Another try may succeed.
+/// An S3 service or the depot does not answer. Another try may succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Unreachable(pub(super) String);
@@ -17,11 +17,27 @@ impl From<Unreachable> for io::Error {
     }
 }
 
+/// The node that saved a checkpoint does not answer.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct SilentSource(pub(super) String);
+
+impl From<SilentSource> for io::Error {
+    fn from(cause: SilentSource) -> Self {
+        Self::new(io::ErrorKind::TimedOut, cause)
+    }
+}
+
+pub fn is_source_silent(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<SilentSource>())
+}
+
 /// Returns whether the vault, or the node that was asked in its place, did not answer.
 pub fn is_unreachable(error: &io::Error) -> bool {
     // A folder on a network file system reports a server that does not answer with `ETIMEDOUT`.
     error.raw_os_error() == Some(libc::ETIMEDOUT)
         || error.get_ref().is_some_and(|cause| cause.is::<Unreachable>())
+        || is_source_silent(error)
         || matches!(depot_cause(error), Some(DepotError::Unavailable(_)))
 }
 
@@ -38,6 +54,10 @@ pub(super) fn clearer_error(local: io::Error, remote: io::Error) -> io::Error {
 
 /// Adds the object's name to an error. The result keeps the error's kind, and whether the vault was unreachable.
 pub(super) fn object_error(kind: &str, public_name: &Hash, error: &io::Error) -> io::Error {
+    // The job's user reads this one, and it is the same for every object.
+    if is_source_silent(error) {
+        return SilentSource(error.to_string()).into();
+    }
     let text = format!("{kind} {}: {error}", public_name.to_hex());
     if is_unreachable(error) { Unreachable(text).into() } else { io::Error::new(error.kind(), text) }
 }

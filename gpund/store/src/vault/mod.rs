@@ -95,7 +95,7 @@ use self::place::VaultBackend;
 use self::tree::CHUNK_BYTES;
 
 pub use self::depot::RETRY_TIMEOUT;
-pub use self::error::is_unreachable;
+pub use self::error::{is_source_silent, is_unreachable};
 pub use self::fetch::FetchRequest;
 pub use self::list::NamedTargets;
 pub use self::pagemap::{MemoryCutter, cut_by_address, pages_files};

@@ -48,6 +48,15 @@ pub fn as_user<T>(uid: u32, gid: u32, groups: &[u32], action: impl FnOnce() -> i
     action()
 }
 
+/// Lets an action of [`as_user`] mark mounts with fanotify. The capability for that gives no right over files.
+pub fn regain_admin() -> io::Result<()> {
+    const CAP_SYS_ADMIN: u32 = 21;
+    let mut held = Capabilities::default();
+    capabilities(libc::SYS_capget, &mut held)?;
+    held[0][0] |= 1 << CAP_SYS_ADMIN;
+    capabilities(libc::SYS_capset, &mut held)
+}
+
 /// A thread's identity towards files. Dropping it restores that identity, even after a panic.
 struct SavedIdentity {
     fsuid: u32,

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::error::PeerError;
 use super::route::{Route, open_any};
 use super::{NO_OBJECT, OBJECT_FOLLOWS, OBJECT_TIMEOUT};
-use crate::vault::error::Unreachable;
+use crate::vault::error::SilentSource;
 use crate::vault::secret::SecretName;
 use crate::vault::{CHUNKS, LISTS, object_limit};
 
@@ -114,7 +114,7 @@ impl VaultPeer {
     }
 
     fn unreachable(&self, why: &io::Error) -> io::Error {
-        Unreachable(format!("the node that saved it, at {}: {why}", self.at)).into()
+        SilentSource(format!("the node that saved it, at {}, does not answer: {why}", self.at)).into()
     }
 
     /// Sends a request and returns its answer. If the connection breaks, tries once more on a new one.

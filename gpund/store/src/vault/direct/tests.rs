@@ -273,5 +273,5 @@ fn a_checkpoint_comes_from_the_node_that_has_it() {
     drop(runtime);
     let gone = fetch(&ours, "sixth", Some(node)).unwrap_err();
     assert_eq!(gone.kind(), ErrorKind::TimedOut, "it may come back: {gone}");
-    assert!(is_unreachable(&gone), "{gone}");
+    assert!(is_unreachable(&gone) && crate::vault::is_source_silent(&gone), "{gone}");
 }
