@@ -1,4 +1,4 @@
-//! Runs a cluster on this machine whose GPUs belong to two labs. Each lab joins with `gpun invite --apart`, and has a
+//! Runs a cluster on this machine whose GPUs belong to labs. Each lab joins with `gpun invite --apart`, and has a
 //! disk and a daemon of its own.
 //!
 //! The GPUs are the test doubles of `e2e/gpu/`. Their *world* is the folder that describes the hardware.
@@ -11,13 +11,48 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use gpun_testkit::disk::{FileSystem, OwnDisk, remove_with_disks};
+use gpun_testkit::wait::wait_until;
 use gpun_testkit::{Cluster, processes, shell};
 
 use super::linked_cluster::stop_leftover_cluster;
 use super::{LAB_FILE_SYSTEMS, USER};
 
-const LAB_NAMES: [&str; 2] = ["lab1", "lab2"];
-const DRIVER_VERSION: &str = "595.45.04";
+const LAB_NAMES: [&str; 3] = ["lab1", "lab2", "lab3"];
+
+/// The hardware of a lab.
+#[derive(Clone, Copy)]
+struct Hardware {
+    gpus: usize,
+    model: &'static str,
+    device_id: u32,
+    driver: &'static str,
+    /// The flags of its `/proc/cpuinfo`. `None` means those of this machine.
+    processor: Option<&'static str>,
+}
+
+const ONE_A100: Hardware =
+    Hardware { gpus: 1, model: "A100", device_id: 0x20B2_10DE, driver: "595.45.04", processor: None };
+
+const UNLIKE_HARDWARE: [Hardware; 3] = [
+    Hardware { gpus: 4, processor: Some("avx avx2 sse4a"), ..ONE_A100 },
+    Hardware {
+        gpus: 4,
+        model: "RTX 4090",
+        device_id: 0x2684_10DE,
+        driver: "590.48.01",
+        processor: Some("avx avx2 avx_vnni"),
+    },
+    Hardware {
+        gpus: 4,
+        model: "RTX A5000",
+        device_id: 0x2231_10DE,
+        driver: "580.95.05",
+        processor: Some("avx avx2 avx512f"),
+    },
+];
+
+/// Runs its arguments with another `/proc/cpuinfo`, which is `$0`. A container may mount `/proc` only if some mount shows all of it.
+const WITH_CPUINFO: &str = r#"mount --mkdir --bind /proc "$0.proc" && mount --bind "$0" /proc/cpuinfo && exec "$@""#;
 
 /// The node `home` has no GPU, so it only delivers results. A lost node is noticed after 30 s instead of five minutes.
 const HOME_SETTINGS: &str = "[cluster]\nnode_down_s = 30\n\n[[node]]\nname = \"home\"\ncpus = 1\nmem = 1000\n";
@@ -25,34 +60,62 @@ const HOME_SETTINGS: &str = "[cluster]\nnode_down_s = 30\n\n[[node]]\nname = \"h
 pub(super) struct GpuCluster {
     /// The machine of the controller and the depot, on which users submit.
     pub home: Cluster,
-    pub labs: [LabMachine; 2],
+    pub labs: Vec<LabMachine>,
     /// `None` means that the labs have no GPUs.
     world: Option<PathBuf>,
 }
 
-/// A lent machine with at most one GPU.
+/// A lent machine.
 pub(super) struct LabMachine {
     pub name: &'static str,
     pub cluster: Cluster,
+    hardware: Hardware,
 }
 
 impl GpuCluster {
-    /// Builds the doubles in `dir` from their sources in `doubles`. No daemon runs yet.
+    /// Returns a cluster of two labs with equal GPUs, whose doubles are built in `dir` from their sources in `doubles`. No
+    /// daemon runs yet.
     pub fn prepare(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
-        let world = dir.join("world");
-        fs::create_dir_all(&world)?;
-        shell::run(Command::new(doubles.join("build")).arg(&world))?;
-        for (minor, name) in LAB_NAMES.into_iter().enumerate() {
-            install_driver(&world, name, minor)?;
-        }
-        Ok(Self { world: Some(world), ..Self::without_gpus(gpun, dir) })
+        Self::without_gpus(gpun, dir).with_world(dir, doubles)
+    }
+
+    /// Works like [`Self::prepare`] for three labs that differ in processor, GPU model and driver.
+    pub fn unlike(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
+        Self::of_labs(gpun, dir, &UNLIKE_HARDWARE).with_world(dir, doubles)
     }
 
     /// Returns a cluster whose labs have room for several jobs that need only CPUs. No daemon runs yet.
     pub fn without_gpus(gpun: &Path, dir: &Path) -> Self {
+        Self::of_labs(gpun, dir, &[ONE_A100; 2])
+    }
+
+    fn of_labs(gpun: &Path, dir: &Path, hardware: &[Hardware]) -> Self {
         let cluster = |name| Cluster { gpun: gpun.to_owned(), dir: dir.join(name) };
-        let labs = LAB_NAMES.map(|name| LabMachine { name, cluster: cluster(name) });
+        let labs = LAB_NAMES.into_iter().zip(hardware);
+        let labs = labs.map(|(name, &hardware)| LabMachine { name, cluster: cluster(name), hardware }).collect();
         Self { home: cluster("home"), labs, world: None }
+    }
+
+    fn with_world(self, dir: &Path, doubles: &Path) -> Result<Self> {
+        let world = dir.join("world");
+        fs::create_dir_all(&world)?;
+        shell::run(Command::new(doubles.join("build")).arg(&world))?;
+        for (number, lab) in self.labs.iter().enumerate() {
+            install_driver(&world, lab, number * lab.hardware.gpus)?;
+        }
+        Ok(Self { world: Some(world), ..self })
+    }
+
+    /// Has a lab offer folders under these names, and waits until the controller knows.
+    pub fn offer(&self, lab: &LabMachine, folders: &[(&str, &Path)]) -> Result<()> {
+        let policy = lab.cluster.dir.with_extension("policy");
+        let offers: Vec<String> = folders.iter().map(|(name, folder)| format!("{name} = {folder:?}")).collect();
+        fs::write(&policy, format!("offer = {{ {} }}\n", offers.join(", ")))?;
+        shell::read(lab.cluster.command(&["gpun", "policy", "edit", "-"])?.stdin(File::open(policy)?))?;
+        wait_until(&format!("{} offers its folders", lab.name), || {
+            let features = self.home.run_gpun(&["sinfo", "-h", "-n", lab.name, "-o", "%f"])?;
+            Ok(folders.iter().all(|(name, _)| features.contains(name)).then_some(()))
+        })
     }
 
     fn world(&self) -> Result<&Path> {
@@ -63,7 +126,7 @@ impl GpuCluster {
     /// job's GPU memory is then a file of its container, and the node's NVML does not list it.
     pub fn copy_world_into(&self, image_root: &Path) -> Result<()> {
         let copy = image_root.join(self.world()?.strip_prefix("/")?);
-        for name in LAB_NAMES {
+        for &LabMachine { name, .. } in &self.labs {
             fs::create_dir_all(driver_root(&copy, name))?;
             fs::copy(
                 driver_root(self.world()?, name).join("machine.ini"),
@@ -78,7 +141,7 @@ impl GpuCluster {
     /// `MACHINE.logs`.
     pub fn run(&self, scenario: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut disks = vec![OwnDisk::mount(&self.home.dir, FileSystem::Ext4)?];
-        for (lab, file_system) in self.labs.iter().zip(LAB_FILE_SYSTEMS) {
+        for (lab, file_system) in self.labs.iter().zip(LAB_FILE_SYSTEMS.into_iter().cycle()) {
             disks.push(OwnDisk::mount(&lab.cluster.dir, file_system)?);
         }
         let result = self.start().and_then(|()| scenario());
@@ -138,7 +201,8 @@ impl LabMachine {
     /// Joins, and passes `gpun doctor --gpu`.
     fn join_with_gpu(&self, invitation: &str, world: &Path) -> Result<()> {
         // The job of `gpun doctor --gpu` is not sealed, and uses the world itself.
-        self.join(invitation, &format!("writable = [{world:?}]\n"), &["--cpus", "4", "--mem", "4000"])?;
+        let memory = (self.hardware.gpus * 4000).to_string();
+        self.join(invitation, &format!("writable = [{world:?}]\n"), &["--cpus", "4", "--mem", &memory])?;
 
         // `gpun join` has no option for the driver's root. The file that it writes ends with the node's table.
         let mut settings = File::options().append(true).open(self.cluster.dir.join("gpunion.toml"))?;
@@ -185,8 +249,12 @@ impl LabMachine {
     }
 
     pub fn power_on(&self) -> Result<()> {
-        self.cluster.run_gpun(&["up"])?;
-        Ok(())
+        let Some(flags) = self.hardware.processor else { return self.cluster.run_gpun(&["up"]).map(drop) };
+        let cpuinfo = self.cluster.dir.with_extension("cpuinfo");
+        fs::write(&cpuinfo, format!("model name : processor of {}\nflags : {flags}\n", self.name))?;
+        let mut up = shell::command("unshare");
+        up.args(["--mount", "sh", "-c", WITH_CPUINFO]).arg(cpuinfo).arg(&self.cluster.gpun).arg("up");
+        shell::output(up.env("GPUN_DIR", &self.cluster.dir)).map(drop)
     }
 }
 
@@ -205,21 +273,24 @@ fn driver_root(world: &Path, machine_name: &str) -> PathBuf {
     world.join("machines").join(machine_name)
 }
 
-/// Adds a machine to the world. The minor number of its GPU must be unique there.
-fn install_driver(world: &Path, machine_name: &str, minor: usize) -> Result<()> {
-    let root = driver_root(world, machine_name);
+/// Adds a machine to the world. The minor numbers of its GPUs must be unique there.
+fn install_driver(world: &Path, lab: &LabMachine, first_minor: usize) -> Result<()> {
+    let Hardware { gpus, model, device_id, driver, .. } = lab.hardware;
+    let root = driver_root(world, lab.name);
     let libraries = root.join("usr/lib");
     fs::create_dir_all(&libraries)?;
     for library in ["libcuda.so", "libnvidia-ml.so"] {
         let soname = format!("{library}.1");
-        let file_name = format!("{library}.{DRIVER_VERSION}");
+        let file_name = format!("{library}.{driver}");
         fs::copy(world.join(&soname), libraries.join(&file_name))?;
         symlink(file_name, libraries.join(soname))?;
     }
-    let hardware = format!(
-        "driver = {DRIVER_VERSION}\ncuda = 13020\nuvm_major = 509\n\n\
-         [gpu]\nuuid = GPU-00000000-0000-0000-0000-{minor:012}\nname = NVIDIA A100\nminor = {minor}\n\
-         pci = 00000000:01:00.0\ndevice_id = 0x20B210DE\nmemory_mib = 128\nutilisation = 0\n"
-    );
+    let mut hardware = format!("driver = {driver}\ncuda = 13020\nuvm_major = 509\n");
+    for (bus, minor) in (1..=gpus).zip(first_minor..) {
+        hardware += &format!(
+            "\n[gpu]\nuuid = GPU-00000000-0000-0000-0000-{minor:012}\nname = NVIDIA {model}\nminor = {minor}\n\
+             pci = 00000000:{bus:02}:00.0\ndevice_id = {device_id:#X}\nmemory_mib = 128\nutilisation = 0\n"
+        );
+    }
     Ok(fs::write(root.join("machine.ini"), hardware)?)
 }

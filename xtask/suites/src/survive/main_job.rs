@@ -6,14 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use gpun_testkit::shell;
-use gpun_testkit::wait::wait_until;
 use xtask::context::Context;
 
 use super::gpu_cluster::{GpuCluster, LabMachine, remove_earlier_run};
@@ -88,7 +87,7 @@ struct Campus<'a> {
 
 impl Campus<'_> {
     fn run_rows(&self, students: &[&Student]) -> Result<()> {
-        let [first_lab, second_lab] = &self.cluster.labs;
+        let (first_lab, second_lab) = (&self.cluster.labs[0], &self.cluster.labs[1]);
         self.offer_packages(first_lab)?;
         let mut jobs = Vec::new();
         for student in students {
@@ -145,13 +144,7 @@ impl Campus<'_> {
     }
 
     fn offer_packages(&self, lab: &LabMachine) -> Result<()> {
-        let policy = self.dir.join("policy.toml");
-        fs::write(&policy, format!("offer = {{ torch = {:?} }}\n", self.packages))?;
-        shell::read(lab.cluster.command(&["gpun", "policy", "edit", "-"])?.stdin(File::open(policy)?))?;
-        wait_until(&format!("{} offers PyTorch", lab.name), || {
-            let features = self.cluster.home.run_gpun(&["sinfo", "-h", "-n", lab.name, "-o", "%f"])?;
-            Ok(features.contains("torch").then_some(()))
-        })
+        self.cluster.offer(lab, &[("torch", &self.packages)])
     }
 
     fn create_project(&self, student: &Student, place: &str) -> Result<PathBuf> {

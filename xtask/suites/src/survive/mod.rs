@@ -3,7 +3,7 @@
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
 //! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
-//! [`science`], [`servers`], [`training`] and [`lab_training`].
+//! [`science`], [`servers`], [`training`], [`lab_training`] and [`unlike`].
 
 mod bench;
 mod chain;
@@ -25,6 +25,7 @@ mod sealed_job;
 mod servers;
 mod training;
 mod training_job;
+mod unlike;
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -54,7 +55,8 @@ pub struct Options {
     /// `between machines` for programs that notice a move, `two labs` for sharded trainings, `large state` for the
     /// cost of saving a training of 2 GB, or of `--mib`,
     /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key,
-    /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut
+    /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut,
+    /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -218,7 +220,8 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_main_job = !students.is_empty();
     let science_rows = science::select(filter);
     let has_science = !science_rows.is_empty();
-    let has_scenario = has_science || has_chain || has_main_job || has_project || has_notebook;
+    let has_unlike = unlike::DESCRIPTION.contains(filter);
+    let has_scenario = has_unlike || has_science || has_chain || has_main_job || has_project || has_notebook;
     ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;
@@ -239,7 +242,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         models: dir.join("models"),
         work: dir.join("work"),
     };
-    if uses_cluster || has_chain || has_main_job || has_labs || has_model_server {
+    if uses_cluster || has_chain || has_main_job || has_labs || has_model_server || has_unlike {
         site.install_packages(&programs)?;
     }
 
@@ -291,8 +294,11 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if has_project {
         result = result.and(project::run(context, &site.cluster.gpun, &dir.join("conda"), &dir.join("project")));
     }
+    let conda = dir.join("science-conda");
+    if has_unlike {
+        result = result.and(unlike::run(context, &site, &conda, &dir.join("unlike")));
+    }
     if has_science {
-        let conda = dir.join("science-conda");
         result = result.and(science::run(&site.cluster.gpun, &programs, &science_rows, &conda, &dir.join("science")));
     }
     if has_notebook {

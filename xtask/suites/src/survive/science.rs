@@ -17,7 +17,7 @@ use super::gpu_cluster::{GpuCluster, LabMachine, remove_earlier_run};
 use super::sealed_job::SealedJob;
 use super::{USER, install_from_conda_forge, link_usual_libraries, make_python_image};
 
-const CONDA_PACKAGES: [&str; 3] = ["python=3.12", "gromacs=2026.3", "openmm=8.6"];
+pub(super) const CONDA_PACKAGES: [&str; 3] = ["python=3.12", "gromacs=2026.3", "openmm=8.6"];
 
 const PROGRAM_FILE: &str = "science.py";
 
@@ -165,7 +165,7 @@ impl Researcher<'_> {
     }
 
     fn compare_runs(&self, rows: &[&Row]) -> Result<()> {
-        let [first_lab, second_lab] = &self.cluster.labs;
+        let (first_lab, second_lab) = (&self.cluster.labs[0], &self.cluster.labs[1]);
         second_lab.take_back()?;
         println!("==> undisturbed on {}", first_lab.name);
         let undisturbed = rows.iter().map(|row| self.submit(&self.undisturbed_folder(row), row, "hurry"));
