@@ -6,6 +6,9 @@ Each holds a context on its GPU, prints `begins at N` and then `step N`, and run
 import argparse
 import ctypes
 import itertools
+import logging
+import runpy
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -48,6 +51,32 @@ def run_loop(resume: str | None) -> None:
             Path("new.pth").replace("last.pth")
 
 
+def run_timm(resume: str | None) -> None:
+    """Run timm's own train.py on eight images, so that an epoch is one step."""
+    from PIL import Image  # type: ignore[import-not-found]
+
+    for index, split in itertools.product(range(8), ["train", "validation"]):
+        folder = Path("/tmp/images", split, str(index % 2))
+        folder.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (32, 32), (30 * index, 0, 0)).save(folder / f"{index}.png")
+    epochs: list[int] = []
+
+    def report_epoch(record: logging.LogRecord) -> bool:
+        words = record.getMessage().split()
+        if words[:1] == ["Train:"]:
+            epochs.append(int(words[1]))
+            if len(epochs) == 1:
+                print("begins at", epochs[0])
+            report(epochs[-1] + 1)
+        return False
+
+    logging.getLogger("train").addFilter(report_epoch)
+    options = "--data-dir /tmp/images --device cpu --model test_resnet --num-classes 2 --img-size 32 -b 8 -j 1"
+    options += " --epochs 100000 --checkpoint-hist 1 --experiment run --output ."
+    sys.argv = ["train.py", *options.split(), *(["--resume", resume] if resume else [])]
+    runpy.run_path("train.py", run_name="__main__")
+
+
 def run_trainer() -> None:
     from trainer_parts import Regression, make_arguments, make_samples  # type: ignore[import-not-found, unused-ignore]
     from transformers import Trainer, TrainerCallback  # type: ignore[import-not-found]
@@ -73,12 +102,14 @@ def run_without_saves() -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("program", choices=["loop", "trainer", "unsaved"])
+    parser.add_argument("program", choices=["loop", "timm", "trainer", "unsaved"])
     parser.add_argument("--resume")
     options = parser.parse_args()
     use_gpu()
     if options.program == "loop":
         run_loop(options.resume)
+    elif options.program == "timm":
+        run_timm(options.resume)
     elif options.program == "trainer":
         run_trainer()
     else:

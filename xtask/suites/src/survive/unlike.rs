@@ -74,6 +74,23 @@ static ROWS: [Row; 4] = [
     },
 ];
 
+/// Names a clone of timm's repository, because no package has its `train.py`.
+const TIMM_VARIABLE: &str = "TIMM_REPOSITORY";
+
+/// Takes the place of the second row if [`TIMM_VARIABLE`] is set.
+static TIMM_ROW: Row = Row {
+    description: "timm's `train.py` with `--resume`, which saves after each epoch of one step",
+    folder: "timm",
+    line: "[ -e run/last.pth.tar ] && set -- --resume run/last.pth.tar; /usr/bin/python3 unlike.py timm \"$@\"",
+    beginning: "begins at ",
+    repeated_max: Some(1),
+};
+
+fn rows() -> [&'static Row; 4] {
+    let [gromacs, own_loop, trainer, unsaved] = &ROWS;
+    [gromacs, if std::env::var_os(TIMM_VARIABLE).is_some() { &TIMM_ROW } else { own_loop }, trainer, unsaved]
+}
+
 /// Runs the scenario in a cluster of its own. `dir` is emptied first, and the environment is made in `conda` if it is missing.
 pub(super) fn run(context: &Context, site: &TestSite, conda: &Path, dir: &Path) -> Result<()> {
     println!("\n==> {DESCRIPTION}");
@@ -86,7 +103,7 @@ pub(super) fn run(context: &Context, site: &TestSite, conda: &Path, dir: &Path) 
     cluster.copy_world_into(&image_root)?;
     make_python_image(&image, Some(&image_root))?;
     let folders: Vec<PathBuf> =
-        ROWS.iter().map(|row| create_project(&context.root, conda, dir, row)).collect::<Result<_>>()?;
+        rows().iter().map(|row| create_project(&context.root, conda, dir, row)).collect::<Result<_>>()?;
 
     let result = cluster.run(|| {
         for lab in &cluster.labs {
@@ -107,6 +124,10 @@ fn create_project(repository: &Path, conda: &Path, dir: &Path, row: &Row) -> Res
     fs::write(folder.join("job.sh"), format!("{SCRIPT_HEAD}{}\n", row.line))?;
     fs::copy(repository.join("e2e/programs/unlike.py"), folder.join("unlike.py"))?;
     fs::copy(repository.join(PROGRAMS_DIR).join("trainer_parts.py"), folder.join("trainer_parts.py"))?;
+    if let Some(clone) = std::env::var_os(TIMM_VARIABLE).filter(|_| row.folder == TIMM_ROW.folder) {
+        fs::copy(Path::new(&clone).join("train.py"), folder.join("train.py"))
+            .with_context(|| format!("{TIMM_VARIABLE} names no folder with a train.py"))?;
+    }
     if row.folder == "gromacs" {
         let mut prepare = Command::new(conda.join("bin/python"));
         prepare.arg(repository.join("e2e/programs/science.py")).args(["gromacs", "prepare"]).current_dir(&folder);
@@ -157,13 +178,13 @@ fn disturb(cluster: &GpuCluster, jobs: &[SealedJob]) -> Result<()> {
         pass_limit(cluster, job)?;
     }
     let mut results = Vec::new();
-    for (row, job) in ROWS.iter().zip(jobs) {
+    for (row, job) in rows().iter().zip(jobs) {
         cluster.home.run_gpun(&["scancel", &job.id])?;
         gpun_testkit::wait::wait_until("a job ends", || Ok(job.has_ended()?.then_some(())))?;
         results.push(check_row(cluster, row, job)?);
     }
     println!("\n| program | result |\n| --- | --- |");
-    for (row, result) in ROWS.iter().zip(results) {
+    for (row, result) in rows().iter().zip(results) {
         println!("| {} | {result} |", row.description);
     }
     println!("\nThe longest wait after a drain was {:.1} s.", longest_wait.as_secs_f64());
