@@ -111,6 +111,8 @@ fn assert_limits_are_passed(cluster: &Cluster) {
     let count = "echo begins at $n; while :; do echo $((n += 1)) > new; mv new state; sleep 0.1; done";
     let resuming = format!("n=0; [ -e state ] && read n < state; {count}");
     let from_zero = format!("n=0; {count}");
+    let handler = "trap \"sleep 0.3; echo saving; echo 1 > state; exit 1\" TERM; echo begins at $n";
+    let piped = format!("n=0; [ -e state ] && read n < state; ({handler}; while :; do sleep 0.1; done) | tee");
     let own_files = "--checkpoint=best,signal,total=1h";
     let sealed = format!("{own_files} --workspace=sync --container-image={}", small_image(cluster));
     // Each row has a job's options and script, how many of its runs begin at 0, and why it ends by itself.
@@ -118,6 +120,7 @@ fn assert_limits_are_passed(cluster: &Cluster) {
         ("--checkpoint=total=1h", &from_zero, 1, None),
         (own_files, &resuming, 1, None),
         (&sealed, &resuming, 1, None),
+        (own_files, &piped, 1, None),
         (own_files, &from_zero, 2, Some("may begin from zero each time")),
         (own_files, &"echo begins at 0; sleep 1000".to_owned(), 1, Some("that run saved nothing")),
     ];

@@ -159,12 +159,13 @@ impl Supervisor {
                     raw::kill_group(script, signal);
                 }
             }
+            Order::All(signal) if signal == libc::SIGTERM as u8 => {
+                terminate_whole_job();
+                self.has_terminated_all = true;
+                self.tasks.mark_all_terminated();
+            }
             Order::All(signal) => {
                 signal_whole_job(signal);
-                if signal == libc::SIGTERM as u8 {
-                    self.has_terminated_all = true;
-                    self.tasks.mark_all_terminated();
-                }
             }
             Order::Start(number) => self.tasks.start(number),
             Order::Steps(signal) => self.tasks.signal(None, signal),
@@ -187,15 +188,34 @@ fn signal_whole_job(signal: u8) -> bool {
     is_of_job() && raw::kill(-1, signal)
 }
 
-/// Returns the pids of the job's srun processes that have not ended.
+/// Sends SIGTERM to all other processes but `tee`, which ends with its input. Without it, a program that prints a line
+/// before it saves its work or cleans up would die of SIGPIPE.
+fn terminate_whole_job() {
+    let (tees, others): (Vec<_>, Vec<_>) = live_processes().partition(|(_, name)| name == "tee");
+    if tees.is_empty() || !is_of_job() {
+        signal_whole_job(libc::SIGTERM as u8);
+        return;
+    }
+    for (pid, _) in others {
+        raw::kill(pid, libc::SIGTERM as u8);
+    }
+}
+
 fn live_sruns() -> impl Iterator<Item = i32> {
+    live_processes().filter(|(_, name)| name == "srun").map(|(pid, _)| pid)
+}
+
+/// Returns the pids and names of the job's processes that have not ended, without process 1.
+fn live_processes() -> impl Iterator<Item = (i32, String)> {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|process| {
         // The file begins with `PID (NAME) STATE`.
-        let stat = std::fs::read_to_string(process.path().join("stat")).ok()?;
-        let (pid, state) = stat.split_once(" (srun) ")?;
+        let stat = std::fs::read(process.path().join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let (pid, rest) = stat.split_once(" (")?;
+        let (name, state) = rest.rsplit_once(") ")?;
         let pid = pid.parse().ok()?;
         let is_zombie = state.starts_with('Z');
-        (pid > 1 && !is_zombie).then_some(pid)
+        (pid > 1 && !is_zombie).then(|| (pid, name.to_owned()))
     })
 }
 
