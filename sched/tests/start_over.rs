@@ -231,13 +231,21 @@ fn a_sealed_job_goes_back_to_its_checkpoint_until_it_has_caught_up() {
 
 #[test]
 fn a_job_whose_new_start_fails_waits_for_its_spare() {
-    let (mut cluster, job) = started_again(with_data(long_job(), &[]));
-    let failed = PartEndReport { at: cluster.now, exit: ExitStatus { code: 1, signal: 0 }, ..PartEndReport::default() };
-    cluster.report(job, JobEvent::Ended(failed));
-    assert_eq!(placed_jobs(&cluster.run_plan()), []);
-    cluster.register_node("n1", machine("amd"));
-    cluster.run_plan();
-    assert_eq!(cluster.job(job).run.as_ref().unwrap().resumed_s, Some(SAVED_S));
+    // Each row says how long before its failure the new run has read its files, and whether the job goes back.
+    for (read_s, goes_back) in [(None, true), (Some(0), true), (Some(60), false)] {
+        let (mut cluster, job) = started_again(with_data(long_job(), &[]));
+        if let Some(seconds) = read_s {
+            cluster.report(job, JobEvent::Resumed);
+            cluster.advance(seconds);
+        }
+        let exit = ExitStatus { code: 1, signal: 0 };
+        cluster.report(job, JobEvent::Ended(PartEndReport { at: cluster.now, exit, ..PartEndReport::default() }));
+        assert_eq!(placed_jobs(&cluster.run_plan()), []);
+        cluster.register_node("n1", machine("amd"));
+        cluster.run_plan();
+        let resumed_s = cluster.job(job).run.as_ref().and_then(|run| run.resumed_s);
+        assert_eq!(resumed_s, goes_back.then_some(SAVED_S), "{read_s:?}");
+    }
 }
 
 #[test]

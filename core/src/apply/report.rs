@@ -210,6 +210,7 @@ impl Applier<'_> {
     }
 
     fn apply_resumed(&mut self, id: JobId) {
+        let now = self.now;
         if self.state.job(id).is_none_or(|job| job.times_of_earlier_runs().is_none()) {
             return;
         }
@@ -217,7 +218,9 @@ impl Applier<'_> {
             if let Some(moved) = &mut job.moved {
                 moved.own_files.has_resumed = true;
                 moved.loss = Loss::Unknown;
-                moved.spare = None;
+                if let Some(spare) = &mut moved.spare {
+                    spare.keep_only_for_failure(now);
+                }
             }
         });
     }

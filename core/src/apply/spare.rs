@@ -5,6 +5,7 @@ use crate::{
     JobId, Refusal, Shared, State, TimeMs,
     checkpoint::Checkpoint,
     command::Placement,
+    history,
     job::{EndCause, EndOrder, Hold, Job},
     spare::{GoBack, Spare},
 };
@@ -41,6 +42,9 @@ impl Applier<'_> {
         let fits = placement.time_limit.is_none() && self.state.can_restore_at(&gone_back, placement);
         if fits {
             self.change_job(id, |job| job.take_spare(job.moved.as_ref().map_or(0, |moved| moved.ran_s)));
+            if let Some(job) = self.state.job(id) {
+                history::write_corrected_move(job, self.mirror);
+            }
         }
         fits
     }
@@ -103,6 +107,7 @@ impl Job {
         if let Some(moved) = &mut self.moved {
             moved.why = format!("its new start failed with {how}, so it needs the checkpoint of its earlier run");
             moved.own_files.has_failed_to_start_again = true;
+            moved.own_files.has_resumed = false;
         }
         self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
     }

@@ -362,7 +362,7 @@ impl Job {
         let was_restored = run.resumed_s.is_some();
         let mut last = self.moved.take().unwrap_or_default();
         let (own_files, went_back_to) = (last.own_files, last.went_back_to);
-        let spare = last.spare.take().filter(|spare| now < spare.until);
+        let spare = last.spare.take().filter(|spare| now < spare.until && !last.own_files.has_resumed);
         // A run that started from the beginning inherits nothing else from the move before it.
         let previous = if was_restored { *last } else { Move::default() };
         let ran_s = ran.run_time_since_start_s(now).unwrap_or(previous.ran_s.max(run.resumed_s.unwrap_or(0)));

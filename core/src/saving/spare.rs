@@ -4,7 +4,7 @@
 //! goes back to the spare as soon as a machine that can restore it has room. A plain job has no spare, because its
 //! checkpoint has no copy of the files that the new run changes.
 //!
-//! If the new run fails before that, the job waits for such a machine.
+//! If the new run fails before that, or within a minute of resuming, the job waits for such a machine.
 //!
 //! A job goes back to each checkpoint only once, so that it cannot alternate for ever.
 
@@ -46,6 +46,11 @@ impl Spare {
     /// Returns the run time after which a run that has begun from zero no longer goes back.
     pub fn worth_s(&self) -> u64 {
         self.work_s().saturating_sub(GAIN_MIN_S)
+    }
+
+    /// Counts the present run as caught up, unless it fails at once. It may have read its files only to refuse them.
+    pub(crate) fn keep_only_for_failure(&mut self, now: TimeMs) {
+        self.until = self.until.min(now.plus_s(GAIN_MIN_S));
     }
 
     pub(crate) fn is_ahead(&self, now: TimeMs) -> bool {

@@ -267,6 +267,15 @@ fn a_job_returns_to_the_machine_from_which_it_was_sent_away() {
     launch_current_attempt(&mut world, "n2", job);
     world.register("n1", cpus(2));
     assert!(!world.job(job).returns, "n1 has no room for three tasks");
+
+    // Its memory would not fit n1 if n2 has a newer processor.
+    world.register("n2", gpun_core::node::Inventory { processor: vec!["avx2".into(), "avx512f".into()], ..cpus(4) });
+    for (flags, returns) in [(&["avx2"][..], false), (&["avx2", "avx512f"], true)] {
+        world.register("n1", taken_back_by(0));
+        let processor = flags.iter().map(|&flag| flag.to_owned()).collect();
+        world.register("n1", gpun_core::node::Inventory { processor, ..cpus(4) });
+        assert_eq!(world.job(job).returns, returns, "{flags:?}");
+    }
 }
 
 /// An event in the life of a job on `n1`.

@@ -35,10 +35,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         print_table(&checkpoints, out);
     } else if saved_training.is_some() {
         out.line(&format!("Job {id} has no checkpoint of its memory."));
-    } else if job.spare().is_none() {
+    } else if job.spare().is_none() || job.own_files().has_resumed {
         out.line(&no_checkpoint_message(id, job.state));
     }
-    if job.spare().is_some() {
+    if job.spare().is_some() && !job.own_files().has_resumed {
         out.line(&format!(
             "Job {id} has started again, and keeps the checkpoint of its earlier run until it has caught up."
         ));
