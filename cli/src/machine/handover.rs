@@ -90,13 +90,13 @@ pub fn wait(dir: &Path, name: &str, out: &mut Out) -> anyhow::Result<()> {
         ensure!(
             !is_any_uncopied || started.elapsed() < FETCH_TIMEOUT,
             "no other node has confirmed a copy of the checkpoint of job {ids}, so this machine may have the only one. \
-             No new jobs will start here; try again once the job has a newer checkpoint"
+             No new jobs will start here, and the machine is needed until the job has a newer checkpoint"
         );
         let is_any_placed = jobs.iter().any(|view| view.job.run.is_some());
         ensure!(
             is_any_placed && started.elapsed() < FETCH_TIMEOUT,
             "no other node has taken over job {ids} yet, and this machine may have the only copy of its checkpoint. \
-             No new jobs will start here; try again once the job is running elsewhere"
+             No new jobs will start here, and the machine is needed until the job is running elsewhere"
         );
         if reported_ids != ids {
             out.line(&format!("Waiting until another node has the checkpoint of job {ids}."));

@@ -41,7 +41,7 @@ pub use crate::former::command::down::*;
 /// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled.
 /// With --keep-jobs they keep running without their daemons, and `gpun up` finds them again. If other machines have
 /// controllers too, the cluster keeps working, and only this machine's jobs are requeued. A machine without a
-/// controller first waits until other nodes have the jobs that `gpun drain --now` has sent away.
+/// controller requeues no job, so run `gpun drain --now` there first. It then waits until other nodes have those jobs.
 ///
 /// With --keep-jobs, nothing is stopped if gpunion.toml or gpund.toml has an error. Most changes of the settings need
 /// only `gpun reload`.

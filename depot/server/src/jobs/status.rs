@@ -145,7 +145,7 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
              job-{label}.previous-round)"
         ),
         WithheldReason::Replaced(attempt) => format!(
-            "the job replaced or deleted it after starting again (`pull --all` puts it into job-{label}.{})",
+            "the job changed or deleted it after its move (`pull --all` puts it into job-{label}.{})",
             replaced_folder(attempt)
         ),
         WithheldReason::Earlier(run) => {

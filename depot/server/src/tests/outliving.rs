@@ -188,7 +188,7 @@ fn a_new_start_destroys_no_result() {
     finish(&world, &attempt);
 
     assert_eq!(files(&world.workspace()), "best=worse train.log=good, more untouched=good");
-    let line = "an earlier version of \"best\" (4 bytes) did not come home: the job replaced or deleted it";
+    let line = "an earlier version of \"best\" (4 bytes) did not come home: the job changed or deleted it";
     assert!(world.output().contains(line), "{}", world.output());
     world.with_depot(|| world.pull(&attempt, PullScope::All)).unwrap();
     let kept = world.workspace().join("job-1.attempt-1-replaced");
