@@ -68,11 +68,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
 async fn run_suite(cache_bytes: usize) {
     let (opened, databases) = mpsc::channel();
     Suite::test_all(Builder { cache_bytes, opened }).await.unwrap();
-    // RocksDB aborts if a writer's thread closes its database while the process exits. So all are closed here.
     for db in databases {
-        while Arc::strong_count(&db) > 1 {
-            tokio::task::yield_now().await;
-        }
+        crate::tests::close(db).await;
     }
 }
 

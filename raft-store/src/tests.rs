@@ -24,6 +24,13 @@ use crate::types::{Entry, LeaderId, LogId, Membership, Payload, StoredMembership
 
 const TABLE: u8 = 9;
 
+/// Closes a database here. RocksDB aborts if a writer's thread does that while the process exits.
+pub(crate) async fn close(db: Arc<Db>) {
+    while Arc::strong_count(&db) > 1 {
+        tokio::task::yield_now().await;
+    }
+}
+
 fn config(dir: &Path) -> Config {
     Config { min_free_mib: 0, write_buffer_mib: 4, ..Config::new(dir, 1) }
 }
@@ -92,11 +99,14 @@ async fn entries_that_are_appended_together_share_one_sync() {
     assert_eq!(synced(&db) - before, 1);
     let image = tempfile::tempdir().unwrap();
     copy_as_after_crash(dir.path(), image.path());
-    let crashed = Arc::new(Db::open(&config(image.path())).unwrap());
-    let mut crashed = LogStore::open(crashed, 1 << 20, Arc::default()).unwrap();
+    let crashed_db = Arc::new(Db::open(&config(image.path())).unwrap());
+    let mut crashed = LogStore::open(crashed_db.clone(), 1 << 20, Arc::default()).unwrap();
     let mut reader = crashed.get_log_reader().await;
     assert_eq!(reader.read_vote().await.unwrap(), Some(vote));
     assert_eq!(reader.try_get_log_entries(990..).await.unwrap(), entries(990, 1002));
+    drop((log, crashed, reader));
+    close(db).await;
+    close(crashed_db).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
