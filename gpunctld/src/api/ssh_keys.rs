@@ -17,6 +17,9 @@ use crate::{config::preset::Preset, log::propose::clock_now};
 pub(super) const LIFETIME_DAYS: u64 = 90;
 const RSA_MIN_BITS: u32 = 2048;
 
+/// A long RSA key that is wrapped has 40 lines.
+const WORDS_MAX: usize = 100;
+
 /// Returns the fingerprints of the keys through which a person may act, by logging in or with a token that she got so.
 pub(super) fn usable(state: &State, who: &Identity) -> Vec<String> {
     // A key comes from a campus login, which must never lead to an operator's rights.
@@ -55,6 +58,20 @@ impl Service {
     }
 }
 
+/// Reads one key whose fields may be separated by any white space, and which a mail program may have wrapped.
+fn read_words(text: &str) -> Option<PublicKey> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let (kind, rest) = words.split_first().filter(|_| words.len() <= WORDS_MAX)?;
+    let has_second_key = rest.windows(2).any(|pair| PublicKey::from_openssh(&pair.join(" ")).is_ok());
+    if has_second_key || words.concat().contains(char::is_control) {
+        return None;
+    }
+    (1..=rest.len()).find_map(|count| {
+        let (data, comment) = rest.split_at(count);
+        PublicKey::from_openssh(&format!("{kind} {} {}", data.concat(), comment.join(" "))).ok()
+    })
+}
+
 /// Parses the content of a `.pub` file. The error is for the person, and never repeats the text, which may be secret.
 pub(super) fn parse(text: &str, now: TimeMs) -> Result<SshKey, &'static str> {
     const MALFORMED: &str = "This is not a public key. Paste the one line of a file such as id_ed25519.pub.";
@@ -68,10 +85,7 @@ pub(super) fn parse(text: &str, now: TimeMs) -> Result<SshKey, &'static str> {
     if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key-File") {
         return Err("This is a private key, which must stay on your computer. Paste the file that ends in .pub.");
     }
-    if text.contains(char::is_control) {
-        return Err(MALFORMED);
-    }
-    let key = PublicKey::from_openssh(text).map_err(|_| MALFORMED)?;
+    let key = read_words(text).ok_or(MALFORMED)?;
     match key.key_data() {
         KeyData::Ed25519(_) | KeyData::SkEd25519(_) | KeyData::Ecdsa(_) | KeyData::SkEcdsaSha2NistP256(_) => {}
         KeyData::Rsa(rsa) if rsa.key_size() >= RSA_MIN_BITS => {}
@@ -103,6 +117,11 @@ mod tests {
             let [_, public, fingerprint] = generate(options);
             let key = parse(&format!("\u{feff} {} {}\r\n", public.trim(), "\u{e4}".repeat(99)), TimeMs(0)).unwrap();
             assert_eq!(key.fingerprint, fingerprint.trim());
+            let (start, end) = public.split_at(60);
+            for pasted in [public.replace(' ', "\t"), public.replace(' ', "  "), format!("{start}\r\n{end}")] {
+                let same = parse(&pasted, TimeMs(0)).unwrap();
+                assert_eq!((same.fingerprint.as_str(), same.comment.as_str()), (fingerprint.trim(), "laptop"));
+            }
             assert!(key.comment.starts_with("laptop") && key.comment.len() <= SshKey::TEXT_MAX_BYTES);
         }
     }
