@@ -68,6 +68,7 @@ fn only_numbers_blanks_and_what_is_left_out_may_differ() {
 fn a_cluster_starts_with_each_example_of_settings() {
     for name in ["campus", "course"] {
         let settings = fs::read_to_string(format!("{CLONE}/examples/settings/{name}.toml")).unwrap();
+        assert!(!settings.contains("[cluster]\nname"), "a running cluster would refuse the name of {name}");
         let partitions = Cluster::up(&[], &settings).sh(User::Root, "scontrol -a -o show partition");
         assert_eq!(partitions.lines().count(), settings.matches("\n[[partition]]").count(), "{name}");
     }
