@@ -1,5 +1,5 @@
 #!/bin/sh
 #SBATCH --job-name=first --output=train.out --gres=gpu:1 --mem=500M --time=1
-#GPUN --workspace=sync --env=.venv --data=~/datasets/celsius
+#GPUN --workspace=sync --data=~/datasets/celsius
 #GPUN --checkpoint=best,total=1h
-python convert.py
+.venv/bin/python convert.py

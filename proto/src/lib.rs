@@ -91,6 +91,9 @@ pub const AS_USER_PROGRAM: &str = "gpun-as-user";
 /// The folder with a sealed job's commands and sockets. It takes the place of the cluster's folder.
 pub const SEALED_DIR: &str = "/opt/gpunion";
 
+/// The variable in which `sbatch` sends the small files that a sealed job's script needs in place of its user's own.
+pub const SUBSTITUTES_VARIABLE: &str = "GPUN_SUBSTITUTES";
+
 /// Begins the comment that marks the lines which `gpun up` writes to `/etc/hosts` for nodes on its own machine.
 /// Containers replace those lines.
 pub const HOSTS_MARK: &str = "# gpunion in ";

@@ -4,14 +4,19 @@ use std::{fs::File, io::Read, path::Path};
 
 use gpun_proto::core::spec::JobSpec;
 
+use super::data::kind_of;
+
 /// The values of an ELF header's `e_machine`, and what `uname -m` calls them.
 const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
 /// Leaves the job's pinned image only the architecture of its environment, if it has both. Placement then follows.
 pub(super) fn restrict_image(spec: &mut JobSpec) -> Result<(), String> {
-    let environment = spec.workspace.as_ref().and_then(|workspace| workspace.environment.as_ref());
-    let (Some(environment), Some(image)) = (environment, &mut spec.image) else { return Ok(()) };
-    let path = &environment.path;
+    let Some((workspace, image)) = spec.workspace.as_ref().zip(spec.image.as_mut()) else { return Ok(()) };
+    let selected =
+        workspace.folders.iter().map(|folder| &folder.path).filter(|path| kind_of(Path::new(path)).is_some());
+    let Some(path) = workspace.environment.iter().map(|active| &active.path).chain(selected).next() else {
+        return Ok(());
+    };
     let needed = of_program(&Path::new(path).join("bin/python")).unwrap_or(std::env::consts::ARCH);
     if !image.architectures.is_empty() && !image.architectures.iter().any(|offered| offered == needed) {
         return Err(format!(

@@ -5,7 +5,7 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::Path};
 
-use gpun_compat::submit::submission::Submission;
+use gpun_compat::submit::submission::{Export, Submission};
 use gpun_proto::core::spec::GresRequest;
 
 use super::{credentials, login::Variables};
@@ -92,11 +92,15 @@ fn add_mpi_defaults(variables: &mut Vec<Variable>) {
 pub(crate) fn withhold(secrets: &[String], submission: &Submission, variables: &mut Vec<Variable>) {
     let exported = submission.export_text.as_deref().unwrap_or_default();
     for secret in secrets {
-        let is_listed = exported.split(',').any(|part| part.split('=').next() == Some(secret.as_str()));
-        if !is_listed {
+        if !lists(exported, secret) {
             variables.retain(|(name, _)| name != secret.as_bytes());
         }
     }
+}
+
+/// Returns true if this value of `--export` names or sets a variable.
+pub(super) fn lists(export: &str, name: &str) -> bool {
+    export.split(',').any(|part| part.split('=').next() == Some(name))
 }
 
 /// Returns the variables that sbatch itself sets. They replace the caller's.
@@ -109,7 +113,9 @@ fn sbatch_variables(submission: &Submission, dir: &Path, host: &str) -> Vec<(&'s
     if let Some(text) = &submission.dependency_text {
         variables.push(("SLURM_JOB_DEPENDENCY", text.clone()));
     }
-    if let Some(text) = &submission.export_text {
+    // A sealed job needs `--export` for each token, and its steps must still find the programs of its environment.
+    let only_adds = submission.spec.is_sealed() && submission.export != Export::parse("NONE");
+    if let Some(text) = submission.export_text.as_ref().filter(|_| !only_adds) {
         variables.push(("SLURM_EXPORT_ENV", text.clone()));
     }
     if (submission.export_text.is_some() && !submission.exports_nil()) || submission.user_env_s.is_some() {
@@ -186,8 +192,6 @@ fn add_login_defaults(person: &Person, variables: &mut Vec<Variable>) {
 
 #[cfg(test)]
 mod tests {
-    use gpun_compat::submit::submission::Export;
-
     use super::*;
 
     const OWN: [(&str, &str); 5] =

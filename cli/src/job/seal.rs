@@ -27,8 +27,10 @@ use gpun_proto::{
 use nix::unistd::getuid;
 
 use super::{
-    data::{Project, Submitter, warnings_about_ignored_folders, warnings_about_unsent_files},
+    data::{OVERRIDE_ADVICE, Project, Script, Submitter, warnings_about_ignored_folders, warnings_about_unsent_files},
     depot::{self, with_depot},
+    environment,
+    login::Variables,
     request,
     sending::{Amount, SendingLine},
 };
@@ -52,25 +54,33 @@ pub(crate) struct SentFiles {
 /// Turns a submission into a sealed job: pins its image, and uploads its data folders and its workspace.
 ///
 /// Neither is uploaded for `--test-only`, and the workspace of a job with a dependency is uploaded later.
-pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) -> anyhow::Result<SentFiles> {
+pub(crate) fn seal(
+    program: &str,
+    submission: &mut Submission,
+    script: &[u8],
+    remote_variables: Option<&Variables>,
+) -> anyhow::Result<SentFiles> {
     let work_dir = &submission.spec.work_dir;
     let folder = Path::new(work_dir).canonicalize().map_err(|error| anyhow!("{work_dir}: {error}"))?;
     check_paths_in_workspace(&submission.spec, &folder)?;
     depot::refuse_home(&folder)?;
 
-    let script = format!("{}\nscript {}", String::from_utf8_lossy(script), submission.spec.args.join(" "));
-    let mut project = scan_project(submission, &folder)?;
+    let terms = with_depot(Depot::terms)?;
+    let text = String::from_utf8_lossy(script);
+    let submitter = Submitter::current(&folder, remote_variables);
+    let mut project = scan_project(submission, &text, submitter, !terms.env_image.is_empty())?;
+    let script = format!("{text}\nscript {}", submission.spec.args.join(" "));
     check_no_mount_of_data(&submission.spec, &project.roots())?;
     let returned = depot::returned_to(&folder)?;
     let mut scanned = outgoing::scan_with_data(&folder, &returned, &project.roots())?;
     project.settle_paths(&scanned.list, &script)?;
-    let terms = with_depot(Depot::terms)?;
     returned::check_size(&folder, &scanned.list, &returned, &terms)?;
     let required = scanned.required();
+    let added_variables = export_variables(&project, submission);
     if !submission.quiet {
         report(program, submission, &project, &folder, &scanned, &script)?;
+        report_what_was_found(program, submission, &project, &added_variables);
     }
-    export_cache_variables(&project, submission);
 
     let spec = &mut submission.spec;
     spec.work_dir = folder.to_string_lossy().into_owned();
@@ -105,9 +115,10 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         None => depot::pin(program, spec)?,
     }
     let everything = data::Submission { data: project.scans(), others: &others };
-    data::check_limits(&everything, &terms)?;
-    if let Some(reason) = request::why_project_fits_nowhere(spec) {
-        bail!(reason);
+    let limits = data::check_limits(&everything, &terms).map_err(|error| error.to_string());
+    if let Some(reason) = limits.err().or_else(|| request::why_project_fits_nowhere(spec)) {
+        let was_found = project.has_software() && submission.project.environment.is_none();
+        bail!(if was_found { format!("{reason}\n{OVERRIDE_ADVICE}") } else { reason });
     }
     if submission.test_only {
         depot::pin(program, spec)?;
@@ -145,9 +156,16 @@ fn placeholder_lists(project: &Project) -> Vec<Digest> {
     project.scans().iter().map(|scan| Digest(blake3::hash(scan.root.as_os_str().as_encoded_bytes()).into())).collect()
 }
 
-fn scan_project(submission: &Submission, workspace: &Path) -> anyhow::Result<Project> {
+fn scan_project(
+    submission: &Submission,
+    text: &str,
+    submitter: Submitter,
+    has_env_image: bool,
+) -> anyhow::Result<Project> {
+    let spec = &submission.spec;
+    let script = Script { text, args: &spec.args, has_image: spec.container_image.is_some(), has_env_image };
     let mut line = SendingLine::new(submission.quiet);
-    Project::scan(&submission.project, Submitter::current(workspace), &mut |folder| line.listing(folder))
+    Project::scan(&submission.project, &script, submitter, &mut |folder| line.listing(folder))
 }
 
 /// Uploads the data folders, and returns the name of each one's list.
@@ -171,13 +189,41 @@ fn show_progress(progress: &DataProgress<'_>, line: &mut SendingLine) {
     line.update(verb, progress.folder, amount);
 }
 
-/// Passes on the variables that lead libraries to a cache among the data, unless `--export` sets them.
-fn export_cache_variables(project: &Project, submission: &mut Submission) {
-    let exported = submission.export_text.as_deref().unwrap_or_default();
-    for (name, value) in project.cache_variables() {
-        if !exported.split(',').any(|part| part.split('=').next() == Some(name)) {
-            submission.told.push((name, value));
+/// Returns true if the job gets a variable because of `--export`.
+fn is_exported(submission: &Submission, name: &str) -> bool {
+    let sends_all =
+        matches!(submission.export, Export::All(_)) && (submission.has_export || submission.export_file.is_some());
+    sends_all || submission.export_text.as_deref().is_some_and(|text| environment::lists(text, name))
+}
+
+/// Gives the job the variables of its script, its caches and its substitutes, unless `--export` decides about them.
+/// Returns those of the script as `NAME=value`.
+fn export_variables(project: &Project, submission: &mut Submission) -> Vec<String> {
+    let listed = submission.export_text.clone().unwrap_or_default();
+    let own = project.cache_variables().into_iter().chain(project.substitute_variables());
+    submission.told.extend(own.filter(|(name, _)| !environment::lists(&listed, name)));
+    // With `NONE`, the script has no variables of its caller at home either.
+    if submission.export == Export::parse("NONE") {
+        return Vec::new();
+    }
+    let mut added = Vec::new();
+    for (name, value) in project.script_variables() {
+        if !is_exported(submission, name) {
+            let (Export::All(assignments) | Export::Only(_, assignments)) = &mut submission.export;
+            assignments.push((name.clone(), value.clone()));
+            added.push(format!("{name}={value}"));
         }
+    }
+    added
+}
+
+/// Prints a line on what the job brings although no option names it.
+fn report_what_was_found(program: &str, submission: &Submission, project: &Project, variables: &[String]) {
+    let named = usize::from(submission.project.environment.is_some());
+    let found: Vec<String> =
+        project.describe_software().into_iter().skip(named).chain(variables.iter().cloned()).collect();
+    if !found.is_empty() {
+        complain(&format!("{program}: for its script, the job also gets {}", printable(&found.join(", "))));
     }
 }
 
@@ -203,16 +249,14 @@ fn report(
     if spec.dependency.is_none() {
         warnings.extend(warnings_about_ignored_folders(folder, workspace, script));
     }
+    if submission.export != Export::parse("NONE") {
+        warnings.extend(project.warnings_about_variables(|name| is_exported(submission, name)));
+    }
     let mut hints = Vec::new();
-    // An image that the user has chosen may bring the programs.
-    if spec.container_image.is_some() {
-        hints.extend(project.warnings_about_programs(workspace, script));
-    } else {
-        warnings.extend(project.warnings_about_programs(workspace, script));
-    }
-    if io::stderr().is_terminal() {
-        hints.extend(project.hints_about_paths(script));
-    }
+    // An image that the user has chosen may bring the programs and the paths.
+    let uncertain = if spec.container_image.is_some() { &mut hints } else { &mut warnings };
+    uncertain.extend(project.warning_about_environment(workspace));
+    uncertain.extend(project.warnings_about_paths(script));
     for text in warnings {
         complain(&format!("{program}: warning: {}", printable(&with_place_of_option(text, &spec.args))));
     }

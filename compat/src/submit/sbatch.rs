@@ -66,7 +66,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("delay-boot", None, Value("minutes"), &["SBATCH_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &[], Done, set::dependency, "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("distribution", Some('m'), Value("method"), &["SBATCH_DISTRIBUTION"], Done, layout::distribution, "how tasks are laid over nodes"),
-    row("env", None, Optional("folder"), &[], Done, project::env, "with --workspace=sync: run in this conda, uv or venv environment, such as --env=.venv; without a value, in the active one"),
+    row("env", None, Optional("folder"), &[], Done, project::env, "with --workspace=sync: run in this conda, uv or venv environment, such as --env=.venv, if the script selects none; `none` sends no software"),
     row("error", Some('e'), Value("file"), &["SBATCH_ERROR"], Done, set::error, "file for standard error; follows --output if not given"),
     row("exclude", Some('x'), Value("nodes"), &[], Done, set::exclude, "nodes that are not to be used"),
     row("exclusive", None, Optional("user|mcs|topo"), &["SBATCH_EXCLUSIVE"], Done, set::exclusive, "whole nodes; with user, nodes shared only with your own jobs"),

@@ -194,7 +194,7 @@ impl JobScan {
                 folder.rules = with_ignore_file(order.top, &folder);
             }
             for scanned in entries {
-                let may_be_mount_point = scanned.is_folder() || order.folder == JobFolder::Image;
+                let may_be_mount_point = scanned.is_folder() || order.folder != JobFolder::Workspace;
                 if may_be_mount_point && self.is_made_mount_point(order, &scanned.entry.path) {
                     continue;
                 }

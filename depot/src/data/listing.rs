@@ -72,8 +72,11 @@ pub fn scan(path: &Path, home: Option<&Path>) -> io::Result<DataScan> {
             }
             if scanned.is_folder() {
                 match why_stays_in_conda(&scanned.entry.path) {
-                    // The folder is listed empty, because another data folder may be mounted on it.
-                    Some(reason) if is_conda => found.left_behind.push((shown_path(&scanned), reason)),
+                    // Conda would activate an empty folder as if it were an environment.
+                    Some(reason) if is_conda => {
+                        found.left_behind.push((shown_path(&scanned), reason));
+                        continue;
+                    }
                     _ => pending.push(scanned.entry.path.clone()),
                 }
             }
@@ -173,7 +176,7 @@ mod tests {
             (".gnupg/ .gnupg/k=1 ssh/ ssh/id_rsa=1 ssh/id_rsa.pub=1", "ssh ssh/id_rsa.pub", ".gnupg/ ssh/id_rsa"),
             ("token=hf_abc d/ d/token=word", "d d/token", "token"),
             ("pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "envs pkgs pkgs/a envs/e envs/e/a", ""),
-            ("conda-meta/ pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "conda-meta envs pkgs envs/e", "pkgs/ envs/e/"),
+            ("conda-meta/ pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "conda-meta envs", "pkgs/ envs/e/"),
         ];
         for (entries, sent, stays) in rows {
             let found = scan(folder(entries).path(), None).unwrap();

@@ -69,6 +69,7 @@ fn cached_data_is_private_unchangeable_and_kept_within_the_owners_cap() {
     check_equal_files_are_separate_and_names_sorted(home);
     check_only_its_user_gets_the_data(home, lab);
     check_conda_is_activated_once(home);
+    check_script_gets_what_it_selects(home);
     check_cap_spares_what_runs(home, lab);
 
     lab.wait("the owner sees the cache's size", || lab.gpun("status").contains("cache of guests' data").then_some(()));
@@ -130,6 +131,19 @@ fn check_conda_is_activated_once(home: &Site) {
     assert_eq!(alice.sh(&format!("gpun ssh {job} '{show}'")), shown);
     home.sh(ALICE, &format!("{step} ': > stop'"));
     assert_eq!(home.wait_over(job), "COMPLETED");
+}
+
+fn check_script_gets_what_it_selects(home: &Site) {
+    let prepare = "mkdir -p mini/{conda-meta,envs/{a,b}/{bin,conda-meta}}
+        for name in a b; do printf '#!/bin/sh\necho of %s\n' $name > mini/envs/$name/bin/tool; done; chmod 755 mini/envs/*/bin/*";
+    home.sh(ALICE, prepare);
+    let script = "#!/bin/sh\nset -e; . ~/.bashrc; . ../mini/etc/profile.d/conda.sh; conda activate a; tool
+        conda activate b; srun tool; ../mini/bin/conda run -n a tool; echo $RATE $TOKEN ${OTHER_TOKEN:-none}";
+    fs::write(home.work().join("script"), script).unwrap();
+    let sbatch = "sbatch -W --workspace=sync --container-image=../e.tar -x m1 -o out --env=../conda --export=TOKEN";
+    let said = home.sh(ALICE, &format!("cd p; RATE=0.3 TOKEN=t OTHER_TOKEN=o {sbatch} ../script 2>&1; true"));
+    assert!(said.contains("envs/b (20 bytes), RATE=0.3") && said.contains("--export=OTHER_TOKEN"), "{said}");
+    assert_eq!(home.read("p/out"), "of a\nof b\nof a\n0.3 t none\n");
 }
 
 fn check_cap_spares_what_runs(home: &Site, lab: &Site) {

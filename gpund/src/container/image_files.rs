@@ -85,10 +85,22 @@ impl ImageFiles {
 
     /// Writes a file that everybody may read, in place of any file of the image.
     pub fn put_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        self.put_with_mode(path, content, 0o644)
+    }
+
+    /// Writes a file that everybody may run, unless the image has something at `path`.
+    pub fn add_program(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        if path.file_name().is_none() || raw::open_inside(&self.root, path).is_ok() {
+            return Ok(());
+        }
+        self.put_with_mode(path, content, 0o755)
+    }
+
+    fn put_with_mode(&self, path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         self.replace(path, |at| {
             let mut file = OpenOptions::new().create_new(true).write(true).open(at)?;
             fchown(&file, Some(self.owner.0), Some(self.owner.1))?;
-            file.set_permissions(Permissions::from_mode(0o644))?;
+            file.set_permissions(Permissions::from_mode(mode))?;
             file.write_all(content)
         })
     }

@@ -108,6 +108,8 @@ pub(super) fn from_image(
         let folders = UserFolders { spec, image, files: &files, view: &view, binds: &binds };
         folders.provide_home(&mut mounted.env);
         data::environment::add_to_profile(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
+        // The user has chosen these paths, so a failure must not count against the node.
+        data::substitutes::add(&files, dir, spec).warn_err("cannot write the substitutes of the job's script");
         ssh_client::add_to_image(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
         // The runtime would make these folders for root, and the job could put nothing beside its mount.
         for parent in

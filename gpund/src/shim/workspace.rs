@@ -88,10 +88,15 @@ fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
     }
     PendingUpload::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
-    let data: Vec<&Path> = spec.data_folders().iter().map(|folder| folder.path.as_path()).collect();
+    let substitutes = data::substitutes::of_environment(&spec.env);
+    let substitutes =
+        substitutes.keys().map(|path| path.as_path()).filter(|path| !path.starts_with(spec.work_dir.as_path()));
+    let data: Vec<&Path> =
+        spec.data_folders().iter().map(|folder| folder.path.as_path()).chain(substitutes.clone()).collect();
     attempt.files.note_mount_points(&data, spec.work_dir.as_path(), spec.identity.home.as_path())?;
     let mut no_results = data::named_caches(&spec.env);
     no_results.extend(spec.mounts.iter().map(|mount| mount.target.as_path()));
+    no_results.extend(substitutes);
     attempt.files.note_no_results(&no_results)?;
     if let Some(training) = &spec.training {
         attempt.files.note_training(training.state.as_path(), spec.work_dir.as_path(), spec.identity.home.as_path())?;

@@ -158,6 +158,7 @@ pub(crate) fn submit_sealed(mut request: pb::SealedSubmission) -> Result<u32, u8
     }
     // The variables and limits of this process are the controller's, so those of the request replace them.
     job.variables = login::split(&request.variables);
+    job.is_remote = true;
     job.submission.has_export = true;
     job.submission.spec.rlimits = request.rlimits.iter().map(|limit| (limit.resource, limit.soft)).collect();
     job.submission.spec.args = request.script_args;
@@ -189,6 +190,8 @@ struct BatchJob {
     login_variables: Variables,
     /// Filled in when the job is sealed.
     sent: SentFiles,
+    /// The job and its variables have come over HTTP.
+    is_remote: bool,
 }
 
 impl BatchJob {
@@ -205,7 +208,7 @@ impl BatchJob {
     /// Pins the job's images, uploads a sealed job's workspace, and fills in the rest of the request.
     fn complete_request(&mut self) -> anyhow::Result<()> {
         let program = self.program();
-        let Self { submission, components, request, variables, login_variables, sent } = self;
+        let Self { submission, components, request, variables, login_variables, sent, is_remote } = self;
         let own_uid = nix::unistd::Uid::current().as_raw();
         let job_uid = request.user.unwrap_or(own_uid);
         seal_for_project_options(submission)?;
@@ -213,7 +216,7 @@ impl BatchJob {
             if job_uid != own_uid {
                 bail!("--workspace=sync copies your own files, so it cannot be used with --uid");
             }
-            *sent = seal::seal(program, submission, &request.script)?;
+            *sent = seal::seal(program, submission, &request.script, is_remote.then_some(variables))?;
         }
         for spec in std::iter::once(&mut submission.spec).chain(components.iter_mut()) {
             depot::pin(program, spec)?;
@@ -378,7 +381,15 @@ fn prepare(args: &[String], sent: Option<SentScript>) -> Result<Prepared, Option
     };
     let components = components.into_iter().map(|component| component.spec).collect();
     let sent = SentFiles::default();
-    Ok(Prepared::Job(Box::new(BatchJob { submission, components, request, variables, login_variables, sent })))
+    Ok(Prepared::Job(Box::new(BatchJob {
+        submission,
+        components,
+        request,
+        variables,
+        login_variables,
+        sent,
+        is_remote: false,
+    })))
 }
 
 fn general_error(text: &str) -> OptionError {

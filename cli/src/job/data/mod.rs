@@ -1,16 +1,18 @@
-//! Turns `--data` and `--env` into the folders that a sealed job brings besides its workspace.
+//! Turns `--data`, `--env` and what the script selects into the folders that a sealed job brings besides its workspace.
 //!
-//! This module only reads the disk. [`super::seal`] sends what it has found.
+//! [`super::seal`] sends what this module has found.
 
 mod paths;
 mod python;
 mod script;
+mod setup;
 #[cfg(test)]
 mod tests;
 mod warnings;
 
 use std::{
     collections::BTreeMap,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -30,16 +32,18 @@ use gpun_proto::{
 };
 use nix::unistd::Uid;
 
-pub(super) use self::warnings::warnings_about_ignored_folders;
 pub(crate) use self::warnings::warnings_about_unsent_files;
 use self::{
     paths::JobPaths,
     python::{Environment, Python, SELF_CONTAINED_ADVICE},
+    setup::Setup,
 };
-use crate::people::People;
-
-/// The variables that say which environment is active.
-const ACTIVATION_VARIABLES: [&str; 3] = ["CONDA_DEFAULT_ENV", "CONDA_PREFIX", "VIRTUAL_ENV"];
+pub(super) use self::{
+    python::kind_of,
+    setup::{OVERRIDE_ADVICE, Script},
+    warnings::warnings_about_ignored_folders,
+};
+use crate::{job::login::Variables, people::People};
 
 /// The facts about a user on which the meaning of a path depends.
 #[derive(Debug)]
@@ -50,23 +54,42 @@ pub(crate) struct Submitter {
     home: PathBuf,
     /// The meaning of `~` in the job.
     job_home: PathBuf,
-    variables: BTreeMap<&'static str, String>,
+    variables: BTreeMap<String, String>,
+    /// The submission has come over HTTP, from a user who may have no shell here.
+    is_remote: bool,
+    /// The real paths of the folders of `--data`.
+    data: Vec<PathBuf>,
 }
 
 impl Submitter {
-    /// Describes the user of this process. `workspace` is a real path.
-    pub(crate) fn current(workspace: &Path) -> Self {
+    /// Describes the user of this process. `workspace` is a real path. A submission over HTTP brings its own variables.
+    pub(crate) fn current(workspace: &Path, remote_variables: Option<&Variables>) -> Self {
         let account = People::default().find(Uid::current().as_raw()).map(|person| PathBuf::from(&person.home));
         let account_home = account.filter(|home| home.is_absolute() && home != Path::new("/"));
         let job_home = account_home.unwrap_or_else(|| SPARE_HOME.into());
         let home = std::env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
-        let mut variables = BTreeMap::new();
-        for name in CACHE_VARIABLES.into_iter().chain(ACTIVATION_VARIABLES) {
-            if let Ok(value) = std::env::var(name) {
-                variables.insert(name, value);
-            }
+        let variables = setup::as_text(remote_variables.cloned().unwrap_or_else(|| std::env::vars_os().collect()));
+        let is_remote = remote_variables.is_some();
+        Self {
+            workspace: workspace.to_owned(),
+            home: home.unwrap_or_else(|| job_home.clone()),
+            job_home,
+            variables,
+            is_remote,
+            data: Vec::new(),
         }
-        Self { workspace: workspace.to_owned(), home: home.unwrap_or_else(|| job_home.clone()), job_home, variables }
+    }
+
+    fn sends(&self, real: &Path) -> bool {
+        self.data.iter().chain([&self.workspace]).any(|folder| real.starts_with(folder))
+    }
+
+    /// Fails for a user who must not start programs here. She chooses a manager's program and its settings.
+    fn check_may_ask(&self) -> io::Result<()> {
+        if self.is_remote {
+            return Err(io::Error::other("a submission over HTTP starts no programs"));
+        }
+        crate::confined::check_local_program()
     }
 
     fn path_variable(&self, name: &str) -> Option<PathBuf> {
@@ -122,7 +145,7 @@ pub(crate) struct Project {
     /// The access to each folder, by its real path.
     access: BTreeMap<PathBuf, DataAccess>,
     scans: Vec<DataScan>,
-    environment: Option<Environment>,
+    setup: Setup,
     editable_sources: Vec<PathBuf>,
 }
 
@@ -130,18 +153,27 @@ impl Project {
     /// Resolves the options and lists their folders. `announce` is called before each is listed, which may take long.
     pub(crate) fn scan(
         options: &ProjectOptions,
-        submitter: Submitter,
+        script: &Script<'_>,
+        mut submitter: Submitter,
         announce: &mut dyn FnMut(&Path),
     ) -> anyhow::Result<Self> {
-        let environment = options.environment.as_ref().map(|request| Environment::find(request, &submitter));
-        let environment = environment.transpose()?;
-        let mut requested = Vec::new();
+        let named =
+            options.data.iter().filter_map(|request| submitter.absolute(&request.path).ok()?.canonicalize().ok());
+        submitter.data = named.collect();
+        let setup = Setup::find(options.environment.as_ref(), script, &submitter)?;
+        // A cache that the script names is as writable as one that the caller's variables name.
+        let script_caches = setup.assigned.iter().filter(|(name, _)| CACHE_VARIABLES.contains(&name.as_str()));
+        submitter.variables.extend(script_caches.map(|(name, value)| (name.clone(), value.clone())));
+        let read_only = Some(DataAccess::ReadOnly);
+        let mut requested: Vec<_> =
+            setup.folders.iter().map(|folder| ("the folder", folder.clone(), read_only)).collect();
         let mut used_paths = Vec::new();
-        if let Some(environment) = &environment {
-            requested.push(("--env", environment.path.clone(), Some(DataAccess::ReadOnly)));
+        for environment in &setup.environments {
+            let access = if setup.installs_packages { Some(DataAccess::Scratch) } else { read_only };
+            requested.push(("--env", environment.path.clone(), access));
             used_paths.extend(environment.interpreter_of_scripts().filter(|path| path.is_absolute()));
             if let Python::Installed { folder, home } = &environment.python {
-                requested.push(("--env: its Python in", folder.clone(), Some(DataAccess::ReadOnly)));
+                requested.push(("--env: its Python in", folder.clone(), read_only));
                 used_paths.push(home.clone());
             }
         }
@@ -166,7 +198,7 @@ impl Project {
             scans.push(data::scan(real, Some(&submitter.home))?);
         }
         let paths = JobPaths::new(&submitter.workspace, access.keys().cloned());
-        let mut project = Self { submitter, paths, access, scans, environment, editable_sources: Vec::new() };
+        let mut project = Self { submitter, paths, access, scans, setup, editable_sources: Vec::new() };
         project.find_editable_sources();
         for path in used_paths.iter().chain(&project.editable_sources) {
             project.paths.keep_valid(path);
@@ -175,7 +207,7 @@ impl Project {
     }
 
     fn find_editable_sources(&mut self) {
-        if self.environment.is_some() {
+        if !self.setup.environments.is_empty() {
             for scan in &self.scans {
                 self.editable_sources.extend(python::editable_sources(&scan.root, &scan.list));
             }
@@ -208,13 +240,13 @@ impl Project {
         }
         self.paths.keep_tilde_valid(&self.submitter.home, &self.submitter.job_home);
 
-        if let Some(Environment { path, python: Python::Installed { .. }, .. }) = &self.environment
-            && !self.paths.is_found_in_job(&path.join("bin/python"))
-        {
-            bail!(
-                "--env: {}/bin/python leads to its Python through a link that cannot be sent: {SELF_CONTAINED_ADVICE}",
-                path.display()
-            );
+        for Environment { path, python, .. } in &self.setup.environments {
+            if matches!(python, Python::Installed { .. }) && !self.paths.is_found_in_job(&path.join("bin/python")) {
+                bail!(
+                    "{}/bin/python leads to its Python through a link that cannot be sent: {SELF_CONTAINED_ADVICE}",
+                    path.display()
+                );
+            }
         }
         let mounts = self.paths.mounts().into_keys().map(as_text).collect::<anyhow::Result<Vec<&str>>>()?;
         check_folder_paths(&mounts, &self.submitter.workspace.to_string_lossy()).map_err(|refusal| anyhow!("{refusal}"))
@@ -222,9 +254,11 @@ impl Project {
 
     /// Returns the image for a job that names none. `env_image` is empty if the cluster has no such image.
     pub(crate) fn default_image(&self, usual_image: &str, env_image: &str) -> anyhow::Result<String> {
-        let Some(Environment { python: Python::OfSystem(program), .. }) = &self.environment else {
-            return Ok(usual_image.to_owned());
-        };
+        let of_system = self.setup.environments.iter().find_map(|environment| match &environment.python {
+            Python::OfSystem(program) => Some(program),
+            _ => None,
+        });
+        let Some(program) = of_system else { return Ok(usual_image.to_owned()) };
         if env_image.is_empty() {
             bail!(
                 "--env: the environment uses this machine's {}, which the job would lack: {SELF_CONTAINED_ADVICE}; or \
@@ -250,17 +284,36 @@ impl Project {
         folders
     }
 
+    /// Returns the environment that is active when the script starts.
     pub(crate) fn environment(&self) -> anyhow::Result<Option<ProgramEnvironment>> {
-        let Some(environment) = &self.environment else { return Ok(None) };
+        let active = self.setup.environments.iter().find(|sent| Some(&sent.path) == self.setup.active.as_ref());
+        let Some(environment) = active else { return Ok(None) };
         let path = as_text(&environment.path.canonicalize()?)?.to_owned();
         Ok(Some(ProgramEnvironment { path, kind: environment.kind }))
+    }
+
+    /// Returns true if the job brings software.
+    pub(crate) fn has_software(&self) -> bool {
+        self.setup.software_folders().next().is_some()
+    }
+
+    /// Returns the caller's variables that the script uses, without those that may be secret.
+    pub(crate) fn script_variables(&self) -> &BTreeMap<String, String> {
+        &self.setup.variables
+    }
+
+    /// Returns the variables with which the script's lines that select software succeed in the job.
+    pub(crate) fn substitute_variables(&self) -> Vec<(&'static str, String)> {
+        self.setup.substitute_variables(&self.submitter, |path| {
+            path.canonicalize().is_ok_and(|real| self.paths.carries(&real))
+        })
     }
 
     /// Returns the user's variables that name a cache in a data folder. Without them a library would not look there.
     pub(crate) fn cache_variables(&self) -> Vec<(&'static str, String)> {
         let mut variables = Vec::new();
         for name in CACHE_VARIABLES {
-            if let Some(path) = self.submitter.path_variable(name)
+            if let Some(path) = self.submitter.path_variable(name).filter(|_| !self.setup.assigned.contains_key(name))
                 && let Ok(real) = path.canonicalize()
                 && self.access.keys().any(|folder| real.starts_with(folder))
             {

@@ -50,7 +50,7 @@ fn is_in_system_tree(path: &Path) -> bool {
     SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
 }
 
-fn is_left_to_the_image(path: &Path) -> bool {
+pub(super) fn is_left_to_the_image(path: &Path) -> bool {
     is_in_system_tree(path) || path.starts_with("/usr")
 }
 
@@ -132,7 +132,7 @@ impl JobPaths {
     }
 
     /// Returns whether a real path is in the workspace or in a data folder.
-    fn carries(&self, real: &Path) -> bool {
+    pub(super) fn carries(&self, real: &Path) -> bool {
         self.real_folders().any(|folder| real.starts_with(folder))
     }
 

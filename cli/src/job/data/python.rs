@@ -13,7 +13,7 @@ use gpun_proto::{core::depot::EnvironmentKind, pb::FileList};
 
 use super::{Submitter, paths::is_system_folder};
 
-/// How much is read of an environment's file that names other paths.
+/// How much is read of a script, or of an environment's file that names other paths.
 const TEXT_MAX_BYTES: u64 = 64 << 10;
 
 /// The commands that make an environment which needs nothing of the system.
@@ -44,7 +44,7 @@ pub(super) enum Python {
     },
 }
 
-pub(super) fn kind_of(folder: &Path) -> Option<EnvironmentKind> {
+pub(in crate::job) fn kind_of(folder: &Path) -> Option<EnvironmentKind> {
     if folder.join("pyvenv.cfg").is_file() {
         Some(EnvironmentKind::Venv)
     } else if folder.join("conda-meta").is_dir() {
@@ -71,9 +71,13 @@ impl Environment {
             EnvironmentRequest::Active => find_active(submitter)?,
             EnvironmentRequest::Named(name) => find_named(name, submitter)?,
         };
+        Self::at(path).map_err(|error| anyhow!("--env: {error}"))
+    }
+
+    pub(super) fn at(path: PathBuf) -> anyhow::Result<Self> {
         let Some(kind) = kind_of(&path) else {
             bail!(
-                "--env: {} is not a conda, uv or venv environment, since it has neither pyvenv.cfg nor conda-meta; \
+                "{} is not a conda, uv or venv environment, since it has neither pyvenv.cfg nor conda-meta; \
                  --data sends any folder",
                 path.display()
             );
@@ -89,6 +93,26 @@ impl Environment {
     pub(super) fn interpreter_of_scripts(&self) -> Option<PathBuf> {
         let script = read_start(&self.path.join("bin/pip"));
         Some(script.strip_prefix("#!")?.split_whitespace().next()?.into())
+    }
+}
+
+impl Submitter {
+    /// Looks a name up in the file in which conda and mamba note each environment that they create.
+    pub(super) fn noted_conda_environment(&self, name: &str) -> Option<PathBuf> {
+        let noted = read_start(&self.home.join(".conda/environments.txt"));
+        let mut paths = noted.lines().map(PathBuf::from);
+        paths.find(|path| {
+            path.is_absolute() && path.file_name().is_some_and(|last| last == name) && kind_of(path).is_some()
+        })
+    }
+
+    /// Returns the text of a file that is sent, unless that is an environment's or may hold secrets.
+    pub(super) fn read_script(&self, path: &Path) -> Option<String> {
+        let real = path.canonicalize().ok().filter(|real| self.sends(real))?;
+        let name = real.file_name()?.to_string_lossy();
+        let is_of_environment = real.ancestors().nth(2).is_some_and(|folder| kind_of(folder).is_some());
+        let text = (!is_of_environment && !name.starts_with(".env")).then(|| read_start(&real));
+        text.filter(|text| !text.contains('\0'))
     }
 }
 
@@ -110,12 +134,8 @@ fn find_named(name: &str, submitter: &Submitter) -> anyhow::Result<PathBuf> {
     if kind_of(&path).is_some() {
         return Ok(path);
     }
-    // Conda and mamba note each environment that they create in this file.
-    let known = read_start(&submitter.home.join(".conda/environments.txt"));
-    for line in known.lines().map(Path::new) {
-        if line.is_absolute() && line.file_name().is_some_and(|last| last == name) && kind_of(line).is_some() {
-            return Ok(line.to_owned());
-        }
+    if let Some(noted) = submitter.noted_conda_environment(name) {
+        return Ok(noted);
     }
     if path.exists() {
         return Ok(path);
@@ -147,7 +167,7 @@ fn find_python(venv: &Path) -> anyhow::Result<Python> {
     }
     if folder.ends_with(".local") {
         bail!(
-            "--env: the environment's Python is installed in {}, among private files: {SELF_CONTAINED_ADVICE}",
+            "the environment's Python is installed in {}, among private files: {SELF_CONTAINED_ADVICE}",
             folder.display()
         );
     }
@@ -155,7 +175,7 @@ fn find_python(venv: &Path) -> anyhow::Result<Python> {
 }
 
 fn broken(venv: &Path, reason: &str) -> anyhow::Error {
-    anyhow!("--env: the environment {} is broken, since {reason}: make it again", venv.display())
+    anyhow!("the environment {} is broken, since {reason}: make it again", venv.display())
 }
 
 /// Returns the value of a line `key = value`.
@@ -186,7 +206,7 @@ pub(super) fn editable_sources(root: &Path, files: &FileList) -> Vec<PathBuf> {
 }
 
 /// Returns the start of a text file, or nothing if it cannot be read.
-fn read_start(path: &Path) -> String {
+pub(super) fn read_start(path: &Path) -> String {
     let mut bytes = Vec::new();
     if path.is_file()
         && let Ok(file) = File::open(path)

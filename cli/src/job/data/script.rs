@@ -1,4 +1,4 @@
-//! Finds in a shell script what a sealed job may lack: paths outside the workspace, and commands of the login node.
+//! Finds in a shell script what a sealed job may lack: paths outside the workspace, and ignored folders.
 //!
 //! The script is not parsed, only split into words. The caller checks each path against the disk.
 
@@ -9,35 +9,14 @@ use gpun_compat::text::shell::commands;
 /// The ways in which a script begins a path in the home.
 const HOME_PREFIXES: [&str; 3] = ["~/", "$HOME/", "${HOME}/"];
 
-/// A command that needs more of the login node than a sealed job has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SetupCommand {
-    CondaActivate,
-    ModuleLoad,
-    UvRun,
-}
-
-pub(super) fn setup_commands(script: &str) -> BTreeSet<SetupCommand> {
-    let mut found = BTreeSet::new();
-    for command in commands(script) {
-        let [program, verb, ..] = command.as_slice() else { continue };
-        match (program.as_str(), verb.as_str()) {
-            ("conda" | "mamba" | "micromamba" | "source", "activate") => found.insert(SetupCommand::CondaActivate),
-            ("module", "load" | "add") | ("ml", _) => found.insert(SetupCommand::ModuleLoad),
-            ("uv", "run") => found.insert(SetupCommand::UvRun),
-            _ => false,
-        };
-    }
-    found
-}
-
 /// Returns the paths that begin with `/`, `../` or the home, which is written as `~/`. A path with a variable or a
 /// pattern is cut back to its last whole folder. Folders that the script makes are left out.
 pub(super) fn outside_paths(script: &str) -> BTreeSet<String> {
     let mut named = BTreeSet::new();
     let mut made = BTreeSet::new();
     for command in commands(script) {
-        let paths = command.iter().flat_map(|word| word.split(['=', ',', '<'])).filter_map(outside_path);
+        let words = command.iter().filter(|word| !word.contains("://"));
+        let paths = words.flat_map(|word| word.split(['=', ',', '<', ':'])).filter_map(outside_path);
         match command.first().map(String::as_str) {
             Some("mkdir") => made.extend(paths),
             Some("echo" | "printf" | "ssh") => {}
@@ -87,25 +66,12 @@ mod tests {
             ("python train.py --data=/data/a --more \"$HOME/b\" ../c", "../c /data/a ~/b"),
             ("DATA=${HOME}/sets/$NAME/x; cat </in/*.csv", "/in ~/sets"),
             ("#!/opt/sh\n#SBATCH -o /logs/a\ntrain # was /old", ""),
+            ("export PATH=$HOME/.local/bin:/x:$PATH", "/x ~/.local/bin"),
             ("mkdir -p ~/out\ntrain --to ~/out/a > /logs/b", ""),
             ("echo /a; curl https://host/b; cat $DIR/c d/e /$X", ""),
         ];
         for (script, right) in rows {
             assert_eq!(Vec::from_iter(outside_paths(script)).join(" "), right, "{script}");
-        }
-    }
-
-    #[test]
-    fn commands_of_the_login_node_are_found_only_where_they_run() {
-        use SetupCommand::{CondaActivate, ModuleLoad};
-        let rows: [(&str, &[SetupCommand]); 4] = [
-            ("module load cuda && conda activate ml", &[CondaActivate, ModuleLoad]),
-            ("if true; then micromamba activate x; fi", &[CondaActivate]),
-            ("# conda activate x\necho module load y", &[]),
-            ("source .venv/bin/activate", &[]),
-        ];
-        for (script, right) in rows {
-            assert_eq!(Vec::from_iter(setup_commands(script)), right, "{script}");
         }
     }
 }

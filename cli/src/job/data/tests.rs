@@ -43,14 +43,16 @@ impl Tree {
     }
 
     /// Returns a user whose home is `h` and whose workspace is `h/w`.
-    fn submitter(&self, variables: &[(&'static str, &str)]) -> Submitter {
+    pub(super) fn submitter(&self, variables: &[(&str, &str)]) -> Submitter {
         fs::create_dir_all(self.path("h/w")).unwrap();
         let root = self.root.to_str().unwrap();
         Submitter {
             workspace: self.path("h/w"),
             home: self.path("h"),
             job_home: self.path("h"),
-            variables: variables.iter().map(|(name, value)| (*name, value.replace('@', root))).collect(),
+            is_remote: false,
+            data: Vec::new(),
+            variables: variables.iter().map(|(name, value)| ((*name).to_owned(), value.replace('@', root))).collect(),
         }
     }
 
@@ -76,14 +78,19 @@ fn prepare(submitter: Submitter, options: &str, script: &str) -> anyhow::Result<
         }
     }
     let root = submitter.workspace.clone();
-    let mut project = Project::scan(&parsed, submitter, &mut |_| {})?;
+    let mut project = Project::scan(
+        &parsed,
+        &Script { text: script, has_env_image: true, ..Script::default() },
+        submitter,
+        &mut |_| {},
+    )?;
     let workspace = outgoing::scan_with_data(&root, &FileList::default(), &project.roots())?;
     project.settle_paths(&workspace.list, script)?;
     Ok((project, workspace))
 }
 
 /// A venv whose Python is behind the link that uv keeps for each minor version.
-const UV_PROJECT: &str = "h/uv/3.12.9/bin/python3.12=x h/uv/3.12>3.12.9 \
+pub(super) const UV_PROJECT: &str = "h/uv/3.12.9/bin/python3.12=x h/uv/3.12>3.12.9 \
                           h/w/.venv/pyvenv.cfg=home=@/h/uv/3.12/bin h/w/.venv/bin/python>@/h/uv/3.12/bin/python3.12";
 
 #[test]
@@ -200,16 +207,14 @@ fn what_stays_behind_is_named_with_the_option_that_brings_it() {
         ),
         (format!("{editable} e/site-packages/all.pth=@/h"), "--env=../../e", "", "submit from that folder"),
         ("h/d/.git/annex/objects/".to_owned(), "~/d", "", "add --data=~/d/.git/annex/objects"),
-        (UV_PROJECT.to_owned(), "--env", "uv run train.py", "has no uv"),
-        (UV_PROJECT.to_owned(), "--env", "conda activate x", "--env makes it unnecessary"),
         ("h/d/a=1".to_owned(), "", "cd ~/; train $HOME/d/a ~/missing ~/w /usr/bin/env /tmp", "add --data=~/d"),
     ];
     for (entries, options, script, right) in rows {
         let tree = Tree::new(&entries);
         let (project, workspace) = prepare(tree.submitter(&[]), options, script).unwrap();
         let mut lines = project.warnings(&workspace);
-        lines.extend(project.warnings_about_programs(&workspace, script));
-        lines.extend(project.hints_about_paths(script));
+        lines.extend(project.warning_about_environment(&workspace));
+        lines.extend(project.warnings_about_paths(script));
         assert!(matches!(&lines[..], [line] if line.contains(right)), "{entries}: {lines:?}");
     }
 }
@@ -265,7 +270,7 @@ fn scratch_on_a_folder_of_results_gets_a_warning() {
     for (path, access, words) in rows {
         let data = vec![DataRequest { path: path.to_owned(), access: Some(access) }];
         let options = ProjectOptions { data, ..ProjectOptions::default() };
-        let project = Project::scan(&options, tree.submitter(&[]), &mut |_| {}).unwrap();
+        let project = Project::scan(&options, &Script::default(), tree.submitter(&[]), &mut |_| {}).unwrap();
         let said = project.warnings_about_scratch(returned_to).unwrap().concat();
         assert!(said.contains(words) && said.is_empty() == words.is_empty(), "{path}: {said}");
     }

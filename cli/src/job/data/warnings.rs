@@ -9,17 +9,12 @@ use gpun_depot::{
     data::DataScan,
     list,
     outgoing::{OutgoingFiles, StayReason},
-    program_state,
+    program_state, size,
     walk::IGNORE_FILE,
 };
 use gpun_proto::{core::depot::DataAccess, pb::FileList};
 
-use super::{
-    Project,
-    paths::is_system_folder,
-    python,
-    script::{self, SetupCommand},
-};
+use super::{Project, paths::is_system_folder, python, script};
 
 /// The most warnings of one kind.
 const WARNINGS_MAX: usize = 10;
@@ -35,7 +30,7 @@ enum SendOption {
 impl Project {
     /// Returns a line for each thing that the job certainly lacks.
     pub(crate) fn warnings(&self, workspace: &OutgoingFiles) -> Vec<String> {
-        let mut lines = Vec::new();
+        let mut lines: Vec<String> = self.setup.warnings.iter().take(WARNINGS_MAX).cloned().collect();
         for path in list::leading_out(&workspace.list, self.paths.workspace()) {
             let link = self.paths.workspace().join(path);
             if lines.len() < WARNINGS_MAX && !self.paths.is_found_in_job(&link) {
@@ -76,7 +71,8 @@ impl Project {
     ) -> io::Result<Vec<String>> {
         let mut lines = Vec::new();
         for (folder, access) in &self.access {
-            if *access != DataAccess::Scratch || self.submitter.is_in_cache(folder, folder) {
+            let is_for_programs = self.submitter.is_in_cache(folder, folder) || python::kind_of(folder).is_some();
+            if *access != DataAccess::Scratch || is_for_programs {
                 continue;
             }
             if !program_state::is_for_results(folder) && returned_to(folder)?.entries.is_empty() {
@@ -129,42 +125,35 @@ impl Project {
         })
     }
 
-    /// Returns a line for each thing that the job lacks unless its image has it.
-    pub(crate) fn warnings_about_programs(&self, workspace: &OutgoingFiles, script: &str) -> Vec<String> {
-        let mut lines = Vec::new();
-        if self.environment.is_none() {
-            let in_workspace = workspace.environments.iter().map(|path| self.paths.workspace().join(path));
-            let mut candidates = python::activated(&self.submitter).into_iter().chain(in_workspace);
-            if let Some(path) =
-                candidates.find(|path| path.canonicalize().is_ok_and(|real| !self.paths.touches_data(&real)))
-            {
-                let shown = self.shown(&path);
-                lines.push(format!("the environment {shown} is not sent: add --env={} to run in it", quoted(&shown)));
-            }
+    /// Names an environment that stays behind, if the job brings none. Its image may have the programs.
+    pub(crate) fn warning_about_environment(&self, workspace: &OutgoingFiles) -> Option<String> {
+        if !self.setup.environments.is_empty() || !self.setup.warnings.is_empty() {
+            return None;
         }
-        for command in script::setup_commands(script) {
-            let line = match command {
-                SetupCommand::CondaActivate if self.environment.is_some() => {
-                    "`conda activate` will fail in the job; --env makes it unnecessary, so append `|| true`"
-                }
-                SetupCommand::CondaActivate => "`conda activate` will fail in the job: use --env=NAME instead",
-                SetupCommand::UvRun
-                    if self.environment.as_ref().is_some_and(|own| own.path.join("bin/uv").exists()) =>
-                {
-                    continue;
-                }
-                SetupCommand::UvRun => "`uv run` will fail in the job, which has no uv: with --env, leave it out",
-                SetupCommand::ModuleLoad => {
-                    "`module load` will fail in the job: take those programs from --env or --container-image"
-                }
-            };
-            lines.push(line.to_owned());
-        }
-        lines
+        let in_workspace = workspace.environments.iter().map(|path| self.paths.workspace().join(path));
+        let selected = self.setup.unsent_environment.clone().or_else(|| python::activated(&self.submitter));
+        let mut candidates = selected.into_iter().chain(in_workspace);
+        let path = candidates.find(|path| path.canonicalize().is_ok_and(|real| !self.paths.touches_data(&real)))?;
+        let shown = self.shown(&path);
+        Some(format!("the environment {shown} is not sent: add --env={} to run in it", quoted(&shown)))
+    }
+
+    pub(crate) fn warnings_about_variables(&self, is_exported: impl Fn(&str) -> bool) -> Vec<String> {
+        self.setup.warnings_about_variables(is_exported)
+    }
+
+    /// Lists the software that the job brings, with its size.
+    pub(crate) fn describe_software(&self) -> Vec<String> {
+        let paths = self.setup.software_folders();
+        let describe = |path: &PathBuf| {
+            let scan = self.scans.iter().find(|scan| path.canonicalize().is_ok_and(|real| real == scan.root))?;
+            Some(format!("{} ({})", self.shown(path), size(list::bytes(&scan.list))))
+        };
+        paths.filter_map(describe).collect()
     }
 
     /// Returns a line for each path in the script that exists here and not in the job. The script may not need it.
-    pub(crate) fn hints_about_paths(&self, script: &str) -> Vec<String> {
+    pub(crate) fn warnings_about_paths(&self, script: &str) -> Vec<String> {
         let mut lines = Vec::new();
         for word in script::outside_paths(script) {
             let Ok(path) = self.submitter.absolute(&word) else { continue };
@@ -172,10 +161,20 @@ impl Project {
             let is_jobs_own = word.starts_with('/')
                 && !real.starts_with(&self.submitter.home)
                 && JOBS_OWN_FOLDERS.iter().any(|folder| path.starts_with(folder));
+            let is_substituted = self.setup.substitutes_path(&path);
             let is_above_own = self.submitter.home.starts_with(&real) || self.paths.workspace().starts_with(&real);
-            if !is_jobs_own && !is_above_own && !is_system_folder(&real) && !self.paths.is_found_in_job(&path) {
+            if !is_jobs_own
+                && !is_above_own
+                && !is_substituted
+                && !is_system_folder(&real)
+                && !self.paths.is_found_in_job(&path)
+            {
                 lines.push(format!("the script names {word}, which the job will not find{}", self.advice(&path)));
             }
+        }
+        for program in &self.setup.other_programs {
+            let remedy = "load its module in the script, or put its folder into the script's PATH";
+            lines.push(format!("the job will not find {}: {remedy}{}", self.shown(program), self.advice(program)));
         }
         lines.truncate(WARNINGS_MAX);
         lines
@@ -190,7 +189,7 @@ impl Project {
             _ => real.parent().unwrap_or(&real).to_owned(),
         };
         self.submitter.check_data_folder(&folder).ok()?;
-        let is_environment = self.environment.is_none() && python::kind_of(&folder).is_some();
+        let is_environment = self.setup.environments.is_empty() && python::kind_of(&folder).is_some();
         Some((
             if is_environment { SendOption::Env } else { SendOption::Data },
             quoted(&self.shown(&folder)).to_string(),

@@ -29,6 +29,7 @@ const PROFILE_FILE: &str = "/etc/profile.d/zz-gpun-environment.sh";
 
 /// Sets the variables of the job's environment, if it has one, in `env`. That must have a `PATH`.
 pub(in crate::container) fn activate(spec: &LaunchSpec, env: &mut Vec<RawText>) {
+    remove_variable(env, gpun_proto::SUBSTITUTES_VARIABLE);
     let Some(environment) = spec.environment() else { return };
     if let Environment::Conda(prefix) = environment
         && let Some(folder) = spec.data_folders().iter().find(|folder| folder.path == Path::new(prefix))

@@ -4,5 +4,6 @@ mod conda_variables;
 mod dropped;
 pub(super) mod environment;
 pub(super) mod mounts;
+pub(crate) mod substitutes;
 
 pub(crate) use self::dropped::{describe_dropped_files, named_caches};

@@ -1,0 +1,152 @@
+//! Finds the software and the variables that a script selects, so that its lines succeed in a sealed job (ADR 0071).
+//!
+//! The script is read, and the managers are asked. None of the user's lines runs here.
+
+mod activation;
+mod finder;
+mod managers;
+mod modules;
+mod selection;
+mod shell;
+mod substitutes;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
+
+use gpun_compat::submit::project::EnvironmentRequest;
+
+use self::{
+    managers::Managers,
+    shell::{Start, UNKNOWN, is_known},
+    substitutes::{SETUP_FILE, Substitutes},
+};
+use super::{Submitter, python::Environment};
+use crate::job::login::Variables;
+
+/// The value of `--env` that leaves the script's software to the job's image.
+const NO_ENVIRONMENT: &str = "none";
+
+pub(crate) const OVERRIDE_ADVICE: &str = "--env=none submits the job without the software that its script selects";
+
+/// A script, and the options that decide what is looked for in it.
+#[derive(Default)]
+pub(crate) struct Script<'a> {
+    pub text: &'a str,
+    pub args: &'a [String],
+    /// The user has chosen an image, which may have the software.
+    pub has_image: bool,
+    /// The cluster has an image with this machine's Python.
+    pub has_env_image: bool,
+}
+
+/// What a job needs for the lines of its script that set it up.
+#[derive(Debug, Default)]
+pub(super) struct Setup {
+    /// The one of `--env` comes first.
+    pub environments: Vec<Environment>,
+    /// An environment that the script selects, and that is left to the job's image.
+    pub unsent_environment: Option<PathBuf>,
+    /// The folders of modules and of managers.
+    pub folders: BTreeSet<PathBuf>,
+    /// The script installs packages, so it must be able to write to its environments.
+    pub installs_packages: bool,
+    /// The environment that is active when the script starts: that of `--env`, or the caller's if the script uses it.
+    pub active: Option<PathBuf>,
+    /// The programs that the script finds here by the caller's `PATH`, outside the system and its software.
+    pub other_programs: BTreeSet<PathBuf>,
+    /// The caller's variables that the script uses, and that cannot be secrets.
+    pub variables: BTreeMap<String, String>,
+    /// The names of the others that it uses.
+    withheld_variables: Vec<String>,
+    /// The values that the script gives its variables, as far as they are known.
+    pub assigned: BTreeMap<String, String>,
+    pub warnings: Vec<String>,
+    substitutes: Substitutes,
+}
+
+impl Setup {
+    pub(super) fn find(
+        request: Option<&EnvironmentRequest>,
+        script: &Script<'_>,
+        submitter: &Submitter,
+    ) -> anyhow::Result<Self> {
+        let mut variables = submitter.variables.clone();
+        variables.insert("HOME".to_owned(), submitter.home.to_string_lossy().into_owned());
+        let read_file = |path: &Path| submitter.read_script(path);
+        let start =
+            Start { folder: &submitter.workspace, args: script.args, variables: &variables, read_file: &read_file };
+        let mut reading = shell::read(script.text, &start);
+
+        let mut setup = Self::default();
+        setup.choose_variables(&reading.used, submitter);
+        // A search path is of use even if some of its entries are unknown.
+        reading.assigned.retain(|name, value| is_known(value) || name == "PATH");
+        variables.extend(reading.assigned.iter().map(|(name, value)| (name.clone(), value.replace(UNKNOWN, ""))));
+        setup.assigned = std::mem::take(&mut reading.assigned);
+        if request == Some(&EnvironmentRequest::Named(NO_ENVIRONMENT.to_owned())) {
+            return Ok(setup);
+        }
+        let managers = Managers { submitter, variables, named_installations: Vec::new() };
+        finder::find_software(setup, request, script, managers, &reading)
+    }
+
+    pub(super) fn software_folders(&self) -> impl Iterator<Item = &PathBuf> {
+        self.environments.iter().map(|environment| &environment.path).chain(&self.folders)
+    }
+
+    fn choose_variables(&mut self, used: &BTreeSet<String>, submitter: &Submitter) {
+        for name in used.iter().filter(|name| !variables::belongs_to_machine(name)) {
+            let Some(value) = submitter.variables.get(name) else { continue };
+            if variables::is_harmless(name, value, |path| submitter.workspace.join(path).exists()) {
+                self.variables.insert(name.clone(), value.clone());
+            } else {
+                self.withheld_variables.push(name.clone());
+            }
+        }
+    }
+
+    /// Warns of the variables that the script uses, and that stay behind unless `is_exported` holds for them.
+    pub(super) fn warnings_about_variables(&self, is_exported: impl Fn(&str) -> bool) -> Vec<String> {
+        let withheld = self.withheld_variables.iter().map(String::as_str).filter(|name| !is_exported(name));
+        let (secret, other): (Vec<&str>, Vec<&str>) = withheld.partition(|name| variables::suggests_secret(name));
+        let groups = [(secret, "may be secret"), (other, "has a long or unusual value")];
+        let lines = groups.into_iter().filter(|(names, _)| !names.is_empty()).map(|(names, why)| {
+            let names = names.join(",");
+            format!("the script uses {names}, which {why} and is not sent: add --export={names}")
+        });
+        lines.collect()
+    }
+
+    /// Returns true if the job has a substitute at this path, or below it.
+    pub(super) fn substitutes_path(&self, path: &Path) -> bool {
+        self.substitutes.files().keys().any(|file| file.starts_with(path))
+    }
+
+    /// Returns the variables that make the job's node add the substitutes. It leaves out those of which `is_sent` holds.
+    pub(super) fn substitute_variables(
+        &self,
+        submitter: &Submitter,
+        is_sent: impl Fn(&Path) -> bool,
+    ) -> Vec<(&'static str, String)> {
+        let mut files = self.substitutes.files();
+        files.retain(|path, _| path.to_str().is_some() && !is_sent(path));
+        for (path, text) in files.clone() {
+            files.extend(path.strip_prefix(&submitter.home).map(|inside| (submitter.job_home.join(inside), text)));
+        }
+        let Ok(text) = serde_json::to_string(&files) else { return Vec::new() };
+        if files.is_empty() {
+            return Vec::new();
+        }
+        vec![(gpun_proto::SUBSTITUTES_VARIABLE, text), ("BASH_ENV", SETUP_FILE.to_owned())]
+    }
+}
+
+/// Keeps the variables whose names and values are text.
+pub(super) fn as_text(variables: Variables) -> BTreeMap<String, String> {
+    variables.into_iter().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect()
+}
