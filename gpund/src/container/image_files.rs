@@ -36,6 +36,10 @@ impl ImageFiles {
         &self.root
     }
 
+    pub fn has(&self, path: &Path) -> bool {
+        raw::open_inside(&self.root, path).is_ok()
+    }
+
     pub fn has_folder(&self, path: &Path) -> bool {
         self.open_folder(path).is_ok()
     }
@@ -88,11 +92,8 @@ impl ImageFiles {
         self.put_with_mode(path, content, 0o644)
     }
 
-    /// Writes a file that everybody may run, unless the image has something at `path`.
-    pub fn add_program(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        if path.file_name().is_none() || raw::open_inside(&self.root, path).is_ok() {
-            return Ok(());
-        }
+    /// Like [`Self::put_file`], for a file that everybody may run.
+    pub fn put_program(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         self.put_with_mode(path, content, 0o755)
     }
 

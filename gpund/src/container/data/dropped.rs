@@ -45,7 +45,7 @@ pub(crate) fn named_caches(env: &[RawText]) -> Vec<&Path> {
 }
 
 fn is_in_cache(path: &Path, caches: &[&Path]) -> bool {
-    path.iter().any(|name| name == ".cache" || name == "__pycache__")
+    path.iter().any(|name| name == ".cache" || name == "__pycache__" || name == ".lock")
         || caches.iter().any(|cache| path.starts_with(cache))
 }
 
@@ -78,7 +78,7 @@ fn describe_changes(changes: &Path, folder: &Path, caches: &[&Path]) -> Option<S
         count => format!(" and {count} more"),
     };
     Some(format!(
-        "what it wrote in the :scratch folder {} was dropped: {}{more}; results belong in the workspace",
+        "what it wrote in {} was dropped: {}{more}; results belong in the workspace",
         quoted(folder),
         named.join(", ")
     ))
