@@ -222,6 +222,7 @@ impl Leadership {
             volatile: volatile.clone(),
             users: Arc::new(UserDirectory::default()),
             listings: Listings::default(),
+            advice_pause_end: tokio::sync::Mutex::default(),
             about: about.clone(),
             filter: FilterPool::new(about.cluster_dir.clone()),
             access: HttpAuth::new(config.clone()),

@@ -46,6 +46,17 @@ impl State {
         Some(format!("only machines without your home have what the job asks for: {}", way_to_seal(&spec)))
     }
 
+    /// Returns a plain batch job's request as a sealed one, if its user has not decided against that and a machine that
+    /// is apart has free processors.
+    #[doc(hidden)]
+    pub fn sealed_alternative(&self, spec: &JobSpec) -> Option<JobSpec> {
+        if spec.is_sealed() || spec.needs_home || spec.client.is_some() || spec.nodes_min() > 1 {
+            return None;
+        }
+        let has_room = |node: &&Node| node.inventory.apart && node.takes_jobs() && node.cpus_free() > 0;
+        self.nodes_asked_for(spec).iter().any(has_room).then(|| self.as_sealed(spec))?
+    }
+
     fn lacks_only_nodes_for_training(&self, owner: &Owner, spec: &JobSpec) -> bool {
         let mut spec = spec.clone();
         fill_in_defaults(self, &mut spec);
@@ -77,7 +88,11 @@ impl State {
             nodes_max: Some(1),
             client: None,
             image: Some(spec.image.clone().unwrap_or(Box::new(any_image))),
-            workspace: Some(Box::new(Workspace { porter: submit_node.name.clone(), ..Workspace::default() })),
+            workspace: Some(Box::new(Workspace {
+                porter: submit_node.name.clone(),
+                list: Some(Digest([0; 32])),
+                ..Workspace::default()
+            })),
             ..spec.clone()
         })
     }

@@ -59,6 +59,8 @@ pub struct Service {
     pub users: Arc<UserDirectory>,
     /// Limits the long answers that are in progress.
     pub listings: Listings,
+    /// Until then, no submission gets the advice to seal its job.
+    pub(crate) advice_pause_end: tokio::sync::Mutex<Option<std::time::Instant>>,
     /// Facts about this controller, such as its host and cluster folder.
     pub about: ControllerInfo,
     /// Runs the site's `job_submit.lua`.

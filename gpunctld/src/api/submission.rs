@@ -1,5 +1,7 @@
 //! Submits jobs: checks the request, decides whose job it is, and proposes it together with its files.
 
+use std::time::Instant;
+
 use gpun_compat::rest;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
@@ -13,10 +15,14 @@ use gpun_proto::{encode, pb};
 
 use super::{
     Error, blocking,
-    read::estimate::{Estimate, JobRequest, estimate},
+    read::estimate::{Estimate, JobRequest, advice_to_seal, estimate},
     service::Service,
 };
 use crate::{filter::verdict::JobFiles, log::propose::clock_now, users::UserDirectory};
+
+/// After advice to seal a job has been worked out, none is for this many times as long as that took. So it cannot slow
+/// down a stream of submissions.
+const ADVICE_PAUSE_FACTOR: u32 = 20;
 
 /// A caller's request for a job, or for the components of a heterogeneous job.
 #[derive(Debug)]
@@ -41,8 +47,8 @@ struct ValidSubmission {
 }
 
 impl Service {
-    /// Submits a job, and adds to `messages` the lines that the site's filter has for the user, and any advice on a
-    /// refusal. Repeating a request with the same `id` creates no second job.
+    /// Submits a job, and adds to `messages` the lines that the site's filter has for the user, and any advice.
+    /// Repeating a request with the same `id` creates no second job.
     pub async fn submit(
         &self,
         caller: &Caller,
@@ -61,11 +67,31 @@ impl Service {
             // An earlier try may have been applied meanwhile, and its user must not be told that there is no job.
             return self.fresh_view().await?.request(id).ok_or(error);
         }
+        let advice = self.advice_to_seal(job).await?;
         match self.propose_submission(id, submission, messages).await? {
-            Outcome::Submitted { job } => Ok(job),
+            Outcome::Submitted { job } => {
+                messages.extend(advice);
+                Ok(job)
+            }
             Outcome::Refused(refusal) => Err(refusal.into()),
             _ => Err(Error::internal("unexpected outcome of a submission")),
         }
+    }
+
+    async fn advice_to_seal(&self, job: &JobRequest) -> Result<Option<String>, Error> {
+        let state = self.view();
+        let Some(sealed) = state.sealed_alternative(&job.spec).filter(|_| job.components.is_empty()) else {
+            return Ok(None);
+        };
+        let started = Instant::now();
+        let Ok(mut pause_end) = self.advice_pause_end.try_lock() else { return Ok(None) };
+        if pause_end.is_some_and(|end| started < end) {
+            return Ok(None);
+        }
+        let (plan, job) = (self.volatile.plan.load_full(), job.clone());
+        let advice = blocking(move || advice_to_seal(&state, &plan, job, sealed, clock_now())).await?;
+        *pause_end = Some(started + started.elapsed() * ADVICE_PAUSE_FACTOR);
+        Ok(advice)
     }
 
     /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names. A sealed

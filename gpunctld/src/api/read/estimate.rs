@@ -1,4 +1,4 @@
-//! Estimates when a job would start if it were submitted now, for `sbatch --test-only`.
+//! Estimates when a job would start if it were submitted now, for `sbatch --test-only` and for the advice to seal it.
 //!
 //! The job is submitted to a copy of the state, and the whole queue is planned with the job in it.
 
@@ -20,6 +20,9 @@ const RESERVATIONS_MAX: usize = 500;
 /// Most plans per estimate. A plan that stops at its placement limit is applied to the copy of the state, then planning
 /// continues.
 const PLANS_MAX: u32 = 4;
+
+/// A plain job is advised to become sealed if it would then start at least this much sooner.
+const MUCH_SOONER_S: u64 = 15 * 60;
 
 /// A job's request together with its owner.
 #[derive(Debug, Clone)]
@@ -83,6 +86,29 @@ pub fn estimate(
         return estimate_waiting(&trial, &plan, job);
     }
     Ok(None)
+}
+
+/// Returns a line for the user of the plain job `wanted`, if it would start much sooner with the request `sealed`.
+pub(crate) fn advice_to_seal(
+    state: &State,
+    last_plan: &Plan,
+    wanted: JobRequest,
+    sealed: JobSpec,
+    now: TimeMs,
+) -> Option<String> {
+    let start_of = |request| Some(estimate(state, last_plan, request, now).ok()??.start);
+    let sealed_start = start_of(JobRequest { spec: sealed, ..wanted.clone() })?;
+    let how_much = match start_of(wanted) {
+        Some(start) if start < sealed_start.plus_s(MUCH_SOONER_S) => return None,
+        Some(start) if start < sealed_start.plus_s(86_400) => {
+            format!("up to {} minutes", (start.0 - sealed_start.0) / 60_000)
+        }
+        _ => "much".to_owned(),
+    };
+    Some(format!(
+        "the job waits for a machine that has your home, and another lab's could start it {how_much} sooner: cancel it, \
+         and submit it with --workspace=sync"
+    ))
 }
 
 /// Reads the estimate from the verdict on a job that a finished plan has not placed.
@@ -170,28 +196,37 @@ mod tests {
         assert!(!outcomes.iter().any(|outcome| matches!(outcome, Outcome::Refused(_))), "{outcomes:?}");
     }
 
-    /// Two nodes of four CPUs, of which a job has all of `n1` for ten minutes.
-    fn cluster() -> State {
-        let mut state = State::default();
-        let inventory = Inventory {
+    fn inventory() -> Inventory {
+        Inventory {
             cpus: 4,
             sockets: 1,
             cores_per_socket: 4,
             threads_per_core: 1,
             memory: MemoryMib(1000),
+            seals: true,
+            has_depot: true,
             ..Inventory::default()
-        };
+        }
+    }
+
+    /// Two nodes of four CPUs, of which a job has all of `n1` for ten minutes.
+    fn cluster() -> State {
+        let mut state = State::default();
         let settings = Settings { def_mem_per_cpu: Some(MemoryMib(1)), ..Settings::default() };
-        let register =
-            |name: &str| Command::RegisterNode { name: name.to_owned(), inventory: Box::new(inventory.clone()) };
+        let register = |name: &str| Command::RegisterNode { name: name.to_owned(), inventory: Box::new(inventory()) };
         let commands = vec![
             Command::Configure { settings: Box::new(settings), partitions: vec![Partition::all_nodes("main")] },
             register("n1"),
             register("n2"),
         ];
         applied(&mut state, commands);
-        let job = submit(&mut state, wanted(asks(1, 4, 600)), NOW).expect("accepted");
-        let node = state.node_named("n1").expect("node").id;
+        fill(&mut state, "n1", 600);
+        state
+    }
+
+    fn fill(state: &mut State, node: &str, limit_s: u64) {
+        let job = submit(state, wanted(asks(1, 4, limit_s)), NOW).expect("accepted");
+        let node = state.node_named(node).expect("node").id;
         let alloc = NodeAlloc { node, cpus: (0..4).collect(), memory: MemoryMib(4), tasks: 1, gres: Vec::new() };
         let place = Command::Place(Placement {
             job,
@@ -203,8 +238,31 @@ mod tests {
             priority: None,
             starts_over: false,
         });
-        applied(&mut state, vec![place]);
-        state
+        applied(state, vec![place]);
+    }
+
+    #[test]
+    fn a_plain_job_is_advised_to_become_sealed_if_it_would_start_much_sooner() {
+        // The time limit of a job that fills `n2` too, the request, and the words of the advice.
+        let rows = [
+            (Some(3600), asks(1, 4, 60), None),
+            (Some(3600), JobSpec { exclude: vec!["n1".to_owned()], ..asks(1, 4, 60) }, Some("up to 60 minutes sooner")),
+            (Some(3600), JobSpec { exclude: vec!["n1".to_owned()], needs_home: true, ..asks(1, 4, 60) }, None),
+            (Some(3600), JobSpec { node_list: vec!["n2".to_owned()], ..asks(1, 4, 60) }, None),
+            (None, JobSpec { exclude: vec!["n1".to_owned()], ..asks(1, 4, 60) }, None),
+        ];
+        for (limit_s, spec, words) in rows {
+            let mut state = cluster();
+            let lab = Inventory { apart: true, ..inventory() };
+            applied(&mut state, vec![Command::RegisterNode { name: "lab".to_owned(), inventory: Box::new(lab) }]);
+            if let Some(limit_s) = limit_s {
+                fill(&mut state, "n2", limit_s);
+            }
+            let sealed = state.sealed_alternative(&spec);
+            let advice = sealed.and_then(|sealed| advice_to_seal(&state, &Plan::default(), wanted(spec), sealed, NOW));
+            assert_eq!(advice.is_some(), words.is_some(), "{advice:?}");
+            assert!(advice.unwrap_or_default().contains(words.unwrap_or_default()));
+        }
     }
 
     #[test]
