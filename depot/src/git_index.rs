@@ -1,4 +1,4 @@
-//! Asks git which files it tracks, because its ignore patterns do not apply to those.
+//! Asks git which files it tracks, because its ignore patterns do not apply to those, and what is checked out.
 //!
 //! Git reads the index itself, in whichever format it has written it. A repository may come from anywhere, so the
 //! settings by which `git ls-files` would run a program are overridden.
@@ -11,7 +11,27 @@ use std::{
     process::{Command, Stdio},
 };
 
+pub use crate::ignore_rules::repository_top;
 use crate::{error::if_present, ignore_rules::own_git_folder};
+
+/// What a repository has checked out, as `git rev-parse` prints it.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Head {
+    pub commit: String,
+    pub short_commit: String,
+    /// It is `HEAD` without a branch.
+    pub branch: String,
+}
+
+/// Fails for a repository without a commit.
+pub fn head(top: &Path) -> io::Result<Head> {
+    let output = ask(top, top, &["rev-parse", "HEAD", "--abbrev-ref", "HEAD"])?;
+    let text = String::from_utf8_lossy(&output);
+    let (commit, branch) = text.trim().split_once('\n').unwrap_or_default();
+    let short_commit = String::from_utf8_lossy(&ask(top, top, &["rev-parse", "--short", "HEAD"])?).trim().to_owned();
+    Ok(Head { commit: commit.to_owned(), short_commit, branch: branch.to_owned() })
+}
 
 /// Returns the paths in the index of the repository at `top` that are below `folder`, relative to that folder.
 pub(crate) fn tracked_paths(top: &Path, folder: &Path) -> io::Result<Vec<Vec<u8>>> {
@@ -22,24 +42,30 @@ pub(crate) fn tracked_paths(top: &Path, folder: &Path) -> io::Result<Vec<Vec<u8>
     if if_present(fs::metadata(git_folder.join("index")))?.is_none() {
         return Ok(Vec::new());
     }
+    let output = ask(top, folder, &["ls-files", "-z", "--cached"])?;
+    Ok(output.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect())
+}
+
+/// Runs git in `folder`, and returns its output.
+fn ask(top: &Path, folder: &Path, args: &[&str]) -> io::Result<Vec<u8>> {
     // Anybody can make a repository in a folder such as `/tmp`, and must not choose which files are sent from below it.
     let owner = fs::symlink_metadata(top.join(".git"))?.uid();
     if owner != nix::unistd::geteuid().as_raw() && owner != fs::metadata(folder)?.uid() {
         return Err(io::Error::other("the repository belongs to another user"));
     }
-    let output = match list_command(top, &git_folder, folder).output() {
+    let output = match command_in(top, folder).args(args).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(io::Error::other("git is not installed")),
         output => output?,
     };
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
         let why = said.lines().last().map_or_else(|| output.status.to_string(), str::to_owned);
-        return Err(io::Error::other(format!("`git ls-files` has failed: {why}")));
+        return Err(io::Error::other(format!("`git {}` has failed: {why}", args[0])));
     }
-    Ok(output.stdout.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect())
+    Ok(output.stdout)
 }
 
-fn list_command(top: &Path, git_folder: &Path, folder: &Path) -> Command {
+fn command_in(top: &Path, folder: &Path) -> Command {
     let mut git = Command::new("git");
     // In a hook or an alias, these variables name another repository or index.
     for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"GIT_")) {
@@ -49,8 +75,8 @@ fn list_command(top: &Path, git_folder: &Path, folder: &Path) -> Command {
     git.env("GIT_NO_LAZY_FETCH", "1").env("GIT_ALLOW_PROTOCOL", "");
     git.args(["--no-pager", "-c", "core.fsmonitor=", "-c", "core.hooksPath=/dev/null"]);
     // If git searched for the repository, it could take files that a job has returned for a bare one.
-    git.arg("--git-dir").arg(git_folder).arg("--work-tree").arg(top);
-    git.arg("-C").arg(folder).args(["ls-files", "-z", "--cached"]);
+    git.arg("--git-dir").arg(own_git_folder(top)).arg("--work-tree").arg(top);
+    git.arg("-C").arg(folder);
     // A relative entry of `PATH` must not lead into the workspace.
     git.current_dir("/").stdin(Stdio::null());
     git

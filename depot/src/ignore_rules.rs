@@ -100,7 +100,7 @@ impl IgnoreRules {
 }
 
 /// Returns the top of the repository that a folder belongs to.
-pub(crate) fn repository_top(folder: &Path) -> Option<&Path> {
+pub fn repository_top(folder: &Path) -> Option<&Path> {
     folder.ancestors().find(|above| above.join(".git").exists())
 }
 

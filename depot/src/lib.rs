@@ -9,6 +9,7 @@
 //! | [`list`] | lists of files, and what makes one valid |
 //! | [`outgoing`], [`walk`] | which files of a user's folder are sent |
 //! | [`returned`], [`program_state`] | the results of earlier jobs, and files that only look like results |
+//! | `git_index` | asks git about a workspace's repository; internal |
 //! | `upload` | how any file reaches the depot; internal |
 //! | [`send`] | sends a user's folder to the depot |
 //! | [`data`] | sends a job's data folders, within the user's quota |
@@ -31,7 +32,8 @@ pub mod data;
 pub mod error;
 mod folder;
 mod former;
-mod git_index;
+#[doc(hidden)]
+pub mod git_index;
 mod ignore_rules;
 pub mod image_file;
 pub mod list;

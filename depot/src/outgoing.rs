@@ -7,15 +7,17 @@
 //! | a link to the job's data, or a folder on the way to one or to a data folder | is sent |
 //! | matched by a `.gpunignore` | as that line says |
 //! | `.gpun-training/NUMBER/`, a job's saved training | stays |
+//! | a built part of a Python package, if the job brings an environment | is sent |
 //! | matched by git's rules | as that line says, unless git tracks it or an earlier job has returned it |
 //! | `.env` files, `slurm-*.out`, `__pycache__`, environments | stays |
 //! | any other | is sent |
 //!
-//! As in git, a line with `!` does not reach into a folder that is ignored.
+//! As in git, a line with `!` does not reach into a folder that is ignored. Most folders that git ignores are sent empty,
+//! because scripts write there.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
-    fmt,
+    fmt, fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
@@ -31,6 +33,12 @@ use crate::{
     training::is_state_of_a_job,
     walk::{IGNORE_FILE, is_protected},
 };
+
+/// An ignored folder with more entries than this is sent without its subfolders.
+const IGNORED_ENTRIES_MAX: usize = 1000;
+
+/// The most subfolders of ignored folders that are sent, for a whole workspace.
+const IGNORED_SUBFOLDERS_MAX: usize = 100;
 
 /// A user's folder, divided into what is sent and what stays. The contents of files are not read yet.
 ///
@@ -136,6 +144,8 @@ struct OutgoingScan<'a> {
     tracked: HashSet<Vec<u8>>,
     /// The job's data folders, by their paths without links.
     data: Vec<PathBuf>,
+    has_environment: bool,
+    ignored_subfolders_left: usize,
     now_s: i64,
     has_ignored_paths: bool,
     found: OutgoingFiles,
@@ -155,6 +165,8 @@ pub fn scan_with_data(root: &Path, returned: &FileList, data: &[PathBuf]) -> io:
         returned: returned.entries.iter().map(|entry| entry.path.as_slice()).collect(),
         tracked: HashSet::new(),
         data: data.iter().filter_map(|folder| folder.canonicalize().ok()).collect(),
+        has_environment: data.iter().any(|folder| OpenFolder::open(folder).is_ok_and(|top| top.is_environment(b""))),
+        ignored_subfolders_left: IGNORED_SUBFOLDERS_MAX,
         now_s: unix_time_s(),
         has_ignored_paths: false,
         found: OutgoingFiles::default(),
@@ -189,6 +201,9 @@ impl OutgoingScan<'_> {
             }
             let verdict = self.judge(&folder, &scanned);
             if !self.admit(&scanned, &verdict) {
+                if matches!(verdict, Verdict::IgnoredByGit { .. }) {
+                    self.add_emptied(scanned)?;
+                }
                 continue;
             }
             if scanned.is_folder() {
@@ -200,6 +215,31 @@ impl OutgoingScan<'_> {
                 });
             }
             add_entry(&mut self.found.list, scanned.into_entry(self.now_s))?;
+        }
+        Ok(())
+    }
+
+    /// Adds an ignored folder and its subfolders without their files, unless a program could be misled by that.
+    fn add_emptied(&mut self, scanned: ScannedEntry) -> io::Result<()> {
+        let path = list::path(&scanned.entry).to_owned();
+        if !scanned.is_folder() || self.default_reason(&scanned).is_some() || is_protected(scanned.name()) {
+            return Ok(());
+        }
+        let location = self.root.join(&path);
+        // An ignored folder need not be readable.
+        let Ok(count) = fs::read_dir(&location).map(|entries| entries.take(IGNORED_ENTRIES_MAX + 1).count()) else {
+            return Ok(());
+        };
+        if count > 0 && (program_state::may_mark_finished_work(&path) || location.join(".git").exists()) {
+            return Ok(());
+        }
+        let is_entered = count <= IGNORED_ENTRIES_MAX && !program_state::holds_state(&self.root, &path, true);
+        let inside = if is_entered { self.top.scan(&scanned.entry.path).unwrap_or_default() } else { Vec::new() };
+        add_entry(&mut self.found.list, scanned.into_entry(self.now_s))?;
+        for subfolder in inside.into_iter().filter(ScannedEntry::is_folder) {
+            let Some(left) = self.ignored_subfolders_left.checked_sub(1) else { break };
+            self.ignored_subfolders_left = left;
+            self.add_emptied(subfolder)?;
         }
         Ok(())
     }
@@ -322,7 +362,7 @@ impl OutgoingScan<'_> {
                 return Verdict::Stays(StayReason::Training);
             }
             _ if !matches!(folder.verdict, Verdict::Sent) => folder.verdict.clone(),
-            (None, Some(of_git)) if of_git.is_ignored => {
+            (None, Some(of_git)) if of_git.is_ignored && !(self.has_environment && is_built_part(scanned)) => {
                 Verdict::IgnoredByGit { rule: self.reason_of(&of_git), outermost: shown_path(scanned) }
             }
             (None, None) => return self.default_reason(scanned).map_or(Verdict::Sent, Verdict::Stays),
@@ -351,6 +391,15 @@ impl OutgoingScan<'_> {
         }
         reason_by_name(scanned.name(), scanned.is_folder())
     }
+}
+
+/// True for what an editable install leaves among a package's sources: compiled modules, its version and its metadata.
+fn is_built_part(scanned: &ScannedEntry) -> bool {
+    let name = scanned.name();
+    if scanned.is_folder() {
+        return name.ends_with(b".egg-info");
+    }
+    name.ends_with(b".so") || name == b"_version.py" || name == b"version.py"
 }
 
 fn reason_by_name(name: &[u8], is_folder: bool) -> Option<StayReason> {
@@ -477,6 +526,35 @@ pub(crate) mod tests {
             let found = scan_with_data(&temp.path().join("w"), &list(""), &[temp.path().join(data)]).unwrap();
             assert_eq!(sent(&found), right, "{entries}");
             assert_eq!(found.environments, environments.split_whitespace().map(PathBuf::from).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn an_ignored_folder_is_sent_empty_unless_it_could_pass_for_finished_work() {
+        let rows = [
+            ("logs/ logs/a.log=1 logs/train/ logs/train/b=1 logs/version_0/ logs/version_0/c=1", "logs logs/train"),
+            ("checkpoints/ checkpoints/best/ checkpoints/best/model.pt=1", "checkpoints"),
+            ("data/ data/a=1 checkpoint-500/ checkpoint-500/a=1 p.egg-info/ p.egg-info/a=1", ""),
+            ("clone/ clone/.git/ v/ v/pyvenv.cfg=1 __pycache__/", ""),
+            ("data/ run1/", "data run1"),
+            ("logs/ logs/.ssh/ out/ .gpunignore=out", "logs"),
+        ];
+        for (entries, right) in rows {
+            let found = scan(folder(&format!(".gitignore=* {entries}")).path(), &list("")).unwrap();
+            list::check(&found.list).unwrap();
+            assert_eq!(sent(&found), right, "{entries}");
+        }
+    }
+
+    #[test]
+    fn the_built_parts_of_a_package_go_with_an_environment() {
+        let temp = folder(
+            "e/ e/conda-meta/ d/ w/ w/.gitignore=*.so|_*|*-info|build|.g* w/p/ w/p/c.so=1 w/p/_version.py=1 w/p/_key.py=1 \
+             w/p.egg-info/ w/p.egg-info/PKG-INFO=1 w/build/ w/build/c.so=1",
+        );
+        for (data, right) in [("d", "build p"), ("e", "build p p.egg-info p.egg-info/PKG-INFO p/_version.py p/c.so")] {
+            let found = scan_with_data(&temp.path().join("w"), &list(""), &[temp.path().join(data)]).unwrap();
+            assert_eq!(sent(&found), right);
         }
     }
 

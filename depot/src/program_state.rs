@@ -1,5 +1,5 @@
-//! Guesses from names which files are a program's own state, such as checkpoints and results. Only warnings depend on
-//! the guess.
+//! Guesses from names which files are a program's own state, such as checkpoints and results. Only warnings and empty
+//! folders depend on the guess.
 
 use std::{ffi::OsStr, path::Path};
 
@@ -26,10 +26,13 @@ fn has_ending(name: &OsStr, endings: &[&str]) -> bool {
     Path::new(name).extension().is_some_and(|ending| endings.iter().any(|known| ending == *known))
 }
 
+fn is_log(name: &OsStr) -> bool {
+    has_ending(name, &LOG_ENDINGS) || has_word(name, &["tfevents"])
+}
+
 fn may_be_state(name: &OsStr) -> bool {
     let is_hidden = name.as_encoded_bytes().starts_with(b".");
-    let is_log = has_ending(name, &LOG_ENDINGS) || has_word(name, &["tfevents"]);
-    !is_hidden && !is_log && !has_word(name, &INPUT_WORDS)
+    !is_hidden && !is_log(name) && !has_word(name, &INPUT_WORDS)
 }
 
 fn is_checkpoint(name: &OsStr) -> bool {
@@ -50,6 +53,29 @@ pub(crate) fn holds_state(root: &Path, path: &Path, is_folder: bool) -> bool {
     any_below(&folder, may_be_state, |file, _| {
         is_named || file.strip_prefix(&folder).is_ok_and(|inside| inside.iter().any(is_checkpoint))
     })
+}
+
+/// True if a program may take the mere existence of a folder for finished work: a download, a numbered run or
+/// checkpoint, or a tool's own folder such as `NAME.egg-info`.
+pub(crate) fn may_mark_finished_work(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    name.contains(&b'.')
+        || name.last().is_some_and(u8::is_ascii_digit)
+        || path.iter().any(|name| has_word(name, &INPUT_WORDS))
+}
+
+/// Returns the outermost folder of a path that is named like a data set.
+#[doc(hidden)]
+pub fn data_set_of(path: &Path) -> Option<&Path> {
+    let is_data_set = |name: &OsStr| has_word(name, &["data", "dataset", "datasets"]);
+    path.ancestors().filter(|above| above.file_name().is_some_and(is_data_set)).last()
+}
+
+/// True if a path is or holds a file other than a log.
+#[doc(hidden)]
+pub fn may_be_input(path: &Path) -> bool {
+    let is_no_log = |name: &OsStr| !is_log(name);
+    path.file_name().is_some_and(is_no_log) && (path.is_file() || any_below(path, is_no_log, |_, _| true))
 }
 
 /// True if a folder looks like a place for results, even if it is still empty.

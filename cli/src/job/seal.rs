@@ -22,7 +22,7 @@ use gpun_depot::{
 };
 use gpun_proto::{
     core::{Digest, depot::Workspace, spec::JobSpec},
-    pb::file_entry::Kind,
+    pb::{FileList, file_entry::Kind},
 };
 use nix::unistd::getuid;
 
@@ -34,11 +34,7 @@ use super::{
     request,
     sending::{Amount, SendingLine},
 };
-use crate::{
-    cluster,
-    out::{complain, hint},
-    people::People,
-};
+use crate::{cluster, out::complain, people::People};
 
 /// The most paths that one message lists.
 const LISTED_PATHS_MAX: usize = 5;
@@ -75,9 +71,13 @@ pub(crate) fn seal(
     let mut scanned = outgoing::scan_with_data(&folder, &returned, &project.roots())?;
     project.settle_paths(&scanned.list, &script)?;
     returned::check_size(&folder, &scanned.list, &returned, &terms)?;
+    let is_copied_later = submission.spec.dependency.is_some();
+    let about_secrets =
+        project.replace_secrets_files(&mut scanned.list, |name| is_exported(submission, name), is_copied_later)?;
     let required = scanned.required();
-    let added_variables = export_variables(&project, submission);
+    let added_variables = export_variables(&project, submission, &scanned.list);
     if !submission.quiet {
+        warn(program, about_secrets, &submission.spec);
         report(program, submission, &project, &folder, &scanned, &script)?;
         report_what_was_found(program, submission, &project, &added_variables);
     }
@@ -127,7 +127,7 @@ pub(crate) fn seal(
 
     workspace.folders = project.folders(&send_data(&everything, &mut SendingLine::new(submission.quiet))?);
     depot::pin(program, spec)?;
-    workspace.list = if spec.dependency.is_some() {
+    workspace.list = if is_copied_later {
         // The folder is uploaded later, so that it includes the results of the jobs for which this one waits.
         None
     } else {
@@ -198,9 +198,9 @@ fn is_exported(submission: &Submission, name: &str) -> bool {
 
 /// Gives the job the variables of its script, its caches and its substitutes, unless `--export` decides about them.
 /// Returns those of the script as `NAME=value`.
-fn export_variables(project: &Project, submission: &mut Submission) -> Vec<String> {
+fn export_variables(project: &Project, submission: &mut Submission, workspace: &FileList) -> Vec<String> {
     let listed = submission.export_text.clone().unwrap_or_default();
-    let own = project.cache_variables().into_iter().chain(project.substitute_variables());
+    let own = project.cache_variables().into_iter().chain(project.substitute_variables(workspace));
     submission.told.extend(own.filter(|(name, _)| !environment::lists(&listed, name)));
     // With `NONE`, the script has no variables of its caller at home either.
     if submission.export == Export::parse("NONE") {
@@ -238,7 +238,7 @@ fn report(
 ) -> io::Result<()> {
     let spec = &submission.spec;
     report_surprising_files(program, workspace);
-    let mut warnings = project.warnings(workspace);
+    let mut warnings = project.warnings();
     warnings.extend(warnings_about_unsent_files(workspace));
     warnings.extend(project.warnings_about_scratch(depot::returned_to)?);
     if !location::is_writable(&folder.to_string_lossy()) {
@@ -252,18 +252,21 @@ fn report(
     if submission.export != Export::parse("NONE") {
         warnings.extend(project.warnings_about_variables(|name| is_exported(submission, name)));
     }
-    let mut hints = Vec::new();
+    let mut missing = project.missing_for_files(workspace);
     // An image that the user has chosen may bring the programs and the paths.
-    let uncertain = if spec.container_image.is_some() { &mut hints } else { &mut warnings };
-    uncertain.extend(project.warning_about_environment(workspace));
-    uncertain.extend(project.warnings_about_paths(script));
-    for text in warnings {
-        complain(&format!("{program}: warning: {}", printable(&with_place_of_option(text, &spec.args))));
+    if spec.container_image.is_none() || io::stderr().is_terminal() {
+        warnings.extend(project.warning_about_environment(workspace));
+        missing.extend(project.missing_for_script(script));
     }
-    for text in hints {
-        hint(&printable(&with_place_of_option(text, &spec.args)));
-    }
+    warnings.extend(project.warnings_about(missing));
+    warn(program, warnings, spec);
     Ok(())
+}
+
+fn warn(program: &str, lines: Vec<String>, spec: &JobSpec) {
+    for line in lines {
+        complain(&format!("{program}: warning: {}", printable(&with_place_of_option(line, &spec.args))));
+    }
 }
 
 /// Returns a line for each option that may not do what its user means. `is_set` is asked for the caller's variables.
@@ -304,7 +307,7 @@ fn report_surprising_files(program: &str, files: &OutgoingFiles) {
     let not_sent = missed_paths(files);
     if !not_sent.is_empty() {
         let paths = list_first_paths(&not_sent);
-        complain(&format!("{program}: not sent, so absent in the job: {paths} (`gpun workspace show` shows why)"));
+        complain(&format!("{program}: not sent: {paths} (`gpun workspace show` shows why)"));
     }
     let despite_git: Vec<&Path> = files.sent_despite_git.iter().map(PathBuf::as_path).collect();
     if !despite_git.is_empty() {

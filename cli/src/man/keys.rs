@@ -216,7 +216,12 @@ const DEPOT: &[Key] = &[
          password_file = \"PATH\" } }. Users get only public images through it, and the repositories in its optional \
          list shared, in which a name may end with *.",
     ),
-    ("default_image", "name or path", "ubuntu:24.04", "The image of sealed jobs that name none."),
+    (
+        "default_image",
+        "name or path",
+        "buildpack-deps:24.04",
+        "The image of sealed jobs that name none. PyTorch needs a C++ compiler in it, and downloads need CA certificates.",
+    ),
     (
         "env_image",
         "name or path",

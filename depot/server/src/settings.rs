@@ -96,7 +96,7 @@ impl Default for Settings {
             registries: ["docker.io", "ghcr.io", "nvcr.io", "quay.io"].map(str::to_owned).into(),
             mirrors: BTreeMap::new(),
             logins: BTreeMap::new(),
-            default_image: "ubuntu:24.04".to_owned(),
+            default_image: "buildpack-deps:24.04".to_owned(),
             env_image: None,
             workspace_gib: 2.0,
             workspace_files: 50_000,

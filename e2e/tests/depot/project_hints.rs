@@ -11,10 +11,13 @@ echo 42 > store/digits/a; ln -s $PWD/store h/datasets; ln -s $PWD/h/datasets/dig
 echo weights > h/.cache/huggingface/hub/w; echo secret > h/.cache/huggingface/token
 printf '#!/bin/sh\\necho python\\n' > python/bin/python3; chmod +x python/bin/python3; ln -s python python-3
 echo \"home = $PWD/python-3/bin\" > h/p/.venv/pyvenv.cfg; ln -s $PWD/python-3/bin/python3 h/p/.venv/bin/python
-printf 'data\\n.venv\\n' > h/p/.gitignore
+printf 'data\\n.venv\\nlogs\\ntmp\\n' > h/p/.gitignore; cp /bin/ls h/p/.venv/bin
+(cd h/p; git init -q; mkdir logs tmp; echo old | tee logs/old > tmp/old; echo HF_TOKEN=own > .env)
 cat > h/p/train.sh <<'END'
 #!/bin/sh
 set -e
+. ./.env; cd $(git rev-parse --show-toplevel)
+echo new > logs/new; rm -r tmp; : > .venv/bin/written; [ -s /usr/lib/libselinux.so.1 ]
 read n < data/a; read m < ~/datasets/digits/a; read w < ~/.cache/huggingface/hub/w
 : > ~/.cache/huggingface/hub/lock
 [ ! -e ~/.cache/huggingface/token ]
@@ -38,7 +41,7 @@ fn sbatch_names_the_options_with_which_a_projects_script_runs_unchanged() {
 
     let first_try = cluster.shell(ALICE, &in_project(&format!("{sbatch} --test-only train.sh")));
     let mut terminal = Terminal::start(&first_try, 24, 200);
-    for advice in ["add --data=data", "add --env=.venv", "add --data=~/.cache/huggingface"] {
+    for advice in ["--export=HF_TOKEN", "add --env=.venv", "add --data=data --data=~/.cache/huggingface"] {
         terminal.until(advice);
     }
     assert_eq!(terminal.wait(), 0);
@@ -75,8 +78,13 @@ fn sbatch_names_the_options_with_which_a_projects_script_runs_unchanged() {
     let printed = cluster.sh(ALICE, &in_project(&format!("{sbatch} {options} -o out train.sh 2> ../../said")));
     let job: u32 = printed.trim().parse().unwrap();
     let said = cluster.read("said");
-    assert!(said.lines().count() == 1 && said.contains("~/.cache/huggingface/token is not sent"), "{said}");
+    assert!(said.lines().count() == 2 && said.contains("~/.cache/huggingface/token is not sent"), "{said}");
+    assert!(said.contains("also gets 2 libraries of this machine"), "{said}");
     assert!(!said.contains('\r'), "{said:?}");
     cluster.wait_over(job);
     assert_eq!(cluster.read("h/p/result"), "python 42 42 weights t\n", "{}", cluster.read("h/p/out"));
+    assert_eq!(
+        cluster.sh(ALICE, "cd h/p; cat .env logs/* tmp/*; ls .venv/bin"),
+        "HF_TOKEN=own\nnew\nold\nold\nls\npython\n"
+    );
 }

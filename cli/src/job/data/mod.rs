@@ -2,9 +2,13 @@
 //!
 //! [`super::seal`] sends what this module has found.
 
+mod git;
+mod libraries;
+mod missing;
 mod paths;
 mod python;
 mod script;
+mod secrets_files;
 mod setup;
 #[cfg(test)]
 mod tests;
@@ -31,12 +35,13 @@ use gpun_proto::{
     pb::FileList,
 };
 use nix::unistd::Uid;
+use serde_json::{Map, Value, json};
 
 pub(crate) use self::warnings::warnings_about_unsent_files;
 use self::{
     paths::JobPaths,
     python::{Environment, Python, SELF_CONTAINED_ADVICE},
-    setup::Setup,
+    setup::{SETUP_FILE, Setup},
 };
 pub(super) use self::{
     python::kind_of,
@@ -44,6 +49,9 @@ pub(super) use self::{
     warnings::warnings_about_ignored_folders,
 };
 use crate::{job::login::Variables, people::People};
+
+/// The folder in the home with copies of the system's libraries.
+const LIBRARIES_CACHE: &str = ".cache/gpunion/libraries";
 
 /// The facts about a user on which the meaning of a path depends.
 #[derive(Debug)]
@@ -147,6 +155,8 @@ pub(crate) struct Project {
     scans: Vec<DataScan>,
     setup: Setup,
     editable_sources: Vec<PathBuf>,
+    /// The copy of each library of the system that goes along, by its name.
+    library_copies: BTreeMap<String, PathBuf>,
 }
 
 impl Project {
@@ -168,12 +178,13 @@ impl Project {
         let mut requested: Vec<_> =
             setup.folders.iter().map(|folder| ("the folder", folder.clone(), read_only)).collect();
         let mut used_paths = Vec::new();
+        // Python writes its bytecode there, and would otherwise compile each module again in each process.
+        let scratch = Some(DataAccess::Scratch);
         for environment in &setup.environments {
-            let access = if setup.installs_packages { Some(DataAccess::Scratch) } else { read_only };
-            requested.push(("--env", environment.path.clone(), access));
+            requested.push(("--env", environment.path.clone(), scratch));
             used_paths.extend(environment.interpreter_of_scripts().filter(|path| path.is_absolute()));
             if let Python::Installed { folder, home } = &environment.python {
-                requested.push(("--env: its Python in", folder.clone(), read_only));
+                requested.push(("--env: its Python in", folder.clone(), scratch));
                 used_paths.push(home.clone());
             }
         }
@@ -198,12 +209,46 @@ impl Project {
             scans.push(data::scan(real, Some(&submitter.home))?);
         }
         let paths = JobPaths::new(&submitter.workspace, access.keys().cloned());
-        let mut project = Self { submitter, paths, access, scans, setup, editable_sources: Vec::new() };
+        let mut project = Self {
+            submitter,
+            paths,
+            access,
+            scans,
+            setup,
+            editable_sources: Vec::new(),
+            library_copies: BTreeMap::new(),
+        };
+        if let Err(error) = project.add_libraries() {
+            project.setup.warnings.push(format!(
+                "the job will lack libraries of this machine that its software needs, unless its image has them: \
+                 cannot copy them to ~/{LIBRARIES_CACHE}: {error}"
+            ));
+        }
         project.find_editable_sources();
         for path in used_paths.iter().chain(&project.editable_sources) {
             project.paths.keep_valid(path);
         }
         Ok(project)
+    }
+
+    /// Takes the real path of one of the job's folders.
+    fn is_software(&self, folder: &Path) -> bool {
+        let is_named_as_data = self.submitter.data.iter().any(|named| named == folder);
+        !is_named_as_data || kind_of(folder).is_some() || folder.ends_with("site-packages")
+    }
+
+    fn add_libraries(&mut self) -> io::Result<()> {
+        let software: Vec<&DataScan> = self.scans.iter().filter(|scan| self.is_software(&scan.root)).collect();
+        let found = libraries::find(&software, &libraries::system_folders());
+        if found.is_empty() {
+            return Ok(());
+        }
+        let scan = data::scan(&libraries::copy(&found, &self.submitter.home.join(LIBRARIES_CACHE))?, None)?;
+        self.library_copies = found.into_keys().map(|name| (name.clone(), scan.root.join(name))).collect();
+        self.access.insert(scan.root.clone(), DataAccess::ReadOnly);
+        self.paths = JobPaths::new(&self.submitter.workspace, self.access.keys().cloned());
+        self.scans.push(scan);
+        Ok(())
     }
 
     fn find_editable_sources(&mut self) {
@@ -229,14 +274,14 @@ impl Project {
         if self.scans.is_empty() {
             return Ok(());
         }
-        let data = self.scans.iter().map(|scan| (&scan.list, &scan.root));
-        for (files, root) in data.chain([(workspace, &self.submitter.workspace)]) {
-            for link in list::leading_out(files, root) {
-                self.paths.keep_valid(&root.join(link));
-            }
-        }
         for word in script::outside_paths(script) {
             self.paths.keep_valid(&self.submitter.absolute(&word)?);
+        }
+        let data = self.scans.iter().map(|scan| (&scan.list, &scan.root));
+        for (files, root) in [(workspace, &self.submitter.workspace)].into_iter().chain(data) {
+            for link in list::leading_out(files, root) {
+                self.paths.keep_link_valid(root, link);
+            }
         }
         self.paths.keep_tilde_valid(&self.submitter.home, &self.submitter.job_home);
 
@@ -303,10 +348,24 @@ impl Project {
     }
 
     /// Returns the variables with which the script's lines that select software succeed in the job.
-    pub(crate) fn substitute_variables(&self) -> Vec<(&'static str, String)> {
-        self.setup.substitute_variables(&self.submitter, |path| {
-            path.canonicalize().is_ok_and(|real| self.paths.carries(&real))
-        })
+    pub(crate) fn substitute_variables(&self, workspace: &FileList) -> Vec<(&'static str, String)> {
+        let is_sent = |path: &Path| path.canonicalize().is_ok_and(|real| self.paths.carries(&real));
+        let mut texts = self.setup.substitute_files(&self.submitter, is_sent);
+        let mut variables = Vec::from_iter(texts.contains_key(SETUP_FILE).then(|| ("BASH_ENV", SETUP_FILE.to_owned())));
+        if self.setup.wants_git {
+            texts.extend(
+                git::substitute(&self.submitter.workspace, workspace).map(|text| (git::PROGRAM.to_owned(), text)),
+            );
+        }
+        let mut files: Map<String, Value> = texts.into_iter().map(|(path, text)| (path, text.into())).collect();
+        for (name, copy) in &self.library_copies {
+            let link = json!({ "link": copy.to_string_lossy() });
+            files.extend(libraries::FOLDERS_IN_JOB.map(|folder| (format!("{folder}/{name}"), link.clone())));
+        }
+        if !files.is_empty() {
+            variables.push((gpun_proto::SUBSTITUTES_VARIABLE, Value::Object(files).to_string()));
+        }
+        variables
     }
 
     /// Returns the user's variables that name a cache in a data folder. Without them a library would not look there.

@@ -54,6 +54,19 @@ pub(super) fn is_left_to_the_image(path: &Path) -> bool {
     is_in_system_tree(path) || path.starts_with("/usr")
 }
 
+/// Removes each `..` with the name before it, as a shell's `cd` does.
+pub(super) fn normalized(path: &Path) -> PathBuf {
+    let mut result = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            result.pop();
+        } else {
+            result.push(component);
+        }
+    }
+    result
+}
+
 /// A link on the way to a file.
 struct Hop {
     /// The link's own path, which leads through no other link.
@@ -165,6 +178,25 @@ impl JobPaths {
                 }
             }
         }
+    }
+
+    /// Makes a link in the data folder `root` hold under each path of that folder. `link` is relative to it.
+    pub(super) fn keep_link_valid(&mut self, root: &Path, link: &Path) {
+        let location = root.join(link);
+        self.keep_valid(&location);
+        let Ok(target) = fs::read_link(&location) else { return };
+        for alias in self.aliases.get(root).cloned().unwrap_or_default() {
+            // In the job the alias is a real folder, so `..` leads to the folder above it.
+            let in_job = normalized(&alias.join(link).with_file_name(&target));
+            if in_job.canonicalize().is_ok_and(|real| location.canonicalize().is_ok_and(|right| right == real)) {
+                self.keep_valid(&in_job);
+            }
+        }
+    }
+
+    /// Returns whether the job has the file at the end of a link, under any path.
+    pub(super) fn has_target_of(&self, link: &Path) -> bool {
+        link.canonicalize().map_or(true, |real| self.carries(&real) || is_left_to_the_image(&real))
     }
 
     /// Makes `~` lead to the data folders that are in `home`, although the job's home is `job_home`.

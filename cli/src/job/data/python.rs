@@ -89,6 +89,12 @@ impl Environment {
         Ok(Self { path, kind, python })
     }
 
+    /// Returns true if the environment's Python also imports from `~/.local`.
+    pub(super) fn sees_user_packages(&self) -> bool {
+        let settings = read_start(&self.path.join("pyvenv.cfg"));
+        self.kind == EnvironmentKind::Conda || setting(&settings, "include-system-site-packages") == Some("true")
+    }
+
     /// Returns the path with which the environment's scripts start its Python. It is fixed at their installation.
     pub(super) fn interpreter_of_scripts(&self) -> Option<PathBuf> {
         let script = read_start(&self.path.join("bin/pip"));
@@ -182,6 +188,13 @@ fn broken(venv: &Path, reason: &str) -> anyhow::Error {
 fn setting<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let (_, value) = text.lines().filter_map(|line| line.split_once('=')).find(|(name, _)| name.trim() == key)?;
     Some(value.trim())
+}
+
+/// Returns the folder in which `pip install --user` has put packages for the Python that is installed at `prefix`.
+pub(super) fn user_packages(prefix: &Path, home: &Path) -> Option<PathBuf> {
+    let program = prefix.join("bin/python3").canonicalize().ok()?;
+    let folder = home.join(".local/lib").join(program.file_name()?).join("site-packages");
+    folder.read_dir().ok()?.next().map(|_| folder)
 }
 
 /// Returns the folders from which the environment at `root` imports packages that were installed as editable.

@@ -2,7 +2,10 @@
 //!
 //! The script is not parsed, only split into words. The caller checks each path against the disk.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use gpun_compat::text::shell::commands;
 
@@ -38,6 +41,14 @@ pub(super) fn expects_folder(script: &str, folder: &Path) -> bool {
     let mut words =
         lines.flat_map(|line| line.split(|sign: char| sign.is_whitespace() || "=<>;|&()\"'".contains(sign)));
     words.any(|word| word.contains('/') && is_inside(word, folder))
+}
+
+/// Returns the paths in this folder of the workspace that are arguments of a script's commands.
+pub(super) fn arguments_in(script: &str, folder: &Path) -> Vec<PathBuf> {
+    let commands = commands(script);
+    let reading = commands.iter().filter(|words| words.first().is_some_and(|first| first != "mkdir" && first != "tee"));
+    let words = reading.flatten().flat_map(|word| word.split(['=', '<', '"', '\'']));
+    words.filter(|word| is_inside(word, folder)).map(PathBuf::from).collect()
 }
 
 fn is_inside(word: &str, folder: &Path) -> bool {

@@ -93,6 +93,18 @@ fn prepare(submitter: Submitter, options: &str, script: &str) -> anyhow::Result<
 pub(super) const UV_PROJECT: &str = "h/uv/3.12.9/bin/python3.12=x h/uv/3.12>3.12.9 \
                           h/w/.venv/pyvenv.cfg=home=@/h/uv/3.12/bin h/w/.venv/bin/python>@/h/uv/3.12/bin/python3.12";
 
+/// A model in a cache of Hugging Face that is on another disk.
+const MODEL_BEHIND_LINK: &str = "h/hf>../s s/m/blobs/a=1 s/m/snapshots/1/weights>../../blobs/a";
+
+fn warnings_of(project: &Project, workspace: &OutgoingFiles, script: &str) -> Vec<String> {
+    let mut missing = project.missing_for_files(workspace);
+    missing.extend(project.missing_for_script(script));
+    let mut lines = project.warnings();
+    lines.extend(project.warning_about_environment(workspace));
+    lines.extend(project.warnings_about(missing));
+    lines
+}
+
 #[test]
 fn options_become_the_folders_that_the_scripts_paths_need() {
     let on_pyenv = "py/bin/python3=x e/pyvenv.cfg=home=@/py/bin e/bin/python=copy";
@@ -101,16 +113,22 @@ fn options_become_the_folders_that_the_scripts_paths_need() {
         ("s/hf/ h/.cache>../s", "~/.cache/hf", "", "h/.cache/hf+ s/hf+"),
         ("s/d/ h/sets>../s h/w/data>@/h/sets/d h/w/.gitignore=data", "../../s/d", "", "h/sets/d s/d"),
         ("s/d/ h/sets>../s", "../../s/d", "train ~/sets/d", "h/sets/d s/d"),
+        (
+            MODEL_BEHIND_LINK,
+            "~/hf/m/snapshots/1 ../../s/m/blobs",
+            "",
+            "h/hf/m/blobs h/hf/m/snapshots/1 s/m/blobs s/m/snapshots/1",
+        ),
         ("h/w/data/a=1", "data", "", "h/w/data"),
-        (UV_PROJECT, "--env", "", "h/uv/3.12 h/uv/3.12.9 h/w/.venv"),
-        (on_pyenv, "--env=../../e", "", "e py"),
-        ("c/ml/conda-meta/ h/.conda/environments.txt=@/c/ml", "--env=ml", "", "c/ml"),
+        (UV_PROJECT, "--env", "", "h/uv/3.12+ h/uv/3.12.9+ h/w/.venv+"),
+        (on_pyenv, "--env=../../e", "", "e+ py+"),
+        ("c/ml/conda-meta/ h/.conda/environments.txt=@/c/ml", "--env=ml", "", "c/ml+"),
     ];
     for (entries, options, script, right) in rows {
         let tree = Tree::new(entries);
         let (project, workspace) = prepare(tree.submitter(&[]), options, script).unwrap();
         assert_eq!(tree.mounts(&project), right, "{options}");
-        assert_eq!(project.warnings(&workspace), Vec::<String>::new(), "{options}");
+        assert_eq!(warnings_of(&project, &workspace, script), Vec::<String>::new(), "{options}");
     }
 }
 
@@ -174,7 +192,7 @@ fn what_cannot_be_sent_is_refused_with_its_reason() {
 fn a_venv_on_the_systems_python_needs_the_image_that_has_it() {
     let tree = Tree::new(&format!("{UV_PROJECT} h/w/sys/pyvenv.cfg=home=/usr/bin h/w/sys/bin/python>/usr/bin/env"));
     let (project, _) = prepare(tree.submitter(&[]), "--env=sys", "").unwrap();
-    assert_eq!(tree.mounts(&project), "h/w/sys");
+    assert_eq!(tree.mounts(&project), "h/w/sys+");
     assert_eq!(project.default_image("usual", "login").unwrap(), "login");
     assert!(project.default_image("usual", "").unwrap_err().to_string().contains("uv venv --managed-python"));
 
@@ -186,7 +204,7 @@ fn a_venv_on_the_systems_python_needs_the_image_that_has_it() {
 fn what_stays_behind_is_named_with_the_option_that_brings_it() {
     let editable = "e/conda-meta/ h/w/src/ h/lib/ h/pkg/ e/site-packages/own.pth=@/h/w/src";
     let rows = [
-        ("h/d/ h/w/data>../d".to_owned(), "", "", "add --data=data (that is read-only: results belong in"),
+        ("h/d/ h/w/data>../d".to_owned(), "", "", "add --data=data (nothing comes back"),
         ("h/it's/a=1 h/w/a>../it's/a".to_owned(), "", "", r"add --data='~/it'\''s'"),
         ("h/d/ h/w/data>../d h/w/.gitignore=data".to_owned(), "", "", "add --data=data"),
         ("h/d/a=1 h/w/a>../d/a".to_owned(), "", "", "add --data=~/d"),
@@ -208,31 +226,75 @@ fn what_stays_behind_is_named_with_the_option_that_brings_it() {
         (format!("{editable} e/site-packages/all.pth=@/h"), "--env=../../e", "", "submit from that folder"),
         ("h/d/.git/annex/objects/".to_owned(), "~/d", "", "add --data=~/d/.git/annex/objects"),
         ("h/d/a=1".to_owned(), "", "cd ~/; train $HOME/d/a ~/missing ~/w /usr/bin/env /tmp", "add --data=~/d"),
+        ("h/w/.gitignore=data/* h/w/data/a/b=1 h/w/data/c=1".to_owned(), "", "", "add --data=data ("),
+        (
+            format!("{MODEL_BEHIND_LINK} h/d/sub/"),
+            "",
+            "train ~/hf/m/snapshots/1 ~/d/sub ~/d",
+            "add --data=~/d --data=~/hf/m/snapshots/1 --data=/",
+        ),
+        (
+            "e/conda-meta/ e/bin/python3>python3.12 e/bin/python3.12=x h/.local/lib/python3.12/site-packages/p/"
+                .to_owned(),
+            "--env=../../e",
+            "",
+            "add --data=~/.local/lib/python3.12/site-packages",
+        ),
     ];
     for (entries, options, script, right) in rows {
         let tree = Tree::new(&entries);
         let (project, workspace) = prepare(tree.submitter(&[]), options, script).unwrap();
-        let mut lines = project.warnings(&workspace);
-        lines.extend(project.warning_about_environment(&workspace));
-        lines.extend(project.warnings_about_paths(script));
-        assert!(matches!(&lines[..], [line] if line.contains(right)), "{entries}: {lines:?}");
+        let lines = warnings_of(&project, &workspace, script);
+        let last = lines.last().unwrap();
+        assert!(last.contains(right), "{entries}: {lines:?}");
+
+        let advised: Vec<&str> = last.split(' ').filter_map(|word| word.strip_prefix("--data=")).collect();
+        if !advised.is_empty() && !last.contains('\'') {
+            let options = format!("{options} {}", advised.join(" "));
+            let (project, workspace) = prepare(tree.submitter(&[]), &options, script).unwrap();
+            assert_eq!(warnings_of(&project, &workspace, script), [""; 0], "{options}");
+        }
     }
 }
 
 #[test]
-fn an_ignored_folder_is_named_if_the_script_uses_it_without_making_it() {
-    let tree = Tree::new("h/w/.gitignore=* h/w/results/ h/w/v/pyvenv.cfg=1");
+fn an_ignored_folder_is_named_if_the_script_needs_more_of_it_than_the_job_has() {
+    let tree = Tree::new("h/w/.gitignore=* h/w/logs/a.log=1 h/w/run1/a.log=1 h/w/images/a.png=1 h/w/v/pyvenv.cfg=1");
     let (_, workspace) = prepare(tree.submitter(&[]), "", "").unwrap();
     let rows = [
-        ("echo 1 > results/a", true),
-        ("train --out=./results", true),
-        ("mkdir -p results/run; echo 1 > results/a", false),
-        ("make results results2/a; v/bin/python\n# results/a", false),
+        ("echo 1 > logs/a.log; train --log-dir=./logs", ""),
+        ("echo 1 > run1/a", "put `mkdir -p run1` in the script"),
+        ("mkdir -p run1/b; echo 1 > run1/a", ""),
+        ("train --from=images", "to read it, add --data=images"),
+        ("make run1 run12/a; v/bin/python\n# images/a.png", ""),
     ];
-    for (script, is_named) in rows {
-        let lines = warnings_about_ignored_folders(&tree.path("h/w"), &workspace, script);
-        assert_eq!(lines.len(), usize::from(is_named), "{script}: {lines:?}");
-        assert!(lines.iter().all(|line| line.contains("`mkdir -p results`")), "{lines:?}");
+    for (script, end) in rows {
+        let said = warnings_about_ignored_folders(&tree.path("h/w"), &workspace, script).concat();
+        assert!(said.ends_with(end) && said.is_empty() == end.is_empty(), "{script}: {said}");
+    }
+}
+
+#[test]
+fn a_sourced_env_file_stays_and_its_line_succeeds_once_its_variables_are_named() {
+    let tree = Tree::new("h/w/ h/.env=SEED=7");
+    fs::write(tree.path("h/w/.env"), "# Keys\r\nexport SEED=7\r\n\r\nTOKEN='s3cret'\r\n").unwrap();
+    // The script, the exported names, the words of the refusal or the warning, and whether the job has a `.env`.
+    let rows = [
+        ("source .env", "", Err("sbatch --export=SEED,TOKEN"), false),
+        ("source .env", "SEED", Ok("sbatch --export=TOKEN"), true),
+        (". ./.env; . ./.env", "SEED TOKEN", Ok(""), true),
+        ("[ -f .env ] && . ./.env", "", Ok("sbatch --export=SEED,TOKEN"), false),
+        ("source ~/.env", "SEED", Err("put `[ ! -e ~/.env ] ||` before"), false),
+    ];
+    for (script, exported, expected, is_replaced) in rows {
+        let (project, OutgoingFiles { mut list, .. }) = prepare(tree.submitter(&[]), "", script).unwrap();
+        let result = project.replace_secrets_files(&mut list, |name| exported.contains(name), false);
+        assert_eq!(result.is_ok(), expected.is_ok(), "{script}");
+        let said = result.map_or_else(|error| error.to_string(), |lines| lines.concat());
+        let (Ok(words) | Err(words)) = expected;
+        assert!(said.contains(words) && said.is_empty() == words.is_empty() && !said.contains("s3cret"), "{said}");
+        let contents: Vec<&[u8]> = list.entries.iter().map(|entry| entry.content.as_slice()).collect();
+        assert_eq!(contents, Vec::from_iter(is_replaced.then_some(b"/dev/null")), "{script}");
     }
 }
 
@@ -244,8 +306,7 @@ fn results_that_stay_are_named_with_a_line_that_sends_them_and_never_with_data()
         let lines = warnings_about_unsent_files(&workspace);
         assert!(matches!(&lines[..], [line] if line.contains(&format!("`!{pattern}` to .gpunignore"))), "{lines:?}");
         let advice = warnings_about_ignored_folders(&tree.path("h/w"), &workspace, &format!("train {file} raw/a"));
-        assert_eq!(advice.len(), 2, "{advice:?}");
-        assert!(advice.iter().all(|line| line.contains("--data") == line.contains("raw")), "{advice:?}");
+        assert!(matches!(&advice[..], [line] if line.ends_with("--data=raw")), "{advice:?}");
 
         fs::write(tree.path("h/w/.gpunignore"), format!("!{pattern}")).unwrap();
         let (_, workspace) = prepare(tree.submitter(&[]), "", "").unwrap();

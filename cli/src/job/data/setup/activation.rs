@@ -31,11 +31,22 @@ pub(super) fn declared_variables(prefix: &Path) -> BTreeMap<String, String> {
     declared
 }
 
+/// Returns the last value that a file of the shell gives each variable.
+pub(super) fn assignments_in(file: &Path) -> BTreeMap<String, String> {
+    let start = Start {
+        folder: Path::new("/"),
+        repository: None,
+        args: &[],
+        variables: &BTreeMap::new(),
+        read_file: &|_| None,
+    };
+    shell::read(&read_start(file), &start).assigned
+}
+
 /// Returns the name of a token that the user has written into an environment's settings or activation scripts.
 pub(super) fn find_secret(prefix: &Path) -> Option<String> {
-    let start = Start { folder: prefix, args: &[], variables: &BTreeMap::new(), read_file: &|_| None };
     let scripts = files_in(&prefix.join("etc/conda/activate.d")).into_iter().chain([prefix.join("bin/activate")]);
-    let assigned = scripts.flat_map(|script| shell::read(&read_start(&script), &start).assigned);
+    let assigned = scripts.flat_map(|script| assignments_in(&script));
     let may_be_token = |value: &str| is_known(value) && !value.starts_with('/') && value.len() > 5;
     let mut variables = declared_variables(prefix).into_iter().chain(assigned);
     variables.find(|(name, value)| suggests_secret(name) && may_be_token(value)).map(|(name, _)| name)

@@ -2,15 +2,16 @@
 
 use std::{
     collections::BTreeSet,
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
 use anyhow::bail;
 use gpun_compat::submit::project::EnvironmentRequest;
+use gpun_depot::git_index::repository_top;
 use gpun_proto::core::depot::EnvironmentKind;
 
 use super::{
-    OVERRIDE_ADVICE, Script, Setup, activation,
+    OVERRIDE_ADVICE, Script, SecretsFile, Setup, activation,
     managers::Managers,
     modules::{self, Change, ModuleShell},
     selection::{self, CONDA_PROGRAMS, Selection, classify},
@@ -19,12 +20,16 @@ use super::{
     variables,
 };
 use crate::job::data::{
-    paths::is_left_to_the_image,
+    paths::{is_left_to_the_image, normalized},
     python::{Environment, Python, SELF_CONTAINED_ADVICE, kind_of},
 };
 
 /// The programs with which a script may put an environment in place.
-const UNPACKING_PROGRAMS: [&str; 7] = ["cp", "git", "ln", "make", "rsync", "tar", "unzip"];
+const UNPACKING_PROGRAMS: [&str; 6] = ["cp", "ln", "make", "rsync", "tar", "unzip"];
+
+/// The commands of git that need the repository itself.
+const REPOSITORY_COMMANDS: &str =
+    "add checkout commit describe diff fetch log ls-files pull show stash status submodule switch";
 
 /// Adds the software of `--env` and of the script to `setup`. Fails for a line that must fail in the job.
 pub(super) fn find_software(
@@ -47,8 +52,10 @@ pub(super) fn find_software(
         outer: Vec::new(),
         values: &reading.values,
         unpacks: false,
+        installs_packages: false,
         checked_for_uv: BTreeSet::new(),
     };
+    finder.setup.wants_git = !script.has_image;
     let given = request.map(|request| {
         Environment::find(request, submitter).or_else(|error| match request {
             EnvironmentRequest::Named(name) => {
@@ -73,19 +80,6 @@ pub(super) fn find_software(
     missing.filter(|_| finder.setup.environments.is_empty()).map_or_else(|| Ok(finder.finish()), Err)
 }
 
-/// Removes each `..` with the name before it, as a shell's `cd` does.
-fn normalized(path: &Path) -> PathBuf {
-    let mut result = PathBuf::new();
-    for component in path.components() {
-        if component == Component::ParentDir {
-            result.pop();
-        } else {
-            result.push(component);
-        }
-    }
-    result
-}
-
 struct Finder<'a> {
     setup: Setup,
     script: &'a Script<'a>,
@@ -104,6 +98,7 @@ struct Finder<'a> {
     values: &'a BTreeSet<String>,
     /// The script has run a program that may provide an environment.
     unpacks: bool,
+    installs_packages: bool,
     checked_for_uv: BTreeSet<Vec<String>>,
 }
 
@@ -112,12 +107,16 @@ impl Finder<'_> {
         for command in commands {
             let Err(problem) = self.follow_command(command) else { continue };
             let line = format!("`{}` would fail in the job: {problem}", command.words.join(" ").replace(UNKNOWN, "$…"));
-            if !command.is_optional && !self.has_option && !self.script.has_image {
+            if !command.is_optional && self.may_refuse() {
                 bail!("{line}\n{OVERRIDE_ADVICE}");
             }
             self.warn(line);
         }
         Ok(())
+    }
+
+    fn may_refuse(&self) -> bool {
+        !self.has_option && !self.script.has_image
     }
 
     fn warn(&mut self, line: String) {
@@ -136,22 +135,23 @@ impl Finder<'_> {
                     self.warn("the script makes a conda environment, so the job's image must have conda".to_owned());
                 }
             }
-            Selection::Installation => self.setup.installs_packages = true,
+            Selection::Installation => self.installs_packages = true,
             Selection::Profile(file) if is_known(file) => {
                 self.note_conda(file.rsplit_once("/etc/profile.d/").map(|(installation, _)| installation), folder);
                 self.setup.substitutes.profiles.insert(normalized(&folder.join(file)));
             }
-            Selection::SecretsFile(file) if folder.join(file).exists() => self.warn(format!(
-                "the script sources {file}, which is never sent: export its variables here, name them with --export, \
-                 and write `[ ! -e {file} ] || . {file}`"
-            )),
+            Selection::SecretsFile(file) if folder.join(file).exists() => {
+                let (path, may_refuse) = (normalized(&folder.join(file)), self.may_refuse());
+                self.setup.secrets_files.retain(|known| known.path != path);
+                self.setup.secrets_files.push(SecretsFile { path, is_guarded: command.is_optional, may_refuse });
+            }
             Selection::Profile(_) | Selection::SecretsFile(_) => {}
             Selection::OtherFile(file) => return self.check_sourced_file(file, folder),
             Selection::Deactivation => self.current = self.outer.pop().flatten(),
             Selection::CondaHook { installation } => self.use_conda(installation, command),
             Selection::RealConda { installation, installs } => {
                 self.use_conda(installation, command);
-                self.setup.installs_packages |= installs;
+                self.installs_packages |= installs;
                 self.send_conda();
             }
             Selection::Conda { name, .. } | Selection::Folder(name) if self.is_created(name, folder) => {
@@ -169,6 +169,7 @@ impl Finder<'_> {
             Selection::Uv(args) => return self.select_for_uv(args, command),
             Selection::Poetry(args) => return self.select_for_poetry(args, command),
             Selection::Pixi(args) => return self.select_for_pixi(args, command),
+            Selection::Git(args) => return self.check_git(args, folder),
             Selection::Module(words) => return self.load_module(&words, command),
             Selection::Program(program) => return self.select_for_program(program, folder),
         }
@@ -186,6 +187,24 @@ impl Finder<'_> {
         };
         if path.canonicalize().is_ok_and(|real| !is_sent(&real) && !is_left_to_the_image(&real)) {
             return Err("that file is not sent; copy it into the workspace, or name its folder with --data".to_owned());
+        }
+        Ok(())
+    }
+
+    fn check_git(&mut self, args: &[String], folder: &Path) -> Result<(), String> {
+        let submitter = self.managers.submitter;
+        let verb = args.first().map_or("", String::as_str);
+        self.unpacks |= verb == "clone";
+        self.setup.wants_git |= args.iter().any(|word| word == "rev-parse" || word == "--show-current");
+        let Some(top) = repository_top(folder).filter(|_| !self.unpacks) else { return Ok(()) };
+        if REPOSITORY_COMMANDS.split(' ').any(|name| name == verb) {
+            self.warn(format!(
+                "`git {verb}` fails in the job, because .git is never sent; only `git rev-parse` answers"
+            ));
+        }
+        let has_files_of_top = submitter.sends(top) || submitter.data.iter().any(|data| data.starts_with(top));
+        if args.iter().any(|word| word == "--show-toplevel") && !has_files_of_top {
+            return Err(format!("only this folder of the repository is sent; submit from {}", top.display()));
         }
         Ok(())
     }
@@ -332,10 +351,9 @@ impl Finder<'_> {
             if self.outer.is_empty() && !self.is_left_to_image() {
                 self.setup.active = Some(normalized(&current));
             }
-        } else if !is_of_system
-            && of_script.is_none()
-            && !self.setup.software_folders().any(|folder| has_program(folder))
-        {
+        } else if is_of_system {
+            self.setup.uses_system_python |= self.outer.is_empty() && self.setup.environments.is_empty();
+        } else if of_script.is_none() && !self.setup.software_folders().any(|folder| has_program(folder)) {
             let found = self.managers.find_program(program, Path::new("/")).filter(|path| !is_left_to_the_image(path));
             // A sealed job has Slurm's commands.
             let is_ours = |path: &PathBuf| path.with_file_name("srun").exists();
@@ -350,7 +368,7 @@ impl Finder<'_> {
         let in_environment =
             self.setup.environments.iter().map(|sent| sent.path.join("bin").join(word)).find(|at| at.is_file());
         let found = in_environment.or_else(|| self.managers.find_program(word, &command.folder));
-        if found.is_none() && !self.setup.installs_packages {
+        if found.is_none() && !self.installs_packages {
             self.warn_of_image(file_name(word));
         }
         self.setup.substitutes.program_paths.extend(found.as_deref().map(normalized));
@@ -375,7 +393,7 @@ impl Finder<'_> {
         let path = self.managers.uv_environment(args, &command.folder);
         match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["venv", ref rest @ ..] => self.created.push(selection::last_operand(rest).unwrap_or(".venv").into()),
-            ["pip", "install", ..] => self.setup.installs_packages = true,
+            ["pip", "install", ..] => self.installs_packages = true,
             _ => {}
         }
         // Outside a project, uv makes an environment for each run.

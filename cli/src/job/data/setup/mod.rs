@@ -19,13 +19,18 @@ use std::{
 };
 
 use gpun_compat::submit::project::EnvironmentRequest;
+use gpun_depot::git_index::repository_top;
 
+pub(super) use self::substitutes::{SETUP_FILE, quoted};
 use self::{
     managers::Managers,
     shell::{Start, UNKNOWN, is_known},
-    substitutes::{SETUP_FILE, Substitutes},
+    substitutes::Substitutes,
 };
-use super::{Submitter, python::Environment};
+use super::{
+    Submitter,
+    python::{self, Environment},
+};
 use crate::job::login::Variables;
 
 /// The value of `--env` that leaves the script's software to the job's image.
@@ -53,8 +58,11 @@ pub(super) struct Setup {
     pub unsent_environment: Option<PathBuf>,
     /// The folders of modules and of managers.
     pub folders: BTreeSet<PathBuf>,
-    /// The script installs packages, so it must be able to write to its environments.
-    pub installs_packages: bool,
+    pub secrets_files: Vec<SecretsFile>,
+    /// The job gets the substitute of git, if it has a repository.
+    pub wants_git: bool,
+    /// The script runs the Python of this machine's system.
+    uses_system_python: bool,
     /// The environment that is active when the script starts: that of `--env`, or the caller's if the script uses it.
     pub active: Option<PathBuf>,
     /// The programs that the script finds here by the caller's `PATH`, outside the system and its software.
@@ -69,6 +77,21 @@ pub(super) struct Setup {
     substitutes: Substitutes,
 }
 
+/// A `.env` file that the script sources.
+#[derive(Debug)]
+pub(super) struct SecretsFile {
+    pub path: PathBuf,
+    /// The script can do without the line.
+    pub is_guarded: bool,
+    /// No option has told that the job is to be submitted anyway.
+    pub may_refuse: bool,
+}
+
+/// Returns the names of the variables that a file of the shell sets.
+pub(super) fn assigned_names(file: &Path) -> Vec<String> {
+    activation::assignments_in(file).into_keys().collect()
+}
+
 impl Setup {
     pub(super) fn find(
         request: Option<&EnvironmentRequest>,
@@ -78,8 +101,13 @@ impl Setup {
         let mut variables = submitter.variables.clone();
         variables.insert("HOME".to_owned(), submitter.home.to_string_lossy().into_owned());
         let read_file = |path: &Path| submitter.read_script(path);
-        let start =
-            Start { folder: &submitter.workspace, args: script.args, variables: &variables, read_file: &read_file };
+        let start = Start {
+            folder: &submitter.workspace,
+            repository: repository_top(&submitter.workspace),
+            args: script.args,
+            variables: &variables,
+            read_file: &read_file,
+        };
         let mut reading = shell::read(script.text, &start);
 
         let mut setup = Self::default();
@@ -97,6 +125,16 @@ impl Setup {
 
     pub(super) fn software_folders(&self) -> impl Iterator<Item = &PathBuf> {
         self.environments.iter().map(|environment| &environment.path).chain(&self.folders)
+    }
+
+    /// Returns the folders in `~/.local` from which the script's Pythons import packages here.
+    pub(super) fn user_packages(&self, submitter: &Submitter) -> BTreeSet<PathBuf> {
+        if [&self.assigned, &submitter.variables].iter().any(|variables| variables.contains_key("PYTHONNOUSERSITE")) {
+            return BTreeSet::new();
+        }
+        let own = self.environments.iter().filter(|sent| sent.sees_user_packages()).map(|sent| sent.path.as_path());
+        let prefixes = own.chain(self.uses_system_python.then_some(Path::new("/usr")));
+        prefixes.filter_map(|prefix| python::user_packages(prefix, &submitter.home)).collect()
     }
 
     fn choose_variables(&mut self, used: &BTreeSet<String>, submitter: &Submitter) {
@@ -127,22 +165,20 @@ impl Setup {
         self.substitutes.files().keys().any(|file| file.starts_with(path))
     }
 
-    /// Returns the variables that make the job's node add the substitutes. It leaves out those of which `is_sent` holds.
-    pub(super) fn substitute_variables(
+    /// Returns the text of each substitute by its path in the job. It leaves out those of which `is_sent` holds.
+    pub(super) fn substitute_files(
         &self,
         submitter: &Submitter,
         is_sent: impl Fn(&Path) -> bool,
-    ) -> Vec<(&'static str, String)> {
-        let mut files = self.substitutes.files();
-        files.retain(|path, _| path.to_str().is_some() && !is_sent(path));
-        for (path, text) in files.clone() {
-            files.extend(path.strip_prefix(&submitter.home).map(|inside| (submitter.job_home.join(inside), text)));
+    ) -> BTreeMap<String, String> {
+        let mut files = BTreeMap::new();
+        for (path, text) in self.substitutes.files().into_iter().filter(|(path, _)| !is_sent(path)) {
+            let in_job_home = path.strip_prefix(&submitter.home).map(|inside| submitter.job_home.join(inside));
+            let paths =
+                in_job_home.into_iter().chain([path]).filter_map(|path| path.into_os_string().into_string().ok());
+            files.extend(paths.map(|path| (path, text.clone())));
         }
-        let Ok(text) = serde_json::to_string(&files) else { return Vec::new() };
-        if files.is_empty() {
-            return Vec::new();
-        }
-        vec![(gpun_proto::SUBSTITUTES_VARIABLE, text), ("BASH_ENV", SETUP_FILE.to_owned())]
+        files
     }
 }
 

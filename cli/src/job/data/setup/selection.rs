@@ -46,10 +46,11 @@ pub(super) enum Selection<'a> {
     SecretsFile(&'a str),
     /// Any other file is sourced.
     OtherFile(&'a str),
-    /// This and the next two have the words after the program.
+    /// This and the next three have the words after the program.
     Uv(&'a [String]),
     Poetry(&'a [String]),
     Pixi(&'a [String]),
+    Git(&'a [String]),
     /// The words after `module`.
     Module(Vec<String>),
     /// The script makes an environment itself, at this path or of this name.
@@ -75,6 +76,7 @@ pub(super) fn classify(command: &[String]) -> Selection<'_> {
         ("pip" | "pip3", ["install", ..]) | (_, ["-m", "pip", "install", ..]) => Selection::Installation,
         ("poetry", _) => Selection::Poetry(&command[1..]),
         ("pixi", _) => Selection::Pixi(&command[1..]),
+        ("git", _) => Selection::Git(&command[1..]),
         ("module", _) => Selection::Module(command[1..].to_vec()),
         ("ml", _) => Selection::Module(command.to_vec()),
         _ => Selection::Program(program),

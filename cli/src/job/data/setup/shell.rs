@@ -55,6 +55,8 @@ pub(super) struct Reading {
 /// What a script finds when it starts.
 pub(super) struct Start<'a> {
     pub folder: &'a Path,
+    /// The top folder of the repository that `folder` is in.
+    pub repository: Option<&'a Path>,
     pub args: &'a [String],
     pub variables: &'a BTreeMap<String, String>,
     /// Returns the text of a file that the job will have.
@@ -338,6 +340,7 @@ impl Reader<'_> {
         let Some(last) = self.reading.commands[count..].last() else { return unknown() };
         let path = match last.words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["pwd"] => last.folder.clone(),
+            ["git", "rev-parse", "--show-toplevel"] if let Some(top) = self.start.repository => top.to_owned(),
             ["realpath", path] | ["readlink", "-f", path] => last.folder.join(path),
             ["dirname", path] if is_known(path) => Path::new(path).parent().unwrap_or(Path::new("/")).to_owned(),
             _ => return unknown(),

@@ -8,7 +8,7 @@ use std::{
 use super::{activation, modules::Change, selection::CONDA_PROGRAMS};
 
 /// The file with all functions. Login shells read its folder, and `substitutes.sh` names it too.
-pub(super) const SETUP_FILE: &str = "/etc/profile.d/gpun-setup.sh";
+pub(in crate::job::data) const SETUP_FILE: &str = "/etc/profile.d/gpun-setup.sh";
 
 /// A folder that every image has in its `PATH`.
 const PROGRAM_FOLDER: &str = "/usr/local/bin";
@@ -129,6 +129,6 @@ fn declarations_of(prefix: &Path) -> [(String, String); 2] {
     [(format!("{} export", prefix.display()), sets), (format!("{} unset", prefix.display()), unsets)]
 }
 
-fn quoted(text: &str) -> String {
+pub(in crate::job::data) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

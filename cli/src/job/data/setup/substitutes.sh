@@ -161,6 +161,11 @@ gpun_pixi() {
     [ "${1:-}" = install ] || PIXI_FROZEN=true PIXI_NO_INSTALL=true exec "$(gpun_program pixi)" "$@"
 }
 
+# An environment's own git would come before the one that answers `git rev-parse`.
+if [ -x /usr/local/bin/git ]; then
+    git() { /usr/local/bin/git "$@"; }
+fi
+
 gpun_unknown_module() {
     case " $* " in
         *" list "* | *" avail "* | *" av "* | " ml ") echo "Currently Loaded Modules: ${LOADEDMODULES:-}" >&2 ;;

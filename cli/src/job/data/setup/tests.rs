@@ -14,7 +14,7 @@ const HOME: &str = "h/miniconda3/conda-meta/ h/miniconda3/bin/conda=x h/minicond
     h/w/e/conda-meta/ h/w/sub/v/conda-meta/ h/w/sub/v/bin/python=x h/w/pyproject.toml=x h/w/pixi.toml=x \
     h/w/.pixi/envs/default/conda-meta/ h/w/.pixi/envs/gpu/conda-meta/ h/w/bare/pyproject.toml=x h/w/bare/uv.lock=x \
     h/w/sys/pyvenv.cfg=home=/usr/bin h/w/sys/bin/python>/usr/bin/env h/.local/bin/uv=x h/.pixi/bin/pixi=x \
-    apps/gmx/bin/ apps/gmx/lib/ apps/cuda/lib64/stubs/";
+    h/w/.git/ apps/gmx/bin/ apps/gmx/lib/ apps/cuda/lib64/stubs/";
 
 /// Answers as Lmod does, for the modules `gmx` and `cuda`.
 const MODULE_PROGRAM: &str = r#"#!/bin/sh
@@ -114,7 +114,9 @@ const FOUND: &[(&str, &str, &str)] = &[
     ("", "srun bash -lc 'conda activate a; python x'", "a"),
     ("", "./tool.py", ""),
     ("", "[ -f ~/private.sh ] && source ~/private.sh", "!"),
-    ("", "source .env", "!"),
+    ("", "source .env", ""),
+    ("", "cd sub; cd \"$(git rev-parse --show-toplevel)\"; . .venv/bin/activate", ".venv"),
+    ("", "git log -1", "!"),
     ("", "source again.sh", "a"),
     ("", "# conda activate a\necho 'conda activate b'", ""),
     ("", "cat > x <<EOF\nconda activate a\n$LR\nEOF\ncat <<'EOF'\n$NAME\nEOF", "LR"),
@@ -183,7 +185,7 @@ fn what_a_script_selects_is_found_and_no_secret_goes_with_it() {
         if summary(&setup) != *expected {
             wrong.push(format!("{options} {script}: {} {:?}", summary(&setup), setup.warnings));
         }
-        let sent = format!("{:?} {:?}", setup.variables, setup.substitute_variables(&tree.submitter(&[]), |_| false));
+        let sent = format!("{:?} {:?}", setup.variables, setup.substitute_files(&tree.submitter(&[]), |_| false));
         assert!(!sent.contains("s3cret"), "{script}: {sent}");
     }
     assert!(wrong.is_empty(), "{wrong:#?}");

@@ -1,0 +1,65 @@
+//! Handles the `.env` files that a script sources. They never travel, so their variables must come with `--export`.
+
+use std::path::Path;
+
+use anyhow::bail;
+use gpun_depot::list;
+use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
+
+use super::{
+    OVERRIDE_ADVICE, Project,
+    setup::{SecretsFile, assigned_names},
+    warnings::quoted,
+};
+
+impl Project {
+    /// Lets the script's lines succeed where the user has exported variables of their file, by a link to `/dev/null` in
+    /// its place. Returns warnings. `is_copied_later` means that the job does not get this list.
+    pub(crate) fn replace_secrets_files(
+        &self,
+        workspace: &mut FileList,
+        is_exported: impl Fn(&str) -> bool,
+        is_copied_later: bool,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut lines = Vec::new();
+        for SecretsFile { path, is_guarded, may_refuse } in &self.setup.secrets_files {
+            let inside = path.strip_prefix(self.paths.workspace()).ok();
+            let is_listed = |path: &Path| workspace.entries.iter().any(|entry| list::path(entry) == path);
+            if inside.is_some_and(is_listed) {
+                continue;
+            }
+            let place = inside.filter(|path| {
+                !is_copied_later && path.parent().is_some_and(|folder| folder == Path::new("") || is_listed(folder))
+            });
+            let names = assigned_names(path);
+            let missing: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_exported(name)).collect();
+            let is_chosen = names.is_empty() || missing.len() < names.len();
+            let shown = self.shown(path);
+            let mut remedies = Vec::new();
+            if !missing.is_empty() {
+                let (file, names) = (quoted(&path.to_string_lossy()), missing.join(","));
+                remedies.push(format!("pass its variables with `(set -a; . {file}; sbatch --export={names} …)`"));
+            }
+            let mut would_fail = !is_guarded;
+            match place {
+                Some(path) if would_fail && is_chosen => {
+                    workspace.entries.push(link_to_nothing(path));
+                    would_fail = false;
+                }
+                None if would_fail => remedies.push(format!("put `[ ! -e {} ] ||` before that line", quoted(&shown))),
+                _ => {}
+            }
+            let line = format!("the script sources {shown}, which is never sent: {}", remedies.join(", and "));
+            if would_fail && *may_refuse {
+                bail!("{line}\n{OVERRIDE_ADVICE}");
+            }
+            lines.extend((!remedies.is_empty()).then_some(line));
+        }
+        Ok(lines)
+    }
+}
+
+fn link_to_nothing(path: &Path) -> FileEntry {
+    let path = path.as_os_str().as_encoded_bytes().to_vec();
+    FileEntry { path, kind: Kind::Link.into(), mode: 0o777, content: b"/dev/null".to_vec(), ..FileEntry::default() }
+}
