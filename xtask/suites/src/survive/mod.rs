@@ -3,7 +3,7 @@
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
 //! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
-//! [`science`], [`servers`], [`training`], [`lab_training`] and [`unlike`].
+//! [`science`], [`servers`], [`students_scripts`], [`training`], [`lab_training`] and [`unlike`].
 
 mod bench;
 mod chain;
@@ -23,6 +23,7 @@ mod sampler;
 mod science;
 mod sealed_job;
 mod servers;
+mod students_scripts;
 mod training;
 mod training_job;
 mod unlike;
@@ -56,6 +57,7 @@ pub struct Options {
     /// cost of saving a training of 2 GB, or of `--mib`,
     /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key,
     /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut,
+    /// `students' scripts` for batch scripts that use conda, pixi, uv, Poetry and Lmod,
     /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
     filter: String,
@@ -221,7 +223,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let science_rows = science::select(filter);
     let has_science = !science_rows.is_empty();
     let has_unlike = unlike::DESCRIPTION.contains(filter);
-    let has_scenario = has_unlike || has_science || has_chain || has_main_job || has_project || has_notebook;
+    let has_scripts = students_scripts::DESCRIPTION.contains(filter);
+    let has_scenario =
+        has_scripts || has_unlike || has_science || has_chain || has_main_job || has_project || has_notebook;
     ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;
@@ -293,6 +297,10 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     }
     if has_project {
         result = result.and(project::run(context, &site.cluster.gpun, &dir.join("conda"), &dir.join("project")));
+    }
+    if has_scripts {
+        let (installation, run_dir) = (dir.join("students-home"), dir.join("students-scripts"));
+        result = result.and(students_scripts::run(&site.cluster.gpun, &programs, &installation, &run_dir));
     }
     let conda = dir.join("science-conda");
     if has_unlike {
