@@ -11,7 +11,7 @@ import re
 import shutil
 from typing import Any, Callable
 
-from . import _gpus, _job, _spool, _tensor_files
+from . import _gpus, _job, _tensor_files
 from ._checkpoint import Checkpoint
 from ._fit import Fit
 from ._messages import explain, guard
@@ -44,8 +44,9 @@ class Loading:
             return
         with guard("keep a copy of the training's first state"):
             values = capture()
-            if sum(size for size, _ in self.checkpoint.manifest["files"].values()) >= LARGE_BYTES:
-                _spool.wait_for_room()
+            is_large = sum(size for size, _ in self.checkpoint.manifest["files"].values()) >= LARGE_BYTES
+            if is_large and self._files.spool_room is not None:
+                self._files.spool_room.wait_until_measured()
             frozen = _tensor_files.of(values)
             paths = {name: self.checkpoint.paths[name] for name in frozen.keys() & self.checkpoint.paths}
             for name, value in {**values, **frozen}.items():

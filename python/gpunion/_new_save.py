@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _files, _gpus, _logs, _spool, _store, _tensor_files
+from . import _files, _gpus, _logs, _room, _store, _tensor_files
 from ._checkpoint import State
 from ._messages import guard
 from ._ranks import Ranks
@@ -38,16 +38,25 @@ class Files:
         self.folder = folder
         # Where each file is now, by its path relative to `folder`.
         self.paths: dict[str, Path] = {}
-        spool = _spool.folder()
-        self.spool = spool and spool / folder.parent.name / _store.own_name(rank, folder.name)
+        self.spool_room = _room.of_spool()
+        self.spool = self.spool_room and self.spool_room.folder / folder.parent.name / _store.own_name(
+            rank, folder.name
+        )
+        state_room = _room.of_state_folder()
+        self._state_room = state_room if state_room is not None and state_room.wait_until_measured() else None
 
     def write(self, name: str, value: Any) -> None:
         if Path(name).name.startswith(_tensor_files.FROZEN_PREFIX):
             value = list(map(_tensor_files.alone, value))
-        if self.spool is not None and _spool.write(self.spool / Path(name).name, value):
+        if self.spool is not None and self.spool_room is not None:
             self.paths[name] = self.spool / Path(name).name
-            return
+            with contextlib.suppress(OSError):
+                self.spool_room.write(self.paths[name], value)
+                return
         self.paths[name] = self.destination(name)
+        if self._state_room is not None:
+            self._state_room.write(self.paths[name], value)
+            return
         with self.paths[name].open("wb") as file:
             _files.dump(value, file)
 

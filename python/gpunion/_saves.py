@@ -6,9 +6,9 @@ import functools
 import time
 from typing import Any
 
-from . import _gpus, _identity, _job, _program, _store
+from . import _gpus, _identity, _job, _program, _room, _store
 from ._checkpoint import Checkpoint
-from ._messages import TrainingError
+from ._messages import TrainingError, say_once
 from ._new_save import Save
 from ._ranks import Ranks, RanksError
 
@@ -63,6 +63,9 @@ class Saves:
         """Begins a save, in place of one that is still open."""
         if self.open is not None:
             self._ranks.each(self.close)
+        # The save before the newest gives way now, so that there are never three.
+        if self._ranks.rank == 0:
+            self._store.keep_only([number for number in self._store.numbers() if number >= self._newest_number])
         self.open = Save(self._store, self._ranks, step, self._newest.get("files", {}))
         return self.open
 
@@ -90,8 +93,11 @@ class Saves:
             self.spooled.withdraw()
         self.spooled = save if save.is_spooled else None
         if self._ranks.rank == 0:
-            is_last = finished and not save.is_spooled
-            self._store.keep_only([save.number] if is_last else [save.number, self._newest_number])
+            room = _room.of_state_folder()
+            is_alone = room is not None or (finished and not save.is_spooled)
+            self._store.keep_only([save.number] if is_alone else [save.number, self._newest_number])
+            if room is not None and not finished and 0 < room.size() < room.used_bytes() + _changing_bytes(manifest):
+                say_once(f"the next save of the training will fail: {room.shortage()}")
         if not save.is_spooled:
             self._newest_number = save.number
             self._newest = manifest
@@ -120,3 +126,8 @@ class Saves:
         """Without a launcher, a program that gets more GPUs would still be one process."""
         has_launcher = self._ranks.size > 1 or _job.variable("RANK") or len(self._newest.get("rank counts", ())) > 1
         return bool(has_launcher) and self._identity.has_equal_ranks()
+
+
+def _changing_bytes(manifest: dict[str, Any]) -> int:
+    """Returns the size of a save without the frozen weights, which the next one shares."""
+    return sum(size for name, (size, _) in manifest["files"].items() if not name.startswith(f"../{_store.FROZEN}/"))

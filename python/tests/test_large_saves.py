@@ -112,10 +112,44 @@ def test_a_copy_that_fails_is_reported_and_leaves_nothing(node, link):
 
 def test_a_spool_without_room_is_not_used(node, link):
     result, _ = undisturbed()
-    (node.door / "spool-room").write_text("10\n")
+    (node.door / "spool-room").write_text("1\n")
     node.attempt(leaving_after(node, 5))
     assert "spooled" not in node.last_report and not spooled_files(node)
     assert resumed_step(node, link) == (result, 5)
+
+
+def count_saves(node):
+    return len(list(node.state.glob("loop-*/[0-9]*")))
+
+
+def offer_state_room(node, size):
+    (node.door / "state-room").write_text(f"{size}\n")
+    (node.folder / "training-folders").write_text(f"={node.state}\0+{node.folder}\0")
+
+
+@pytest.mark.parametrize(("is_sealed", "kept"), [(False, 2), (True, 1)])
+def test_there_are_never_three_saves_and_a_sealed_job_keeps_only_the_newest(node, monkeypatch, is_sealed, kept):
+    if is_sealed:
+        offer_state_room(node, 1 << 30)
+    counts = []
+    commit = _new_save.Save.commit
+    monkeypatch.setattr(_new_save.Save, "commit", lambda *given: (counts.append(count_saves(node)), commit(*given)))
+    node.attempt(Training({**dict.fromkeys([2, 3, 4, 5], lambda: node.request("keep")), 7: node.kill}))
+    assert (counts, count_saves(node)) == ([1, 2, 2, 2], kept)
+
+
+def test_a_save_without_room_on_the_node_is_announced_by_the_one_before_and_leaves_that(node, capsys):
+    result, _ = undisturbed()
+    node.attempt(leaving_after(node, 2))
+    size = node.last_report["bytes"]
+    shutil.rmtree(node.state)
+    offer_state_room(node, size * 3 // 2)
+    node.attempt(Training({**dict.fromkeys([2, 4], lambda: node.request("keep")), 6: node.kill}))
+    assert (node.last_report["state"], node.last_report["saved_step"]) == ("failed", 2)
+    assert "sbatch --tmp" in node.last_report["reason"] and count_saves(node) == 1
+    assert "the next save of the training will fail" in capsys.readouterr().err
+    offer_state_room(node, 1 << 30)
+    assert (node.attempt(Training()), node.report()["resumed_step"]) == (result, 2)
 
 
 def test_a_lack_of_memory_ends_the_program_and_keeps_the_save(node, monkeypatch):

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use gpun_depot::attempt::{DUMP_WAITS_MARK, OUTBOX_FOLDER, WAITS_MARK};
+use gpun_depot::attempt::{DUMP_FLUSHED_MARK, DUMP_WAITS_MARK, OUTBOX_FOLDER, WAITS_MARK};
 
 use super::eviction::POLL_INTERVAL;
 use crate::out::Out;
@@ -50,7 +50,9 @@ pub(crate) fn wait(cluster_dir: &Path, node: &str, out: &mut Out) {
 pub(crate) fn jobs_with_unsent_work(cluster_dir: &Path, node: &str) -> Vec<String> {
     let attempts = fs::read_dir(cluster_dir.join("nodes").join(node).join("jobs")).into_iter().flatten().flatten();
     let mut unsent = unsent_folders(cluster_dir, node);
-    unsent.extend(attempts.map(|attempt| attempt.path()).filter(|attempt| attempt.join(DUMP_WAITS_MARK).exists()));
+    let has_dump =
+        |attempt: &PathBuf| [DUMP_FLUSHED_MARK, DUMP_WAITS_MARK].iter().any(|mark| attempt.join(mark).exists());
+    unsent.extend(attempts.map(|attempt| attempt.path()).filter(has_dump));
     job_ids(&unsent)
 }
 

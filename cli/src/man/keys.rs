@@ -236,7 +236,8 @@ const DEPOT: &[Key] = &[
         "user_gib",
         "GiB",
         "a quarter of the depot's disk, at most 100",
-        "How much one user may store there: workspaces, data, checkpoints, results and uploaded images.",
+        "How much one user may store there: workspaces, data, checkpoints, results and uploaded images. A job's state \
+         does not count while its next one arrives, so a user may briefly hold twice as much.",
     ),
     (
         "images_gib",

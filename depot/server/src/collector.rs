@@ -3,7 +3,7 @@
 //! A user's sent files are copies of files at home. They stay while a job needs them or `sbatch` may reuse them. A
 //! job's own folder may hold the only copy of its files. It stays for [`KEPT_FOR`] if so, however full the quota is.
 //!
-//! Data folders cost the most to send again. In a full quota they give way last, and the longest unused first. What
+//! Data folders cost the most to send again. In a full quota they give way last, after older checkpoints, and the longest unused first. What
 //! gives way on a full disk is decided in [`super::disk`].
 //!
 //! None of a user's sent files is removed unless all that could name it has been read ([`super::stoppages`]).
@@ -23,7 +23,8 @@ use gpun_host::{file::ignore_not_found, log::Discard as _};
 use super::{
     Depot,
     data::DataRecord,
-    jobs::{JobFiles, JobKey},
+    jobs::{JobContext, JobFiles, JobKey},
+    quota::StateKind,
     returned,
     stoppages::Collector,
     store::{SUBMISSION_WAIT, UNUSED, YOUNG, age, name_of, read_folder, read_list_name, visit_whole_list},
@@ -94,11 +95,29 @@ impl Depot {
         for uid in self.users_to_sweep()? {
             let of_former_holders = self.remove_jobs_of_former_holders(state, uid);
             let jobs = sealed.remove(&uid).unwrap_or_default();
+            let replaced = self.remove_replaced_checkpoints(state, &jobs);
             let swept = self.sweep_user(uid, &jobs, self.new_sweep(uid, SweepDepth::Routine));
-            result = result.and(of_former_holders).and(swept);
+            result = result.and(of_former_holders).and(replaced).and(swept);
         }
         self.jobs.forget_all_but(state);
         result
+    }
+
+    /// Removes the checkpoints whose room a newer one has taken, and counts those again that none has replaced after all.
+    fn remove_replaced_checkpoints(&self, state: &State, jobs: &[&Job]) -> Result<(), DepotError> {
+        let quota = &self.store.quota;
+        for job in jobs.iter().filter(|job| quota.is_replaced(job.owner.uid, job.id, StateKind::Checkpoint)) {
+            self.remove_older_checkpoint(state, job)?;
+            if !job.holds_resources() {
+                quota.set_replaced(job.owner.uid, job.id, StateKind::Checkpoint, 0);
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_older_checkpoint(&self, state: &State, job: &Job) -> Result<(), DepotError> {
+        let key = JobKey::of(job);
+        self.jobs.with(key, |files| files.remove_older_checkpoint(JobContext::new(state, key, &self.settings)))
     }
 
     pub(super) fn users_to_sweep(&self) -> io::Result<Vec<u32>> {
@@ -143,6 +162,11 @@ impl Depot {
         let jobs = sealed_jobs_of(&state, uid);
         let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
         self.sweep_user(uid, &jobs, sweep)?;
+        for job in jobs.iter().filter(|job| job.checkpoint.is_some()) {
+            if wanted <= quota.limit() && !quota.has_room(uid, with_reserve) {
+                self.remove_older_checkpoint(&state, job)?;
+            }
+        }
         for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
             // Folders may share their contents, so only a sweep shows what is gained. Doubling bounds the sweeps.
             let mut count = 1;

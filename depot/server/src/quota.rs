@@ -2,6 +2,9 @@
 //!
 //! A user's folder is counted once, and the sum then follows what is added and removed. That sum errs upwards, as a
 //! file may be sent twice or not arrive, so the folder is counted again before a user is refused.
+//!
+//! A job's state stays until its next one has arrived whole. It does not count meanwhile, and is then called *replaced*.
+//! Replaced states are exempt up to the size of one quota, so no node can make a user hold more than two.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -12,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gpun_core::JobId;
 pub use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::{error::DepotError, size};
 use parking_lot::Mutex;
@@ -32,6 +36,22 @@ struct UserUsage {
     bytes: u64,
     /// The time at which the last recount began, or `None` if another is worthwhile at once.
     counted: Option<Instant>,
+    /// The parts of `bytes` that do not count.
+    replaced: BTreeMap<(JobId, StateKind), u64>,
+}
+
+/// What a job can continue from.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StateKind {
+    Checkpoint,
+    Save,
+}
+
+impl UserUsage {
+    fn counted_bytes(&self, limit: u64) -> u64 {
+        let replaced = self.replaced.values().copied().fold(0, u64::saturating_add);
+        self.bytes.saturating_sub(replaced.min(limit))
+    }
 }
 
 impl Quota {
@@ -49,7 +69,19 @@ impl Quota {
 
     /// Returns a user's sum, or `None` if the user's folder has not been counted yet.
     pub fn used(&self, uid: u32) -> Option<u64> {
-        self.usage.lock().get(&uid).map(|usage| usage.bytes)
+        self.usage.lock().get(&uid).map(|usage| usage.counted_bytes(self.limit()))
+    }
+
+    /// Exempts this many bytes of a counted user, in place of those that were exempt for that state.
+    pub(crate) fn set_replaced(&self, uid: u32, job: JobId, kind: StateKind, bytes: u64) {
+        let mut all = self.usage.lock();
+        let Some(usage) = all.get_mut(&uid) else { return };
+        usage.replaced.remove(&(job, kind));
+        usage.replaced.extend((bytes > 0).then_some(((job, kind), bytes)));
+    }
+
+    pub(crate) fn is_replaced(&self, uid: u32, job: JobId, kind: StateKind) -> bool {
+        self.usage.lock().get(&uid).is_some_and(|usage| usage.replaced.contains_key(&(job, kind)))
     }
 
     pub fn has_room(&self, uid: u32, bytes: u64) -> bool {
@@ -59,7 +91,8 @@ impl Quota {
     /// Replaces a user's sum with the size of the user's folder.
     pub fn count(&self, uid: u32, folder: &Path) {
         let bytes = bytes_below(folder);
-        self.usage.lock().entry(uid).or_insert(UserUsage { bytes, counted: None }).bytes = bytes;
+        self.usage.lock().entry(uid).or_insert(UserUsage { bytes, counted: None, replaced: BTreeMap::new() }).bytes =
+            bytes;
     }
 
     /// Returns true if the caller should clean and count the folder of a user who has no room. That is the case at most
@@ -84,7 +117,7 @@ impl Quota {
     /// Adds bytes to a counted user's sum, unless it would exceed the limit by more than `overdraft`.
     pub fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
         if let Some(usage) = self.usage.lock().get_mut(&uid)
-            && usage.bytes.saturating_add(bytes) <= self.limit().saturating_add(overdraft)
+            && usage.counted_bytes(self.limit()).saturating_add(bytes) <= self.limit().saturating_add(overdraft)
         {
             usage.bytes += bytes;
             return Ok(());

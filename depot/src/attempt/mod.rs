@@ -64,6 +64,9 @@ pub const WAITS_MARK: &str = "waits";
 /// contains the time of the dump, in Unix milliseconds.
 pub const DUMP_WAITS_MARK: &str = "dump.waits";
 
+/// Like [`DUMP_WAITS_MARK`], from when a dump that is still being sent has been flushed.
+pub const DUMP_FLUSHED_MARK: &str = "dump.flushed";
+
 /// The most output in one request, in bytes.
 const OUTPUT_PIECE_BYTES: u64 = 1 << 20;
 
@@ -332,6 +335,7 @@ impl SealedAttempt {
             spool: Spool::in_folder(&self.files.notes),
             base,
             quota: admission.quota,
+            may_restart: admission.may_restart,
             unsent_output,
             has_sent_files: false,
             round: None,

@@ -1,8 +1,8 @@
 //! Sends one snapshot of a job's files.
 //!
 //! The node hashes the files that it does not know from its index, sends the lists, and learns which contents the depot lacks and
-//! how much room there is. It sends those that fit, first results, then a training's state, then other files, and small
-//! before large. The snapshot names only files that the depot has, and counts the others as unsent. So a broken round
+//! how much room there is. It sends those that fit, results before other files, and small before large. A training's save
+//! is sent whole or not at all, and first if the job may start again. The snapshot names only files that the depot has, and counts the others as unsent. So a broken round
 //! loses nothing, and the next continues where it stopped. Of a large file that an earlier snapshot has sent, only the
 //! changed blocks are sent.
 
@@ -48,6 +48,8 @@ pub(super) struct SnapshotUpload {
     /// The node's copy of the list that was sent from home.
     pub(super) base: Option<Vec<u8>>,
     pub(super) quota: u64,
+    /// The attempt has ended, and the job has not.
+    pub(super) may_restart: bool,
     pub(super) unsent_output: u64,
     pub(super) has_sent_files: bool,
     /// `None` unless the snapshot is a periodic one.
@@ -191,7 +193,7 @@ impl SnapshotUpload {
         let needs: DepotNeeds = depot.call(Ask::Needs(candidate.clone()))?;
         let mut lacking = content_names(&needs.names);
         self.is_disk_short = needs.is_disk_short;
-        let chosen = choose(&self.scan, &lacking, &needs, self.quota);
+        let chosen = choose(&self.scan, &lacking, &needs, self.quota, self.may_restart || self.round.is_some());
         match self.put_contents(depot, &chosen, &mut lacking) {
             // Another job has taken the room.
             Err(DepotError::NoRoom(_)) => {
@@ -404,14 +406,21 @@ fn count_unsent(unsent: &mut DepotUnsent, file: DepotUnsentFile) {
 }
 
 /// Returns the indexes of the files to send in this round, one for each content.
-fn choose(scan: &JobScan, lacking: &ContentNames, needs: &DepotNeeds, quota: u64) -> Vec<usize> {
+fn choose(scan: &JobScan, lacking: &ContentNames, needs: &DepotNeeds, quota: u64, is_save_first: bool) -> Vec<usize> {
     let files = &scan.files;
     let mut wanted: Vec<usize> =
         (0..files.len()).filter(|index| lacking.contains(&files[*index].entry.content)).collect();
     wanted.retain(|index| files[*index].entry.kind() == Kind::File);
+    let is_of_save = |file: &JobFile| scan.is_training(file.folder, &file.entry.path);
+    let of_save = files.iter().filter(|file| is_of_save(file) && is_unsent(file, lacking));
+    let sizes: HashMap<_, _> = of_save.map(|file| (&file.entry.content, file.entry.size.max(BLOCK_BYTES))).collect();
+    // A part of a save is of no use, and would take the room of the next one.
+    if sizes.into_values().fold(0, u64::saturating_add) > needs.room_for_others {
+        wanted.retain(|index| !is_of_save(&files[*index]));
+    }
     wanted.sort_by_key(|index| {
         let file = &files[*index];
-        (file.fate, !scan.is_training(file.folder, &file.entry.path), file.entry.size)
+        (!(is_save_first && is_of_save(file)), file.fate, !is_of_save(file), file.entry.size)
     });
     let mut chosen = Vec::new();
     let mut chosen_contents = HashSet::new();

@@ -37,10 +37,10 @@ impl TrainingFolder {
         }
     }
 
-    fn has_files_in(&self, upload: &SnapshotUpload) -> bool {
+    fn sizes_in(&self, upload: &SnapshotUpload) -> impl Iterator<Item = u64> {
         let folder = list::as_path(&self.shown_path);
-        let mut files = upload.scan.files.iter().filter(|file| file.entry.kind() == Kind::File);
-        files.any(|file| list::as_path(&file.shown_path()).starts_with(folder))
+        let files = upload.scan.files.iter().filter(|file| file.entry.kind() == Kind::File);
+        files.filter(move |file| list::as_path(&file.shown_path()).starts_with(folder)).map(|file| file.entry.size)
     }
 }
 
@@ -108,7 +108,7 @@ impl SealedAttempt {
                 return Err(DepotError::Denied("the job has left its node before the save was sent".to_owned()));
             };
             match upload.first_missing_in(&folder.shown_path) {
-                None if folder.has_files_in(&upload) => return Ok(()),
+                None if folder.sizes_in(&upload).next().is_some() => return Ok(()),
                 None => return Err(not_carried()),
                 Some(MissingFile::Changing) => {}
                 Some(MissingFile::NoRoom) if upload.is_disk_short => {
@@ -118,7 +118,8 @@ impl SealedAttempt {
                 }
                 Some(MissingFile::NoRoom) => {
                     return Err(DepotError::NoRoom(format!(
-                        "the depot has no room for it (your quota, `user_gib`, is {}, less a quarter for results)",
+                        "the depot has no room for its {} (your quota, `user_gib`, is {}, less a quarter for results)",
+                        size(folder.sizes_in(&upload).fold(0, u64::saturating_add)),
                         size(upload.quota)
                     )));
                 }

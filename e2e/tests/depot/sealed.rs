@@ -328,17 +328,26 @@ fn soak_a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_fi
 }
 
 #[test]
-fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored() {
-    assert!(stream_memory("accept", false) > 20_000_000);
+fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored_and_a_power_cut_only_pauses_that() {
+    let sent_bytes = stream_memory("accept", |lab, job| {
+        let mark = lab.dir().join(format!("nodes/m2/jobs/{job}.1/dump.flushed"));
+        lab.wait("the dump is flushed", || mark.exists().then_some(()));
+        lab.power_off();
+        lab.gpun("up");
+    });
+    // The chunks that were on their way are sent again.
+    assert!((20_000_000..30_000_000).contains(&sent_bytes), "{sent_bytes}");
 }
 
 #[test]
 fn a_jobs_memory_passes_firewalls_that_drop_bulk_connections_and_gpun_down_waits_for_it() {
-    assert!((1..100_000).contains(&stream_memory("drop", true)));
+    assert!((1..100_000).contains(&stream_memory("drop", |lab, _| drop(lab.gpun("down")))));
 }
 
 /// Moves a job between labs whose firewalls have this verdict on bulk connections. Returns what the first has sent on those.
-fn stream_memory(verdict: &str, stops_first: bool) -> u64 {
+///
+/// `interrupt` gets the first lab and the job while that is being sent.
+fn stream_memory(verdict: &str, interrupt: fn(&Site, u32)) -> u64 {
     // The first packet has 52 bytes of headers, a `b` and a token.
     const MARK_BULK: &str = "meta l4proto tcp meta length 85 @th,256,8 0x62 ct mark set 7";
     let campus = start_campus(2);
@@ -366,13 +375,11 @@ fn stream_memory(verdict: &str, stops_first: bool) -> u64 {
         scope.spawn(|| {
             // The daemon may stop before the drain has seen that the machine is free.
             let ran = first.try_gpun("drain --now");
-            assert!(ran.code == 0 || (stops_first && !ran.out.contains(" is yours")), "{ran:?}");
+            assert!(ran.code == 0 || !ran.out.contains(" is yours"), "{ran:?}");
         });
         let find_drafts = format!("ls {}/nodes/*/arrivals/{job} 2> /dev/null || true", second.dir().display());
         home.wait("the next node has a draft", || second.sh(User::Root, &find_drafts).contains("draft-").then_some(()));
-        if stops_first {
-            first.gpun("down");
-        }
+        interrupt(first, job);
     });
     wait_until_counting_on(second, home, job);
 

@@ -65,7 +65,7 @@ has_vote() {
 
 commit() {
     (umask 077 && mkdir -p "$saves")
-    : > "$saves/$step.part"
+    head -c "${RANDOM_BYTES:-0}" /dev/urandom > "$saves/$step.part"
     if [ -e "$name.large" ]; then dd if=/dev/null of="$saves/$step.part" bs=1048576 seek=100 2> /dev/null; fi
     mv "$saves/$step.part" "$saves/$step"
     if $spooled; then return; fi

@@ -10,7 +10,7 @@ use super::{ALICE, LAST_SAVED_AT, SAVED_AT, TOML, TrainingJob, number_after};
 fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_stays_off() {
     let campus = Campus::empty();
     let [home, first, second, _] = &campus.0;
-    home.begin(&format!("{TOML}node_down_s = 10\n[depot]\nuser_gib = 0.05\n"));
+    home.begin(&format!("{TOML}node_down_s = 10\n[depot]\nuser_gib = 0.02\n"));
     for lab in [first, second] {
         lab.join(home, "--apart");
     }
@@ -22,7 +22,8 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     fs::write(folder.join("fit.sh"), include_str!("fit.sh")).unwrap();
     let options =
         format!("--workspace=sync --container-image={} --checkpoint=training,signal,every=2s", small_image(home));
-    let script = "echo run ${SLURM_RESTART_COUNT:-0}; sh fit.sh sealed; echo after >> sealed.log";
+    // A save takes 45 % of the quota.
+    let script = "echo run ${SLURM_RESTART_COUNT:-0}; RANDOM_BYTES=9700000 sh fit.sh sealed; echo after >> sealed.log";
     let submitted = home.sh(ALICE, &format!("cd p; sbatch --parsable {options} -o sealed.out --wrap '{script}'"));
     let job = TrainingJob { cluster: home, id: submitted.trim().parse().unwrap(), folder, name: "sealed" };
     job.wait_for_why(LAST_SAVED_AT);

@@ -86,6 +86,8 @@ pub enum JobEntry {
     LeavingDeadline,
     /// Exists while a dump waits for the depot.
     DumpWaits,
+    /// Exists once a dump that is still being stored has been flushed.
+    DumpFlushed,
     /// Exists if the dump must not wait for the depot.
     DumpMayNotWait,
     /// A periodic dump that an eviction has set aside.
@@ -176,6 +178,7 @@ impl JobEntry {
             Self::WholeDump => "dump.whole",
             Self::LeavingDeadline => "dump.leave",
             Self::DumpWaits => gpun_depot::attempt::DUMP_WAITS_MARK,
+            Self::DumpFlushed => gpun_depot::attempt::DUMP_FLUSHED_MARK,
             Self::DumpMayNotWait => "dump.nowait",
             Self::Fallback => "fallback",
             Self::FallbackResult => "fallback.json",

@@ -21,6 +21,8 @@ pub const REPORTS: &str = "reports";
 pub const SPOOL: &str = "spool";
 /// The file in the control directory that says how many bytes [`SPOOL`] may hold.
 pub const SPOOL_ROOM: &str = "spool-room";
+/// The file in the control directory that says how many bytes a sealed job's state folder may hold.
+pub const STATE_ROOM: &str = "state-room";
 /// The folder in the run folder that holds the Python package.
 pub const PYTHON: &str = "python";
 /// The folder in the run folder at which an image gets the job's state folder, if it has it nowhere else.

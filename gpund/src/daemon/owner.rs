@@ -194,7 +194,7 @@ impl Daemon {
             gone,
             sent_away: false,
             in_epilog,
-            awaits_depot: waiting_dump::exists(&dir),
+            awaits_depot: waiting_dump::awaits_depot(&dir),
             is_saving_training: held
                 .training
                 .as_ref()

@@ -78,7 +78,7 @@ impl Daemon {
     }
 
     fn stall_of(&self, key: Key, held: &Held) -> Option<Stall> {
-        if held.done.before_release.is_some() && waiting_dump::exists(&self.disk.job_dir(key)) {
+        if held.done.before_release.is_some() && waiting_dump::awaits_depot(&self.disk.job_dir(key)) {
             return Some(Stall::DumpWaits);
         }
         (held.done.frozen && self.stalls.paused_since.contains_key(&key)).then_some(Stall::PausedForDisk)

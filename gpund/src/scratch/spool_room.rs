@@ -1,19 +1,21 @@
-//! Tells each training how much its spool may hold. Nothing is measured for a job that has no fit.
+//! Tells each training how much its spool, or else its state folder, may hold. Nothing is measured for a job that has no fit.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use gpun_depot::training::TRAINING_FOLDER;
 use gpun_disk::Need;
 use gpun_host::log::Discard as _;
 use gpund_store::room::NodeStores;
 
-use super::{DiskSpace, measure_job};
+use super::{DiskSpace, JobUsage, measure_job};
 use crate::container::spool;
 use crate::launch::folder::JobDir;
 use crate::launch::training::{CONTROL_DIR, REPORTS};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
+use crate::sys::tree::bytes_below;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -31,7 +33,7 @@ pub(super) fn watch(jobs: &Path, percent: u32) {
 
 fn update_all(jobs: &Path, percent: u32) -> io::Result<()> {
     let all = fs::read_dir(jobs)?.flatten().map(|entry| JobDir::new(entry.path()));
-    let trainings: Vec<JobDir> = all.filter(has_spool_and_fit).collect();
+    let trainings: Vec<JobDir> = all.filter(has_room_file_and_fit).collect();
     for dir in &trainings {
         // The job may have ended meanwhile.
         update(dir, percent, trainings.len() as u64).log_err();
@@ -39,21 +41,29 @@ fn update_all(jobs: &Path, percent: u32) -> io::Result<()> {
     Ok(())
 }
 
-fn has_spool_and_fit(dir: &JobDir) -> bool {
+fn has_room_file_and_fit(dir: &JobDir) -> bool {
     let reports = dir.run().join(CONTROL_DIR).join(REPORTS);
     // Before a job runs, its control directory may be an unchecked part of its checkpoint.
     dir.running().exists()
-        && spool::room_file(dir).exists()
+        && (spool::room_file(dir).exists() || spool::state_room_file(dir).exists())
         && fs::read_dir(reports).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// A drain makes all trainings save at once, so each gets an equal share of the free space.
 fn update(dir: &JobDir, percent: u32, training_count: u64) -> io::Result<()> {
     let spec = dir.read_launch_outline()?;
+    let measure = || measure_job(dir, &spec, &DiskSpace::of(dir.path())?, percent, &Cgroups::detect(&Linux)?);
+    if spec.sealed.is_some() {
+        // The ranks may write or remove a save meanwhile, which must not add to its room.
+        let saves = dir.workspace().join(TRAINING_FOLDER);
+        let (before, usage, after) = (bytes_below(&saves), measure()?, bytes_below(&saves));
+        let room = JobUsage { spool_bytes: before.min(after), ..usage }.spool_room(u64::MAX);
+        // A room of 0 means that it has not been measured.
+        return spool::set_room(&spool::state_room_file(dir), room.max(1));
+    }
     if !spool::is_useful(dir, &spec) {
         return Ok(());
     }
-    let usage = measure_job(dir, &spec, &DiskSpace::of(dir.path())?, percent, &Cgroups::detect(&Linux)?)?;
     let free_bytes = NodeStores::of_job(&spec).fetch_claim(Need::Ahead).room()?;
-    spool::set_room(dir, usage.spool_room(free_bytes / training_count))
+    spool::set_room(&spool::room_file(dir), measure()?.spool_room(free_bytes / training_count))
 }

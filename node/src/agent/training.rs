@@ -270,7 +270,8 @@ impl AttemptFacts<'_> {
             return !step.due(sent.asked_ms.saturating_add(DUMP_DELAY_MAX_MS), now_ms);
         }
         let last_ms = since_ms.max(sent.asked_ms).max(status.settled_ms);
-        let periodic_ms = periodic_ms(instructions.every_s, status, last_ms);
+        // A new save would replace the one that is being sent, so on a slow link none would ever arrive.
+        let periodic_ms = periodic_ms(instructions.every_s, status, last_ms).filter(|_| status.undelivered.is_none());
         let before_limit_ms = self.before_limit_ms(status, since_ms).filter(|due_ms| last_ms < *due_ms);
         let next_ms = periodic_ms.into_iter().chain(before_limit_ms).min();
         let is_due = is_requested || next_ms.is_some_and(|due_ms| step.due(due_ms, now_ms));

@@ -28,8 +28,11 @@ enum Happening {
     Document(fn(&mut DesiredJob)),
     /// The daemon is restarted, and its last command has not reached the supervisor.
     RestartLosingRequest,
+    /// The job's saves count only in the depot.
+    Seal,
+    SaveArrives,
 }
-use Happening::{Document, Drain, DumpFails, Rank, RestartLosingRequest, Resume};
+use Happening::{Document, Drain, DumpFails, Rank, RestartLosingRequest, Resume, SaveArrives, Seal};
 
 const TRAINS: Happening = Rank(FitState::Training);
 const SAVES: Happening = Rank(FitState::Saved);
@@ -109,6 +112,8 @@ impl Scene {
                 change(&mut self.job);
                 self.tell(Event::Sync(document(vec![self.job.clone()]), Vec::new()));
             }
+            Seal => self.control_dir = ControlDir::new(Storage::Depot, true, 0),
+            SaveArrives => self.control_dir.record_delivery(self.control_dir.status().undelivered.unwrap(), Ok(())),
             RestartLosingRequest => {
                 self.control_dir.set_request(None);
                 self.start_daemon(self.node.ledger.saved(KEY).unwrap());
@@ -319,6 +324,11 @@ fn a_job_that_stays_is_saved_in_time_and_not_dumped_in_the_middle_of_that() {
         true,
         &[
             ("periodic", &[(0, EVERY_40_S), (0, TRAINS), (43, SAVES)], "40 keep, 83 keep"),
+            (
+                "a slow link",
+                &[(0, Seal), (0, EVERY_40_S), (0, TRAINS), (43, SAVES), (95, SaveArrives)],
+                "40 keep, 95 keep",
+            ),
             ("no answer", &[(0, EVERY_40_S), (0, TRAINS)], "40 keep"),
             (
                 "with dumps",

@@ -62,10 +62,6 @@ impl UserRoom {
         bytes.saturating_add(bytes.div_ceil(RESULTS_DIVISOR - 1))
     }
 
-    pub(crate) fn after_freeing(self, bytes: u64) -> Self {
-        Self { in_quota: self.in_quota.saturating_add(bytes), on_disk: self.on_disk.saturating_add(bytes), ..self }
-    }
-
     pub fn for_results(self) -> u64 {
         self.in_quota.min(self.on_disk)
     }

@@ -1,4 +1,4 @@
-//! Checks that a job's checkpoint is whole, and removes the older of its two when the disk is short of room.
+//! Checks that a job's checkpoint is whole, and removes the older of its two when room is short.
 //!
 //! The depot cannot read a checkpoint, but its list begins with the names of its objects. The job's node may be writing
 //! a third meanwhile. It asks for the time of each object that it relies on, which marks that object as in use.
@@ -18,7 +18,7 @@ use gpun_proto::vault::{CHUNKS, LISTS, public_name};
 
 use super::{JobContext, JobFiles};
 use crate::{
-    quota::bytes_below,
+    quota::{StateKind, bytes_below},
     store::{age, read_folder, read_if_present, touch, unreadable},
 };
 
@@ -128,7 +128,28 @@ impl JobFiles {
             ignore_not_found(fs::remove_file(path))?;
             self.store.quota.release(self.key.uid, bytes);
         }
+        self.set_replaced(StateKind::Checkpoint, 0);
         self.collect_after_pin(context)
+    }
+
+    /// Gives the room of the job's checkpoints to its next state. The older one is removed, and the newest stays.
+    pub(crate) fn replace_checkpoints(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        self.remove_older_checkpoint(context)?;
+        let newest = context.job.and_then(|job| job.checkpoint.as_ref()).map(|newest| self.list_of(newest));
+        let Some(list) = newest.filter(|list| list.exists()) else { return Ok(()) };
+        // A node may name a chunk many times.
+        let mut sizes = HashMap::new();
+        visit_references(&list, |name| {
+            let bytes = bytes_below(&self.objects_folder(CHUNKS).join(name.to_string()));
+            sizes.extend((bytes > 0).then_some((name, bytes)));
+        })?;
+        self.set_replaced(StateKind::Checkpoint, sizes.into_values().sum());
+        Ok(())
+    }
+
+    /// See [`crate::quota`].
+    pub(crate) fn set_replaced(&self, kind: StateKind, bytes: u64) {
+        self.store.quota.set_replaced(self.key.uid, self.key.id, kind, bytes);
     }
 }
 

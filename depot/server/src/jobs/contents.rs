@@ -28,7 +28,7 @@ use super::{
     target::{EarlierRun, JobLists, TargetRules, Targets, only_in, targets},
 };
 use crate::{
-    quota::{BLOCK_BYTES, bytes_below},
+    quota::{BLOCK_BYTES, StateKind, bytes_below},
     store::{in_folder, name_of, read_folder, read_list},
 };
 
@@ -365,6 +365,32 @@ impl JobFiles {
     /// Saves the record, and then removes the contents that it does not need. A job that has ended also loses its
     /// checkpoints, and its claim on the files that its user sent.
     pub(super) fn save_and_collect(&mut self, context: JobContext<'_>, garbage: Garbage) -> Result<(), DepotError> {
+        self.save_and_collect_beside(context, garbage, &HashSet::new())
+    }
+
+    /// Removes what earlier tries have sent for snapshots that were never recorded, unless `snapshot` has it too.
+    pub(crate) fn drop_leftovers(
+        &mut self,
+        context: JobContext<'_>,
+        snapshot: &DepotSnapshot,
+    ) -> Result<(), DepotError> {
+        if self.activity.open_uploads > 1 {
+            return Ok(());
+        }
+        let mut spared: HashSet<Digest> = name(&snapshot.base).into_iter().collect();
+        let mut lists = self.lists();
+        for list_name in [&snapshot.results, &snapshot.workspace, &snapshot.restart, &snapshot.home] {
+            spared.extend(list::contents(&*lists.get(list_name)?).chain(name(list_name)));
+        }
+        self.save_and_collect_beside(context, Garbage::All, &spared)
+    }
+
+    fn save_and_collect_beside(
+        &mut self,
+        context: JobContext<'_>,
+        garbage: Garbage,
+        spared: &HashSet<Digest>,
+    ) -> Result<(), DepotError> {
         let has_ended = context.has_ended();
         let mut lists = self.lists();
         let needed = lists.needed_contents(&self.record, has_ended)?;
@@ -391,7 +417,7 @@ impl JobFiles {
             Garbage::Delivered => list::contents(&delivered).collect(),
             Garbage::NamedIn(named) => list::contents(&*self.lists().get(&named.0)?).collect(),
         };
-        removable.retain(|content| !kept.contains(content));
+        removable.retain(|content| !kept.contains(content) && !spared.contains(content));
         self.spare_for_damaged_record(&mut removable)?;
         if !self.record.is_released {
             self.spare_pinned(&mut removable);
@@ -417,15 +443,12 @@ impl JobFiles {
         Ok(())
     }
 
-    pub(crate) fn vault_bytes(&self) -> u64 {
-        bytes_below(&self.folder.join("vault"))
-    }
-
     /// Removes the job's checkpoints.
     pub fn remove_vault(&self) -> io::Result<()> {
-        let bytes = self.vault_bytes();
+        let bytes = bytes_below(&self.folder.join("vault"));
         ignore_not_found(fs::remove_dir_all(self.folder.join("vault")))?;
         self.store.quota.release(self.key.uid, bytes);
+        self.set_replaced(StateKind::Checkpoint, 0);
         Ok(())
     }
 }

@@ -263,6 +263,12 @@ impl JobFiles {
         self.save_and_collect(context, Garbage::All)
     }
 
+    /// Returns true if this is the latest snapshot, and the job would start again from it.
+    pub(crate) fn restarts_from(&self, snapshot: &DepotSnapshot) -> bool {
+        !self.record.restarts_from_older
+            && self.record.snapshot.as_ref().is_some_and(|latest| latest.taken_ms == snapshot.taken_ms)
+    }
+
     /// Records the results that a node of version 20 has sent.
     pub fn deposit_results(&mut self, context: JobContext<'_>, attempt: u32, list: Digest) -> Result<(), DepotError> {
         if attempt != self.record.attempt {

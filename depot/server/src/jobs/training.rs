@@ -1,7 +1,7 @@
 //! Keeps a job's saved training for its next run, and hands it to a job that resumes it.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fs::{self, File},
     path::PathBuf,
 };
@@ -22,12 +22,26 @@ use super::{
     record::JobRecord,
     target::only_in,
 };
-use crate::{quota::BLOCK_BYTES, settings::CurrentSettings, store::in_folder};
+use crate::{
+    quota::{BLOCK_BYTES, bytes_below},
+    settings::CurrentSettings,
+    store::in_folder,
+};
 
 /// The saves of a job that has ended, with the path of each of their contents.
 struct Saves {
     list: FileList,
     contents: Vec<(Digest, PathBuf)>,
+}
+
+/// The save in a snapshot that is being sent.
+pub(crate) struct NextSave {
+    /// The size of its contents that the depot lacks.
+    pub lacking_bytes: u64,
+    /// The size of the contents of earlier saves that it does not share.
+    pub replaced_bytes: u64,
+    /// It is newer than the job's checkpoints of memory.
+    pub outdates_checkpoints: bool,
 }
 
 impl ListReader<'_> {
@@ -48,27 +62,36 @@ impl JobFiles {
         self.lists().saved_training(&self.record).is_ok_and(|saves| !saves.entries.is_empty())
     }
 
-    /// Returns how many bytes of a snapshot's `lacking` contents belong to a save that is newer than the job's
-    /// checkpoints of memory.
-    pub(crate) fn newer_save_bytes(
+    /// Returns the save in a snapshot of which the depot lacks these contents, if the job would continue from that.
+    pub(crate) fn next_save(
         &self,
         context: JobContext<'_>,
         ticket: DepositTicket,
         snapshot: &DepotSnapshot,
         lacking: &[(Digest, u64)],
-    ) -> Result<u64, DepotError> {
-        let Some(job) = context.job else { return Ok(0) };
-        let is_running = job.holds_resources() && job.attempt.0 == ticket.attempt;
-        let is_training =
-            job.training.iter().flat_map(|training| training.parts.values()).any(|part| part.live_fits > 0);
-        let is_without_dump = matches!(ticket.occasion, DepotOccasion::Periodic | DepotOccasion::Evicted);
-        if !is_running || !is_training || !is_without_dump || job.checkpoint.is_none() {
-            return Ok(0);
+    ) -> Result<Option<NextSave>, DepotError> {
+        if !self.record.saves_training || !self.record.is_latest_state(ticket.attempt, ticket.occasion) {
+            return Ok(None);
         }
-        let saves = only_training(&*self.lists().get(&snapshot.restart)?);
-        let of_saves: HashSet<Digest> = list::contents(&saves).collect();
-        let unsent = lacking.iter().filter(|(content, _)| of_saves.contains(content));
-        Ok(unsent.map(|(_, size)| BLOCK_BYTES.max(*size)).fold(0, u64::saturating_add))
+        let mut lists = self.lists();
+        let of_save: HashSet<Digest> = list::contents(&only_training(&*lists.get(&snapshot.restart)?)).collect();
+        if of_save.is_empty() {
+            return Ok(None);
+        }
+        let earlier = [lists.saved_training(&self.record)?, only_training(&*lists.get(self.record.restart_list())?)];
+        let replaced: HashMap<Digest, u64> = earlier
+            .iter()
+            .flat_map(list::contents)
+            .filter(|content| !of_save.contains(content))
+            .map(|content| (content, bytes_below(&self.own_path(content))))
+            .collect();
+        let unsent = lacking.iter().filter(|(content, _)| of_save.contains(content));
+        let is_without_dump = matches!(ticket.occasion, DepotOccasion::Periodic | DepotOccasion::Evicted);
+        Ok(Some(NextSave {
+            lacking_bytes: unsent.map(|(_, size)| BLOCK_BYTES.max(*size)).fold(0, u64::saturating_add),
+            replaced_bytes: replaced.into_values().sum(),
+            outdates_checkpoints: is_without_dump && context.job.is_some_and(|job| is_training(job, ticket.attempt)),
+        }))
     }
 
     /// Returns the job's saves if they are in `folder` of its workspace.
@@ -109,6 +132,11 @@ impl JobFiles {
         }
         self.save_and_collect(context, Garbage::All)
     }
+}
+
+fn is_training(job: &Job, attempt: u32) -> bool {
+    let mut parts = job.training.iter().flat_map(|training| training.parts.values());
+    job.holds_resources() && job.attempt.0 == attempt && parts.any(|part| part.live_fits > 0)
 }
 
 impl JobTable {

@@ -121,6 +121,8 @@ struct Session<'a> {
     writer: BufWriter<&'a MeteredStream<'a>>,
     bulk: Option<Arc<bulk::BulkSlot>>,
     scope: SessionScope,
+    /// The save in the snapshot that is being sent has been given the room of the job's checkpoints.
+    replaces_checkpoints: bool,
     /// The files that were put since the last Settle, or why one was refused.
     unsettled: Result<Vec<StoredFile>, DepotError>,
     /// The user's files that the node may fetch, once they have been looked up.
@@ -172,6 +174,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         writer: BufWriter::with_capacity(BUFFER, &metered),
         bulk: None,
         scope: SessionScope::User,
+        replaces_checkpoints: false,
         unsettled: Ok(Vec::new()),
         sent_contents: None,
         data_contents: None,
@@ -316,6 +319,7 @@ impl Session<'_> {
     /// gave.
     fn set_scope(&mut self, scope: SessionScope) {
         if let SessionScope::Deposit(key, _) = std::mem::replace(&mut self.scope, scope) {
+            self.count_replaced_states(key);
             self.depot
                 .jobs
                 .with(key, |files| {

@@ -17,7 +17,7 @@ use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::{
     disk::account::{Demand, UserRoom},
     jobs::{Admission, AttemptStart, ClientVersion, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
-    quota::BLOCK_BYTES,
+    quota::{BLOCK_BYTES, StateKind},
     store::read_list,
 };
 
@@ -420,6 +420,8 @@ impl Session<'_> {
 
     pub(super) fn room_for_checkpoint(&self, wanted: u64) -> Result<DepotNeeds, DepotError> {
         let job = self.running_sealed(&self.depot.cluster.state())?;
+        let share = UserRoom::results_share(self.depot.store.quota.limit());
+        self.make_room_for_checkpoint(JobKey::of(&job), wanted.saturating_add(share))?;
         let room = self.free_room(job.owner.uid, wanted)?;
         Ok(DepotNeeds {
             room: room.for_results(),
@@ -427,6 +429,17 @@ impl Session<'_> {
             is_disk_short: room.is_disk_short(wanted),
             ..DepotNeeds::default()
         })
+    }
+
+    /// Gives the room of a job's checkpoints to its next one, unless the quota has these bytes besides.
+    pub(super) fn make_room_for_checkpoint(&self, key: JobKey, bytes: u64) -> Result<(), DepotError> {
+        if self.depot.store.quota.used(key.uid).is_none() {
+            self.depot.quota_room(key.uid, 0);
+        }
+        if self.depot.store.quota.has_room(key.uid, bytes) {
+            return Ok(());
+        }
+        self.with_job(&self.depot.cluster.state(), key, JobFiles::replace_checkpoints)
     }
 
     pub(super) fn deposit_scope(&self) -> Result<(JobKey, DepositTicket), DepotError> {
@@ -442,6 +455,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let mut lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
         let wanted = lacking.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add((*size).max(BLOCK_BYTES)));
+        let save_bytes = self.make_room_for_save(&state, snapshot, &lacking)?;
         let used = self.depot.store.quota.used(key.uid);
         let mut room = self.snapshot_room(&state, key, ticket, wanted)?;
         if room.for_others < wanted
@@ -449,12 +463,14 @@ impl Session<'_> {
         {
             room = self.snapshot_room(&state, key, ticket, wanted)?;
         }
-        if room.for_others < wanted && self.give_up_checkpoints_for_save(&state, snapshot, &lacking)? {
-            room = self.snapshot_room(&state, key, ticket, wanted)?;
-        }
         if room.for_others < wanted
             && self.with_job(&state, key, |files, context| files.drop_outlasted_files(context))?
         {
+            room = self.snapshot_room(&state, key, ticket, wanted)?;
+        }
+        // Without the save, nothing is replaced.
+        if save_bytes > room.for_others {
+            self.count_replaced_states(key);
             room = self.snapshot_room(&state, key, ticket, wanted)?;
         }
         // Making room may have removed the user's copy of a file that the job has moved.
@@ -471,26 +487,46 @@ impl Session<'_> {
         })
     }
 
-    /// Removes the job's checkpoints of memory if only they keep a newer save of its training out. Returns true if so.
-    fn give_up_checkpoints_for_save(
-        &self,
+    /// Gives the save in a snapshot the room of the job's earlier saves, and if need be of its checkpoints. Returns how
+    /// many bytes of it the depot lacks.
+    fn make_room_for_save(
+        &mut self,
         state: &State,
         snapshot: &DepotSnapshot,
         lacking: &[(Digest, u64)],
-    ) -> Result<bool, DepotError> {
+    ) -> Result<u64, DepotError> {
         let (key, ticket) = self.deposit_scope()?;
-        let room = self.depot.store.user_room(key.uid)?;
-        self.with_job(state, key, |files, context| {
-            let bytes = files.newer_save_bytes(context, ticket, snapshot, lacking)?;
+        let store = &self.depot.store;
+        // This counts the user's folder, which must come before any exemption.
+        store.user_room(key.uid)?;
+        let (bytes, replaces_checkpoints) = self.with_job(state, key, |files, context| {
+            let Some(save) = files.next_save(context, ticket, snapshot, lacking)? else { return Ok((0, false)) };
             let may_fill = files.reserve_access(context, ticket).for_others;
-            let fits = |room: UserRoom| bytes <= if may_fill { room.for_results() } else { room.for_others() };
-            if fits(room) || !fits(room.after_freeing(files.vault_bytes())) {
-                return Ok(false);
+            let fits = || {
+                let room = store.user_room(key.uid);
+                room.map(|room| save.lacking_bytes <= if may_fill { room.for_results() } else { room.for_others() })
+            };
+            files.set_replaced(StateKind::Save, save.replaced_bytes);
+            if !fits()? {
+                files.drop_leftovers(context, snapshot)?;
             }
-            tracing::info!(job = key.id.0, "removing a job's checkpoints to make room for the save of its training");
-            files.remove_vault()?;
-            Ok(true)
-        })
+            let replaces_checkpoints = !fits()? && save.outdates_checkpoints;
+            if replaces_checkpoints {
+                files.replace_checkpoints(context)?;
+            }
+            Ok((save.lacking_bytes, replaces_checkpoints))
+        })?;
+        self.replaces_checkpoints |= replaces_checkpoints;
+        Ok(bytes)
+    }
+
+    /// Takes back what [`Self::make_room_for_save`] has given.
+    pub(super) fn count_replaced_states(&mut self, key: JobKey) {
+        let quota = &self.depot.store.quota;
+        quota.set_replaced(key.uid, key.id, StateKind::Save, 0);
+        if std::mem::take(&mut self.replaces_checkpoints) {
+            quota.set_replaced(key.uid, key.id, StateKind::Checkpoint, 0);
+        }
     }
 
     /// Ends the deposit of a periodic snapshot that would equal the last.
@@ -519,7 +555,14 @@ impl Session<'_> {
     pub(super) fn deposit(&mut self, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
         let (key, ticket) = self.deposit_scope()?;
         let state = self.depot.cluster.state();
-        self.with_job(&state, key, |files, context| files.deposit(context, ticket, snapshot))?;
+        self.with_job(&state, key, |files, context| {
+            files.deposit(context, ticket, snapshot)?;
+            if self.replaces_checkpoints && files.restarts_from(snapshot) {
+                tracing::info!(job = key.id.0, "removing a job's checkpoints, whose room a newer save has taken");
+                files.remove_vault()?;
+            }
+            Ok(())
+        })?;
         self.set_scope(SessionScope::User);
         self.depot.jobs.notify(key.uid);
         if ticket.occasion == DepotOccasion::Periodic {

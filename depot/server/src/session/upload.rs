@@ -175,6 +175,9 @@ impl<'a> Session<'a> {
         };
         let is_snapshot_list = matches!((&upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
         let bytes = size.max(BLOCK_BYTES);
+        if let (Upload::Object(_), Some(key)) = (&upload, job) {
+            self.make_room_for_checkpoint(key, bytes)?;
+        }
         let room = if is_snapshot_list && size <= list::BYTES_MAX {
             depot.make_disk_room(Demand::Whole(bytes))?;
             let room = store.disk.reserve_for_list(bytes)?;

@@ -21,7 +21,7 @@ use super::{
     unreadable::{Damage, EMPTY, TORN},
     world::World,
 };
-use crate::{disk::account::Demand, jobs::JobKey, store::entries};
+use crate::{disk::account::Demand, jobs::JobKey, quota::bytes_below, store::entries};
 
 /// Returns whether the depot has served the request.
 pub(super) fn ask(world: &World, attempt: &SealedAttempt, act: Act, kind: &str, name: [u8; 32], bytes: &[u8]) -> bool {
@@ -40,6 +40,36 @@ fn list_of(objects: &[u8]) -> Vec<u8> {
         list.extend([*object; 32]);
     }
     list
+}
+
+/// Stores a checkpoint that has one chunk of this size, and tells the cluster. Returns false if it has no room.
+pub(super) fn save_memory(world: &World, attempt: &SealedAttempt, number: u8, bytes: usize) -> bool {
+    if !ask(world, attempt, Act::Put, CHUNKS, [number; 32], &vec![number; bytes]) {
+        return false;
+    }
+    store(world, attempt, number, &[]);
+    assert!(ask(world, attempt, Act::Put, LISTS, list_name(number), &list_of(&[number])));
+    let saved = Checkpoint { manifest: Digest([number; 32]), at: TimeMs(number.into()), ..checkpoint() };
+    world.report(attempt, JobEvent::Saved(saved));
+    true
+}
+
+#[test]
+fn a_quota_needs_room_for_one_checkpoint_and_the_one_before_stays_until_the_next_is_whole() {
+    let (_temp, world) = World::create();
+    world.set_quota(1 << 20);
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    // The size of the next checkpoint in KiB, and the checkpoints that the depot then has.
+    let rows = [(200, &[1][..]), (200, &[1, 2]), (800, &[2, 3]), (800, &[3, 4]), (1100, &[4]), (800, &[4, 6])];
+    for (number, (kib, expected)) in (1..).zip(rows) {
+        assert_eq!(save_memory(&world, &attempt, number, kib << 10), kib < 1024, "{number}");
+        let kept = (1..=number).filter(|kept| ask(&world, &attempt, Act::Head, LISTS, list_name(*kept), &[]));
+        assert_eq!(kept.collect::<Vec<_>>(), expected);
+    }
+    let depot = world.open_depot();
+    depot.sweep(&depot.cluster.state()).unwrap();
+    assert!(bytes_below(&depot.store.user(attempt.uid)) < 1 << 20);
 }
 
 /// Stores a list and its chunks, and makes all objects of the job a minute older.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use gpun_core::{
-    JobId, TimeLimit,
+    Digest, JobId, TimeLimit,
     checkpoint::CheckpointOptions,
     command::{Act, EndKind, JobEvent, JobRef},
     moves::Course,
@@ -27,11 +27,11 @@ use gpun_proto::{
 
 use super::{
     cases::{print_and_deliver, start_after_requeue},
-    checkpoints::ask,
+    checkpoints::{ask, save_memory},
     outliving::{checkpoint, lent_world, own_process},
     world::{World, write},
 };
-use crate::{jobs::JobKey, store::entries};
+use crate::{jobs::JobKey, quota::bytes_below, store::entries};
 
 const STATE: &str = ".gpun-training/1";
 
@@ -171,6 +171,29 @@ fn a_save_without_room_fails_and_leaves_the_one_before() {
 }
 
 #[test]
+fn a_quota_needs_room_for_one_save_and_holds_no_part_of_another() {
+    let (_temp, world) = lent_world(None);
+    world.set_quota(1 << 20);
+    let job = submit(&world);
+    let attempt = start(&world);
+    let folder = JobKey::of(&world.job(job)).folder(&world.open_depot().store);
+    // The size of a save's second file in KiB, and whether the save arrives.
+    for (step, (kib, arrives)) in (1..).zip([(300, true), (300, true), (600, false), (600, false), (300, true)]) {
+        save(&attempt, step, 300 << 10);
+        write(&attempt.files.workspace, &format!("{STATE}/{step}/optimiser"), vec![100 + step; kib << 10]);
+        // An earlier save was interrupted here.
+        write(&folder, &format!("files/{}", Digest([step; 32])), vec![0; 300 << 10]);
+        world.open_depot().store.quota.count(attempt.uid, &world.open_depot().store.user(attempt.uid));
+        assert_eq!(deposit(&world, &attempt, STATE).is_ok(), arrives, "{step}");
+        assert!((600..700).contains(&(bytes_below(&folder) >> 10)), "{step}");
+    }
+    save(&attempt, 9, 900 << 10);
+    assert_eq!(world.with_depot(|| attempt.deposit(DepotOccasion::Evicted)).unwrap(), DepositOutcome::Complete);
+    world.end(&attempt, EndKind::Released);
+    assert_eq!(saves(&world.start().files.workspace), ["9"]);
+}
+
+#[test]
 fn checkpoints_of_memory_give_way_only_to_a_save_that_then_fits() {
     // The occasion, the size of the save, whether it arrives, and whether the checkpoint stays.
     let rows = [
@@ -185,8 +208,7 @@ fn checkpoints_of_memory_give_way_only_to_a_save_that_then_fits() {
         world.set_quota(1 << 20);
         submit(&world);
         let attempt = start(&world);
-        assert!(ask(&world, &attempt, depot_object::Act::Put, CHUNKS, [1; 32], &vec![0; 600 << 10]));
-        world.report(&attempt, JobEvent::Saved(checkpoint()));
+        assert!(save_memory(&world, &attempt, 1, 600 << 10));
         world.report(&attempt, JobEvent::Training(Box::new(PartTraining { live_fits: 1, ..PartTraining::default() })));
         save(&attempt, 10, kib << 10);
         let has_arrived = match occasion {

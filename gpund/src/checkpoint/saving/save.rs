@@ -118,13 +118,18 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let base = if has_own_files(dir) { copy.as_path() } else { dir.path() };
     let spec = dir.read_launch()?;
     if in_depot::uses_depot(&spec) {
-        let stored = store_in_depot(dir, &spec, base, at_ms);
+        let stored = waiting_dump::while_flushing(dir, at_ms, || store_in_depot(dir, &spec, base, at_ms));
         // The chunks of a failed try would take the room of the job's files.
         retention::prune(dir, &spec, stored.is_ok());
         return stored;
     }
+    let stored = if vault_room::shares_disk(dir, &spec) {
+        store(dir, base, at_ms, DumpUse::Last, DumpPurpose::Leaving)
+    } else {
+        waiting_dump::while_flushing(dir, at_ms, || store(dir, base, at_ms, DumpUse::Again, DumpPurpose::Leaving))
+    };
     // After a failure the supervisor removes the leftovers, because a dump that is set aside may need some of them.
-    store(dir, base, at_ms, DumpUse::Last, DumpPurpose::Leaving).inspect(|()| retention::prune(dir, &spec, true))
+    stored.inspect(|()| retention::prune(dir, &spec, true))
 }
 
 /// Returns when the job's dump is no longer wanted. The process that [saves](save) it should then exit.
@@ -161,7 +166,7 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
             None => false,
         };
         if !tries_again {
-            return waiting_dump::unmark(dir).and(Err(error));
+            return Err(error);
         }
     }
 }
@@ -292,7 +297,10 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };
     let has_later_mounts = earlier_nodes::has_later_mounts(&images, &names, &spec);
     let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts };
-    remove_images_before_commit(&spec, base, &written)?;
+    // A commit in the depot flushes nothing on this node. It may have to be repeated, as may one after a reboot.
+    if !in_depot::uses_depot(&spec) && (purpose, dump_use) != (DumpPurpose::Leaving, DumpUse::Again) {
+        remove_images_before_commit(base, &written)?;
+    }
     timer.record(&spec, Stage::Store, volume);
 
     written.commit(dir, &spec, &vault)?;
@@ -303,11 +311,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
 
 /// Removes the images before the kernel writes them to the disk, which the commit needs.
 /// A periodic dump stays fit for [`save_fallback`].
-fn remove_images_before_commit(spec: &LaunchSpec, base: &Path, written: &WrittenDump) -> io::Result<()> {
-    // A commit in the depot flushes nothing on this node, and may have to be repeated.
-    if in_depot::uses_depot(spec) {
-        return Ok(());
-    }
+fn remove_images_before_commit(base: &Path, written: &WrittenDump) -> io::Result<()> {
     if fallback::taken_ms(base).is_some() && write_json(&base.join(WRITTEN_DUMP_FILE), written, false).is_err() {
         fallback::unmark(base)?;
     }

@@ -111,7 +111,7 @@ fn image_bytes_to_store(dir: &JobDir, spec: &LaunchSpec) -> io::Result<u64> {
     Ok(file_bytes + open(spec)?.lacking_bytes(&dir.images())?)
 }
 
-fn shares_disk(dir: &JobDir, spec: &LaunchSpec) -> bool {
+pub(super) fn shares_disk(dir: &JobDir, spec: &LaunchSpec) -> bool {
     spec.means.vault.local_folder().is_some_and(|folder| is_same_disk(folder, dir.path()))
 }
 

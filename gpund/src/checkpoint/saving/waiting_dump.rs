@@ -1,14 +1,17 @@
-//! Keeps the dump of a sealed job that has left on this machine's disk while the depot is absent or full.
+//! Keeps the dump of a job that has left on this machine's disk until it is stored, as while the depot is absent or full.
 //!
-//! A dump that waits is flushed and marked, and then outlasts a shutdown: its supervisor exits without an end, the next
-//! daemon starts a saver again, and the clean-up after the supervisor finds the checkpoint.
+//! A dump that is not stored at once is flushed and marked, and then outlasts a shutdown: its supervisor exits without an
+//! end, the next daemon starts a saver again, and the clean-up after the supervisor finds the checkpoint.
 
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gpun_host::log::Discard as _;
 use gpun_node::phase::Leaving;
+use parking_lot::Mutex;
 
 use super::in_depot;
 use super::save::{last_saved, periodic_checkpoints};
@@ -23,6 +26,12 @@ const ABSENCE_WAIT: Duration = Duration::from_secs(7 * 86_400);
 const ROOM_WAIT_MIN: Duration = Duration::from_secs(60);
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(3600);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// A dump that is stored sooner is never written to the disk.
+const FLUSH_AFTER: Duration = Duration::from_secs(3);
+
+/// The files that say that a dump is safe on the disk. Each contains the time of the dump.
+const MARKS: [JobEntry; 2] = [JobEntry::DumpFlushed, JobEntry::DumpWaits];
 
 /// Why the depot does not take a dump now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +84,7 @@ impl<'a> DumpWait<'a> {
         let Some(pause) = next_pause(obstacle, since.elapsed(), self.unsaved_time()) else { return false };
         if is_first
             && may_wait(self.dir)
-            && let Err(error) = self.flush_and_mark()
+            && let Err(error) = flush(self.dir).and_then(|()| mark(self.dir, JobEntry::DumpWaits, self.at_ms))
         {
             tracing::warn!(%error, "cannot mark a dump that waits; it does not outlast a shutdown");
         }
@@ -84,14 +93,6 @@ impl<'a> DumpWait<'a> {
             std::thread::sleep(PAUSE_MIN);
         }
         may_wait(self.dir)
-    }
-
-    fn flush_and_mark(&self) -> io::Result<()> {
-        volume::flush(self.dir.path())?;
-        nix::unistd::syncfs(File::open(self.dir.path())?)?;
-        write_json(&mark_file(self.dir), &self.at_ms, true)?;
-        // With the dump safe, the saver need not hold up a shutdown.
-        raw::die_of_sigterm()
     }
 
     fn unsaved_time(&self) -> Duration {
@@ -112,8 +113,44 @@ fn time_of(checkpoint: &Leaving) -> Option<u64> {
     }
 }
 
-fn mark_file(dir: &JobDir) -> PathBuf {
-    dir.entry(JobEntry::DumpWaits)
+/// Runs `store`, and flushes the dump meanwhile if that takes long. After a failure the dump is given up.
+pub(crate) fn while_flushing(dir: &JobDir, at_ms: u64, store: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let is_over = Arc::new(Mutex::new(false));
+    let (folder, has_ended) = (dir.clone(), Arc::clone(&is_over));
+    // The thread is not awaited, because the job's next node would wait for this disk.
+    let flusher = std::thread::Builder::new().spawn(move || {
+        std::thread::sleep(FLUSH_AFTER);
+        let flushed = flush(&folder);
+        let has_ended = has_ended.lock();
+        if !*has_ended && may_wait(&folder) {
+            let marked = flushed.and_then(|()| mark(&folder, JobEntry::DumpFlushed, at_ms));
+            marked.warn_err("cannot flush the dump; it does not outlast a shutdown");
+        }
+        drop(has_ended);
+        // Only this thread takes SIGTERM.
+        loop {
+            std::thread::park();
+        }
+    });
+    flusher.warn_err("cannot flush the dump; it does not outlast a shutdown");
+    let stored = store();
+    *is_over.lock() = true;
+    stored.or_else(|error| unmark(dir).and(Err(error)))
+}
+
+fn flush(dir: &JobDir) -> io::Result<()> {
+    volume::flush(dir.path())?;
+    Ok(nix::unistd::syncfs(File::open(dir.path())?)?)
+}
+
+fn mark(dir: &JobDir, entry: JobEntry, at_ms: u64) -> io::Result<()> {
+    write_json(&dir.entry(entry), &at_ms, true)?;
+    // With the dump safe, the saver need not hold up a shutdown.
+    raw::die_of_sigterm()
+}
+
+fn marked_ms(dir: &JobDir) -> Option<u64> {
+    MARKS.into_iter().find_map(|entry| read_json(&dir.entry(entry)).ok())
 }
 
 /// Tells the job's saver, now or later, to give up instead of waiting.
@@ -128,27 +165,32 @@ fn may_wait(dir: &JobDir) -> bool {
 
 /// Notes that the saver has given up.
 pub(crate) fn unmark(dir: &JobDir) -> io::Result<()> {
-    ignore_not_found(fs::remove_file(mark_file(dir)))
+    MARKS.into_iter().try_for_each(|entry| ignore_not_found(fs::remove_file(dir.entry(entry))))
 }
 
-/// Returns the checkpoint that has been made of a dump that had to wait.
+/// Returns the checkpoint that has been made of a marked dump.
 pub(crate) fn stored(dir: &JobDir) -> Option<Leaving> {
-    let at_ms: u64 = read_json(&mark_file(dir)).ok()?;
+    let at_ms = marked_ms(dir)?;
     last_saved(&Linux, dir).filter(|saved| time_of(saved) == Some(at_ms))
 }
 
-/// Returns whether the job has a dump that is safe on this machine's disk, and has not reached the depot.
+/// Returns whether the job has a dump that is safe on this machine's disk, and has not been stored.
 pub(crate) fn exists(dir: &JobDir) -> bool {
-    mark_file(dir).exists() && stored(dir).is_none()
+    marked_ms(dir).is_some() && stored(dir).is_none()
+}
+
+/// Returns whether such a dump has met an [`Obstacle`].
+pub(crate) fn awaits_depot(dir: &JobDir) -> bool {
+    dir.entry(JobEntry::DumpWaits).exists() && exists(dir)
 }
 
 /// Starts a saver for a dump that has outlasted its supervisor, if the job has one. The saver holds the supervisor's
 /// lock, so nobody cleans up before it has ended.
 pub(crate) fn resume(dir: &JobDir, shim: &Path) -> io::Result<()> {
-    if !exists(dir) || dir.shim_alive()? {
+    let Some(at_ms) = marked_ms(dir) else { return Ok(()) };
+    if stored(dir).is_some() || dir.shim_alive()? {
         return Ok(());
     }
-    let at_ms: u64 = read_json(&mark_file(dir))?;
     let mut command = dir.locked_command(shim)?;
     command.arg(ShimMode::Save.word()).arg(dir.path()).arg(at_ms.to_string());
     // The runtime collects the child's exit.

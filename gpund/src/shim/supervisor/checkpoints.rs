@@ -40,11 +40,11 @@ impl Supervisor<'_> {
 
     /// Moves the dump of an evicted job into the vault, and waits for that. No process of the job may be left.
     ///
-    /// If the saver is killed while the dump waits, as at a shutdown, this process exits and leaves the dump in place.
+    /// If the saver is killed when the dump is safe on the disk, as at a shutdown, this process exits and leaves the dump in place.
     pub(super) fn save_dump(&self, dumped_ms: u64) -> Result<Leaving, String> {
         let saved = self.run_saver(&[ShimMode::Save.word(), self.folder_argument(), dumped_ms.to_string()]);
         if saved.is_err() && waiting_dump::exists(&self.dir) {
-            log("the job's dump has not reached the depot, and is left to gpund");
+            log("the job's dump has not been stored, and is left to gpund");
             std::process::exit(1);
         }
         saved
