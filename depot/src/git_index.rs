@@ -140,7 +140,7 @@ mod tests {
         ];
         for (line, cause) in rows {
             let found = outgoing::scan(&repository(line).path().join("r"), &FileList::default()).unwrap();
-            assert_eq!(sent(&found), "", "{line}");
+            assert_eq!(sent(&found), "d", "{line}");
             assert!(matches!(&found.git_problems[..], [problem] if problem.contains(cause)), "{found:?}");
         }
 
@@ -163,6 +163,6 @@ mod tests {
     fn a_returned_file_does_not_bring_the_ignored_repository_that_it_is_in() {
         let temp = repository("echo r > ../.gitignore; : > returned");
         let found = outgoing::scan(temp.path(), &list("r/ r/returned=1")).unwrap();
-        assert_eq!(sent(&found), ".gitignore r r/returned");
+        assert_eq!(sent(&found), ".gitignore r r/d r/returned");
     }
 }

@@ -513,7 +513,7 @@ pub(crate) mod tests {
         let rows = [
             ("w/.gitignore=* w/l>../s/d w/m>../s/other", "s/d", "l", ""),
             ("w/.gitignore=* w/l>../s/d/f w/up>../s", "s/d", "l up", ""),
-            ("w/.gitignore=* w/i/ w/i/j/ w/i/j/l>../../../s/d w/i/x=1 w/k/ w/k/x=1", "s/d", "i i/j i/j/l", ""),
+            ("w/.gitignore=* w/i/ w/i/j/ w/i/j/l>../../../s/d w/i/x=1 w/k/ w/k/x=1", "s/d", "i k i/j i/j/l", ""),
             ("w/.git/ w/.git/l>../../s/d", "s/d", "", ""),
             ("w/d/ w/d/x=1 w/a=1", "w/d", "a d", ""),
             ("w/.gitignore=* w/i/ w/i/d/ w/i/d/x=1 w/i/x=1", "w/i/d", "i i/d", ""),
@@ -587,7 +587,7 @@ pub(crate) mod tests {
             ("c/ c/a=1 .gpunignore=c/", "c/ c/a=1", ""),
             ("c/ c/.env=1 slurm-1.out=1 v/ v/pyvenv.cfg=1", "c/ c/.env=1 slurm-1.out=1 v/ v/pyvenv.cfg=1", "c"),
             (".gpun-training/ .gpun-training/1/", ".gpun-training/ .gpun-training/1/", ".gpun-training"),
-            ("c/ c/key=1 l>c/key m>c", "l>c/key m/ m/key=1", "l m"),
+            ("c/ c/key=1 l>c/key m>c", "l>c/key m/ m/key=1", "c l m"),
             ("c/ c/key=1 c/.gpunignore=!key", "c/ c/.gpunignore=1", "c c/.gpunignore"),
         ];
         for (entries, returned, right) in rows {

@@ -95,27 +95,33 @@ impl Depot {
         for uid in self.users_to_sweep()? {
             let of_former_holders = self.remove_jobs_of_former_holders(state, uid);
             let jobs = sealed.remove(&uid).unwrap_or_default();
-            let replaced = self.remove_replaced_checkpoints(state, &jobs);
             let swept = self.sweep_user(uid, &jobs, self.new_sweep(uid, SweepDepth::Routine));
-            result = result.and(of_former_holders).and(replaced).and(swept);
+            let replaced = self.remove_replaced_checkpoints(state, uid, &jobs);
+            result = result.and(of_former_holders).and(swept).and(replaced);
         }
         self.jobs.forget_all_but(state);
         result
     }
 
     /// Removes the checkpoints whose room a newer one has taken, and counts those again that none has replaced after all.
-    fn remove_replaced_checkpoints(&self, state: &State, jobs: &[&Job]) -> Result<(), DepotError> {
+    fn remove_replaced_checkpoints(&self, state: &State, uid: u32, jobs: &[&Job]) -> Result<(), DepotError> {
         let quota = &self.store.quota;
-        for job in jobs.iter().filter(|job| quota.is_replaced(job.owner.uid, job.id, StateKind::Checkpoint)) {
-            self.remove_older_checkpoint(state, job)?;
+        for job in jobs {
+            // A restart of the depot forgets which are replaced.
+            if quota.is_replaced(uid, job.id, StateKind::Checkpoint) || !quota.has_room(uid, 0) {
+                self.remove_older_checkpoint(state, job)?;
+            }
             if !job.holds_resources() {
-                quota.set_replaced(job.owner.uid, job.id, StateKind::Checkpoint, 0);
+                quota.set_replaced(uid, job.id, StateKind::Checkpoint, 0);
             }
         }
         Ok(())
     }
 
     fn remove_older_checkpoint(&self, state: &State, job: &Job) -> Result<(), DepotError> {
+        if job.checkpoint.is_none() {
+            return Ok(());
+        }
         let key = JobKey::of(job);
         self.jobs.with(key, |files| files.remove_older_checkpoint(JobContext::new(state, key, &self.settings)))
     }
@@ -162,7 +168,7 @@ impl Depot {
         let jobs = sealed_jobs_of(&state, uid);
         let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
         self.sweep_user(uid, &jobs, sweep)?;
-        for job in jobs.iter().filter(|job| job.checkpoint.is_some()) {
+        for job in &jobs {
             if wanted <= quota.limit() && !quota.has_room(uid, with_reserve) {
                 self.remove_older_checkpoint(&state, job)?;
             }
