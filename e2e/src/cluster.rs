@@ -199,7 +199,7 @@ impl Cluster {
         // This takes several rounds: a process may start another before it dies, and only empty cgroups can be removed.
         wait_until("all its processes are gone", || {
             let mut living = processes(&["gpun", &dir]);
-            living.extend(processes(&["runc", &dir]));
+            living.extend(["runc", "/proc/self/exe"].into_iter().flat_map(|program| processes(&[program, &dir])));
             let groups = self.leftovers().cgroups;
             for group in groups.iter().rev() {
                 let members = fs::read_to_string(format!("{group}/cgroup.procs")).unwrap_or_default();
