@@ -11,8 +11,9 @@ use std::time::Duration;
 use gpund_sys::clock::boot_ms;
 
 use super::spec::VaultRateLimit;
+use crate::attempts::boot_id;
 
-/// The line is never booked further ahead than this. A file that says so is wrong, as after a reboot.
+/// The line is never booked further ahead than this. A file that says so is wrong.
 const BOOKING_MAX_MS: u64 = 3_600_000;
 
 impl VaultRateLimit {
@@ -22,12 +23,15 @@ impl VaultRateLimit {
             OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(&self.file)?;
         file.lock()?;
         let mut text = String::new();
-        Read::take(&mut file, 32).read_to_string(&mut text)?;
+        Read::take(&mut file, 64).read_to_string(&mut text)?;
         let now_us = boot_ms().saturating_mul(1000);
-        let (until_us, wait) = self.book(text.trim().parse().unwrap_or(0), now_us, bytes);
+        // The clock begins anew at each boot.
+        let boot = boot_id();
+        let booked_us = text.strip_suffix(&boot).and_then(|number| number.trim().parse().ok());
+        let (until_us, wait) = self.book(booked_us.unwrap_or(0), now_us, bytes);
         file.rewind()?;
         // The width is fixed, so that the new number overwrites all of the old one.
-        write!(file, "{until_us:020}")?;
+        write!(file, "{until_us:020} {boot}")?;
         Ok(wait)
     }
 
@@ -55,7 +59,7 @@ mod tests {
         let rows = [
             ("free since long", 5, 1_000_000, 1 << 20, (1_500_000, ms(0))),
             ("taken", 1_500_000, 1_000_000, 1 << 20, (2_000_000, ms(500))),
-            ("after a restart of the machine", u64::MAX, 1_000_000, 1 << 20, (1_500_000, ms(0))),
+            ("a damaged file", u64::MAX, 1_000_000, 1 << 20, (1_500_000, ms(0))),
         ];
         for (what, until_us, now_us, bytes, expected) in rows {
             assert_eq!(pace.book(until_us, now_us, bytes), expected, "{what}");
@@ -64,5 +68,8 @@ mod tests {
         let pace = VaultRateLimit { mib_s: 1, file: dir.path().join("pace") };
         assert_eq!(pace.take(100 << 20).unwrap(), ms(0));
         assert!(pace.take(1).unwrap() > ms(90_000));
+        let of_earlier_boot = std::fs::read_to_string(&pace.file).unwrap().replace('-', "0");
+        std::fs::write(&pace.file, of_earlier_boot).unwrap();
+        assert_eq!(pace.take(1).unwrap(), ms(0));
     }
 }
