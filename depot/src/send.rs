@@ -43,7 +43,13 @@ pub(crate) fn send_for_user(
     let folder = root.as_os_str().as_bytes();
     let mut before = latest_list(depot, folder)?;
     loop {
-        let mut list = send_changed(depot, root, found.clone(), &before, progress)?;
+        let mut list = match send_changed(depot, root, found.clone(), &before, progress).map_err(DepotError::from) {
+            // In a full quota the last list gives way, but the depot keeps an image that a job uses.
+            Err(refusal @ DepotError::NoRoom(_)) if root.is_file() => {
+                return enter_unsent(depot, root, found.clone()).map_err(|_| refusal);
+            }
+            sent => sent?,
+        };
         if let Some(expected) = expected {
             restore_stamps(root, &mut list, expected);
         }
@@ -53,6 +59,15 @@ pub(crate) fn send_for_user(
             entered => return entered,
         }
     }
+}
+
+/// Enters the list of a single file, which succeeds only if the depot has that already.
+fn enter_unsent(depot: &mut Depot, file: &Path, mut list: FileList) -> Result<Digest, DepotError> {
+    let content = blake3::Hasher::new().update_reader(walk::open_plain(&file.canonicalize()?)?)?.finalize();
+    for entry in &mut list.entries {
+        entry.content = content.as_bytes().to_vec();
+    }
+    enter(depot, &list, file.as_os_str().as_bytes())
 }
 
 /// Returns at most how much of the quota [`for_user`] would take for the files of a folder.

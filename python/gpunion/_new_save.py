@@ -38,10 +38,8 @@ class Files:
         self.folder = folder
         # Where each file is now, by its path relative to `folder`.
         self.paths: dict[str, Path] = {}
-        self.spool_room = _room.of_spool()
-        self.spool = self.spool_room and self.spool_room.folder / folder.parent.name / _store.own_name(
-            rank, folder.name
-        )
+        self.spool_room = room = _room.of_spool()
+        self.spool = room.folder / folder.parent.name / _store.own_name(rank, folder.name) if room else None
         state_room = _room.of_state_folder()
         self._state_room = state_room if state_room is not None and state_room.wait_until_measured() else None
 

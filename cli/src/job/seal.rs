@@ -64,7 +64,7 @@ pub(crate) fn seal(
     let terms = with_depot(Depot::terms)?;
     let text = String::from_utf8_lossy(script);
     let submitter = Submitter::current(&folder, remote_variables);
-    let mut project = scan_project(submission, &text, submitter, !terms.env_image.is_empty())?;
+    let mut project = scan_project(submission, &text, submitter)?;
     let script = format!("{text}\nscript {}", submission.spec.args.join(" "));
     check_no_mount_of_data(&submission.spec, &project.roots())?;
     let returned = depot::returned_to(&folder)?;
@@ -93,7 +93,7 @@ pub(crate) fn seal(
     // A sealed job runs on one node, so several tasks must not spread it over more.
     spec.nodes_max.get_or_insert(1);
     if spec.container_image.is_none() {
-        spec.container_image = Some(project.default_image(&terms.default_image, &terms.env_image)?);
+        spec.container_image = Some(project.default_image(&terms.default_image, &terms.env_image).to_owned());
     }
     let mut workspace = Workspace {
         porter: delivering_node()?,
@@ -156,14 +156,9 @@ fn placeholder_lists(project: &Project) -> Vec<Digest> {
     project.scans().iter().map(|scan| Digest(blake3::hash(scan.root.as_os_str().as_encoded_bytes()).into())).collect()
 }
 
-fn scan_project(
-    submission: &Submission,
-    text: &str,
-    submitter: Submitter,
-    has_env_image: bool,
-) -> anyhow::Result<Project> {
+fn scan_project(submission: &Submission, text: &str, submitter: Submitter) -> anyhow::Result<Project> {
     let spec = &submission.spec;
-    let script = Script { text, args: &spec.args, has_image: spec.container_image.is_some(), has_env_image };
+    let script = Script { text, args: &spec.args, has_image: spec.container_image.is_some() };
     let mut line = SendingLine::new(submission.quiet);
     Project::scan(&submission.project, &script, submitter, &mut |folder| line.listing(folder))
 }
@@ -191,9 +186,11 @@ fn show_progress(progress: &DataProgress<'_>, line: &mut SendingLine) {
 
 /// Returns true if the job gets a variable because of `--export`.
 fn is_exported(submission: &Submission, name: &str) -> bool {
-    let sends_all =
-        matches!(submission.export, Export::All(_)) && (submission.has_export || submission.export_file.is_some());
-    sends_all || submission.export_text.as_deref().is_some_and(|text| environment::lists(text, name))
+    exports_all(submission) || submission.export_text.as_deref().is_some_and(|text| environment::lists(text, name))
+}
+
+fn exports_all(submission: &Submission) -> bool {
+    matches!(submission.export, Export::All(_)) && (submission.has_export || submission.export_file.is_some())
 }
 
 /// Gives the job the variables of its script, its caches and its substitutes, unless `--export` decides about them.
@@ -251,6 +248,9 @@ fn report(
     }
     if submission.export != Export::parse("NONE") {
         warnings.extend(project.warnings_about_variables(|name| is_exported(submission, name)));
+    }
+    if exports_all(submission) && submission.export_file.is_none() {
+        warnings.extend(project.warning_about_all_variables());
     }
     let mut missing = project.missing_for_files(workspace);
     // An image that the user has chosen may bring the programs and the paths.

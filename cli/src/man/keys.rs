@@ -226,8 +226,8 @@ const DEPOT: &[Key] = &[
         "env_image",
         "name or path",
         "none",
-        "The image of jobs whose --env is a virtual environment on the system's Python. It must have the distribution \
-         and the Python of the machines on which users submit.",
+        "The image of jobs whose --env is a virtual environment on the system's Python. With the distribution \
+         of the machines on which users submit, it can also have the system's packages. Without it, the job brings that Python.",
     ),
     ("workspace_gib", "GiB", "2", "A larger workspace is refused."),
     ("workspace_files", "number", "50000", "A workspace with more files is refused."),

@@ -33,6 +33,7 @@ const TOKEN_FILES: &[&str] = &[
     "kaggle.json",
     ".netrc",
     ".git-credentials",
+    ".git/config",
     ".pypirc",
     ".aws/credentials",
     ".docker/config.json",

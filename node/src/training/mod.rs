@@ -214,8 +214,7 @@ impl TrainingStatus {
     pub fn reason_to_skip_sealed_dump(&self) -> Option<String> {
         let is_saved = self.have_ranks_saved_to_leave() && !self.has_unsaved_state();
         let needs_room = self.undelivered.is_some_and(|save| save.bytes > SAVE_BESIDE_DUMP_MAX_BYTES);
-        (is_saved && needs_room)
-            .then(|| "a sealed job keeps its room in the depot for the saves of its training".to_owned())
+        (is_saved && needs_room).then(|| "a sealed training leaves with only its save".to_owned())
     }
 
     /// Returns true if the fits' saves work, and show that the job has too much memory for periodic dumps besides.

@@ -27,8 +27,8 @@ const NEVER_SENT: &str = "ld-linux libc. libdl. libm. libmvec. libpthread. libre
 const LIBRARY_MAX_BYTES: u64 = 64 << 20;
 const LIBRARIES_MAX: usize = 300;
 
-/// The real path of each library, by the name that programs ask for.
-pub(super) type Libraries = BTreeMap<String, PathBuf>;
+/// The path of each file, by that of its copy. For a library, that is the name that programs ask for.
+pub(super) type SystemFiles = BTreeMap<String, PathBuf>;
 
 pub(super) fn system_folders() -> Vec<PathBuf> {
     let of_architecture = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
@@ -36,7 +36,7 @@ pub(super) fn system_folders() -> Vec<PathBuf> {
 }
 
 /// Returns the libraries in `system` that the programs of `software` need, directly or through others.
-pub(super) fn find(software: &[&DataScan], system: &[PathBuf]) -> Libraries {
+pub(super) fn find(software: &[&DataScan], system: &[PathBuf]) -> SystemFiles {
     let mut pending = BTreeSet::new();
     for scan in software {
         let own: HashSet<&OsStr> = scan.list.entries.iter().filter_map(|entry| list::path(entry).file_name()).collect();
@@ -44,7 +44,7 @@ pub(super) fn find(software: &[&DataScan], system: &[PathBuf]) -> Libraries {
         let needed = programs.flat_map(|path| needed_by(&scan.root.join(path)));
         pending.extend(needed.filter(|name| !own.contains(OsStr::new(name))));
     }
-    let mut found = Libraries::new();
+    let mut found = SystemFiles::new();
     while found.len() < LIBRARIES_MAX
         && let Some(name) = pending.pop_first()
     {
@@ -66,7 +66,7 @@ fn may_be_linked(path: &Path) -> bool {
     name.ends_with(".so") || name.contains(".so.") || path.parent().is_some_and(|folder| folder.ends_with("bin"))
 }
 
-fn is_fit_to_send(library: &Path) -> bool {
+pub(super) fn is_fit_to_send(library: &Path) -> bool {
     let is_public = |mode: u32| mode & 0o004 != 0;
     library.metadata().is_ok_and(|file| file.is_file() && is_public(file.mode()) && file.len() <= LIBRARY_MAX_BYTES)
 }
@@ -79,10 +79,10 @@ fn needed_by(program: &Path) -> Vec<String> {
     libraries.map(|library| String::from_utf8_lossy(library.name()).into_owned()).collect()
 }
 
-/// Returns a folder in `cache` with copies of the libraries. It never changes, because a waiting job may need it again.
-pub(super) fn copy(libraries: &Libraries, cache: &Path) -> io::Result<PathBuf> {
+/// Returns a folder in `cache` with copies of the files. It never changes, because a waiting job may need it again.
+pub(super) fn copy(files: &SystemFiles, cache: &Path) -> io::Result<PathBuf> {
     let mut versions = blake3::Hasher::new();
-    for (name, real) in libraries {
+    for (name, real) in files {
         let file = real.metadata()?;
         versions.update(real.as_os_str().as_bytes());
         versions.update(format!("\0{name} {} {}\0", file.len(), file.mtime()).as_bytes());
@@ -93,8 +93,12 @@ pub(super) fn copy(libraries: &Libraries, cache: &Path) -> io::Result<PathBuf> {
     }
     fs::create_dir_all(cache)?;
     let new = tempfile::tempdir_in(cache)?;
-    for (name, real) in libraries {
-        fs::copy(real, new.path().join(name))?;
+    for (name, real) in files {
+        let copy = new.path().join(name);
+        fs::create_dir_all(copy.parent().unwrap_or(new.path()))?;
+        fs::copy(real, &copy)?;
+        // Python uses bytecode only if its source has the same time.
+        File::open(copy)?.set_modified(real.metadata()?.modified()?)?;
     }
     match fs::rename(new.path(), &folder) {
         // Another submission has made the same folder meanwhile.

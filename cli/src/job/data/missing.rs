@@ -14,7 +14,7 @@ use gpun_depot::{
 use super::{
     Project,
     paths::is_system_folder,
-    python, script,
+    python,
     warnings::{WARNINGS_MAX, quoted},
 };
 
@@ -83,17 +83,21 @@ impl Project {
     /// Returns what the script or its Python may use here. An image that the user has chosen may have it too.
     pub(crate) fn missing_for_script(&self, script: &str) -> Vec<Missing> {
         let mut missing = Vec::new();
-        for word in script::outside_paths(script) {
+        for word in self.outside_paths(script) {
             let Ok(path) = self.submitter.absolute(&word) else { continue };
             let Ok(real) = path.canonicalize() else { continue };
+            if missing.iter().any(|known: &Missing| known.path == path) {
+                continue;
+            }
             let is_jobs_own = word.starts_with('/')
                 && !real.starts_with(&self.submitter.home)
                 && JOBS_OWN_FOLDERS.iter().any(|folder| path.starts_with(folder));
             let is_substituted = self.setup.substitutes_path(&path);
             let is_above_own = self.submitter.home.starts_with(&real) || self.paths.workspace().starts_with(&real);
             if !is_jobs_own && !is_above_own && !is_substituted && !is_system_folder(&real) {
+                let shown = if word.starts_with('/') { self.shown(&path) } else { word };
                 missing
-                    .push(Missing { path, warning: format!("the script names {word}, which the job will not find") });
+                    .push(Missing { path, warning: format!("the script names {shown}, which the job will not find") });
             }
         }
         for program in &self.setup.other_programs {

@@ -10,12 +10,13 @@ mod python;
 mod script;
 mod secrets_files;
 mod setup;
+mod system_python;
 #[cfg(test)]
 mod tests;
 mod warnings;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
 };
@@ -39,6 +40,7 @@ use serde_json::{Map, Value, json};
 
 pub(crate) use self::warnings::warnings_about_unsent_files;
 use self::{
+    libraries::SystemFiles,
     paths::JobPaths,
     python::{Environment, Python, SELF_CONTAINED_ADVICE},
     setup::{SETUP_FILE, Setup},
@@ -50,7 +52,7 @@ pub(super) use self::{
 };
 use crate::{job::login::Variables, people::People};
 
-/// The folder in the home with copies of the system's libraries.
+/// The folder in the home with copies of the system's libraries and Pythons.
 const LIBRARIES_CACHE: &str = ".cache/gpunion/libraries";
 
 /// The facts about a user on which the meaning of a path depends.
@@ -155,8 +157,10 @@ pub(crate) struct Project {
     scans: Vec<DataScan>,
     setup: Setup,
     editable_sources: Vec<PathBuf>,
-    /// The copy of each library of the system that goes along, by its name.
-    library_copies: BTreeMap<String, PathBuf>,
+    /// The links that the job gets to copies of this machine's system, by their paths.
+    system_links: BTreeMap<String, PathBuf>,
+    /// Those copies, as the user is told of them.
+    system_parts: Vec<String>,
 }
 
 impl Project {
@@ -216,11 +220,12 @@ impl Project {
             scans,
             setup,
             editable_sources: Vec::new(),
-            library_copies: BTreeMap::new(),
+            system_links: BTreeMap::new(),
+            system_parts: Vec::new(),
         };
-        if let Err(error) = project.add_libraries() {
+        if let Err(error) = project.add_system_pythons().and_then(|()| project.add_libraries()) {
             project.setup.warnings.push(format!(
-                "the job will lack libraries of this machine that its software needs, unless its image has them: \
+                "the job will lack parts of this machine that its software needs, unless its image has them: \
                  cannot copy them to ~/{LIBRARIES_CACHE}: {error}"
             ));
         }
@@ -237,18 +242,61 @@ impl Project {
         !is_named_as_data || kind_of(folder).is_some() || folder.ends_with("site-packages")
     }
 
+    fn add_system_pythons(&mut self) -> io::Result<()> {
+        for (venv, program) in self.system_pythons() {
+            let parts = system_python::parts_of(&program);
+            if parts.is_empty() {
+                self.setup
+                    .warnings
+                    .push(format!("the job's image must have {}, which cannot be sent", program.display()));
+                continue;
+            }
+            let copy = self.add_copy(&system_python::files_of(&parts))?;
+            let in_job = parts.iter().map(|part| part.to_string_lossy().into_owned());
+            self.system_links.extend(in_job.map(|part| (part.clone(), copy.join(part.trim_start_matches('/')))));
+            self.system_parts.push(format!("this machine's {}", program.display()));
+            let root = venv.canonicalize()?;
+            for scan in self.scans.iter_mut().filter(|scan| scan.root == root) {
+                system_python::link_directly(scan, &program);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns each venv that uses a Python of this machine's system, with that program.
+    fn system_pythons(&self) -> Vec<(PathBuf, PathBuf)> {
+        let with_program = |environment: &Environment| match &environment.python {
+            Python::OfSystem(program) => Some((environment.path.clone(), program.clone())),
+            _ => None,
+        };
+        self.setup.environments.iter().filter_map(with_program).collect()
+    }
+
     fn add_libraries(&mut self) -> io::Result<()> {
         let software: Vec<&DataScan> = self.scans.iter().filter(|scan| self.is_software(&scan.root)).collect();
         let found = libraries::find(&software, &libraries::system_folders());
-        if found.is_empty() {
-            return Ok(());
+        let told = match Vec::from_iter(found.keys())[..] {
+            [] => return Ok(()),
+            [only] => format!("this machine's {only}"),
+            ref all => format!("{} libraries of this machine", all.len()),
+        };
+        let copy = self.add_copy(&found)?;
+        for name in found.keys() {
+            self.system_links
+                .extend(libraries::FOLDERS_IN_JOB.map(|folder| (format!("{folder}/{name}"), copy.join(name))));
         }
-        let scan = data::scan(&libraries::copy(&found, &self.submitter.home.join(LIBRARIES_CACHE))?, None)?;
-        self.library_copies = found.into_keys().map(|name| (name.clone(), scan.root.join(name))).collect();
-        self.access.insert(scan.root.clone(), DataAccess::ReadOnly);
-        self.paths = JobPaths::new(&self.submitter.workspace, self.access.keys().cloned());
-        self.scans.push(scan);
+        self.system_parts.push(told);
         Ok(())
+    }
+
+    /// Makes a copy of these files one of the job's folders, and returns its real path.
+    fn add_copy(&mut self, files: &SystemFiles) -> io::Result<PathBuf> {
+        let root = libraries::copy(files, &self.submitter.home.join(LIBRARIES_CACHE))?.canonicalize()?;
+        if self.access.insert(root.clone(), DataAccess::ReadOnly).is_none() {
+            self.scans.push(data::scan(&root, None)?);
+            self.paths = JobPaths::new(&self.submitter.workspace, self.access.keys().cloned());
+        }
+        Ok(root)
     }
 
     fn find_editable_sources(&mut self) {
@@ -257,6 +305,11 @@ impl Project {
                 self.editable_sources.extend(python::editable_sources(&scan.root, &scan.list));
             }
         }
+    }
+
+    /// Returns the paths outside the workspace that the script names, also through variables and in sourced files.
+    fn outside_paths(&self, script: &str) -> BTreeSet<String> {
+        script::outside_paths(&format!("{}\n{script}", self.setup.resolved_lines))
     }
 
     pub(crate) fn scans(&self) -> &[DataScan] {
@@ -274,7 +327,7 @@ impl Project {
         if self.scans.is_empty() {
             return Ok(());
         }
-        for word in script::outside_paths(script) {
+        for word in self.outside_paths(script) {
             self.paths.keep_valid(&self.submitter.absolute(&word)?);
         }
         let data = self.scans.iter().map(|scan| (&scan.list, &scan.root));
@@ -298,20 +351,8 @@ impl Project {
     }
 
     /// Returns the image for a job that names none. `env_image` is empty if the cluster has no such image.
-    pub(crate) fn default_image(&self, usual_image: &str, env_image: &str) -> anyhow::Result<String> {
-        let of_system = self.setup.environments.iter().find_map(|environment| match &environment.python {
-            Python::OfSystem(program) => Some(program),
-            _ => None,
-        });
-        let Some(program) = of_system else { return Ok(usual_image.to_owned()) };
-        if env_image.is_empty() {
-            bail!(
-                "--env: the environment uses this machine's {}, which the job would lack: {SELF_CONTAINED_ADVICE}; or \
-                 name an image that has that Python, with --container-image (operators: [depot] env_image)",
-                program.display()
-            );
-        }
-        Ok(env_image.to_owned())
+    pub(crate) fn default_image<'a>(&self, usual_image: &'a str, env_image: &'a str) -> &'a str {
+        if env_image.is_empty() || self.system_pythons().is_empty() { usual_image } else { env_image }
     }
 
     /// Returns the job's folders. `lists` has the name of the list of each of [`Self::scans`].
@@ -358,10 +399,9 @@ impl Project {
             );
         }
         let mut files: Map<String, Value> = texts.into_iter().map(|(path, text)| (path, text.into())).collect();
-        for (name, copy) in &self.library_copies {
-            let link = json!({ "link": copy.to_string_lossy() });
-            files.extend(libraries::FOLDERS_IN_JOB.map(|folder| (format!("{folder}/{name}"), link.clone())));
-        }
+        files.extend(
+            self.system_links.iter().map(|(path, copy)| (path.clone(), json!({ "link": copy.to_string_lossy() }))),
+        );
         if !files.is_empty() {
             variables.push((gpun_proto::SUBSTITUTES_VARIABLE, Value::Object(files).to_string()));
         }

@@ -34,7 +34,7 @@ pub(super) struct Environment {
 pub(super) enum Python {
     /// The environment contains all that it needs.
     Own,
-    /// The job's image must have this program.
+    /// The program of this machine's system.
     OfSystem(PathBuf),
     /// An installation by uv, pyenv or conda, which is sent too.
     Installed {
@@ -166,6 +166,7 @@ fn find_python(venv: &Path) -> anyhow::Result<Python> {
     if program.starts_with(venv.canonicalize()?) {
         // With `venv --copies` the program is a copy, which still needs the installation's library.
         program = home.canonicalize().map_err(|_| broken(venv, "its Python no longer exists"))?.join("python3");
+        program = program.canonicalize().unwrap_or(program);
     }
     let folder = program.ancestors().nth(2).unwrap_or(Path::new("/")).to_owned();
     if is_system_folder(&folder) {

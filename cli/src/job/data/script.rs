@@ -22,7 +22,7 @@ pub(super) fn outside_paths(script: &str) -> BTreeSet<String> {
         let paths = words.flat_map(|word| word.split(['=', ',', '<', ':'])).filter_map(outside_path);
         match command.first().map(String::as_str) {
             Some("mkdir") => made.extend(paths),
-            Some("echo" | "printf" | "ssh") => {}
+            Some("echo" | "printf" | "ssh" | "module" | "ml") => {}
             _ => named.extend(paths),
         }
     }

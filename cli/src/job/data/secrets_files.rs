@@ -1,4 +1,4 @@
-//! Handles the `.env` files that a script sources. They never travel, so their variables must come with `--export`.
+//! Handles the `.env` files that a job may read. They never travel, so their variables must come with `--export`.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use gpun_depot::list;
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 
 use super::{
-    OVERRIDE_ADVICE, Project,
+    Project,
     setup::{SecretsFile, assigned_names},
     warnings::quoted,
 };
@@ -49,9 +49,9 @@ impl Project {
                 None if would_fail => remedies.push(format!("put `[ ! -e {} ] ||` before that line", quoted(&shown))),
                 _ => {}
             }
-            let line = format!("the script sources {shown}, which is never sent: {}", remedies.join(", and "));
+            let line = format!("{shown} is never sent; if the job reads it, {}", remedies.join(", and "));
             if would_fail && *may_refuse {
-                bail!("{line}\n{OVERRIDE_ADVICE}");
+                bail!("the script sources {shown}, which is never sent: {}", remedies.join(", and "));
             }
             lines.extend((!remedies.is_empty()).then_some(line));
         }

@@ -78,12 +78,7 @@ fn prepare(submitter: Submitter, options: &str, script: &str) -> anyhow::Result<
         }
     }
     let root = submitter.workspace.clone();
-    let mut project = Project::scan(
-        &parsed,
-        &Script { text: script, has_env_image: true, ..Script::default() },
-        submitter,
-        &mut |_| {},
-    )?;
+    let mut project = Project::scan(&parsed, &Script { text: script, ..Script::default() }, submitter, &mut |_| {})?;
     let workspace = outgoing::scan_with_data(&root, &FileList::default(), &project.roots())?;
     project.settle_paths(&workspace.list, script)?;
     Ok((project, workspace))
@@ -103,6 +98,27 @@ fn warnings_of(project: &Project, workspace: &OutgoingFiles, script: &str) -> Ve
     lines.extend(project.warning_about_environment(workspace));
     lines.extend(project.warnings_about(missing));
     lines
+}
+
+#[test]
+fn what_a_script_reaches_through_variables_and_libraries_is_named() {
+    let tree = Tree::new("h/s/corpus/ h/s/images/ h/modules/ h/w/.env=A=1 h/w/t.py=getenv('IMAGES')");
+    fs::write(tree.path("h/w/paths.sh"), "export DATA=${DATA:-$SCRATCH/corpus}").unwrap();
+    let rows = [
+        (". paths.sh; train", "add --data=~/s/corpus ("),
+        ("train $SCRATCH/corpus $SCRATCH/$SLURM_JOB_ID", "add --data=~/s/corpus ("),
+        ("python t.py", "add --data=~/s/images ("),
+        ("export PATH=.:$PATH; echo $SCRATCH/corpus", ""),
+    ];
+    for (script, words) in rows {
+        let variables = [("SCRATCH", "@/h/s"), ("IMAGES", "@/h/s/images"), ("PATH", "@/h/modules"), ("HF_TOKEN", "x")];
+        let (project, mut workspace) = prepare(tree.submitter(&variables), "", script).unwrap();
+        let lines = warnings_of(&project, &workspace, script).join("\n");
+        assert!(lines.contains(words) && lines.is_empty() == words.is_empty(), "{script}: {lines}");
+        let about_secrets = project.replace_secrets_files(&mut workspace.list, |_| false, false).unwrap();
+        assert!(about_secrets[0].contains("--export=A "), "{about_secrets:?}");
+        assert!(project.warning_about_all_variables().unwrap().contains("sends HF_TOKEN to"));
+    }
 }
 
 #[test]
@@ -189,15 +205,16 @@ fn what_cannot_be_sent_is_refused_with_its_reason() {
 }
 
 #[test]
-fn a_venv_on_the_systems_python_needs_the_image_that_has_it() {
+fn a_venv_on_the_systems_python_gets_the_image_that_has_it() {
     let tree = Tree::new(&format!("{UV_PROJECT} h/w/sys/pyvenv.cfg=home=/usr/bin h/w/sys/bin/python>/usr/bin/env"));
     let (project, _) = prepare(tree.submitter(&[]), "--env=sys", "").unwrap();
     assert_eq!(tree.mounts(&project), "h/w/sys+");
-    assert_eq!(project.default_image("usual", "login").unwrap(), "login");
-    assert!(project.default_image("usual", "").unwrap_err().to_string().contains("uv venv --managed-python"));
+    assert_eq!(project.default_image("usual", "login"), "login");
+    assert_eq!(project.default_image("usual", ""), "usual");
+    assert!(project.warnings()[0].contains("must have /usr/bin/env"));
 
     let (project, _) = prepare(tree.submitter(&[]), "--env=.venv", "").unwrap();
-    assert_eq!(project.default_image("usual", "login").unwrap(), "usual");
+    assert_eq!(project.default_image("usual", "login"), "usual");
 }
 
 #[test]

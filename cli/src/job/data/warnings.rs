@@ -13,7 +13,7 @@ use gpun_depot::{
 };
 use gpun_proto::{core::depot::DataAccess, pb::FileList};
 
-use super::{Project, missing, python, script};
+use super::{Project, missing, python, script, setup::is_users_secret};
 
 /// The most warnings of one kind.
 pub(super) const WARNINGS_MAX: usize = 10;
@@ -77,6 +77,15 @@ impl Project {
         self.setup.warnings_about_variables(is_exported)
     }
 
+    /// Names the secrets that `--export=ALL` sends.
+    pub(crate) fn warning_about_all_variables(&self) -> Option<String> {
+        let names = self.submitter.variables.keys().map(String::as_str).filter(|name| is_users_secret(name));
+        let names = names.collect::<Vec<_>>().join(", ");
+        (!names.is_empty()).then(|| {
+            format!("--export=ALL sends {names} to the job's machine too: remove ALL, and name the variables that the job needs")
+        })
+    }
+
     /// Lists the software that the job brings, with its size.
     pub(crate) fn describe_software(&self) -> Vec<String> {
         let paths = self.setup.software_folders();
@@ -84,13 +93,7 @@ impl Project {
             let scan = self.scans.iter().find(|scan| path.canonicalize().is_ok_and(|real| real == scan.root))?;
             Some(format!("{} ({})", self.shown(path), size(list::bytes(&scan.list))))
         };
-        let mut found: Vec<String> = paths.filter_map(describe).collect();
-        match Vec::from_iter(self.library_copies.keys())[..] {
-            [] => {}
-            [only] => found.push(format!("this machine's {only}")),
-            ref all => found.push(format!("{} libraries of this machine", all.len())),
-        }
-        found
+        paths.filter_map(describe).chain(self.system_parts.iter().cloned()).collect()
     }
 
     /// Returns a path as the user would type it.

@@ -66,8 +66,7 @@ pub const SUBMISSION: Texts = &[
         `arbitrary` takes `--nodelist` or the file in `SLURM_HOSTFILE` as one name for each task, and asks for those nodes."),
     ("env", "A sealed job gets the environments and modules that its script selects, unless it names an image or has `--env=none`. This option adds one. It is sent as with `--data`, and its programs come first in the job's `PATH`. The value needs the `=`. It is a folder \
         or the name of a conda environment. Without it, the active environment is taken, else `.venv`, else conda's active `base`. A venv brings \
-        its Python if that is uv's, pyenv's or conda's. One on the system's Python needs an image that has the same: the cluster's `env_image`, \
-        or `--container-image`. To set variables, use `--export`."),
+        its Python, and the system's is used only if the image lacks that version. To set variables, use `--export`."),
     ("error", "A pattern as for `--output`; `none` is /dev/null."),
     ("exclude", "A host list such as `n[1-4],gpu2`, or a file of names if the value has a `/`. Default: none."),
     ("exclusive", "The job gets all CPUs of its nodes, all their GPUs if it asks for any, and the memory that it asks for. With `user` it gets only what it \

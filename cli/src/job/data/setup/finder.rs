@@ -21,11 +21,14 @@ use super::{
 };
 use crate::job::data::{
     paths::{is_left_to_the_image, normalized},
-    python::{Environment, Python, SELF_CONTAINED_ADVICE, kind_of},
+    python::{Environment, Python, kind_of},
 };
 
 /// The programs with which a script may put an environment in place.
 const UNPACKING_PROGRAMS: [&str; 6] = ["cp", "ln", "make", "rsync", "tar", "unzip"];
+
+/// A folder with one of these in its path holds no results.
+const TEMPORARY_WORDS: [&str; 4] = ["tmp", "cache", "/dev/shm", "/."];
 
 /// The commands of git that need the repository itself.
 const REPOSITORY_COMMANDS: &str =
@@ -171,6 +174,7 @@ impl Finder<'_> {
             Selection::Pixi(args) => return self.select_for_pixi(args, command),
             Selection::Git(args) => return self.check_git(args, folder),
             Selection::Module(words) => return self.load_module(&words, command),
+            Selection::Program("mkdir") => self.check_made_folders(command),
             Selection::Program(program) => return self.select_for_program(program, folder),
         }
         Ok(())
@@ -180,8 +184,27 @@ impl Finder<'_> {
         self.outer.push(std::mem::replace(&mut self.current, environment));
     }
 
-    fn check_sourced_file(&self, file: &str, folder: &Path) -> Result<(), String> {
+    fn check_made_folders(&mut self, command: &Command) {
+        let workspace = &self.managers.submitter.workspace;
+        let paths = command.words.iter().skip(1).map(|word| normalized(&command.folder.join(word)));
+        let outside = paths.filter(|path| path.is_absolute() && !path.starts_with(workspace));
+        let shown = outside.map(|path| path.to_string_lossy().replace(UNKNOWN, "$…"));
+        let is_temporary = |path: &String| TEMPORARY_WORDS.iter().any(|word| path.to_lowercase().contains(word));
+        if let Some(path) = shown.into_iter().find(|path| !is_temporary(path) && !path.contains("/$…/")) {
+            self.warn(format!(
+                "the script makes {path}, but only results in the workspace come home by themselves; \
+                 `gpun workspace pull --all JOB` fetches others"
+            ));
+        }
+    }
+
+    fn check_sourced_file(&mut self, file: &str, folder: &Path) -> Result<(), String> {
         let path = normalized(&folder.join(file));
+        if self.managers.submitter.read_script(&path).is_some_and(|text| text.contains("\r\n")) {
+            self.warn(format!(
+                "{file} has DOS line breaks, which a shell takes as part of each line: run `dos2unix {file}`"
+            ));
+        }
         let is_sent = |real: &Path| {
             self.managers.submitter.sends(real) || self.setup.software_folders().any(|sent| path.starts_with(sent))
         };
@@ -197,9 +220,12 @@ impl Finder<'_> {
         self.unpacks |= verb == "clone";
         self.setup.wants_git |= args.iter().any(|word| word == "rev-parse" || word == "--show-current");
         let Some(top) = repository_top(folder).filter(|_| !self.unpacks) else { return Ok(()) };
-        if REPOSITORY_COMMANDS.split(' ').any(|name| name == verb) {
+        let repository = top.join(".git");
+        if REPOSITORY_COMMANDS.split(' ').any(|name| name == verb) && !submitter.data.contains(&repository) {
+            let shown = repository.strip_prefix(&submitter.workspace).unwrap_or(&repository).display();
             self.warn(format!(
-                "`git {verb}` fails in the job, because .git is never sent; only `git rev-parse` answers"
+                "`git {verb}` fails in the job, where only `git rev-parse` answers: remove it, or add --data={shown} to \
+                 send your whole history"
             ));
         }
         let has_files_of_top = submitter.sends(top) || submitter.data.iter().any(|data| data.starts_with(top));
@@ -456,6 +482,9 @@ impl Finder<'_> {
                 return Err(format!("{} does not exist; run `pixi install --all` first", path.display()));
             }
             self.select(&path)?;
+            if args.iter().any(|word| word == "shell-hook") {
+                self.activate(Some(path));
+            }
         }
         self.send_manager(&pixi)
     }
@@ -517,12 +546,6 @@ impl Finder<'_> {
             return Ok(());
         }
         let environment = Environment::at(normalized(path)).map_err(|error| error.to_string())?;
-        if let Python::OfSystem(program) = &environment.python
-            && !self.script.has_image
-            && !self.script.has_env_image
-        {
-            return Err(format!("it uses this machine's {}: {SELF_CONTAINED_ADVICE}", program.display()));
-        }
         self.managers.submitter.check_data_folder(path).map_err(|problem| format!("{} {problem}", path.display()))?;
         let is_chosen = self.sends_secrets || self.setup.environments.iter().any(|sent| sent.path == environment.path);
         if !is_chosen && let Some(name) = activation::find_secret(path) {
@@ -537,6 +560,15 @@ impl Finder<'_> {
         if environment.kind == EnvironmentKind::Conda {
             let name = environment.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             self.setup.substitutes.conda_environments.insert((name, real));
+        }
+        if matches!(environment.python, Python::OfSystem(_))
+            && environment.sees_user_packages()
+            && !self.script.has_image
+        {
+            let path = environment.path.display();
+            self.warn(format!(
+                "{path} sees the system's packages, which are not sent: install those that it needs there"
+            ));
         }
         if self.setup.environments.iter().all(|other| other.path != environment.path) {
             self.setup.environments.push(environment);

@@ -24,7 +24,7 @@ use gpun_depot::git_index::repository_top;
 pub(super) use self::substitutes::{SETUP_FILE, quoted};
 use self::{
     managers::Managers,
-    shell::{Start, UNKNOWN, is_known},
+    shell::{Command, Start, UNKNOWN, is_known},
     substitutes::Substitutes,
 };
 use super::{
@@ -32,6 +32,9 @@ use super::{
     python::{self, Environment},
 };
 use crate::job::login::Variables;
+
+/// Each of a script's variables is compared with all its words.
+const RESOLVED_VALUES_MAX: usize = 200;
 
 /// The value of `--env` that leaves the script's software to the job's image.
 const NO_ENVIRONMENT: &str = "none";
@@ -45,8 +48,6 @@ pub(crate) struct Script<'a> {
     pub args: &'a [String],
     /// The user has chosen an image, which may have the software.
     pub has_image: bool,
-    /// The cluster has an image with this machine's Python.
-    pub has_env_image: bool,
 }
 
 /// What a job needs for the lines of its script that set it up.
@@ -59,6 +60,8 @@ pub(super) struct Setup {
     /// The folders of modules and of managers.
     pub folders: BTreeSet<PathBuf>,
     pub secrets_files: Vec<SecretsFile>,
+    /// The script's commands and variables as lines of a shell, as far as their values are known.
+    pub resolved_lines: String,
     /// The job gets the substitute of git, if it has a repository.
     pub wants_git: bool,
     /// The script runs the Python of this machine's system.
@@ -77,7 +80,7 @@ pub(super) struct Setup {
     substitutes: Substitutes,
 }
 
-/// A `.env` file that the script sources.
+/// A `.env` file that the script sources, or the workspace's own.
 #[derive(Debug)]
 pub(super) struct SecretsFile {
     pub path: PathBuf,
@@ -85,6 +88,10 @@ pub(super) struct SecretsFile {
     pub is_guarded: bool,
     /// No option has told that the job is to be submitted anyway.
     pub may_refuse: bool,
+}
+
+pub(super) fn is_users_secret(name: &str) -> bool {
+    variables::suggests_secret(name) && !variables::belongs_to_machine(name) && name != "XAUTHORITY"
 }
 
 /// Returns the names of the variables that a file of the shell sets.
@@ -116,11 +123,30 @@ impl Setup {
         reading.assigned.retain(|name, value| is_known(value) || name == "PATH");
         variables.extend(reading.assigned.iter().map(|(name, value)| (name.clone(), value.replace(UNKNOWN, ""))));
         setup.assigned = std::mem::take(&mut reading.assigned);
+        setup.resolved_lines = setup.resolve(&reading.commands);
+        // Libraries load it without a word in the script.
+        let path = submitter.workspace.join(".env");
+        setup.secrets_files.extend(path.is_file().then_some(SecretsFile { path, is_guarded: true, may_refuse: false }));
         if request == Some(&EnvironmentRequest::Named(NO_ENVIRONMENT.to_owned())) {
             return Ok(setup);
         }
         let managers = Managers { submitter, variables, named_installations: Vec::new() };
         finder::find_software(setup, request, script, managers, &reading)
+    }
+
+    fn resolve(&self, commands: &[Command]) -> String {
+        let own = self.assigned.iter().chain(&self.variables).filter(|(name, _)| !variables::belongs_to_machine(name));
+        let values: Vec<&String> = own.map(|(_, value)| value).filter(|value| is_known(value)).collect();
+        let words = || commands.iter().flat_map(|command| &command.words).chain(values.iter().copied());
+        // A variable such as `SCRATCH` only begins the paths that the script uses.
+        let is_whole =
+            |value: &&&String| value.starts_with('/') && !words().any(|word| word.contains(&format!("{value}/")));
+        let lines =
+            values.iter().take(RESOLVED_VALUES_MAX).filter(is_whole).map(|value| format!(": {}\n", quoted(value)));
+        let known = |command: &Command| {
+            command.words.iter().filter(|word| is_known(word)).map(|word| quoted(word) + " ").collect::<String>() + "\n"
+        };
+        lines.chain(commands.iter().map(known)).collect()
     }
 
     pub(super) fn software_folders(&self) -> impl Iterator<Item = &PathBuf> {

@@ -64,8 +64,7 @@ fn find(tree: &Tree, options: &str, text: &str) -> anyhow::Result<Setup> {
     let own = options.split(' ').filter(|word| !word.starts_with('-')).filter_map(|word| word.split_once('='));
     let submitter = tree.submitter(&VARIABLES.into_iter().chain(own).collect::<Vec<_>>());
     let text = text.replace("@/", &tree.path("").to_string_lossy());
-    let script =
-        Script { text: &text, args: &["b".to_owned()], has_image: options.contains("--image"), has_env_image: false };
+    let script = Script { text: &text, args: &["b".to_owned()], has_image: options.contains("--image") };
     Setup::find(request.as_ref(), &script, &submitter)
 }
 
@@ -107,8 +106,8 @@ const FOUND: &[(&str, &str, &str)] = &[
     ("", "conda activate ${1:-a}", "b"),
     ("", "conda \\\n  activate a # or b", "a"),
     ("", "use() { conda activate \"$1\"; }\nunused() { conda activate b; }\nuse c", "c"),
-    ("", "source setup.sh", "a"),
-    ("", ". ./setup.sh c", "c"),
+    ("", "source setup.sh", "a !"),
+    ("", ". ./setup.sh c", "c !"),
     ("", "X=a; bash sub/run.sh; conda activate $X", "v a"),
     ("", "srun -n 2 --gres gpu:1 ./sub/run.sh", "v"),
     ("", "srun bash -lc 'conda activate a; python x'", "a"),
@@ -166,7 +165,10 @@ const FOUND: &[(&str, &str, &str)] = &[
     ("", "python - <<'EOF'\nos.environ.get('LR'), os.getenv(\"HF_TOKEN\")\nEOF", "LR -HF_TOKEN"),
     ("", "python reads.py", "NAME"),
     ("PATH=@/h/tools", "own-tool", "!"),
-    ("VIRTUAL_ENV=@/h/w/sys", "python x", "!"),
+    ("VIRTUAL_ENV=@/h/w/sys", "python x", "sys*"),
+    ("CONDA_PREFIX=@/h/miniconda3", "eval \"$(pixi shell-hook)\"; python x", "default pixi"),
+    ("", "mkdir -p /scratch/results", "!"),
+    ("", "mkdir -p out /tmp/x $TMPDIR/x ~/.cache/x /scratch/$SLURM_JOB_ID/x", ""),
     ("--env=a", "conda activate b", "a* b"),
     ("--env=a", "conda activate $SLURM_JOB_NAME", "a*"),
     ("--env=a", "conda activate missing", "a* !"),
@@ -216,7 +218,6 @@ fn a_line_that_must_fail_is_refused_with_its_remedy() {
         ("conda activate set", "it sets API_KEY; add --env"),
         ("conda activate edited", "it sets HF_TOKEN; add --env"),
         ("source ~/private.sh", "copy it into the workspace"),
-        ("source sys/bin/activate", "uv venv --managed-python"),
         ("cd bare; uv run x", "`uv sync`"),
         ("cd bare; poetry run x", "`poetry install`"),
         ("pixi run -e missing x", "`pixi install --all`"),
