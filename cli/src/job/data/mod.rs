@@ -160,7 +160,7 @@ pub(crate) struct Project {
     /// The links that the job gets to copies of this machine's system, by their paths.
     system_links: BTreeMap<String, PathBuf>,
     /// Those copies, as the user is told of them.
-    system_parts: Vec<String>,
+    system_parts: BTreeSet<String>,
 }
 
 impl Project {
@@ -221,7 +221,7 @@ impl Project {
             setup,
             editable_sources: Vec::new(),
             system_links: BTreeMap::new(),
-            system_parts: Vec::new(),
+            system_parts: BTreeSet::new(),
         };
         if let Err(error) = project.add_system_pythons().and_then(|()| project.add_libraries()) {
             project.setup.warnings.push(format!(
@@ -254,7 +254,7 @@ impl Project {
             let copy = self.add_copy(&system_python::files_of(&parts))?;
             let in_job = parts.iter().map(|part| part.to_string_lossy().into_owned());
             self.system_links.extend(in_job.map(|part| (part.clone(), copy.join(part.trim_start_matches('/')))));
-            self.system_parts.push(format!("this machine's {}", program.display()));
+            self.system_parts.insert(format!("this machine's {}", program.display()));
             let root = venv.canonicalize()?;
             for scan in self.scans.iter_mut().filter(|scan| scan.root == root) {
                 system_python::link_directly(scan, &program);
@@ -285,7 +285,7 @@ impl Project {
             self.system_links
                 .extend(libraries::FOLDERS_IN_JOB.map(|folder| (format!("{folder}/{name}"), copy.join(name))));
         }
-        self.system_parts.push(told);
+        self.system_parts.insert(told);
         Ok(())
     }
 

@@ -565,3 +565,18 @@ fn a_node_a_sync_agent_and_a_record_of_version_20_still_work() {
         assert!(world.state().job(job).unwrap().is_settled());
     }
 }
+
+#[test]
+fn an_image_that_a_job_uses_needs_no_room_for_a_second_copy() {
+    let (_temp, world) = World::create();
+    world.set_quota(1 << 20);
+    let send_image = |name: &str, byte: u8| {
+        let image = world.path(name);
+        fs::write(&image, vec![byte; 600 << 10]).unwrap();
+        let found = gpun_depot::walk::walk(&image, gpun_depot::walk::ListingPurpose::Whole).unwrap();
+        world.with_depot(|| send::for_user(&mut Client::connect(&world.socket())?, &image, found, &mut |_, _| {}))
+    };
+    world.submit_with_image(JobSpec::default(), send_image("used.tar", 1).unwrap(), 600 << 10);
+    send_image("same.tar", 1).unwrap();
+    assert!(send_image("other.tar", 2).unwrap_err().to_string().contains("user_gib"));
+}
