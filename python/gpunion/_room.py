@@ -58,7 +58,7 @@ class Room:
     def shortage(self) -> str:
         return (
             f"two saves must fit into the {self.size() >> 20} MiB that the job has left for them on its node's disk; "
-            "ask for more with sbatch --tmp"
+            "sbatch --tmp asks for a node with more"
         )
 
 

@@ -245,9 +245,10 @@ fn report(
     // A job with a dependency gets the folders that the jobs before it return.
     if spec.dependency.is_none() {
         warnings.extend(warnings_about_ignored_folders(folder, workspace, script));
+        warnings.extend(project.warnings_about_ignored_files(workspace));
     }
     if submission.export != Export::parse("NONE") {
-        warnings.extend(project.warnings_about_variables(|name| is_exported(submission, name)));
+        warnings.extend(project.warning_about_variables(|name| is_exported(submission, name)));
     }
     if exports_all(submission) && submission.export_file.is_none() {
         warnings.extend(project.warning_about_all_variables());

@@ -274,8 +274,10 @@ impl JobScan {
         if parent.fate == FileFate::Regenerable || order.sent.contains(path) {
             return parent.fate;
         }
+        let has_cache_tag = || order.top.open_file(&list::join_path(path, b"CACHEDIR.TAG")).is_ok();
         if order.folder == JobFolder::Image {
-            let is_installed = is_installed(order.top, path, scanned.is_folder());
+            let is_installed =
+                is_installed(order.top, path, scanned.is_folder()) || (scanned.is_folder() && has_cache_tag());
             return if is_installed { FileFate::Regenerable } else { FileFate::Withheld };
         }
         if is_protected(scanned.name()) || self.is_own_training(order, path) {

@@ -118,7 +118,8 @@ impl SealedAttempt {
                 }
                 Some(MissingFile::NoRoom) => {
                     return Err(DepotError::NoRoom(format!(
-                        "the depot has no room for its {} (your quota, `user_gib`, is {}, less a quarter for results)",
+                        "the depot has no room for its {}: your images, data and jobs share three quarters of your quota, \
+                         `user_gib`, which is {}",
                         size(folder.sizes_in(&upload).fold(0, u64::saturating_add)),
                         size(upload.quota)
                     )));

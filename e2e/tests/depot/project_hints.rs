@@ -16,7 +16,7 @@ printf 'data\\n.venv\\nlogs\\ntmp\\n' > h/p/.gitignore; cp /bin/ls h/p/.venv/bin
 cat > h/p/train.sh <<'END'
 #!/bin/sh
 set -e
-. ./.env; cd $(git rev-parse --show-toplevel)
+. ./.env; (PATH=/bin; . /etc/profile.d/zz-*; command -v srun); cd $(git rev-parse --show-toplevel)
 echo new > logs/new; rm -r tmp; : > .venv/bin/written; [ -s /usr/lib/libselinux.so.1 ]
 read n < data/a; read m < ~/datasets/digits/a; read w < ~/.cache/huggingface/hub/w
 : > ~/.cache/huggingface/hub/lock

@@ -11,11 +11,12 @@ use gpund_store::room::NodeStores;
 
 use super::{DiskSpace, JobUsage, measure_job};
 use crate::container::spool;
-use crate::launch::folder::JobDir;
+use crate::launch::folder::{JobDir, WORKSPACE};
 use crate::launch::training::{CONTROL_DIR, REPORTS};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::tree::bytes_below;
+use crate::sys::volume::Volume;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -55,7 +56,8 @@ fn update(dir: &JobDir, percent: u32, training_count: u64) -> io::Result<()> {
     let measure = || measure_job(dir, &spec, &DiskSpace::of(dir.path())?, percent, &Cgroups::detect(&Linux)?);
     if spec.sealed.is_some() {
         // The ranks may write or remove a save meanwhile, which must not add to its room.
-        let saves = dir.workspace().join(TRAINING_FOLDER);
+        let files = Volume::of(dir.path()).map_or_else(|| dir.path().to_owned(), |volume| volume.live_files());
+        let saves = files.join(WORKSPACE).join(TRAINING_FOLDER);
         let (before, usage, after) = (bytes_below(&saves), measure()?, bytes_below(&saves));
         let room = JobUsage { spool_bytes: before.min(after), ..usage }.spool_room(u64::MAX);
         // A room of 0 means that it has not been measured.

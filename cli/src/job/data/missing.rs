@@ -12,7 +12,7 @@ use gpun_depot::{
 };
 
 use super::{
-    Project,
+    Project, has_cache_tag,
     paths::is_system_folder,
     python,
     warnings::{WARNINGS_MAX, quoted},
@@ -94,7 +94,7 @@ impl Project {
                 && JOBS_OWN_FOLDERS.iter().any(|folder| path.starts_with(folder));
             let is_substituted = self.setup.substitutes_path(&path);
             let is_above_own = self.submitter.home.starts_with(&real) || self.paths.workspace().starts_with(&real);
-            if !is_jobs_own && !is_above_own && !is_substituted && !is_system_folder(&real) {
+            if !is_jobs_own && !is_above_own && !is_substituted && !is_system_folder(&real) && !has_cache_tag(&real) {
                 let shown = if word.starts_with('/') { self.shown(&path) } else { word };
                 missing
                     .push(Missing { path, warning: format!("the script names {shown}, which the job will not find") });

@@ -139,8 +139,16 @@ impl Submitter {
     fn is_in_cache(&self, path: &Path, real: &Path) -> bool {
         let named = CACHE_VARIABLES.iter().filter_map(|name| self.path_variable(name));
         let mut caches = named.chain([self.home.join(".cache")]);
-        caches.any(|cache| path.starts_with(&cache) || cache.canonicalize().is_ok_and(|cache| real.starts_with(cache)))
+        has_cache_tag(real)
+            || caches.any(|cache| {
+                path.starts_with(&cache) || cache.canonicalize().is_ok_and(|cache| real.starts_with(cache))
+            })
     }
+}
+
+/// Tools such as uv mark their caches with this file, and make them again.
+fn has_cache_tag(folder: &Path) -> bool {
+    folder.join("CACHEDIR.TAG").is_file()
 }
 
 fn home_of(user: &str) -> anyhow::Result<PathBuf> {
@@ -398,6 +406,7 @@ impl Project {
                 git::substitute(&self.submitter.workspace, workspace).map(|text| (git::PROGRAM.to_owned(), text)),
             );
         }
+        texts.extend(secrets_files::substitute(workspace));
         let mut files: Map<String, Value> = texts.into_iter().map(|(path, text)| (path, text.into())).collect();
         files.extend(
             self.system_links.iter().map(|(path, copy)| (path.clone(), json!({ "link": copy.to_string_lossy() }))),

@@ -46,10 +46,13 @@ pub(super) fn expects_folder(script: &str, folder: &Path) -> bool {
 /// Returns the paths in this folder of the workspace that are arguments of a script's commands.
 pub(super) fn arguments_in(script: &str, folder: &Path) -> Vec<PathBuf> {
     let commands = commands(script);
-    let only_writes = |program: &String| ["mkdir", "rm", "tee", "touch"].contains(&program.as_str());
-    let reading = commands.iter().filter(|words| !words.first().is_some_and(only_writes));
+    let reading = commands.iter().filter(|words| !only_writes(words));
     let words = reading.flatten().flat_map(|word| word.split(['=', '<', '"', '\'']));
     words.filter(|word| is_inside(word, folder)).map(PathBuf::from).collect()
+}
+
+pub(super) fn only_writes(command: &[String]) -> bool {
+    command.first().is_some_and(|program| ["echo", "mkdir", "rm", "tee", "touch"].contains(&program.as_str()))
 }
 
 fn is_inside(word: &str, folder: &Path) -> bool {

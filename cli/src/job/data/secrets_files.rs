@@ -12,9 +12,18 @@ use super::{
     warnings::quoted,
 };
 
+/// The job's `.env` is a link to this file. An empty one would make `export $(cat .env)` print all variables.
+const PLACEHOLDER: &str = "/etc/gpun-dotenv";
+
+/// Returns the path and the text of the file to which a link of [`Project::replace_secrets_files`] leads, if there is one.
+pub(super) fn substitute(workspace: &FileList) -> Option<(String, String)> {
+    let has_link = workspace.entries.iter().any(|entry| entry.content == PLACEHOLDER.as_bytes());
+    has_link.then(|| (PLACEHOLDER.to_owned(), "GPUN_DOTENV_IS_SENT=no\n".to_owned()))
+}
+
 impl Project {
-    /// Lets the script's lines succeed where the user has exported variables of their file, by a link to `/dev/null` in
-    /// its place. Returns warnings. `is_copied_later` means that the job does not get this list.
+    /// Lets the script's lines succeed where the user has exported variables of their file, by a placeholder.
+    /// Returns warnings. `is_copied_later` means that the job does not get this list.
     pub(crate) fn replace_secrets_files(
         &self,
         workspace: &mut FileList,
@@ -42,8 +51,8 @@ impl Project {
             }
             let mut would_fail = !is_guarded;
             match place {
-                Some(path) if would_fail && is_chosen => {
-                    workspace.entries.push(link_to_nothing(path));
+                Some(path) if is_chosen => {
+                    workspace.entries.push(link_to_placeholder(path));
                     would_fail = false;
                 }
                 None if would_fail => remedies.push(format!("put `[ ! -e {} ] ||` before that line", quoted(&shown))),
@@ -59,7 +68,7 @@ impl Project {
     }
 }
 
-fn link_to_nothing(path: &Path) -> FileEntry {
+fn link_to_placeholder(path: &Path) -> FileEntry {
     let path = path.as_os_str().as_encoded_bytes().to_vec();
-    FileEntry { path, kind: Kind::Link.into(), mode: 0o777, content: b"/dev/null".to_vec(), ..FileEntry::default() }
+    FileEntry { path, kind: Kind::Link.into(), mode: 0o777, content: PLACEHOLDER.into(), ..FileEntry::default() }
 }

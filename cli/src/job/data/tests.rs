@@ -96,27 +96,29 @@ fn warnings_of(project: &Project, workspace: &OutgoingFiles, script: &str) -> Ve
     missing.extend(project.missing_for_script(script));
     let mut lines = project.warnings();
     lines.extend(project.warning_about_environment(workspace));
+    lines.extend(project.warnings_about_ignored_files(workspace));
     lines.extend(project.warnings_about(missing));
     lines
 }
 
 #[test]
-fn what_a_script_reaches_through_variables_and_libraries_is_named() {
-    let tree = Tree::new("h/s/corpus/ h/s/images/ h/modules/ h/w/.env=A=1 h/w/t.py=getenv('IMAGES')");
+fn what_a_script_reaches_through_variables_is_named() {
+    let tree = Tree::new(
+        "h/s/corpus/ h/s/images/ h/modules/ h/s/uv/CACHEDIR.TAG=x h/w/.gitignore=*.local h/w/a.local=x h/w/t.py=getenv('IMAGES')",
+    );
     fs::write(tree.path("h/w/paths.sh"), "export DATA=${DATA:-$SCRATCH/corpus}").unwrap();
     let rows = [
         (". paths.sh; train", "add --data=~/s/corpus ("),
         ("train $SCRATCH/corpus $SCRATCH/$SLURM_JOB_ID", "add --data=~/s/corpus ("),
         ("python t.py", "add --data=~/s/images ("),
-        ("export PATH=.:$PATH; echo $SCRATCH/corpus", ""),
+        ("export PATH=.:$PATH UV_CACHE_DIR=$SCRATCH/uv; echo $SCRATCH/corpus", ""),
+        ("source a.local", "`!a.local` to .gpunignore"),
     ];
     for (script, words) in rows {
         let variables = [("SCRATCH", "@/h/s"), ("IMAGES", "@/h/s/images"), ("PATH", "@/h/modules"), ("HF_TOKEN", "x")];
-        let (project, mut workspace) = prepare(tree.submitter(&variables), "", script).unwrap();
+        let (project, workspace) = prepare(tree.submitter(&variables), "", script).unwrap();
         let lines = warnings_of(&project, &workspace, script).join("\n");
         assert!(lines.contains(words) && lines.is_empty() == words.is_empty(), "{script}: {lines}");
-        let about_secrets = project.replace_secrets_files(&mut workspace.list, |_| false, false).unwrap();
-        assert!(about_secrets[0].contains("--export=A "), "{about_secrets:?}");
         assert!(project.warning_about_all_variables().unwrap().contains("sends HF_TOKEN to"));
     }
 }
@@ -301,6 +303,9 @@ fn a_sourced_env_file_stays_and_its_line_succeeds_once_its_variables_are_named()
         ("source .env", "SEED", Ok("sbatch --export=TOKEN"), true),
         (". ./.env; . ./.env", "SEED TOKEN", Ok(""), true),
         ("[ -f .env ] && . ./.env", "", Ok("sbatch --export=SEED,TOKEN"), false),
+        ("export $(grep -v '^#' .env | xargs)", "SEED", Ok("sbatch --export=TOKEN"), true),
+        ("python -c 'import dotenv'", "", Ok("sbatch --export=SEED,TOKEN"), false),
+        ("python -c 'os.environ'", "", Ok(""), false),
         ("source ~/.env", "SEED", Err("put `[ ! -e ~/.env ] ||` before"), false),
     ];
     for (script, exported, expected, is_replaced) in rows {
@@ -311,7 +316,7 @@ fn a_sourced_env_file_stays_and_its_line_succeeds_once_its_variables_are_named()
         let (Ok(words) | Err(words)) = expected;
         assert!(said.contains(words) && said.is_empty() == words.is_empty() && !said.contains("s3cret"), "{said}");
         let contents: Vec<&[u8]> = list.entries.iter().map(|entry| entry.content.as_slice()).collect();
-        assert_eq!(contents, Vec::from_iter(is_replaced.then_some(b"/dev/null")), "{script}");
+        assert_eq!(contents, Vec::from_iter(is_replaced.then_some(b"/etc/gpun-dotenv")), "{script}");
     }
 }
 

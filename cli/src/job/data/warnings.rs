@@ -24,6 +24,8 @@ impl Project {
         let mut lines: Vec<String> = self.setup.warnings.iter().take(WARNINGS_MAX).cloned().collect();
         for scan in &self.scans {
             let secrets = scan.left_behind.iter().filter(|(_, reason)| *reason == StayReason::Secrets);
+            // Git does without its settings.
+            let secrets = secrets.filter(|_| !scan.root.ends_with(".git"));
             for (path, _) in secrets.take(WARNINGS_MAX) {
                 let secret = self.shown(&scan.root.join(path));
                 lines
@@ -73,8 +75,27 @@ impl Project {
         Some(format!("the environment {shown} is not sent: add --env={} to run in it", quoted(&shown)))
     }
 
-    pub(crate) fn warnings_about_variables(&self, is_exported: impl Fn(&str) -> bool) -> Vec<String> {
-        self.setup.warnings_about_variables(is_exported)
+    pub(crate) fn warning_about_variables(&self, is_exported: impl Fn(&str) -> bool) -> Option<String> {
+        self.setup.warning_about_variables(is_exported)
+    }
+
+    /// Returns a line for each ignored file that the script names, except for those that have a warning as a program's state.
+    pub(crate) fn warnings_about_ignored_files(&self, workspace: &OutgoingFiles) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (path, reason) in workspace.left_behind.iter().filter(|(_, why)| matches!(why, StayReason::Rule { .. })) {
+            let location = self.paths.workspace().join(path);
+            let has_own_warning = workspace.state_left_behind.contains_key(path)
+                || self.setup.secrets_files.iter().any(|file| file.path == location);
+            if self.setup.named_paths.contains(&location) && location.is_file() && !has_own_warning {
+                lines.push(format!(
+                    "{} is not sent ({reason}): if the job reads it, {}",
+                    path.display(),
+                    advice_to_send(path)
+                ));
+            }
+        }
+        lines.truncate(WARNINGS_MAX);
+        lines
     }
 
     /// Names the secrets that `--export=ALL` sends.

@@ -45,7 +45,7 @@ pub(crate) fn named_caches(env: &[RawText]) -> Vec<&Path> {
 }
 
 fn is_in_cache(path: &Path, caches: &[&Path]) -> bool {
-    path.iter().any(|name| name == ".cache" || name == "__pycache__" || name == ".lock")
+    path.iter().any(|name| [".cache", "__pycache__", ".lock", "conda-meta"].iter().any(|cache| name == *cache))
         || caches.iter().any(|cache| path.starts_with(cache))
 }
 

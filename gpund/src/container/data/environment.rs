@@ -81,14 +81,20 @@ pub(in crate::container) fn write_activation_script(sys: &dyn Sys, dir: &JobDir,
     sys.create(&dir.run().join(ACTIVATION_SCRIPT), ACTIVATION_TEXT.as_bytes(), 0o555, None)
 }
 
-/// Adds the file to the job's image with which login shells keep the environment's programs first in `PATH`.
+/// Adds the file to a sealed job's image with which login shells keep Slurm's commands in `PATH`, and the environment's
+/// programs first.
 pub(in crate::container) fn add_to_profile(files: &ImageFiles, spec: &LaunchSpec) -> io::Result<()> {
-    let Some(environment) = spec.environment() else { return Ok(()) };
-    let (variable, _) = prefix_variable(environment);
-    let text = format!(
-        "if [ -n \"${{{variable}:-}}\" ] && [ \"${{PATH%%:*}}\" != \"${variable}/bin\" ]; then\n    \
-         PATH=\"${variable}/bin:$PATH\"\nfi\n"
-    );
+    if spec.sealed.is_none() && spec.environment().is_none() {
+        return Ok(());
+    }
+    let commands = format!("{}/bin", gpun_proto::SEALED_DIR);
+    let mut text = format!("case \":$PATH:\" in *:{commands}:*) ;; *) PATH=\"$PATH:{commands}\" ;; esac\n");
+    if let Some((variable, _)) = spec.environment().map(prefix_variable) {
+        text += &format!(
+            "if [ -n \"${{{variable}:-}}\" ] && [ \"${{PATH%%:*}}\" != \"${variable}/bin\" ]; then\n    \
+             PATH=\"${variable}/bin:$PATH\"\nfi\n"
+        );
+    }
     files.put_file(Path::new(PROFILE_FILE), text.as_bytes())
 }
 

@@ -20,6 +20,7 @@ use super::{
     variables,
 };
 use crate::job::data::{
+    Submitter,
     paths::{is_left_to_the_image, normalized},
     python::{Environment, Python, kind_of},
 };
@@ -132,6 +133,8 @@ impl Finder<'_> {
     fn follow_command(&mut self, command: &Command) -> Result<(), String> {
         let folder = &command.folder;
         match classify(&command.words) {
+            // The script makes it only if it is missing.
+            Selection::Creation(name) if command.is_optional && self.has_environment(name, folder) => {}
             Selection::Creation(name) => {
                 self.created.push(name.into());
                 if command.words.first().is_some_and(|program| CONDA_PROGRAMS.contains(&file_name(program))) {
@@ -174,6 +177,7 @@ impl Finder<'_> {
             Selection::Pixi(args) => return self.select_for_pixi(args, command),
             Selection::Git(args) => return self.check_git(args, folder),
             Selection::Module(words) => return self.load_module(&words, command),
+            Selection::Program("cd" | "pushd") => self.check_new_folder(command),
             Selection::Program("mkdir") => self.check_made_folders(command),
             Selection::Program(program) => return self.select_for_program(program, folder),
         }
@@ -184,10 +188,29 @@ impl Finder<'_> {
         self.outer.push(std::mem::replace(&mut self.current, environment));
     }
 
+    fn has_environment(&self, name: &str, folder: &Path) -> bool {
+        !name.is_empty()
+            && (kind_of(&folder.join(name)).is_some() || self.managers.conda_environment(name, folder).is_some())
+    }
+
+    fn check_new_folder(&mut self, command: &Command) {
+        let Submitter { workspace, home, .. } = self.managers.submitter;
+        let Some(folder) = command.words.get(1).map(|word| normalized(&command.folder.join(word))) else { return };
+        if *workspace != folder && workspace.starts_with(&folder) && !home.starts_with(&folder) {
+            self.warn(format!(
+                "the script works in {}, but only the folder from which you submit is sent: submit from there, and remove \
+                 that `cd`",
+                folder.display()
+            ));
+        }
+    }
+
     fn check_made_folders(&mut self, command: &Command) {
         let workspace = &self.managers.submitter.workspace;
         let paths = command.words.iter().skip(1).map(|word| normalized(&command.folder.join(word)));
-        let outside = paths.filter(|path| path.is_absolute() && !path.starts_with(workspace));
+        let is_cache =
+            |path: &Path| self.managers.variables.get("HF_HOME").is_some_and(|cache| path.starts_with(cache));
+        let outside = paths.filter(|path| path.is_absolute() && !path.starts_with(workspace) && !is_cache(path));
         let shown = outside.map(|path| path.to_string_lossy().replace(UNKNOWN, "$…"));
         let is_temporary = |path: &String| TEMPORARY_WORDS.iter().any(|word| path.to_lowercase().contains(word));
         if let Some(path) = shown.into_iter().find(|path| !is_temporary(path) && !path.contains("/$…/")) {
@@ -209,7 +232,11 @@ impl Finder<'_> {
             self.managers.submitter.sends(real) || self.setup.software_folders().any(|sent| path.starts_with(sent))
         };
         if path.canonicalize().is_ok_and(|real| !is_sent(&real) && !is_left_to_the_image(&real)) {
-            return Err("that file is not sent; copy it into the workspace, or name its folder with --data".to_owned());
+            return Err(
+                "that file is not sent; name its folder with --data, or for tokens append `|| true` and name them \
+                        with --export"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
@@ -578,6 +605,10 @@ impl Finder<'_> {
     fn finish(mut self) -> Setup {
         if self.is_left_to_image() {
             return Setup { warnings: Vec::new(), substitutes: Substitutes::default(), ..self.setup };
+        }
+        // The script's own activation sets it.
+        if !self.outer.is_empty() {
+            self.setup.variables.remove("CONDA_PREFIX");
         }
         let installations = self.managers.conda_installations();
         let substitutes = &mut self.setup.substitutes;

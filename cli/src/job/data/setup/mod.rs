@@ -29,7 +29,9 @@ use self::{
 };
 use super::{
     Submitter,
+    paths::normalized,
     python::{self, Environment},
+    script::only_writes,
 };
 use crate::job::login::Variables;
 
@@ -62,6 +64,8 @@ pub(super) struct Setup {
     pub secrets_files: Vec<SecretsFile>,
     /// The script's commands and variables as lines of a shell, as far as their values are known.
     pub resolved_lines: String,
+    /// The words of the commands that may read files, as paths.
+    pub named_paths: BTreeSet<PathBuf>,
     /// The job gets the substitute of git, if it has a repository.
     pub wants_git: bool,
     /// The script runs the Python of this machine's system.
@@ -123,15 +127,20 @@ impl Setup {
         reading.assigned.retain(|name, value| is_known(value) || name == "PATH");
         variables.extend(reading.assigned.iter().map(|(name, value)| (name.clone(), value.replace(UNKNOWN, ""))));
         setup.assigned = std::mem::take(&mut reading.assigned);
+        let arguments = reading.commands.iter().filter(|command| !only_writes(&command.words));
+        setup.named_paths = arguments
+            .flat_map(|command| command.words.iter().map(|word| normalized(&command.folder.join(word))))
+            .collect();
         setup.resolved_lines = setup.resolve(&reading.commands);
-        // Libraries load it without a word in the script.
-        let path = submitter.workspace.join(".env");
-        setup.secrets_files.extend(path.is_file().then_some(SecretsFile { path, is_guarded: true, may_refuse: false }));
-        if request == Some(&EnvironmentRequest::Named(NO_ENVIRONMENT.to_owned())) {
-            return Ok(setup);
+        if request != Some(&EnvironmentRequest::Named(NO_ENVIRONMENT.to_owned())) {
+            let managers = Managers { submitter, variables, named_installations: Vec::new() };
+            setup = finder::find_software(setup, request, script, managers, &reading)?;
         }
-        let managers = Managers { submitter, variables, named_installations: Vec::new() };
-        finder::find_software(setup, request, script, managers, &reading)
+        let path = submitter.workspace.join(".env");
+        if reading.mentions_dotenv && setup.secrets_files.is_empty() && path.is_file() {
+            setup.secrets_files.push(SecretsFile { path, is_guarded: true, may_refuse: false });
+        }
+        Ok(setup)
     }
 
     fn resolve(&self, commands: &[Command]) -> String {
@@ -175,15 +184,14 @@ impl Setup {
     }
 
     /// Warns of the variables that the script uses, and that stay behind unless `is_exported` holds for them.
-    pub(super) fn warnings_about_variables(&self, is_exported: impl Fn(&str) -> bool) -> Vec<String> {
-        let withheld = self.withheld_variables.iter().map(String::as_str).filter(|name| !is_exported(name));
-        let (secret, other): (Vec<&str>, Vec<&str>) = withheld.partition(|name| variables::suggests_secret(name));
-        let groups = [(secret, "may be secret"), (other, "has a long or unusual value")];
-        let lines = groups.into_iter().filter(|(names, _)| !names.is_empty()).map(|(names, why)| {
-            let names = names.join(",");
-            format!("the script uses {names}, which {why} and is not sent: add --export={names}")
-        });
-        lines.collect()
+    pub(super) fn warning_about_variables(&self, is_exported: impl Fn(&str) -> bool) -> Option<String> {
+        let withheld: Vec<&str> =
+            self.withheld_variables.iter().map(String::as_str).filter(|name| !is_exported(name)).collect();
+        // A second `--export` would replace the first.
+        let all = self.withheld_variables.join(",");
+        (!withheld.is_empty()).then(|| {
+            format!("the script uses {}, which may be secret and is not sent: add --export={all}", withheld.join(", "))
+        })
     }
 
     /// Returns true if the job has a substitute at this path, or below it.

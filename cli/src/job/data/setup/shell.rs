@@ -50,6 +50,8 @@ pub(super) struct Reading {
     pub assigned: BTreeMap<String, String>,
     /// All words that the script puts into variables and arrays.
     pub values: BTreeSet<String>,
+    /// The script or its Python code speaks of a `.env` file.
+    pub mentions_dotenv: bool,
 }
 
 /// What a script finds when it starts.
@@ -81,6 +83,11 @@ pub(super) fn is_known(word: &str) -> bool {
 /// Returns the last part of a word that may be a path.
 pub(super) fn file_name(word: &str) -> &str {
     word.rsplit('/').next().unwrap_or(word)
+}
+
+fn mentions_dotenv(text: &str) -> bool {
+    text.contains("dotenv")
+        || text.split(|sign: char| !sign.is_alphanumeric() && sign != '.').any(|word| word == ".env")
 }
 
 fn is_for_shell(script: &str) -> bool {
@@ -131,6 +138,7 @@ fn unknown() -> String {
 
 impl Reader<'_> {
     fn read_text(&mut self, text: &str) {
+        self.reading.mentions_dotenv |= mentions_dotenv(text);
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
         let mut parser = Parser::new();
         self.nodes_left = self.nodes_left.saturating_sub(text.len() / 16);
@@ -394,6 +402,7 @@ impl Reader<'_> {
     /// Notes the variables that Python code reads by a literal name.
     fn note_python_variables(&mut self, code: &str) {
         self.nodes_left = self.nodes_left.saturating_sub(code.len() / 256);
+        self.reading.mentions_dotenv |= mentions_dotenv(code);
         for after in PYTHON_READS.iter().flat_map(|call| code.split(call).skip(1)) {
             if let Some(name) = after.strip_prefix(['"', '\'']).and_then(|rest| rest.split(['"', '\'']).next()) {
                 self.variable(name);
