@@ -10,7 +10,10 @@ use std::{
 
 use anyhow::{anyhow, bail};
 use gpun_compat::{
-    submit::submission::{Export, Submission},
+    submit::{
+        project::EnvironmentRequest,
+        submission::{Export, Submission},
+    },
     text::{mount::Mount, printable::printable},
 };
 use gpun_depot::{
@@ -69,9 +72,12 @@ pub(crate) fn seal(
     check_no_mount_of_data(&submission.spec, &project.roots())?;
     let returned = depot::returned_to(&folder)?;
     let mut scanned = outgoing::scan_with_data(&folder, &returned, &project.roots())?;
+    let is_copied_later = submission.spec.dependency.is_some();
+    if !is_copied_later {
+        project.add_built_programs(&mut scanned)?;
+    }
     project.settle_paths(&scanned.list, &script)?;
     returned::check_size(&folder, &scanned.list, &returned, &terms)?;
-    let is_copied_later = submission.spec.dependency.is_some();
     let about_secrets =
         project.replace_secrets_files(&mut scanned.list, |name| is_exported(submission, name), is_copied_later)?;
     let required = scanned.required();
@@ -216,7 +222,7 @@ fn export_variables(project: &Project, submission: &mut Submission, workspace: &
 
 /// Prints a line on what the job brings although no option names it.
 fn report_what_was_found(program: &str, submission: &Submission, project: &Project, variables: &[String]) {
-    let named = usize::from(submission.project.environment.is_some());
+    let named = usize::from(matches!(submission.project.environment, Some(EnvironmentRequest::Named(_))));
     let found: Vec<String> =
         project.describe_software().into_iter().skip(named).chain(variables.iter().cloned()).collect();
     if !found.is_empty() {

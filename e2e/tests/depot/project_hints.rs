@@ -12,12 +12,12 @@ echo weights > h/.cache/huggingface/hub/w; echo secret > h/.cache/huggingface/to
 printf '#!/bin/sh\\necho python\\n' > python/bin/python3; chmod +x python/bin/python3; ln -s python python-3
 echo \"home = $PWD/python-3/bin\" > h/p/.venv/pyvenv.cfg; ln -s $PWD/python-3/bin/python3 h/p/.venv/bin/python
 printf 'data\\n.venv\\nlogs\\ntmp\\n' > h/p/.gitignore; cp /bin/ls h/p/.venv/bin
-(cd h/p; git init -q; mkdir logs tmp; echo old | tee logs/old > tmp/old; echo HF_TOKEN=own > .env)
+(cd h/p; git init -q; mkdir logs tmp; echo old | tee logs/old > tmp/old; cp /bin/busybox tmp/true; echo HF_TOKEN=own > .env)
 cat > h/p/train.sh <<'END'
 #!/bin/sh
 set -e
 . ./.env; (PATH=/bin; . /etc/profile.d/zz-*; command -v srun); cd $(git rev-parse --show-toplevel)
-echo new > logs/new; rm -r tmp; : > .venv/bin/written; [ -s /usr/lib/libselinux.so.1 ]
+echo new > logs/new; ./tmp/true; rm -r tmp; : > .venv/bin/written; [ -s /usr/lib/libselinux.so.1 ]
 read n < data/a; read m < ~/datasets/digits/a; read w < ~/.cache/huggingface/hub/w
 : > ~/.cache/huggingface/hub/lock
 [ ! -e ~/.cache/huggingface/token ]

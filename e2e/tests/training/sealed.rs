@@ -14,6 +14,7 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     for lab in [first, second] {
         lab.join(home, "--apart");
     }
+    first.sh(User::Root, "echo 'caps = { disk = \"200M\" }' | gpun policy edit -");
     for later in [second, home] {
         later.gpun("drain");
     }
@@ -28,6 +29,10 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     let job = TrainingJob { cluster: home, id: submitted.trim().parse().unwrap(), folder, name: "sealed" };
     job.wait_for_why(LAST_SAVED_AT);
     assert_eq!(job.node(), first.name);
+    // The save that exists is part of the room for saves, which is nine tenths of what else the cap leaves.
+    let room_file = first.dir().join(format!("nodes/m2/jobs/{}.1/run/training/state-room", job.id));
+    let room_mib = || Some(fs::read_to_string(&room_file).ok()?.trim().parse::<u64>().ok()? >> 20);
+    job.wait("its room is measured", || room_mib().filter(|mib| (175..=180).contains(mib)));
 
     // The owner switches the machine off as soon as the drain has returned.
     second.gpun("resume");

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     ffi::OsStr,
     fs::{self, File},
-    io,
+    io::{self, Read},
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
 };
@@ -69,6 +69,13 @@ fn may_be_linked(path: &Path) -> bool {
 pub(super) fn is_fit_to_send(library: &Path) -> bool {
     let is_public = |mode: u32| mode & 0o004 != 0;
     library.metadata().is_ok_and(|file| file.is_file() && is_public(file.mode()) && file.len() <= LIBRARY_MAX_BYTES)
+}
+
+pub(super) fn is_compiled(program: &Path) -> bool {
+    let mut start = [0; 4];
+    program.is_file()
+        && File::open(program).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        && start == *b"\x7fELF"
 }
 
 /// Returns nothing for a file that is no program.

@@ -86,7 +86,10 @@ impl Project {
         for word in self.outside_paths(script) {
             let Ok(path) = self.submitter.absolute(&word) else { continue };
             let Ok(real) = path.canonicalize() else { continue };
-            if missing.iter().any(|known: &Missing| known.path == path) {
+            let is_empty = real.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+            if (is_empty && self.submitter.is_in_cache(&path, &real))
+                || missing.iter().any(|known: &Missing| known.path == path)
+            {
                 continue;
             }
             let is_jobs_own = word.starts_with('/')

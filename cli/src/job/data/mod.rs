@@ -26,6 +26,8 @@ use gpun_compat::submit::project::ProjectOptions;
 use gpun_depot::{
     data::{self, CACHE_VARIABLES, DataScan},
     list,
+    outgoing::{OutgoingFiles, StayReason},
+    walk::{self, IGNORE_FILE, ListingPurpose},
 };
 use gpun_proto::{
     core::{
@@ -33,7 +35,7 @@ use gpun_proto::{
         depot::{DataAccess, DataFolder, ProgramEnvironment},
         project::{SPARE_HOME, check_folder_paths},
     },
-    pb::FileList,
+    pb::{FileEntry, FileList, file_entry::Kind},
 };
 use nix::unistd::Uid;
 use serde_json::{Map, Value, json};
@@ -318,6 +320,27 @@ impl Project {
     /// Returns the paths outside the workspace that the script names, also through variables and in sourced files.
     fn outside_paths(&self, script: &str) -> BTreeSet<String> {
         script::outside_paths(&format!("{}\n{script}", self.setup.resolved_lines))
+    }
+
+    /// Adds the compiled programs that the script calls and that git ignores, such as `build/solver`, to the workspace's
+    /// list. An ignored script may hold a token.
+    pub(crate) fn add_built_programs(&self, workspace: &mut OutgoingFiles) -> io::Result<()> {
+        for program in self.setup.programs.iter().filter(|program| !program.is_symlink()) {
+            let Ok(path) = program.strip_prefix(&self.submitter.workspace) else { continue };
+            let is_ignored_by_git = workspace.left_behind.iter().any(|(ignored, reason)| {
+                path.starts_with(ignored)
+                    && matches!(reason, StayReason::Rule { file, .. } if !file.ends_with(IGNORE_FILE))
+            });
+            let listed = list::by_path(&workspace.list);
+            let path = path.as_os_str().as_encoded_bytes();
+            let folder = list::split_path(path).0;
+            let has_folder = folder.is_empty() || listed.get(folder).is_some_and(|entry| entry.kind() == Kind::Folder);
+            if is_ignored_by_git && has_folder && !listed.contains_key(path) && libraries::is_compiled(program) {
+                let files = walk::walk(program, ListingPurpose::Whole)?.entries.into_iter();
+                workspace.list.entries.extend(files.map(|file| FileEntry { path: path.to_vec(), ..file }));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn scans(&self) -> &[DataScan] {

@@ -124,6 +124,21 @@ fn what_a_script_reaches_through_variables_is_named() {
 }
 
 #[test]
+fn an_ignored_program_goes_along_if_the_script_calls_it() {
+    let tree = Tree::new("h/w/.gpunignore=own h/w/build/key=x h/w/local.sh=x");
+    fs::write(tree.path("h/w/.gitignore"), "build\na.out\nlocal.sh\n").unwrap();
+    for program in ["build/run", "a.out", "own"] {
+        fs::write(tree.path("h/w").join(program), "\x7fELF").unwrap();
+    }
+    let script = "cc -o build/run; srun ./build/run; ./a.out; ./own; ./local.sh; ./missing";
+    let (project, mut workspace) = prepare(tree.submitter(&[]), "", script).unwrap();
+    project.add_built_programs(&mut workspace).unwrap();
+    let files: Vec<&Path> = list::files(&workspace.list).map(list::path).collect();
+    assert_eq!(files, [".gitignore", ".gpunignore", "a.out", "build/run"].map(Path::new));
+    assert!(warnings_about_ignored_folders(&tree.path("h/w"), &workspace, script).is_empty());
+}
+
+#[test]
 fn options_become_the_folders_that_the_scripts_paths_need() {
     let on_pyenv = "py/bin/python3=x e/pyvenv.cfg=home=@/py/bin e/bin/python=copy";
     let rows = [

@@ -11,7 +11,10 @@ use gpun_depot::{
     program_state, size,
     walk::IGNORE_FILE,
 };
-use gpun_proto::{core::depot::DataAccess, pb::FileList};
+use gpun_proto::{
+    core::depot::DataAccess,
+    pb::{FileList, file_entry::Kind},
+};
 
 use super::{Project, missing, python, script, setup::is_users_secret};
 
@@ -81,12 +84,17 @@ impl Project {
 
     /// Returns a line for each ignored file that the script names, except for those that have a warning as a program's state.
     pub(crate) fn warnings_about_ignored_files(&self, workspace: &OutgoingFiles) -> Vec<String> {
+        let sent = list::by_path(&workspace.list);
         let mut lines = Vec::new();
         for (path, reason) in workspace.left_behind.iter().filter(|(_, why)| matches!(why, StayReason::Rule { .. })) {
             let location = self.paths.workspace().join(path);
             let has_own_warning = workspace.state_left_behind.contains_key(path)
                 || self.setup.secrets_files.iter().any(|file| file.path == location);
-            if self.setup.named_paths.contains(&location) && location.is_file() && !has_own_warning {
+            if self.setup.named_paths.contains(&location)
+                && location.is_file()
+                && !has_own_warning
+                && !sent.contains_key(path.as_os_str().as_encoded_bytes())
+            {
                 lines.push(format!(
                     "{} is not sent ({reason}): if the job reads it, {}",
                     path.display(),
@@ -178,7 +186,11 @@ pub(in crate::job) fn warnings_about_ignored_folders(
                 remedies.push(format!("to write there, put `mkdir -p {word}` in the script"));
             }
             // Nothing comes back from a data folder.
-            let has_input = |named: &PathBuf| program_state::may_be_input(&root.join(named));
+            let is_sent = |named: &Path| {
+                let file = sent.get(named.strip_prefix(".").unwrap_or(named).as_os_str().as_encoded_bytes());
+                file.is_some_and(|file| file.kind() == Kind::File)
+            };
+            let has_input = |named: &PathBuf| !is_sent(named) && program_state::may_be_input(&root.join(named));
             if script::arguments_in(script, path).iter().any(has_input)
                 && !program_state::is_for_results(&root.join(folder))
             {

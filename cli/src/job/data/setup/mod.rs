@@ -66,6 +66,8 @@ pub(super) struct Setup {
     pub resolved_lines: String,
     /// The words of the commands that may read files, as paths.
     pub named_paths: BTreeSet<PathBuf>,
+    /// The programs that the script calls by a path.
+    pub programs: BTreeSet<PathBuf>,
     /// The job gets the substitute of git, if it has a repository.
     pub wants_git: bool,
     /// The script runs the Python of this machine's system.
@@ -131,6 +133,8 @@ impl Setup {
         setup.named_paths = arguments
             .flat_map(|command| command.words.iter().map(|word| normalized(&command.folder.join(word))))
             .collect();
+        let called = reading.commands.iter().filter(|command| command.words[0].contains('/'));
+        setup.programs = called.map(|command| normalized(&command.folder.join(&command.words[0]))).collect();
         setup.resolved_lines = setup.resolve(&reading.commands);
         if request != Some(&EnvironmentRequest::Named(NO_ENVIRONMENT.to_owned())) {
             let managers = Managers { submitter, variables, named_installations: Vec::new() };
@@ -190,7 +194,7 @@ impl Setup {
         // A second `--export` would replace the first.
         let all = self.withheld_variables.join(",");
         (!withheld.is_empty()).then(|| {
-            format!("the script uses {}, which may be secret and is not sent: add --export={all}", withheld.join(", "))
+            format!("the script uses {}, but what may be secret is not sent: add --export={all}", withheld.join(", "))
         })
     }
 
