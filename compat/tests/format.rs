@@ -546,6 +546,7 @@ fn sample_node(id: u32, gpus: Option<(&str, u32)>, features: &[&str], weight: u3
         resumes_trainings: false,
         saves_max: None,
         expects_jobs: false,
+        fetches_saves: false,
         disks: None,
         processor_name: String::new(),
         cpuid: Vec::new(),

@@ -88,7 +88,7 @@ pub use placement::{
 };
 pub use reporting::{gpu_history, gpu_use, history, stats, task_usage, view};
 pub use requests::{advice, bounds, dependency, depot, footprint, handover, layout, long_parts, project, spec};
-pub use saving::{arrival, checkpoint, grace, interval, moves, own_files, quota, savable, spare};
+pub use saving::{arrival, checkpoint, grace, interval, moves, own_files, quota, savable, spare, transfer};
 use values::calendar;
 pub use values::{id, index_set, name_order, shared, unit};
 

@@ -126,6 +126,7 @@ fn entries() -> Vec<Entry> {
         resumes_trainings: false,
         saves_max: None,
         expects_jobs: false,
+        fetches_saves: false,
         disks: None,
         processor_name: String::new(),
         cpuid: Vec::new(),

@@ -112,13 +112,30 @@ pub fn is_passing(error: &io::Error) -> bool {
 }
 
 /// Repeats `act` while the depot is unavailable, for at most `patience`.
-pub fn patiently<T>(patience: Duration, mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let begun = Instant::now();
+pub fn patiently<T>(patience: Duration, act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    patiently_since_progress(patience, || (), act)
+}
+
+/// Works like [`patiently`], and counts `patience` anew whenever a try has changed what `progress` returns.
+pub fn patiently_since_progress<T, P: PartialEq>(
+    patience: Duration,
+    progress: impl Fn() -> P,
+    mut act: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    let mut latest = (progress(), Instant::now());
     loop {
-        match act() {
-            Err(error) if is_passing(&error) && begun.elapsed() < patience => thread::sleep(RETRY_INTERVAL),
-            done => return done,
+        let outcome = act();
+        if !outcome.as_ref().is_err_and(is_passing) {
+            return outcome;
         }
+        let reached = progress();
+        if reached != latest.0 {
+            latest = (reached, Instant::now());
+        }
+        if latest.1.elapsed() >= patience {
+            return outcome;
+        }
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -266,6 +283,15 @@ impl Depot {
     /// [`NAMES_MAX`] may be sent between two calls.
     pub fn settle(&mut self) -> io::Result<Vec<Digest>> {
         Ok(names(&self.ask(Ask::Settle(DepotNothing {}))?.names).collect())
+    }
+
+    /// Does the first half of [`Depot::settle`]. Files may be sent until [`Depot::end_settling`] does the second.
+    pub(crate) fn begin_settling(&mut self) -> io::Result<()> {
+        self.send_request(Ask::Settle(DepotNothing {}), &[])
+    }
+
+    pub(crate) fn end_settling(&mut self) -> io::Result<Vec<Digest>> {
+        Ok(names(&self.read_answer()?.names).collect())
     }
 }
 

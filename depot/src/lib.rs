@@ -11,6 +11,8 @@
 //! | [`returned`], [`program_state`] | the results of earlier jobs, and files that only look like results |
 //! | `git_index` | asks git about a workspace's repository; internal |
 //! | `upload` | how any file reaches the depot; internal |
+//! | `turn` | waits until the depot's queue lets a large upload run; internal |
+//! | `pack` | the encrypted format of saves, and the cipher of checkpoints; internal |
 //! | [`send`] | sends a user's folder to the depot |
 //! | [`data`] | sends a job's data folders, within the user's quota |
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
@@ -42,6 +44,8 @@ pub mod location;
 pub mod merge;
 pub mod name;
 pub mod outgoing;
+#[doc(hidden)]
+pub mod pack;
 pub mod platform;
 pub mod program_state;
 pub mod returned;
@@ -50,6 +54,8 @@ pub mod sandbox;
 pub mod send;
 pub mod sync_agent;
 pub mod training;
+#[doc(hidden)]
+pub mod turn;
 pub mod unpack;
 #[doc(hidden)]
 pub mod upload;

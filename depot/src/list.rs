@@ -16,6 +16,7 @@ use prost::Message;
 use crate::{
     client::{Source, name, read_whole},
     error::DepotError,
+    pack,
     walk::is_protected,
 };
 
@@ -33,6 +34,9 @@ pub const NAME_MAX: usize = 255;
 
 /// Each file counts for at least this many bytes of a quota, because even a tiny one takes a block of the disk.
 pub const BLOCK_BYTES: u64 = 4096;
+
+/// The longest encoded entry, in bytes. Decoding can take thirty times as much memory.
+const ENTRY_BYTES_MAX: usize = 5 << 20;
 
 /// Protobuf's tag for `entries`, the only field of a list.
 const ENTRY_TAG: u8 = 0x0a;
@@ -98,6 +102,18 @@ pub fn contents(list: &FileList) -> impl Iterator<Item = Digest> {
     files(list).filter_map(|entry| name(&entry.content).ok())
 }
 
+/// Returns the name and size of what the depot stores of an entry: a plain file's packs, or else its contents.
+pub fn stored_parts(entry: &FileEntry) -> impl Iterator<Item = (Digest, u64)> {
+    let whole = (entry.kind() == Kind::File && entry.packs.is_empty()).then_some((&entry.content, entry.size));
+    let packs = entry.packs.iter().map(|pack| (&pack.name, pack.size));
+    whole.into_iter().chain(packs).filter_map(|(content, size)| Some((name(content).ok()?, size)))
+}
+
+/// Returns the names of all [`stored_parts`] of a list.
+pub fn stored(list: &FileList) -> impl Iterator<Item = Digest> {
+    list.entries.iter().flat_map(stored_parts).map(|(content, _)| content)
+}
+
 /// Returns the sum of the plain files' sizes.
 pub fn bytes(list: &FileList) -> u64 {
     files(list).fold(0, |sum, entry| sum.saturating_add(entry.size))
@@ -159,7 +175,8 @@ fn has_valid_path(entry: &FileEntry) -> bool {
 
 fn has_valid_content(entry: &FileEntry) -> bool {
     match Kind::try_from(entry.kind) {
-        Ok(Kind::File) => name(&entry.content).is_ok(),
+        Ok(Kind::File) => name(&entry.content).is_ok() && pack::has_valid_packs(entry),
+        _ if !entry.packs.is_empty() => false,
         Ok(Kind::Link) => (1..=PATH_MAX).contains(&entry.content.len()) && !entry.content.contains(&0),
         Ok(Kind::Folder) => entry.content.is_empty(),
         Err(_) => false,
@@ -175,7 +192,10 @@ pub fn decode(mut bytes: &[u8]) -> io::Result<FileList> {
         if list.entries.len() >= ENTRIES_MAX {
             return Err(damaged());
         }
-        list.entries.push(FileEntry::decode_length_delimited(&mut bytes).map_err(|_| damaged())?);
+        let length = read_length(&mut bytes)?;
+        let (encoded, rest) = bytes.split_at_checked(length).ok_or_else(damaged)?;
+        bytes = rest;
+        list.entries.push(FileEntry::decode(encoded).ok().filter(pack::has_valid_packs).ok_or_else(damaged)?);
     }
     check(&list)?;
     Ok(list)
@@ -203,14 +223,14 @@ pub fn visit_contents(encoded: impl BufRead, mut visit: impl FnMut(Digest)) -> i
     Ok(())
 }
 
-/// Reads the length that precedes an entry. Four groups of seven bits hold any length up to [`BYTES_MAX`].
+/// Reads the length that precedes an entry. Four groups of seven bits hold any length that is allowed.
 fn read_length(from: &mut impl BufRead) -> io::Result<usize> {
     let mut length = 0;
     for (group, byte) in from.bytes().take(4).enumerate() {
         let byte = byte?;
         length |= usize::from(byte & 0x7f) << (7 * group);
         if byte < 0x80 {
-            return Ok(length);
+            return if length <= ENTRY_BYTES_MAX { Ok(length) } else { Err(damaged()) };
         }
     }
     Err(damaged())

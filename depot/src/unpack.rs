@@ -1,10 +1,13 @@
 //! Creates a folder from a list of files and the contents in the depot, on a node.
 
 use std::{
+    collections::VecDeque,
     fs::{self, File, Permissions},
     io::{self, BufWriter, Read},
-    os::unix::fs::{PermissionsExt, fchown, lchown, symlink},
+    os::unix::fs::{FileExt, PermissionsExt, fchown, lchown, symlink},
+    panic::resume_unwind,
     path::{Path, PathBuf},
+    thread::{self, ScopedJoinHandle},
 };
 
 use gpun_core::Digest;
@@ -14,8 +17,11 @@ use prost::Message;
 use crate::{
     client::{BUFFER, Source, name},
     error::{DepotError, with_path},
-    list,
+    list, pack,
 };
+
+/// The most packs that are decrypted at once.
+const DECRYPTERS_MAX: usize = 4;
 
 /// A node's store of contents, which spares the depot sending them again.
 ///
@@ -44,6 +50,16 @@ enum Origin<'a> {
 }
 
 impl Incoming<'_> {
+    /// Returns the bytes unverified.
+    fn into_bytes(self) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(self.size as usize);
+        match self.origin {
+            Origin::Cache(path) => File::open(path)?.take(self.size).read_to_end(&mut bytes)?,
+            Origin::Depot(stream) => stream.take(self.size).read_to_end(&mut bytes)?,
+        };
+        Ok(bytes)
+    }
+
     /// Writes the bytes into a file that has just been opened. Fails if they are not those that were named.
     pub fn write_to(self, mut file: &File) -> io::Result<()> {
         let is_whole = match self.origin {
@@ -136,16 +152,60 @@ pub(crate) fn unpack_with_cache(
         let made = create_folder_or_link(&path, entry).and_then(|()| lchown(&path, Some(uid), Some(gid)));
         made.map_err(with_path(list::path(entry)))?;
     }
-    let files: Vec<&FileEntry> = list::files(list).collect();
+    let (files, packed): (Vec<&FileEntry>, Vec<_>) = list::files(list).partition(|entry| entry.packs.is_empty());
     let mut contents = Vec::with_capacity(files.len());
     for entry in &files {
         contents.push((name(&entry.content)?, entry.size));
     }
     receive(source, cache, &contents, &mut |index, incoming| {
         let entry = files[index];
-        create_file(&into.join(list::path(entry)), entry, (uid, gid), incoming).map_err(with_path(list::path(entry)))
+        let filled = create_file(into, entry, (uid, gid)).and_then(|file| incoming.write_to(&file).map(|()| file));
+        filled.and_then(|file| finish_file(&file, entry)).map_err(with_path(list::path(entry)))
     })?;
+    for entry in &packed {
+        create_file(into, entry, (uid, gid)).map_err(with_path(list::path(entry)))?;
+    }
+    fill_from_packs(source, cache, &packed, into)?;
+    for entry in packed {
+        let opened = File::open(into.join(list::path(entry)));
+        opened.and_then(|file| finish_file(&file, entry)).map_err(with_path(list::path(entry)))?;
+    }
     date_folders(list, into)
+}
+
+/// Fills the empty files of packed entries below `root`. Several packs are decrypted at once.
+fn fill_from_packs(
+    source: &mut dyn Source,
+    cache: Option<&dyn ContentCache>,
+    packed: &[&FileEntry],
+    root: &Path,
+) -> io::Result<()> {
+    if packed.is_empty() {
+        return Ok(());
+    }
+    let parts: Vec<_> = packed.iter().flat_map(|entry| pack::parts(entry).map(move |part| (*entry, part))).collect();
+    let contents: Vec<(Digest, u64)> = packed.iter().flat_map(|entry| list::stored_parts(entry)).collect();
+    let fill = |index: usize, mut records: Vec<u8>| {
+        let (entry, part) = parts[index];
+        let file = File::options().write(true).open(root.join(list::path(entry)))?;
+        let filled = part.decrypt(&mut records, |offset, chunk| file.write_all_at(chunk, offset));
+        filled.map_err(with_path(list::path(entry)))
+    };
+    let at_once = thread::available_parallelism().map_or(1, usize::from).min(DECRYPTERS_MAX);
+    let join =
+        |worker: ScopedJoinHandle<'_, io::Result<()>>| worker.join().unwrap_or_else(|panic| resume_unwind(panic));
+    thread::scope(|scope| {
+        let mut workers = VecDeque::new();
+        receive(source, cache, &contents, &mut |index, incoming| {
+            let records = incoming.into_bytes()?;
+            if workers.len() == at_once {
+                workers.pop_front().map_or(Ok(()), join)?;
+            }
+            workers.push_back(thread::Builder::new().spawn_scoped(scope, move || fill(index, records))?);
+            Ok(())
+        })?;
+        workers.into_iter().try_for_each(join)
+    })
 }
 
 /// Gives the folders of a checked list their times. Call it when all that is in them has been created below `root`.
@@ -166,10 +226,13 @@ fn create_folder_or_link(path: &Path, entry: &FileEntry) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(entry.mode & 0o777))
 }
 
-fn create_file(path: &Path, entry: &FileEntry, (uid, gid): (u32, u32), incoming: Incoming<'_>) -> io::Result<()> {
-    let file = File::create_new(path)?;
+fn create_file(root: &Path, entry: &FileEntry, (uid, gid): (u32, u32)) -> io::Result<File> {
+    let file = File::create_new(root.join(list::path(entry)))?;
     fchown(&file, Some(uid), Some(gid))?;
-    incoming.write_to(&file)?;
+    Ok(file)
+}
+
+fn finish_file(file: &File, entry: &FileEntry) -> io::Result<()> {
     file.set_modified(list::modified(entry))?;
     file.set_permissions(Permissions::from_mode(entry.mode & 0o777))
 }

@@ -134,7 +134,7 @@ pub(crate) fn put_rest(depot: &mut Depot, content: DepotContent, rest: impl Read
     depot.write_file(Ask::PutContent(content), length, rest)
 }
 
-fn unfitting_answer() -> DepotError {
+pub(crate) fn unfitting_answer() -> DepotError {
     DepotError::Invalid("the depot's answer does not fit the request".to_owned())
 }
 

@@ -102,13 +102,14 @@ impl<'a> Planner<'a> {
     /// Returns the node that a running job would get if it waited now, unless it needs no choice.
     fn choose_next_node(&mut self, job: &'a Job, source: &Node) -> Option<&'a Node> {
         let state = self.state;
-        let will_continue = job.sleep.is_none() && state.why_unsavable(job, &source.inventory).is_none();
+        let will_continue =
+            job.sleep.is_none() && (job.saves_to_depot() || state.why_unsavable(job, &source.inventory).is_none());
         if !will_continue || job.state.is_final() || self.expecting_nodes.contains_key(&job.id) {
             return None;
         }
         let now = self.now;
         let is_suitable =
-            |node: &Node| node.id != source.id && node.takes_jobs() && state.could_continue_on(job, node, now);
+            |node: &Node| node.id != source.id && node.takes_jobs() && state.could_move_to(job, node, now);
         if job.returns {
             return state.node(job.home?).map(|home| &**home).filter(|home| is_suitable(home));
         }

@@ -128,6 +128,7 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
         seals: true,
         fetches_ahead: true,
         expects_jobs: true,
+        fetches_saves: true,
         runs_projects: true,
         saves_trainings: true,
         resumes_trainings: true,

@@ -27,10 +27,15 @@ impl Applier<'_> {
         arrivals.truncate(ARRIVALS_MAX);
         let moves = self.state.open_moves(node, self.now);
         let count = arrivals.len() as u32;
+        let new: Vec<JobId> =
+            arrivals.iter().filter(|arrival| !node.arrivals.contains(arrival)).map(|new| new.expected.job).collect();
         self.change_node(id, |node| {
             node.arrivals = arrivals;
             node.expected_moves = moves;
         });
+        for job in new {
+            self.fetch_for_arrival(job, id);
+        }
         Ok(count)
     }
 }

@@ -132,7 +132,7 @@ impl State {
     }
 
     /// Returns true if `node` could start a job on one node, which does not run there.
-    fn could_start_on(&self, job: &Job, node: &Node) -> bool {
+    pub(crate) fn could_start_on(&self, job: &Job, node: &Node) -> bool {
         let is_its_own = job.run.as_ref().is_some_and(|run| run.holds(node.id));
         let mut partitions = self.partitions_of(job).filter(|partition| partition.has_node(&node.name));
         !is_its_own

@@ -141,6 +141,9 @@ pub struct Inventory {
     /// Whether the node carries out [`crate::desired::Desired::arrivals`].
     #[cbor(n(50), default, skip_if = "is_false")]
     pub expects_jobs: bool,
+    /// Whether the node's fetches ahead include the save of a sealed training.
+    #[cbor(n(130), default, skip_if = "is_false")]
+    pub fetches_saves: bool,
     /// `None` on nodes of an earlier version, and on those that are apart.
     #[n(70)]
     pub disks: Option<Box<crate::local_folder::LocalDisks>>,

@@ -144,6 +144,7 @@ impl Command {
                 inventory.disks = None;
                 inventory.processor_name.clear();
                 inventory.cpuid.clear();
+                inventory.fetches_saves = false;
             }
             Self::Place(placement) if placement.starts_over => return Err(Refusal::Upgrading),
             Self::GoBack(_) => return Err(Refusal::Upgrading),

@@ -1,5 +1,6 @@
 //! Lets a node fetch a GPU job's image and data folders before the job is placed there, so that the job neither holds
-//! its GPUs nor is billed for them during a long download.
+//! its GPUs nor is billed for them during a long download. The same goes for the save of any sealed training. A node that
+//! [expects](crate::arrival) such a job gets the order while the save is still being sent.
 //!
 //! The planner orders the fetch with [`crate::Command::FetchImage`]. The node finds the order in its desired document,
 //! and reports [`crate::command::JobEvent::ImageFetched`] when it is over.
@@ -48,9 +49,17 @@ pub struct ImageFetch {
     /// The [`crate::depot::DataFolder::list`] of each of the job's data folders, without repeats.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub lists: Vec<Digest>,
+    /// The attempt whose last save the node fetches too.
+    #[n(7)]
+    pub save_of: Option<Attempt>,
 }
 
 impl ImageFetch {
+    /// Returns true if the fetch includes the save from which `job` starts next.
+    pub fn has_save_of(&self, job: &Job) -> bool {
+        self.job == job.id && self.save_of == Some(job.attempt)
+    }
+
     /// Returns true while the node is assumed to have the image, or to be fetching it.
     pub fn is_recent(&self, now: TimeMs) -> bool {
         now.since_s(self.ordered) < REMEMBERED_S
@@ -72,18 +81,35 @@ pub enum FetchNeed {
 }
 
 impl Job {
-    /// Returns the job's image if nodes fetch it ahead, together with the job's data folders. The components of a
-    /// heterogeneous job do not wait for that, and neither does a job whose client would give up meanwhile.
+    /// Returns the job's image if nodes fetch it ahead, together with the job's data folders and its save. The components
+    /// of a heterogeneous job do not wait for that, and neither does a job whose client would give up meanwhile.
     pub fn image_to_fetch_ahead(&self) -> Option<&PinnedImage> {
-        let image = self.spec.image.as_deref()?;
-        let data_bytes = self.spec.workspace.as_ref().map_or(0, |workspace| workspace.data_bytes());
-        let is_worth_it = image.bytes.saturating_add(data_bytes) >= AHEAD_BYTES_MIN && self.spec.wants_gpus();
+        self.fetchable_image().filter(|image| self.has_large_inputs(image) || self.save_bytes_to_fetch() > 0)
+    }
+
+    pub(crate) fn fetchable_image(&self) -> Option<&PinnedImage> {
         let can_wait = self.het.is_none() && !self.spec.immediate;
-        if is_worth_it && image.is_there && can_wait { Some(image) } else { None }
+        self.spec.image.as_deref().filter(|image| image.is_there && can_wait)
+    }
+
+    fn has_large_inputs(&self, image: &PinnedImage) -> bool {
+        let data_bytes = self.spec.workspace.as_ref().map_or(0, |workspace| workspace.data_bytes());
+        image.bytes.saturating_add(data_bytes) >= AHEAD_BYTES_MIN && self.spec.wants_gpus()
+    }
+
+    /// Returns true if the job is a training whose saves go to the depot.
+    pub fn saves_to_depot(&self) -> bool {
+        self.spec.is_sealed() && self.is_known_training()
+    }
+
+    /// Returns the size of the save from which the job starts next, or 0 unless that is worth fetching ahead.
+    pub fn save_bytes_to_fetch(&self) -> u64 {
+        let save = self.training_save().filter(|_| self.spec.is_sealed() && self.checkpoint.is_none());
+        save.map(|save| save.bytes).filter(|bytes| *bytes >= AHEAD_BYTES_MIN).unwrap_or(0)
     }
 }
 
-/// The part of a job's image and data folders that a node is not known to have.
+/// The part of a job's image, data folders and save that a node is not known to have.
 #[derive(Default)]
 struct Lacking {
     /// The bytes for which no fetch has been ordered.
@@ -115,14 +141,17 @@ impl Node {
             return FetchNeed::Nothing;
         }
         let lacking = self.lacking(job, image, now);
-        let awaited = self.fetches.iter().filter(|fetch| fetch.is_awaited(now)).count();
-        if lacking.unordered_bytes >= AHEAD_BYTES_MIN && awaited < FETCHES_MAX {
+        if lacking.unordered_bytes >= AHEAD_BYTES_MIN && self.has_room_for_fetch(now) {
             return FetchNeed::Order;
         }
         match lacking.last_ordered {
             Some(ordered) if lacking.awaited_bytes >= AHEAD_BYTES_MIN => FetchNeed::Wait(ordered),
             _ => FetchNeed::Nothing,
         }
+    }
+
+    pub(crate) fn has_room_for_fetch(&self, now: TimeMs) -> bool {
+        self.fetches.iter().filter(|fetch| fetch.is_awaited(now)).count() < FETCHES_MAX
     }
 
     /// Returns the size of the downloads for which a job waits before it is placed on the node.
@@ -136,6 +165,12 @@ impl Node {
         let uid = job.owner.uid;
         let fetches = self.fetches.iter().filter(|fetch| fetch.uid == uid && fetch.is_recent(now));
         let mut lacking = Lacking::default();
+        let save_bytes = if self.inventory.fetches_saves { job.save_bytes_to_fetch() } else { 0 };
+        if save_bytes > 0 {
+            lacking.add(save_bytes, fetches.clone().find(|fetch| fetch.has_save_of(job)), now);
+        } else if !job.has_large_inputs(image) {
+            return lacking;
+        }
         lacking.add(image.bytes, fetches.clone().find(|fetch| fetch.digest == image.digest), now);
         for folder in job.spec.distinct_data_folders() {
             if !self.has_cached(uid, folder.list, now) {

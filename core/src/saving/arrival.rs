@@ -4,7 +4,8 @@
 //! picks a node that has room, and records an [`Arrival`] there with [`crate::Command::ExpectJobs`]. That node finds it
 //! in its desired document. It asks the source for the names of stored chunks through the leader, outside of the log.
 //!
-//! An arrival gives its node the job's memory, so it is open only while the job could continue there.
+//! An arrival gives its node the job's memory, so it is open only while the job could continue there. A sealed training
+//! is also expected where it could only start from its save. Such a node gets nothing of the job's memory.
 //!
 //! The records are only advice. An arrival holds no resources, and a launch fetches whatever its node lacks.
 
@@ -89,21 +90,34 @@ impl State {
     /// Returns the arrival by which `node` may fetch the chunks of `job` now.
     pub fn open_arrival(&self, node: NodeId, job: JobId) -> Option<Arrival> {
         let node = self.node(node)?;
-        node.arrival_of(job).copied().filter(|arrival| self.may_arrive(arrival, node, self.now()))
+        let may_have_memory = self.entry_version() < version::RIGHTS_ON_EVERY_PATH
+            || self.could_continue_on(self.job(job)?, node, self.now());
+        node.arrival_of(job).copied().filter(|_| may_have_memory && self.expects(node, job))
     }
 
-    /// Returns true while the job is leaving its source, or has left with a checkpoint and waits for a node.
+    /// Returns true if `node` has an arrival of a job that may still come.
+    pub fn expects(&self, node: &Node, job: JobId) -> bool {
+        node.arrival_of(job).is_some_and(|arrival| self.may_arrive(arrival, node, self.now()))
+    }
+
+    /// Returns true if `node` could take a job that moves: with its memory, or with the save of its training.
+    pub fn could_move_to(&self, job: &Job, node: &Node, now: TimeMs) -> bool {
+        let takes_save = job.saves_to_depot() && node.inventory.fetches_saves && !self.is_barred(job.owner.uid);
+        self.could_continue_on(job, node, now) || (takes_save && self.could_start_on(job, node))
+    }
+
+    /// Returns true while the job is leaving its source, or has left with a checkpoint or a save and waits for a node.
     pub(crate) fn may_arrive(&self, arrival: &Arrival, node: &Node, now: TimeMs) -> bool {
         let expected = arrival.expected;
         let Some(job) = self.job(expected.job) else { return false };
         if job.state.is_final() || job.attempt != expected.attempt || !expected.is_recent(now) || !node.takes_jobs() {
             return false;
         }
-        if self.entry_version() >= version::RIGHTS_ON_EVERY_PATH && !self.could_continue_on(job, node, now) {
+        if self.entry_version() >= version::RIGHTS_ON_EVERY_PATH && !self.could_move_to(job, node, now) {
             return false;
         }
         if self.attempt_on(job.id, arrival.source).is_none() {
-            return job.checkpoint.is_some();
+            return job.checkpoint.is_some() || (node.inventory.fetches_saves && job.save_bytes_to_fetch() > 0);
         }
         self.node(arrival.source).is_some_and(|source| source.expected_moves.contains(&expected))
     }

@@ -9,3 +9,4 @@ pub mod own_files;
 pub mod quota;
 pub mod savable;
 pub mod spare;
+pub mod transfer;

@@ -54,6 +54,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 pub mod traffic;
+mod transfers;
 
 use std::{
     io,
@@ -163,6 +164,7 @@ pub struct Depot {
     copier: Option<Copier>,
     uploads: Mutex<Vec<FolderUpload>>,
     bulk_offers: session::BulkOffers,
+    transfers: transfers::Transfers,
     /// Since then, all leases of sync agents have come from this process.
     serving_since: Mutex<Instant>,
 }
@@ -208,6 +210,7 @@ impl Depot {
             copier,
             uploads: Mutex::default(),
             bulk_offers: Mutex::default(),
+            transfers: transfers::Transfers::default(),
             serving_since: Mutex::new(Instant::now()),
         })
     }

@@ -58,7 +58,7 @@ impl<'a> MeteredStream<'a> {
     pub fn note_request(&self, ask: &Ask) {
         let is_of_node = match ask {
             Ask::Job(job) => job.attempt != 0,
-            Ask::Attempt(_) => true,
+            Ask::Attempt(_) | Ask::Turn(_) => true,
             _ => false,
         };
         if is_of_node {

@@ -5,9 +5,11 @@
 mod blocks;
 mod image_layer;
 mod open_files;
+mod packing;
 mod pin;
 mod round;
 mod running;
+mod save_upload;
 mod scan;
 mod snapshot;
 mod training;
@@ -31,8 +33,9 @@ use prost::Message;
 pub(crate) use self::scan::list_results;
 use self::{
     blocks::{SentVersionList, SentVersions, Spool},
+    packing::{KeepPack, note_packed_files},
     scan::{FileFate, JobFolder, JobScan, ScanOrder},
-    snapshot::SnapshotUpload,
+    snapshot::{SendOrder, SnapshotUpload},
 };
 pub use self::{
     image_layer::path_in_image,
@@ -46,6 +49,7 @@ use crate::{
     error::{DepotError, if_present},
     folder::{OpenFolder, ScannedEntry},
     list, send,
+    turn::{TransferKind, TurnRequest},
     unpack::{ContentCache, receive_list, unpack_with_cache},
     walk::open_plain,
 };
@@ -164,6 +168,13 @@ impl SealedAttempt {
         DepotAttempt { job_id: self.job_id, attempt: self.number, uid: self.uid, submitted_ms, occasion: 0 }
     }
 
+    /// Returns the request with which a transfer of this attempt enters the depot's queue.
+    #[doc(hidden)]
+    pub fn turn_request(&self, kind: TransferKind, is_periodic: bool) -> TurnRequest {
+        let ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
+        TurnRequest { socket: self.socket.clone(), notes: self.files.notes.clone(), ticket, kind, is_periodic }
+    }
+
     /// Tells the depot that the attempt begins, with streams of these lengths, and keeps the list that was sent from
     /// home.
     fn announce(
@@ -229,15 +240,17 @@ impl SealedAttempt {
                 add_unpacked(&mut index, into, files)?;
             }
         }
+        note_packed_files(&self.files.notes, index.entries.iter().map(|entry| (entry, true))).log_err();
         Ok(self.files.write_note(INDEX_FILE, &index.encode_to_vec())?)
     }
 
     /// Returns the paths of the plain files that the snapshot of a checkpoint has: those in the workspace, the home
-    /// and the image, without caches and environments.
+    /// and the image, without caches, environments and the saves that it has as packs.
     pub fn snapshot_paths(&self) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
         let image_layer = self.files.image_layer();
-        for file in self.scan(&DepotAdmission::default(), 0)?.scan.files {
+        let scan = self.scan(&DepotAdmission::default(), 0)?.scan;
+        for file in scan.files.iter().filter(|file| !scan.is_training(file.folder, &file.entry.path)) {
             let top = match file.folder {
                 JobFolder::Workspace => &self.files.workspace,
                 JobFolder::Home => &self.files.home,
@@ -260,12 +273,26 @@ impl SealedAttempt {
 
     /// Sends the rest of the output and a snapshot of the files, as far as they fit.
     pub fn deposit(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
-        // Two rounds at once would each make the depot remove what the other has sent.
-        let _lock = self.files.lock()?;
-        self.deposit_under_lock(occasion)
+        self.deposit_keeping_packs(occasion, None)
     }
 
-    fn deposit_under_lock(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
+    /// Like [`SealedAttempt::deposit`], and passes each pack that it sends to `keep`.
+    #[doc(hidden)]
+    pub fn deposit_keeping_packs(
+        &self,
+        occasion: DepotOccasion,
+        keep: Option<&KeepPack<'_>>,
+    ) -> Result<DepositOutcome, DepotError> {
+        // Two rounds at once would each make the depot remove what the other has sent.
+        let _lock = self.files.lock()?;
+        self.deposit_under_lock(occasion, keep)
+    }
+
+    fn deposit_under_lock(
+        &self,
+        occasion: DepotOccasion,
+        keep: Option<&KeepPack<'_>>,
+    ) -> Result<DepositOutcome, DepotError> {
         let mut depot = Depot::connect(&self.socket)?;
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
         ticket.set_occasion(occasion);
@@ -284,10 +311,16 @@ impl SealedAttempt {
         upload.hash_files(&self.files.read_note(INDEX_FILE));
         // A checkpoint's files are a copy, whose stamps are of no use later. A job that is pulled may go on writing
         // through a mapping, which changes no stamp. A failed write is ignored, because the index only saves hashing.
-        if !matches!(occasion, DepotOccasion::Checkpoint | DepotOccasion::Requested) {
+        let has_lasting_stamps = !matches!(occasion, DepotOccasion::Checkpoint | DepotOccasion::Requested);
+        if has_lasting_stamps {
             self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
         }
-        let snapshot = self.send_snapshot(&mut upload, &mut depot)?;
+        let queue = self.turn_request(TransferKind::Files, occasion == DepotOccasion::Checkpoint);
+        let snapshot =
+            self.send_snapshot(&mut upload, &mut depot, &SendOrder { queue, keep, check_files: &|| Ok(()) })?;
+        if has_lasting_stamps {
+            self.note_packs(&upload);
+        }
         Ok(if is_whole(&snapshot) {
             DepositOutcome::Complete
         } else if upload.has_sent_files || output.sent > 0 {
@@ -301,8 +334,19 @@ impl SealedAttempt {
         upload.find_bases(depot, self.files.read_note::<SentVersionList>(SENT_FILE).versions)
     }
 
-    fn send_snapshot(&self, upload: &mut SnapshotUpload, depot: &mut Depot) -> Result<DepotSnapshot, DepotError> {
-        let snapshot = upload.send(depot)?;
+    /// Notes which packs a snapshot that was sent has. Without the note, the next one sends them again.
+    fn note_packs(&self, upload: &SnapshotUpload) {
+        let files = upload.scan.files.iter().map(|file| (&file.entry, file.is_settled && !file.is_planned));
+        note_packed_files(&self.files.notes, files).log_err();
+    }
+
+    fn send_snapshot(
+        &self,
+        upload: &mut SnapshotUpload,
+        depot: &mut Depot,
+        order: &SendOrder<'_>,
+    ) -> Result<DepotSnapshot, DepotError> {
+        let snapshot = upload.send(depot, order)?;
         let sent = SentVersionList { versions: upload.take_sent_versions() };
         // Without the note, the next snapshot sends whole files.
         self.files.write_note(SENT_FILE, &sent.encode_to_vec()).log_err();
@@ -327,6 +371,7 @@ impl SealedAttempt {
             }
         }
         Ok(SnapshotUpload {
+            packs_noted_in: admission.takes_packs.then(|| self.files.notes.clone()),
             scan,
             workspace,
             home,
@@ -373,7 +418,11 @@ fn add_unpacked(index: &mut FileList, folder: &Path, unpacked: &FileList) -> io:
     for entry in list::files(unpacked) {
         let path = folder.join(list::path(entry));
         if let Some(scanned) = ScannedEntry::new(Vec::new(), &path, &fs::symlink_metadata(&path)?)? {
-            index.entries.push(FileEntry { content: entry.content.clone(), ..scanned.entry });
+            index.entries.push(FileEntry {
+                content: entry.content.clone(),
+                packs: entry.packs.clone(),
+                ..scanned.entry
+            });
         }
     }
     Ok(())

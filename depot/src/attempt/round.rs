@@ -328,7 +328,7 @@ fn read_after_pause(upload: &SnapshotUpload, file: &mut JobFile, was_paused: boo
     match &file.blocks {
         Some(blocks) if file.is_open && !was_paused => Ok(blocks.confirm_all(&upload.open(file)?)),
         Some(blocks) if blocks.has_assumed() => Ok(blocks.confirm_assumed(&upload.open(file)?)),
-        None if needs_name(file, upload.quota) => {
+        None if needs_name(file, upload.quota) && !upload.is_for_packs(file) => {
             let opened = upload.open(file)?;
             file.set_blocks(Blocks::read(&opened, file.entry.size)?);
             let metadata = opened.metadata()?;

@@ -17,13 +17,14 @@ use super::{
     AttemptFiles, DepositOutcome, INDEX_FILE, SealedAttempt, is_whole,
     round::{RoundNote, RoundReader, RunningJob, changed_paths, fingerprint},
     scan::shown_path_of,
-    snapshot::{RoundFacts, SnapshotUpload},
+    snapshot::{RoundFacts, SendOrder, SnapshotUpload},
 };
 use crate::{
     client::{Depot, name},
     error::DepotError,
     list,
     merge::{JobProcesses, PushOrder, WrittenFiles, merge_into_job},
+    turn::TransferKind,
 };
 
 /// In [`AttemptFiles::notes`]: a [`RoundNote`].
@@ -164,7 +165,10 @@ impl SealedAttempt {
         reader.read_rest(&mut upload, was_paused)?;
         job.check_files()?;
         self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
-        let snapshot = self.send_snapshot(&mut upload, &mut depot)?;
+        let queue = self.turn_request(TransferKind::Files, true);
+        let order = SendOrder { queue, keep: None, check_files: &|| job.check_files() };
+        let snapshot = self.send_snapshot(&mut upload, &mut depot, &order)?;
+        self.note_packs(&upload);
         self.files.write_note(ROUND_FILE, &reader.finish(&upload).encode_to_vec()).log_err();
         Ok(RoundEnd::Sent { upload: Box::new(upload), is_whole: is_whole(&snapshot) })
     }

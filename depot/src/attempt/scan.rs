@@ -99,11 +99,23 @@ pub(super) struct JobFile {
     pub(super) is_open: bool,
     /// The contents, if they were read for this snapshot.
     pub(super) blocks: Option<Blocks>,
+    /// The file has yet to be sent as packs, and the names in its entry only stand in for the real ones.
+    pub(super) is_planned: bool,
 }
 
 impl JobFile {
     fn new(entry: FileEntry, folder: JobFolder, fate: FileFate) -> Self {
-        Self { entry, folder, fate, long_path: None, is_settled: false, inode: (0, 0), is_open: false, blocks: None }
+        Self {
+            entry,
+            folder,
+            fate,
+            long_path: None,
+            is_settled: false,
+            inode: (0, 0),
+            is_open: false,
+            blocks: None,
+            is_planned: false,
+        }
     }
 
     pub(super) fn set_blocks(&mut self, blocks: Blocks) {

@@ -2,13 +2,14 @@
 //!
 //! The node hashes the files that it does not know from its index, sends the lists, and learns which contents the depot lacks and
 //! how much room there is. It sends those that fit, results before other files, and small before large. A training's save
-//! is sent whole or not at all, and first if the job may start again. The snapshot names only files that the depot has, and counts the others as unsent. So a broken round
+//! is sent as packs, whole or not at all, and first if the job may start again. The snapshot names only files that the depot has, and counts the others as unsent. So a broken round
 //! loses nothing, and the next continues where it stopped. Of a large file that an earlier snapshot has sent, only the
 //! changed blocks are sent.
 
 use std::{
     collections::{HashMap, HashSet},
     io::{self, ErrorKind, Read},
+    path::PathBuf,
     time::SystemTime,
 };
 
@@ -20,6 +21,7 @@ use prost::Message;
 use super::{
     blocks::{Blocks, SentVersion, SentVersions, Spool},
     image_layer,
+    packing::KeepPack,
     scan::{FileFate, JobFile, JobFolder, JobScan},
 };
 use crate::{
@@ -28,6 +30,7 @@ use crate::{
     folder::{OpenFolder, is_unchanged},
     list::{self, BLOCK_BYTES},
     training::{TRAINING_FOLDER, is_unfinished_save},
+    turn::{Turn, TurnRequest},
     upload::{PATCH_BLOCK_BYTES, Upload},
 };
 
@@ -45,6 +48,8 @@ pub(super) struct SnapshotUpload {
     /// The versions against which the depot takes patches.
     pub(super) sent: SentVersions,
     pub(super) spool: Spool,
+    /// The attempt's notes, unless the depot is too old to take packs.
+    pub(super) packs_noted_in: Option<PathBuf>,
     /// The node's copy of the list that was sent from home.
     pub(super) base: Option<Vec<u8>>,
     pub(super) quota: u64,
@@ -62,6 +67,14 @@ pub(super) struct SnapshotUpload {
     pub(super) lacking: HashSet<Vec<u8>>,
     /// Those lack room on the depot's disk, and not in the user's quota.
     pub(super) is_disk_short: bool,
+}
+
+/// How a snapshot is sent.
+pub(super) struct SendOrder<'a> {
+    pub(super) queue: TurnRequest,
+    pub(super) keep: Option<&'a KeepPack<'a>>,
+    /// See [`super::RunningJob::check_files`].
+    pub(super) check_files: &'a dyn Fn() -> io::Result<()>,
 }
 
 /// Why a snapshot lacks a file.
@@ -92,7 +105,7 @@ impl SnapshotUpload {
             if file.entry.kind() == Kind::File {
                 match known.get(&file.entry.stamp) {
                     Some(old) if is_unchanged(old, &file.entry) => file.entry.content = old.content.clone(),
-                    _ if file.entry.size > self.quota => {}
+                    _ if file.entry.size > self.quota || self.is_for_packs(&file) => {}
                     _ => match self.hash(&mut file) {
                         Ok(()) => {}
                         Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -187,24 +200,26 @@ impl SnapshotUpload {
     }
 
     /// Sends what fits, and returns the snapshot that the depot has recorded.
-    pub(super) fn send(&mut self, depot: &mut Depot) -> Result<DepotSnapshot, DepotError> {
+    pub(super) fn send(&mut self, depot: &mut Depot, order: &SendOrder<'_>) -> Result<DepotSnapshot, DepotError> {
+        self.plan_packs(depot)?;
         let mut sent_lists = ContentNames::new();
         let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
         let needs: DepotNeeds = depot.call(Ask::Needs(candidate.clone()))?;
-        let mut lacking = content_names(&needs.names);
+        let mut lacking = self.lacking_of(&needs);
         self.is_disk_short = needs.is_disk_short;
         let chosen = choose(&self.scan, &lacking, &needs, self.quota, self.may_restart || self.round.is_some());
-        match self.put_contents(depot, &chosen, &mut lacking) {
+        match self.put_chosen(depot, order, &chosen, &mut lacking) {
             // Another job has taken the room.
             Err(DepotError::NoRoom(_)) => {
                 let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
                 let needs: DepotNeeds = depot.call(Ask::Needs(candidate))?;
-                let before = std::mem::replace(&mut lacking, content_names(&needs.names));
+                let before = std::mem::replace(&mut lacking, self.lacking_of(&needs));
                 self.has_sent_files |= lacking.len() < before.len();
                 self.is_disk_short = needs.is_disk_short;
             }
             sent => sent?,
         }
+        (order.check_files)()?;
         let mut snapshot = self.put_lists(depot, &lacking, &mut sent_lists)?;
         // The snapshot shows the files as they were before the upload, however long that has taken.
         snapshot.taken_ms = candidate.taken_ms;
@@ -225,6 +240,13 @@ impl SnapshotUpload {
         Ok(snapshot)
     }
 
+    /// Returns the contents and packs that the depot lacks. A planned file counts as lacking until it has been read.
+    fn lacking_of(&self, needs: &DepotNeeds) -> ContentNames {
+        let mut lacking = content_names(&needs.names);
+        lacking.extend(self.scan.files.iter().filter(|file| file.is_planned).map(|file| file.entry.content.clone()));
+        lacking
+    }
+
     /// True if the job saves its training, and the snapshot that was sent lacks nothing of a committed save.
     fn has_whole_training(&self) -> bool {
         let Some(state) = &self.scan.training_state else { return false };
@@ -243,24 +265,59 @@ impl SnapshotUpload {
         self.changing.iter().any(|path| is_committed_in(folder, path)).then_some(MissingFile::Changing)
     }
 
+    /// Sends the chosen files when it is their turn, and the packs among them first.
+    fn put_chosen(
+        &mut self,
+        depot: &mut Depot,
+        order: &SendOrder<'_>,
+        chosen: &[usize],
+        lacking: &mut ContentNames,
+    ) -> Result<(), DepotError> {
+        let files = &self.scan.files;
+        let turn = order.queue.enter(chosen.iter().map(|index| self.bytes_to_send(&files[*index], lacking)).sum());
+        let (planned, plain): (Vec<usize>, Vec<usize>) = chosen.iter().partition(|index| files[**index].is_planned);
+        let failed = self.put_packs(depot, &turn, &planned, order.keep)?;
+        // The scan changes while the other files are sent, so these are found again by their random names.
+        let failed: HashMap<Vec<u8>, io::Error> =
+            failed.into_iter().map(|(index, error)| (self.scan.files[index].entry.content.clone(), error)).collect();
+        let sent = self.put_contents(depot, &turn, &plain, lacking);
+        for file in std::mem::take(&mut self.scan.files) {
+            match failed.get(&file.entry.content) {
+                Some(error) => self.give_up_packing(&file, error),
+                None => self.scan.files.push(file),
+            }
+        }
+        sent
+    }
+
+    fn bytes_to_send(&self, file: &JobFile, lacking: &ContentNames) -> u64 {
+        let patch = match &file.blocks {
+            Some(blocks) if !file.is_planned => blocks.to_send(None, self.sent.get(&file.shown_path()), &self.spool).0,
+            _ => None,
+        };
+        patch.map_or_else(|| lacking_sizes(file, lacking).sum(), |patch| patch.size)
+    }
+
     /// Sends the chosen files, and then the other files that had the same contents as one that has changed meanwhile.
     fn put_contents(
         &mut self,
         depot: &mut Depot,
+        turn: &Turn,
         chosen: &[usize],
         lacking: &mut ContentNames,
     ) -> Result<(), DepotError> {
         let mut missed: ContentNames =
             chosen.iter().map(|index| self.scan.files[*index].entry.content.clone()).collect();
-        self.put_files(depot, chosen, lacking)?;
+        self.put_files(depot, turn, chosen, lacking)?;
         missed.retain(|content| lacking.contains(content));
         let files = &self.scan.files;
-        let equals: Vec<usize> =
-            (0..files.len()).filter(|index| missed.contains(&files[*index].entry.content)).collect();
+        let equals: Vec<usize> = (0..files.len())
+            .filter(|index| is_unsent(&files[*index], &missed) && !files[*index].entry.content.is_empty())
+            .collect();
         if equals.is_empty() {
             return Ok(());
         }
-        self.put_files(depot, &equals, lacking)?;
+        self.put_files(depot, turn, &equals, lacking)?;
         for file in std::mem::take(&mut self.scan.files) {
             let is_deleted = || self.open(&file).is_err_and(|error| error.kind() == ErrorKind::NotFound);
             if !(is_unsent(&file, lacking) && is_deleted()) {
@@ -272,7 +329,13 @@ impl SnapshotUpload {
 
     /// Sends files that a running job may have changed or deleted since they were hashed. A periodic snapshot holds
     /// those back. Any other takes a changed file as it is read, and skips a deleted one.
-    fn put_files(&mut self, depot: &mut Depot, chosen: &[usize], lacking: &mut ContentNames) -> Result<(), DepotError> {
+    fn put_files(
+        &mut self,
+        depot: &mut Depot,
+        turn: &Turn,
+        chosen: &[usize],
+        lacking: &mut ContentNames,
+    ) -> Result<(), DepotError> {
         let is_periodic = self.round.is_some();
         let mut changed = ContentNames::new();
         let mut upload = Upload::new(depot);
@@ -289,13 +352,13 @@ impl SnapshotUpload {
             };
             if let Some(blocks) = file.blocks.as_ref().filter(|_| size == file.entry.size) {
                 match blocks.to_send(opened, self.sent.get(&file.shown_path()), &self.spool) {
-                    (Some(patch), bytes) => upload.put_patch((index, size), patch, bytes)?,
-                    (None, bytes) => upload.put((index, size), size, bytes)?,
+                    (Some(patch), bytes) => upload.put_patch((index, size), patch, turn.reader(bytes))?,
+                    (None, bytes) => upload.put((index, size), size, turn.reader(bytes))?,
                 }
             } else if let Some(opened) = opened {
                 // The zeros keep the connection usable if the job truncates the file. Its name then differs.
                 let padding = io::repeat(0).take(if is_periodic { size } else { 0 });
-                upload.put((index, size), size, opened.chain(padding))?;
+                upload.put((index, size), size, turn.reader(opened.chain(padding)))?;
             }
         }
         for ((index, size), name) in upload.finish()? {
@@ -309,7 +372,7 @@ impl SnapshotUpload {
             }
         }
         for file in std::mem::take(&mut self.scan.files) {
-            if file.entry.kind() == Kind::File && changed.contains(&file.entry.content) {
+            if file.entry.kind() == Kind::File && file.entry.packs.is_empty() && changed.contains(&file.entry.content) {
                 self.hold_back_changed(&file);
             } else {
                 self.scan.files.push(file);
@@ -390,10 +453,23 @@ fn put_list(upload: &mut Upload<'_, ()>, encoded: &[u8], sent: &mut ContentNames
 }
 
 fn is_unsent(file: &JobFile, lacking: &ContentNames) -> bool {
-    file.entry.kind() == Kind::File && (file.entry.content.is_empty() || lacking.contains(&file.entry.content))
+    // Another file may have the contents of one that is in the depot as packs.
+    let is_packed = !file.entry.packs.is_empty() && !file.is_planned;
+    let is_lacking = file.entry.content.is_empty() || lacking.contains(&file.entry.content);
+    file.entry.kind() == Kind::File && is_lacking && !is_packed
 }
 
-fn unsent_file(file: &JobFile, problem: &str) -> DepotUnsentFile {
+/// Returns the sizes of what the depot has to store for an unsent file.
+fn lacking_sizes(file: &JobFile, lacking: &ContentNames) -> impl Iterator<Item = u64> {
+    let packs = file.entry.packs.iter().filter(|pack| lacking.contains(&pack.name)).map(|pack| pack.size);
+    packs.chain(file.entry.packs.is_empty().then_some(file.entry.size))
+}
+
+fn charged_size(file: &JobFile, lacking: &ContentNames) -> u64 {
+    lacking_sizes(file, lacking).map(|size| size.max(BLOCK_BYTES)).fold(0, u64::saturating_add)
+}
+
+pub(super) fn unsent_file(file: &JobFile, problem: &str) -> DepotUnsentFile {
     DepotUnsentFile { path: file.shown_path(), size: file.entry.size, problem: problem.to_owned() }
 }
 
@@ -410,10 +486,10 @@ fn choose(scan: &JobScan, lacking: &ContentNames, needs: &DepotNeeds, quota: u64
     let files = &scan.files;
     let mut wanted: Vec<usize> =
         (0..files.len()).filter(|index| lacking.contains(&files[*index].entry.content)).collect();
-    wanted.retain(|index| files[*index].entry.kind() == Kind::File);
+    wanted.retain(|index| is_unsent(&files[*index], lacking));
     let is_of_save = |file: &JobFile| scan.is_training(file.folder, &file.entry.path);
     let of_save = files.iter().filter(|file| is_of_save(file) && is_unsent(file, lacking));
-    let sizes: HashMap<_, _> = of_save.map(|file| (&file.entry.content, file.entry.size.max(BLOCK_BYTES))).collect();
+    let sizes: HashMap<_, _> = of_save.map(|file| (&file.entry.content, charged_size(file, lacking))).collect();
     // A part of a save is of no use, and would take the room of the next one.
     if sizes.into_values().fold(0, u64::saturating_add) > needs.room_for_others {
         wanted.retain(|index| !is_of_save(&files[*index]));
@@ -431,7 +507,7 @@ fn choose(scan: &JobScan, lacking: &ContentNames, needs: &DepotNeeds, quota: u64
             continue;
         }
         let room = if file.fate == FileFate::Returned { needs.room } else { needs.room_for_others };
-        let with_file = used.saturating_add(file.entry.size.max(BLOCK_BYTES));
+        let with_file = used.saturating_add(charged_size(file, lacking));
         if with_file <= room {
             used = with_file;
             chosen_contents.insert(&file.entry.content);

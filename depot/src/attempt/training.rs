@@ -87,7 +87,7 @@ impl SealedAttempt {
     pub fn deposit_checkpoint_files(&self, save_count: u64) -> Result<(), DepotError> {
         let _lock = self.files.lock()?;
         if self.training_save_count() == save_count {
-            self.deposit_under_lock(DepotOccasion::Checkpoint)?;
+            self.deposit_under_lock(DepotOccasion::Checkpoint, None)?;
         }
         Ok(())
     }

@@ -261,6 +261,8 @@ impl Listeners {
             () = handshake.hung_up() => return Ok(()),
         };
         if let Some(token) = token {
+            // Transfers must leave the places at this address to nodes and to Raft.
+            let pass = self.depot_gate.enter(0).map_err(io::Error::other)?;
             self.depot.accept_bulk(&token, stream.into_std()?, pass)?;
             handshake.trust();
             return Ok(());

@@ -66,6 +66,8 @@ pub enum UploadMark {
     Waits,
     /// All pending uploads of the node together take more of the disk than they may.
     OverLimit,
+    /// The machine is shutting down.
+    Shutdown,
 }
 
 impl UploadMark {
@@ -74,6 +76,7 @@ impl UploadMark {
             Self::Synced => "synced",
             Self::Waits => WAITS_MARK,
             Self::OverLimit => "over-limit",
+            Self::Shutdown => gpun_depot::turn::SHUTDOWN_MARK,
         }
     }
 }
@@ -137,6 +140,11 @@ impl PendingUpload {
     pub fn packed(dir: &JobDir) -> Self {
         let node_dir = dir.path().ancestors().nth(2).unwrap_or(dir.path());
         Self(node_dir.join(OUTBOX_FOLDER).join(dir.path().file_name().unwrap_or_default()))
+    }
+
+    /// Returns the folder that the attempt of a packed upload has until its end is reported.
+    pub fn attempt_folder(&self) -> Option<JobDir> {
+        Some(JobDir::new(self.0.ancestors().nth(2)?.join("jobs").join(self.0.file_name()?)))
     }
 
     /// Makes an attempt's empty pending upload and the node's outbox, unless they exist.

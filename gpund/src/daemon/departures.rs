@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use gpun_core::desired::Desired;
 use gpun_host::log::Discard as _;
-use gpun_node::agent::Key;
+use gpun_node::agent::{Held, Key};
 use gpun_node::moving::{ANNOUNCED_BYTES_MIN, JournalPosition, LEAD_MAX_S, MoveCause, OutgoingMove, lead_s};
 use gpun_node::shimlink::ShimCommand;
 use gpun_proto::pb::from_node::Message;
@@ -58,9 +58,16 @@ impl Daemon {
     pub(super) fn note_order(&mut self, key: Key, command: &ShimCommand) {
         match command {
             ShimCommand::Release { within_s } if *within_s > 0 => self.note_saving(key),
-            ShimCommand::Stay => self.withdraw_move(key),
+            ShimCommand::AskTraining(Some(_)) if self.is_sending_save_next(key) => self.note_saving(key),
+            ShimCommand::Stay | ShimCommand::AskTraining(None) => self.withdraw_move(key),
             _ => {}
         }
+    }
+
+    /// Returns true for a sealed training that has been asked to save for a move.
+    fn is_sending_save_next(&self, key: Key) -> bool {
+        let is_moving = self.node.ledger.view.held.get(&key).is_some_and(Held::is_training_moving);
+        is_moving && self.disk.job_dir(key).read_launch().is_ok_and(|spec| spec.sealed.is_some())
     }
 
     fn note_saving(&mut self, key: Key) {
@@ -71,7 +78,7 @@ impl Daemon {
             }
             announced.progress.cause = MoveCause::Saving;
             announced.copy = None;
-        } else if self.movable_bytes(key).is_some() {
+        } else if self.movable_bytes(key).is_some() || self.is_sending_save_next(key) {
             self.announce_move(key, MoveCause::Saving);
         }
     }

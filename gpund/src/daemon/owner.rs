@@ -15,9 +15,11 @@ use crate::checkpoint::{dumped_bytes, gpu, saving::waiting_dump};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
 use crate::gpu::monitor::GpuFaults;
+use crate::launch::pending_upload::{PendingUpload, UploadMark};
 use crate::launch::spec::LaunchSpec;
 use crate::policy::Lender;
-use crate::sys::{Linux, probe};
+use crate::sys::{Linux, ignore_not_found, probe};
+use gpun_depot::turn::transfers_in;
 
 /// How long a controller counts as reachable after a stream's end. Each change of the owner's terms ends the stream.
 const RECONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -79,7 +81,16 @@ impl Daemon {
         let order = EvictionOrder::new(drain, None, gpu_count(&self.site), uid, probe::now())?;
         self.is_order_unstored = false;
         self.set_eviction_order(Some(order));
+        for upload in self.uploads() {
+            ignore_not_found(upload.set_mark(UploadMark::Shutdown)).warn_err("cannot put a transfer first");
+        }
         Ok(())
+    }
+
+    /// Returns the pending uploads of the running attempts, whether they have any or not, and those in the outbox.
+    fn uploads(&self) -> Vec<PendingUpload> {
+        let running = self.node.ledger.keys().into_iter().map(|key| PendingUpload::unpacked(&self.disk.job_dir(key)));
+        running.chain(PendingUpload::all(&self.site.node_dir)).collect()
     }
 
     /// Writes an order to disk, and then puts it in force. One that cannot be written is refused, because a restart
@@ -135,6 +146,7 @@ impl Daemon {
         let mut answer = OwnerAnswer {
             node: self.site.node_name.clone(),
             guests: self.guests(),
+            transfers: self.uploads().iter().flat_map(|upload| transfers_in(upload.path())).collect(),
             is_registering: self.is_registering(),
             former_guests: self.former_guests.to_vec(),
             gpu_uuids: self.site.gpus.nvidia_uuids(),

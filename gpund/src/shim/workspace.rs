@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use gpun_depot::KEPT_FOR;
 use gpun_depot::attempt::{DepositOutcome, SealedAttempt, TrainingFolder};
-use gpun_depot::client::{is_passing, patiently};
+use gpun_depot::client::{is_passing, patiently, patiently_since_progress};
 use gpun_depot::error::DepotError;
 use gpun_depot::training::TRAINING_FOLDER;
+use gpun_depot::turn::last_answer;
 use gpun_host::log::Discard as _;
 use gpun_node::phase::ExitRecord;
 use gpun_proto::pb::DepotOccasion;
+use gpund_store::data::Cache;
 
 use super::round_pause::PausableJob;
 use super::transfers::Transfers;
@@ -202,7 +204,8 @@ pub fn send_training(dir: &JobDir, state: &Path) -> io::Result<()> {
     let folder = locate_training(&spec, state)?;
     let attempt = running_attempt(dir, &spec, dir.path());
     let job = PausableJob::new(dir, &spec)?;
-    match patiently(TRAINING_DEPOT_WAIT, || Ok(attempt.deposit_save(&folder, &job)?)) {
+    let progress = || last_answer(&attempt.files.notes);
+    match patiently_since_progress(TRAINING_DEPOT_WAIT, progress, || Ok(attempt.deposit_save(&folder, &job)?)) {
         Err(error) if is_passing(&error) => Err(io::Error::other(format!("it has not reached the depot: {error}"))),
         sent => sent,
     }
@@ -235,8 +238,14 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
             // A power cut just after the job's start has left its volume empty.
             fs::create_dir(&attempt.files.workspace)?;
         }
+        let cache = cache_for_return(&upload);
+        let keep = |pack: &[u8]| {
+            cache.as_ref().map(|cache| cache.keep(pack)).transpose().log_err();
+        };
+        let deposit = || Ok(attempt.deposit_keeping_packs(upload.occasion()?, Some(&keep))?);
         // Without its volume, the job's output is still sent, and the depot may want no files.
-        patiently(patience, || Ok(attempt.deposit(upload.occasion()?)?)).map_err(|error| mounted.err().unwrap_or(error))
+        patiently_since_progress(patience, || last_answer(path), deposit)
+            .map_err(|error| mounted.err().unwrap_or(error))
     });
     let code = match outcome {
         Ok(DepositOutcome::Complete) => upload.remove().map(|()| 0),
@@ -252,6 +261,15 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     upload.sync()?;
     upload.set_mark(UploadMark::Waits)?;
     code
+}
+
+/// Returns the cache that keeps the save of a training which has left, so that it downloads nothing if it returns.
+fn cache_for_return(upload: &PendingUpload) -> Option<Cache> {
+    let spec = upload.attempt_folder()?.read_launch().ok().filter(|spec| spec.training.is_some())?;
+    let attempt =
+        upload.attempt().ok().filter(|_| upload.occasion().is_ok_and(|ending| ending == DepotOccasion::Evicted))?;
+    let bytes = tree::bytes_below(&attempt.files.workspace.join(TRAINING_FOLDER));
+    JobContents::of_workspace(&spec).has_room(bytes, 0).then(|| Cache::of_job(&spec))
 }
 
 /// Runs `send`, and flushes the pending upload meanwhile if that takes long. The job is reported as ended by then, so

@@ -115,6 +115,11 @@ impl Held {
         self.wish.training.is_some_and(|training| !training.is_optional || has_live_fit)
     }
 
+    /// Returns true if the job's training has been asked to save because it has to leave for another node.
+    pub fn is_training_moving(&self) -> bool {
+        self.is_training() && matches!(self.done.training.purpose(), Some(SavePurpose::Eviction | SavePurpose::Return))
+    }
+
     /// Returns the supervisor's status, if that knows of the agent's latest request.
     fn current_training(&self) -> Option<&TrainingStatus> {
         self.training.as_ref().filter(|status| status.request == self.done.training.request())

@@ -81,6 +81,7 @@ impl Draw<'_> {
             saves_trainings: true,
             resumes_trainings: true,
             expects_jobs: true,
+            fetches_saves: true,
             ..Inventory::default()
         };
         Command::RegisterNode { name, inventory: Box::new(inventory) }

@@ -196,21 +196,34 @@ fn download_line(image: &PinnedImage, ask_depot: impl Fn(&PinnedImage) -> io::Re
     }
 }
 
-/// Returns the depot's lines on the missing files of sealed jobs that have ended or started again. The depot answers
-/// only for the caller's own jobs.
+/// Returns the depot's lines on the uploads of sealed jobs, and on the missing files of those that have ended or started
+/// again. The depot answers only for the caller's own jobs.
 fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
+    let has_past_run = |job: &Job| job.state.is_final() || job.restarts > 0;
     let sealed = answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed());
-    let with_past_run = sealed.filter(|job| job.state.is_final() || job.restarts > 0);
+    let (with_past_run, others): (Vec<_>, Vec<_>) = sealed.partition(|job| has_past_run(job));
+    let running = others.into_iter().filter(|job| job.holds_resources());
     let mut statuses = BTreeMap::new();
-    for job in with_past_run.take(DEPOT_QUERIES_MAX) {
+    for job in with_past_run.into_iter().chain(running).take(DEPOT_QUERIES_MAX) {
         let Ok(mut depot) = Depot::connect(&depot::socket()) else { break };
         match depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
-            Ok(found) => statuses.extend(found.jobs.into_iter().map(|status| (JobId(status.job_id), status.lines))),
+            Ok(found) => {
+                for status in found.jobs {
+                    let mut lines: Vec<String> = status.transfers.iter().map(transfer_line).collect();
+                    lines.extend(status.lines.into_iter().filter(|_| has_past_run(job)));
+                    statuses.entry(JobId(status.job_id)).or_insert(lines);
+                }
+            }
             Err(DepotError::Unavailable(_)) => break,
             Err(_) => {}
         }
     }
     statuses
+}
+
+fn transfer_line(transfer: &pb::DepotTransfer) -> String {
+    let subject = if transfer.is_dump { "Its checkpoint is" } else { "Its files are" };
+    format!("{subject} on the way to the depot: {}.", gpun_depot::turn::describe(transfer))
 }
 
 fn answer_json(answer: &WhyView, container_warnings: &BTreeMap<JobId, String>) -> Value {

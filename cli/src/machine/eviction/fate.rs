@@ -23,7 +23,7 @@ use gpun_proto::{
     quick::BlockingClient,
 };
 
-use super::{NodeSocket, POLL_INTERVAL};
+use super::{NodeSocket, POLL_INTERVAL, status::transfer_lines};
 use crate::{
     controller,
     machine::{
@@ -39,6 +39,9 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the command waits for the machine's epilog of a job.
 const EPILOG_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The time between two reports of how far the uploads are.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The longest that the command waits to see where the jobs go.
 pub(crate) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -46,6 +49,7 @@ pub(crate) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out: &mut Out) -> anyhow::Result<()> {
     let mut unreported: Vec<&Guest> = guests.iter().collect();
     let started = Instant::now();
+    let mut last_progress = started;
     let mut pending_since = BTreeMap::new();
     let mut epilog_since = BTreeMap::new();
     let mut shown_ids = BTreeMap::new();
@@ -59,6 +63,12 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
         let views = fetch_jobs(&mut client, &unreported);
         shown_ids.extend(views.iter().map(|view| (view.job.id.0, shown_id(&view.job))));
         let node_state = node.look()?;
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            for line in transfer_lines(&node_state) {
+                out.line(&line);
+            }
+        }
         for guest in std::mem::take(&mut unreported) {
             let fate = match views.iter().find(|view| view.job.id.0 == guest.job_id) {
                 Some(view) => fate_in_cluster(guest, view, &node_state, &mut pending_since),

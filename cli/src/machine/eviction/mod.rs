@@ -111,7 +111,7 @@ pub(crate) fn full_drain_request(reason: &str) -> OwnerDrain {
 }
 
 /// Waits until the jobs of a drained node that are `awaited` are in the vault, and then until other nodes have them.
-/// `timeout` only limits the first wait.
+/// `timeout` only limits the first wait, and counts from the last progress of an upload.
 fn wait_until_vacated(
     mut node: NodeSocket,
     mut state: OwnerAnswer,
@@ -122,9 +122,10 @@ fn wait_until_vacated(
     let guests = state.guests.clone();
     let seconds = timeout.as_secs();
     let started = Instant::now();
+    let mut last_progress = started;
     let mut is_wait_reported = false;
     while let Some(guest) = state.guests.iter().find(|guest| awaited(guest)) {
-        if started.elapsed() > timeout {
+        if last_progress.elapsed() > timeout {
             bail!("job {} was not saved and stored within {seconds} s; the cluster may be unreachable", guest.job_id);
         }
         if !is_wait_reported && started.elapsed() > WAIT_NOTICE_DELAY {
@@ -132,7 +133,10 @@ fn wait_until_vacated(
             out.flush();
             is_wait_reported = true;
         }
-        state = poll_drained_node(&mut node)?;
+        let before = std::mem::replace(&mut state, poll_drained_node(&mut node)?);
+        if state.transfers != before.transfers {
+            last_progress = Instant::now();
+        }
     }
     if !guests.is_empty() {
         let reach = ReachProbe::start_in(&node.dir).finish();

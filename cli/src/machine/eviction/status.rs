@@ -3,6 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use gpun_compat::text::{array, memory, printable::printable, time};
+use gpun_depot::turn;
 use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
     core::lending::{ActivePolicy, GRACE_MAX_S},
@@ -77,6 +78,7 @@ fn detail_lines(answer: &OwnerAnswer) -> Vec<String> {
         }
     }
     lines.extend(sending_lines(answer));
+    lines.extend(transfer_lines(answer));
     let broken = in_force(answer).promises_broken;
     if broken > 0 {
         lines.push(format!("Jobs that a drain evicted before their promised time was up: {broken}."));
@@ -173,6 +175,12 @@ pub(crate) fn sending_lines(answer: &OwnerAnswer) -> Vec<String> {
     lines
 }
 
+/// Says how far the large uploads are for which the machine has to stay on.
+pub(super) fn transfer_lines(answer: &OwnerAnswer) -> Vec<String> {
+    let awaited = answer.transfers.iter().filter(|transfer| !transfer.is_periodic);
+    awaited.map(|transfer| format!("Sending job {}: {}.", transfer.job_id, turn::describe(transfer))).collect()
+}
+
 /// Follows up on the [`sending_lines`] of `before`. `unsent_jobs` have files that wait for the depot.
 pub(super) fn sending_end_lines(before: &OwnerAnswer, now: &OwnerAnswer, unsent_jobs: &[String]) -> Vec<String> {
     let mut lines = Vec::new();
@@ -183,6 +191,11 @@ pub(super) fn sending_end_lines(before: &OwnerAnswer, now: &OwnerAnswer, unsent_
         } else {
             format!("The sending for job {id} has ended.")
         });
+    }
+    let transfers = transfer_lines(now);
+    if !transfers.is_empty() {
+        lines.extend(transfers);
+        lines.push("You can switch the machine off when `gpun status` no longer shows that.".to_owned());
     }
     lines
 }

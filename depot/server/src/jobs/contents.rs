@@ -194,9 +194,7 @@ impl ListReader<'_> {
 }
 
 fn add_contents<'a>(contents: &mut HashSet<(Digest, u64)>, entries: impl IntoIterator<Item = &'a FileEntry>) {
-    for entry in entries.into_iter().filter(|entry| entry.kind() == Kind::File) {
-        contents.extend(name(&entry.content).map(|content| (content, entry.size)));
-    }
+    contents.extend(entries.into_iter().flat_map(list::stored_parts));
 }
 
 pub fn target_rules(record: &JobRecord) -> TargetRules<'_> {
@@ -211,7 +209,7 @@ pub fn target_rules(record: &JobRecord) -> TargetRules<'_> {
 }
 
 /// Returns the names of all lists that a record refers to.
-fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
+pub(super) fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
     let mut lists = vec![record.base.as_slice(), &record.delivered];
     if let Some(snapshot) = &record.snapshot {
         lists.extend([&snapshot.results, &snapshot.workspace, &snapshot.restart, &snapshot.home].map(Vec::as_slice));
@@ -380,7 +378,7 @@ impl JobFiles {
         let mut spared: HashSet<Digest> = name(&snapshot.base).into_iter().collect();
         let mut lists = self.lists();
         for list_name in [&snapshot.results, &snapshot.workspace, &snapshot.restart, &snapshot.home] {
-            spared.extend(list::contents(&*lists.get(list_name)?).chain(name(list_name)));
+            spared.extend(list::stored(&*lists.get(list_name)?).chain(name(list_name)));
         }
         self.save_and_collect_beside(context, Garbage::All, &spared)
     }
@@ -414,8 +412,8 @@ impl JobFiles {
 
         let mut removable: HashSet<Digest> = match garbage {
             Garbage::All => read_folder(&self.folder.join("files"))?.iter().filter_map(|path| name_of(path)).collect(),
-            Garbage::Delivered => list::contents(&delivered).collect(),
-            Garbage::NamedIn(named) => list::contents(&*self.lists().get(&named.0)?).collect(),
+            Garbage::Delivered => list::stored(&delivered).collect(),
+            Garbage::NamedIn(named) => list::stored(&*self.lists().get(&named.0)?).collect(),
         };
         removable.retain(|content| !kept.contains(content) && !spared.contains(content));
         self.spare_for_damaged_record(&mut removable)?;

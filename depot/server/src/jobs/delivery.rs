@@ -17,10 +17,10 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_depot::{client::name, error::DepotError, file_count, merge::join_kept_notes, size};
+use gpun_depot::{client::name, error::DepotError, file_count, list, merge::join_kept_notes, size};
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask, FileList,
-    depot_task::What, file_entry::Kind,
+    depot_task::What,
 };
 
 use super::{
@@ -290,9 +290,7 @@ impl JobFiles {
     fn store_restorable(&self, target: &FileList) -> Result<Vec<u8>, DepotError> {
         let mut results = self.lists().delivered_results(&self.record, target)?;
         // A file that the depot has lost would make the whole delivery fail.
-        results.entries.retain(|entry| {
-            entry.kind() != Kind::File || name(&entry.content).is_ok_and(|content| self.locate(content).exists())
-        });
+        results.entries.retain(|entry| list::stored_parts(entry).all(|(content, _)| self.locate(content).exists()));
         if results.entries.is_empty() { Ok(Vec::new()) } else { self.store_list(&results) }
     }
 

@@ -22,6 +22,7 @@ mod delivery;
 mod lost;
 mod other_folder;
 mod output;
+mod packs;
 mod pins;
 mod push;
 mod push_lists;
@@ -143,6 +144,8 @@ struct JobActivity {
     is_claimed: bool,
     /// How many connections are sending a snapshot.
     open_uploads: u32,
+    /// The save in an attempt's last snapshot, while that is being sent.
+    incoming_save: Option<packs::IncomingSave>,
     /// The time since which the job's user has been waiting for a new snapshot.
     requested: Option<Instant>,
     /// A pull has begun, and its delivery has yet to look for files that are missing at home.

@@ -183,7 +183,12 @@ impl JobFiles {
         self.recover_base(snapshot)?;
         let mut lists = self.lists();
         let record = record_with(&mut lists, &self.record, context, ticket, snapshot)?;
-        Ok(self.find_contents(&mut lists, context, &record, snapshot)?.lacking)
+        let lacking = self.find_contents(&mut lists, context, &record, snapshot)?.lacking;
+        if is_last(ticket.occasion) && ticket.attempt == self.record.attempt {
+            let restart = lists.get(&snapshot.restart)?;
+            self.expect_save(ticket.attempt, &restart);
+        }
+        Ok(lacking)
     }
 
     /// Looks for the contents of a snapshot that a record with it needs.
@@ -196,7 +201,7 @@ impl JobFiles {
     ) -> Result<FoundContents, DepotError> {
         let mut of_snapshot = HashSet::new();
         for list_name in [&snapshot.results, &snapshot.workspace, &snapshot.restart, &snapshot.home] {
-            of_snapshot.extend(list::contents(&*lists.get(list_name)?));
+            of_snapshot.extend(list::stored(&*lists.get(list_name)?));
         }
         let sent: HashSet<Digest> = list::contents(&*lists.get(&record.base)?).collect();
         let mut found = FoundContents::default();

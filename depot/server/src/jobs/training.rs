@@ -74,14 +74,14 @@ impl JobFiles {
             return Ok(None);
         }
         let mut lists = self.lists();
-        let of_save: HashSet<Digest> = list::contents(&only_training(&*lists.get(&snapshot.restart)?)).collect();
+        let of_save: HashSet<Digest> = list::stored(&only_training(&*lists.get(&snapshot.restart)?)).collect();
         if of_save.is_empty() {
             return Ok(None);
         }
         let earlier = [lists.saved_training(&self.record)?, only_training(&*lists.get(self.record.restart_list())?)];
         let replaced: HashMap<Digest, u64> = earlier
             .iter()
-            .flat_map(list::contents)
+            .flat_map(list::stored)
             .filter(|content| !of_save.contains(content))
             .map(|content| (content, bytes_below(&self.own_path(content))))
             .collect();
@@ -102,7 +102,7 @@ impl JobFiles {
         if !list.entries.iter().any(|entry| entry.path == folder) {
             return None;
         }
-        let contents = list::contents(&list).map(|content| (content, self.locate(content))).collect();
+        let contents = list::stored(&list).map(|content| (content, self.locate(content))).collect();
         Some(Saves { list, contents })
     }
 

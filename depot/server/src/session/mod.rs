@@ -3,7 +3,7 @@
 //! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts
 //! that it has run. [`rights`] checks each request against the table of rights. Users' requests are handled in
 //! [`user`], nodes' in [`node`], those about data folders in [`data`], and those about checkpoints in [`vault`]. All
-//! files arrive through [`upload`]. [`v20`] has the requests that only clients of 52651ca make.
+//! files arrive through [`upload`]. [`packs`] serves a training's save, and [`turn`] the queue of transfers. [`v20`] has the requests that only clients of 52651ca make.
 //!
 //! Two kinds of errors are kept apart. A [`DepotError`] is a refusal: it is sent as the answer, and the connection
 //! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
@@ -14,16 +14,18 @@ mod data;
 mod handover;
 mod lost;
 mod node;
+mod packs;
 mod patch;
 mod push;
 mod rights;
+mod turn;
 mod upload;
 mod user;
 mod v20;
 mod vault;
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     convert::Infallible,
     fs::File,
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
@@ -40,7 +42,7 @@ use gpun_depot::{
 };
 use gpun_host::log::Discard as _;
 use gpun_proto::{
-    pb::{DepotAnswer, DepotAsk, DepotJob, DepotPosition, depot_ask::Ask, depot_object::Act as ObjectAct},
+    pb::{DepotAnswer, DepotAsk, DepotJob, DepotPosition, FileEntry, depot_ask::Ask, depot_object::Act as ObjectAct},
     step::frame,
 };
 use prost::Message;
@@ -51,6 +53,7 @@ use super::{
     Depot, FolderUpload,
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
     traffic::MeteredStream,
+    transfers::QueuedTransfer,
 };
 
 /// How long a client may be silent. A sync agent is silent while it merges, and a node while it hashes.
@@ -131,6 +134,12 @@ struct Session<'a> {
     data_contents: Option<HashSet<Digest>>,
     /// The blobs of a registry's image that the node may fetch.
     image_blobs: HashSet<Digest>,
+    /// The packs of a save that the node may fetch ahead.
+    offered_packs: HashSet<Digest>,
+    /// The job's packed files by the names of their contents, as they were when one was last looked up.
+    packed_files: HashMap<Vec<u8>, FileEntry>,
+    /// The transfer that this connection keeps in the queue.
+    transfer: Option<QueuedTransfer<'a>>,
     /// The folder whose latest list was last asked for.
     folder: Option<PathBuf>,
     /// The jobs whose tasks this sync agent has.
@@ -179,6 +188,9 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         sent_contents: None,
         data_contents: None,
         image_blobs: HashSet::new(),
+        offered_packs: HashSet::new(),
+        packed_files: HashMap::new(),
+        transfer: None,
         folder: None,
         claimed: Vec::new(),
         agent_node: None,
@@ -286,7 +298,10 @@ impl Session<'_> {
             Ask::HandOver(controller) => Reply::with_message(&self.hand_over(controller)),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
             Ask::OpenBulk(is_background) => Reply::with_message(&self.offer_bulk(is_background)?),
+            Ask::SavePacks(known_count) => Reply::with_message(&self.save_packs(known_count)?),
+            Ask::Turn(request) => Reply::with_message(&self.take_turn(request)?),
             Ask::Put(_)
+            | Ask::PutPack(_)
             | Ask::PutList(_)
             | Ask::PutPatch(_)
             | Ask::PutChunk(_)
@@ -331,6 +346,8 @@ impl Session<'_> {
         self.sent_contents = None;
         self.data_contents = None;
         self.image_blobs.clear();
+        self.offered_packs.clear();
+        self.packed_files.clear();
     }
 
     /// Calls `act` with a job's lock held, and with what the state says of the job.
@@ -352,7 +369,10 @@ impl Session<'_> {
         for name in names(packed_names) {
             match self.open_file(name) {
                 Ok(file) => self.send_file(file)?,
-                Err(refusal) => return self.reply(Err(refusal)),
+                Err(refusal) => match self.find_packed(name) {
+                    Some((key, entry)) => self.send_packed(key, &entry)?,
+                    None => return self.reply(Err(refusal)),
+                },
             }
         }
         Ok(())

@@ -60,9 +60,9 @@ impl Session<'_> {
     }
 
     /// Returns the job of the connection, if that names no attempt and the caller's machine has been ordered to fetch
-    /// the job's image ahead. The machine may then read the image and the data and nothing else, until the job ends or
-    /// starts elsewhere.
-    fn fetched_ahead(&self, state: &State) -> Option<Shared<Job>> {
+    /// the job's image ahead. The machine may then read the image, the data and the encrypted packs of the job's save,
+    /// until the job ends or starts elsewhere.
+    pub(super) fn fetched_ahead(&self, state: &State) -> Option<Shared<Job>> {
         let SessionScope::Running(about) = self.scope else { return None };
         if about.attempt != ATTEMPT_AHEAD.0 {
             return None;
@@ -70,7 +70,8 @@ impl Session<'_> {
         let job = state.job(JobId(about.job_id)).filter(|job| !job.state.is_final())?;
         for node in state.nodes() {
             let is_ordered = node.open_fetches().any(|fetch| fetch.job == job.id);
-            let may_run_there = job.run.is_none() || state.attempt_on(job.id, node.id).is_some();
+            let may_run_there =
+                job.run.is_none() || state.attempt_on(job.id, node.id).is_some() || state.expects(node, job.id);
             if is_ordered && may_run_there && self.speaks_for(state, &node.name) {
                 return Some(job.clone());
             }
@@ -100,12 +101,15 @@ impl Session<'_> {
         }
     }
 
-    /// Returns the path of a part of the image or data that is fetched ahead for `job`.
+    /// Returns the path of a part of the image, data or save that is fetched ahead for `job`.
     fn locate_ahead(&mut self, job: &Job, name: Digest) -> Result<PathBuf, DepotError> {
         if self.image_blobs.contains(&name) {
             return Ok(self.depot.images.blob_path(name));
         }
         let store = &self.depot.store;
+        if self.offered_packs.contains(&name) {
+            return Ok(JobKey::of(job).folder(store).join(format!("files/{name}")));
+        }
         if self.sent_contents.is_none()
             && let Some(image) = job.spec.image.as_ref().filter(|image| image.is_sent)
         {
@@ -295,7 +299,8 @@ impl Session<'_> {
     pub(super) fn open_deposit(&mut self, asked: DepotAttempt) -> Result<DepotAdmission, DepotError> {
         self.set_scope(SessionScope::User);
         let ticket = DepositTicket { attempt: asked.attempt, occasion: asked.occasion(), opened: Instant::now() };
-        let mut admission = DepotAdmission { quota: self.depot.store.quota.limit(), ..DepotAdmission::default() };
+        let mut admission =
+            DepotAdmission { quota: self.depot.store.quota.limit(), takes_packs: true, ..DepotAdmission::default() };
         admission.set_verdict(Verdict::Done);
         let (state, key) = match self.authorize_deposit(asked) {
             // The node has nothing to send, so it need not ask again.
@@ -330,7 +335,7 @@ impl Session<'_> {
     }
 
     /// Finds the job of a deposit, and checks that the caller's machine has run that attempt.
-    fn authorize_deposit(&self, asked: DepotAttempt) -> Result<(State, JobKey), DepotError> {
+    pub(super) fn authorize_deposit(&self, asked: DepotAttempt) -> Result<(State, JobKey), DepotError> {
         let mut state = self.depot.cluster.state();
         let id = JobId(asked.job_id);
         let submitted = match (asked.submitted_ms, state.job(id)) {

@@ -31,6 +31,8 @@ pub(super) enum Upload {
     File,
     /// The list of a snapshot, which may exceed the quota.
     List,
+    /// A pack of a save, which the job's next node may fetch at once.
+    Pack,
     /// The blocks in which a file differs from one of the job's.
     Patch(DepotPatch),
     /// One of the caller's own files, whose name is known beforehand. It is flushed with the list that names it.
@@ -51,6 +53,7 @@ impl Upload {
         match ask {
             Ask::Put(file) => Some((Self::File, file.size)),
             Ask::PutList(list) => Some((Self::List, list.size)),
+            Ask::PutPack(pack) => Some((Self::Pack, pack.size)),
             Ask::PutPatch(patch) => Some((Self::Patch(patch.clone()), patch.size)),
             Ask::PutContent(rest) => Some((Self::Resumable(rest.clone()), rest.size.saturating_sub(rest.offset))),
             _ => None,
@@ -69,7 +72,7 @@ impl Upload {
         let (new, path, name) = match self {
             Self::Resumable(content) => return store.receive_content(uid, &content, body).map(|()| None),
             Self::Object(path) => (store.receive_object(body, size).inspect(NewFile::start_writeback)?, path, None),
-            Self::File | Self::List | Self::Patch(_) => {
+            Self::File | Self::List | Self::Pack | Self::Patch(_) => {
                 let (new, name) = store.receive(body, size)?;
                 (new, folder.join(format!("files/{name}")), Some(name))
             }
@@ -120,8 +123,12 @@ impl<'a> Session<'a> {
         if unsettled.len() >= NAMES_MAX {
             upload = Err(DepotError::Invalid("too many files were sent without being confirmed".to_owned()));
         }
+        let is_pack = matches!(upload, Ok(Upload::Pack));
         match self.receive(size, upload)? {
             Ok(file) => {
+                if let Some(pack) = file.as_ref().filter(|_| is_pack) {
+                    self.note_pack(pack.name, size);
+                }
                 if let Ok(unsettled) = &mut self.unsettled {
                     unsettled.extend(file);
                 }

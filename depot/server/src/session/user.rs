@@ -343,7 +343,8 @@ impl Session<'_> {
         for key in keys {
             let status =
                 self.with_job(&state, key, |files, context| status_if_selected(files, context, key, job_name))?;
-            statuses.jobs.extend(status);
+            let transfers = self.depot.transfers.of_job(key);
+            statuses.jobs.extend(status.map(|status| DepotJobStatus { transfers, ..status }));
         }
         if statuses.jobs.is_empty() && !job_name.is_empty() {
             return Err(no_such_job(job_name));

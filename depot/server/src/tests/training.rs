@@ -33,9 +33,9 @@ use super::{
 };
 use crate::{jobs::JobKey, quota::bytes_below, store::entries};
 
-const STATE: &str = ".gpun-training/1";
+pub(super) const STATE: &str = ".gpun-training/1";
 
-fn submit(world: &World) -> JobId {
+pub(super) fn submit(world: &World) -> JobId {
     let checkpoint = Some(CheckpointOptions { training: true, ..CheckpointOptions::default() });
     world.submit(JobSpec { time_limit: Some(TimeLimit::Seconds(600)), checkpoint, ..JobSpec::default() })
 }
@@ -47,15 +47,22 @@ fn with_state(attempt: SealedAttempt, state: &str) -> SealedAttempt {
     attempt
 }
 
-fn start(world: &World) -> SealedAttempt {
+pub(super) fn start(world: &World) -> SealedAttempt {
     with_state(world.start(), STATE)
 }
 
+/// Returns bytes that do not compress.
+pub(super) fn noise(seed: u8, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
 /// Replaces the job's save by one of this step and size.
-fn save(attempt: &SealedAttempt, step: u8, bytes: usize) {
+pub(super) fn save(attempt: &SealedAttempt, step: u8, bytes: usize) {
     let state = attempt.files.workspace.join(STATE);
     let _ = fs::remove_dir_all(&state);
-    write(&state, &format!("{step}/weights"), vec![step; bytes]);
+    write(&state, &format!("{step}/weights"), noise(step, bytes));
 }
 
 /// Finds the state folder of a job whose workspace is `/w` and whose home is `/home`.
@@ -65,7 +72,7 @@ fn locate(state: &str) -> Result<TrainingFolder, DepotError> {
 }
 
 /// Sends a save as the node does, for a job whose `GPUN_TRAINING_STATE` is `state`.
-fn deposit(world: &World, attempt: &SealedAttempt, state: &str) -> Result<(), DepotError> {
+pub(super) fn deposit(world: &World, attempt: &SealedAttempt, state: &str) -> Result<(), DepotError> {
     let folder = locate(state)?;
     world.with_depot(|| attempt.deposit_training(&folder, &own_process))
 }
@@ -180,7 +187,7 @@ fn a_quota_needs_room_for_one_save_and_holds_no_part_of_another() {
     // The size of a save's second file in KiB, and whether the save arrives.
     for (step, (kib, arrives)) in (1..).zip([(300, true), (300, true), (600, false), (600, false), (300, true)]) {
         save(&attempt, step, 300 << 10);
-        write(&attempt.files.workspace, &format!("{STATE}/{step}/optimiser"), vec![100 + step; kib << 10]);
+        write(&attempt.files.workspace, &format!("{STATE}/{step}/optimiser"), noise(100 + step, kib << 10));
         // An earlier save was interrupted here.
         write(&folder, &format!("files/{}", Digest([step; 32])), vec![0; 300 << 10]);
         world.open_depot().store.quota.count(attempt.uid, &world.open_depot().store.user(attempt.uid));

@@ -250,6 +250,7 @@ fn hides_jobs(state: &State) -> bool {
 fn fetch_on_nodes(job: &Job, nodes: &[&Node]) -> Cause {
     let names = hostlist::compress(nodes.iter().map(|node| node.name.as_str()));
     let what = match (job.spec.data_folders(), job.spec.workspace.as_ref().and_then(|own| own.environment.as_ref())) {
+        _ if job.save_bytes_to_fetch() > 0 => "saved training is",
         ([], _) => "image is",
         (_, None) => "image and data are",
         (_, Some(_)) => "image, environment and data are",

@@ -7,10 +7,10 @@ use gpun_depot::client::{Each, Source, is_passing};
 use gpun_depot::unpack::{CachedPaths, ContentCache};
 use gpun_disk::Need;
 use gpun_proto::pb::FileList;
-use gpund_store::data::{Cache, Content};
+use gpund_store::data::{Cache, Content, fits_cache};
 
 use crate::checkpoint::room::NodeStores;
-use crate::launch::spec::{LaunchSpec, VaultRateLimit};
+use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT, VaultRateLimit};
 
 /// The way to a job's files. As a [`Source`] it bypasses the cache, and makes a connection for each request.
 #[derive(Clone, Copy)]
@@ -29,15 +29,11 @@ impl<'a> JobContents<'a> {
         Self { spec, pace: spec.means.vault.pace.as_ref() }
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
+    /// Returns true if the node has room for files of this size, of which the cache lacks `lacking_bytes`.
+    pub(crate) fn has_room(&self, bytes: u64, lacking_bytes: u64) -> bool {
         let room = NodeStores::of_job(self.spec).fetch_claim(Need::Start).room();
-        room.is_ok_and(|room| fits_cache(bytes, self.spec.limits.image_cache, room))
+        room.is_ok_and(|room| fits_cache(bytes, lacking_bytes, self.spec.limits.image_cache, room))
     }
-}
-
-/// Returns true if files of this size are within the cache's cap, and the disk has room for the job's copy too.
-fn fits_cache(bytes: u64, cap: Option<u64>, disk_room: u64) -> bool {
-    cap.is_none_or(|cap| bytes <= cap) && bytes <= disk_room / 2
 }
 
 impl Source for JobContents<'_> {
@@ -59,16 +55,16 @@ impl ContentCache for JobContents<'_> {
 
     fn fetch(&self, contents: &[(Digest, u64)]) -> io::Result<Option<CachedPaths>> {
         let bytes = contents.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
-        if contents.is_empty() || !self.has_room(bytes) {
-            return Ok(None);
-        }
         let contents: Vec<Content> = contents.iter().map(|&(name, size)| Content { name, size }).collect();
         let cache = Cache::of_job(self.spec);
+        if contents.is_empty() || !self.has_room(bytes, cache.lacking_bytes(&contents)) {
+            return Ok(None);
+        }
         let mut paced_source = *self;
         let fetched = match self.pace {
             Some(_) => cache.fetch_from(&contents, &mut paced_source),
             // With its own connections, the cache can continue a large file after a break.
-            None => cache.fetch(&contents, &|| self.spec.open_depot()),
+            None => cache.fetch_patiently(&contents, &|| self.spec.open_depot(), UNREACHABLE_TIMEOUT),
         };
         match fetched {
             Ok(held) => Ok(Some(Box::new(move |name| held.path(name)))),
@@ -103,7 +99,8 @@ mod tests {
     fn files_bypass_a_cache_that_has_no_room_for_them() {
         let rows = [(10, None, 20, true), (10, Some(10), 20, true), (10, Some(9), 100, false), (10, None, 19, false)];
         for (bytes, cap, disk_room, expected) in rows {
-            assert_eq!(fits_cache(bytes, cap, disk_room), expected, "{bytes} {cap:?} {disk_room}");
+            assert_eq!(fits_cache(bytes, bytes, cap, disk_room), expected, "{bytes} {cap:?} {disk_room}");
         }
+        assert!(fits_cache(10, 0, None, 10), "what was fetched ahead needs no more room");
     }
 }

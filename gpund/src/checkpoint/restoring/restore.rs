@@ -70,6 +70,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     if let Err(error) = vault.adopt(&retention::newest_manifests(dir, &spec, retention::CHECKPOINTS_KEPT)) {
         tracing::warn!(%error, "cannot add the job's checkpoints to its index; they stay until the job is over");
     }
+    let vault = vault.with_patience(UNREACHABLE_TIMEOUT);
     let claim = Arc::new(NodeStores::of_job(&spec).fetch_claim(Need::Start));
     let spool = Spool::of(spec.node_dir(), spec.job_id);
     let hold_pages = || pages_in_memory::hold(dir, &spec);

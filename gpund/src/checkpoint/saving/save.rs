@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use gpun_depot::turn::TransferKind;
 use gpun_disk::{Claim, Need};
 use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_host::log::Discard as _;
@@ -31,6 +32,7 @@ use crate::container::spool;
 use crate::launch::attempts::read_record;
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
+use crate::launch::pending_upload::running_attempt;
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
 use crate::sys::cgroup::Cgroups;
@@ -289,6 +291,9 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let vault = Vault::open_as(&spec.means.vault, class)?;
     vault.follow_daemon(spec.node_dir())?;
     let vault = room::for_writing(vault, &spec, vault_room::claim_for_store(&spec, purpose)?);
+    let attempt = in_depot::uses_depot(&spec).then(|| running_attempt(dir, &spec, base));
+    let is_periodic = purpose == DumpPurpose::Periodic;
+    let vault = vault.in_queue(attempt.map(|attempt| attempt.turn_request(TransferKind::Dump, is_periodic)));
     let journal = Journal::begin(dir.path(), JournalKind::Names);
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name));
     let is_full = format!("the disk of the vault {} has no room for it", spec.means.vault.at);

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use blake3::Hasher;
 use gpun_core::Digest;
-use gpun_depot::client::{self, BUFFER, Depot, Source, is_passing, patiently};
+use gpun_depot::client::{self, BUFFER, Depot, Source, patiently_since_progress};
 use gpun_depot::error::DepotError;
 use gpun_depot::list;
 use gpun_host::log::Discard as _;
@@ -139,17 +139,32 @@ impl Cache {
 
     /// Fetches those of the contents that the cache lacks from the depot. An absent depot is not waited for.
     pub fn fetch(&self, contents: &[Content], open_depot: &OpenDepot<'_>) -> io::Result<HeldContents> {
-        self.fetch_for_copying(contents, &mut Origin::Depot { open: open_depot, connection: None })
+        self.fetch_patiently(contents, open_depot, Duration::ZERO)
+    }
+
+    /// Works like [`Cache::fetch`], while the depot is away for at most `patience` at a time.
+    pub fn fetch_patiently(
+        &self,
+        contents: &[Content],
+        open_depot: &OpenDepot<'_>,
+        patience: Duration,
+    ) -> io::Result<HeldContents> {
+        self.fetch_for_copying(contents, &mut Origin::Depot { open: open_depot, connection: None }, patience)
     }
 
     /// Fetches those of the contents that the cache lacks from `source`.
     pub fn fetch_from(&self, contents: &[Content], source: &mut dyn Source) -> io::Result<HeldContents> {
-        self.fetch_for_copying(contents, &mut Origin::Other(source))
+        self.fetch_for_copying(contents, &mut Origin::Other(source), Duration::ZERO)
     }
 
-    fn fetch_for_copying(&self, contents: &[Content], origin: &mut Origin<'_>) -> io::Result<HeldContents> {
+    fn fetch_for_copying(
+        &self,
+        contents: &[Content],
+        origin: &mut Origin<'_>,
+        patience: Duration,
+    ) -> io::Result<HeldContents> {
         let (pin, mut download) = self.begin_download(contents, Purpose::Copying)?;
-        let result = download.run(origin);
+        let result = download.run_patiently(origin, patience);
         let excess = download.room.is_over_cap.then(|| Excess(self.clone()));
         let held = HeldContents { user: self.user(), _hold: pin, _excess: excess };
         result.map(|()| held)
@@ -165,15 +180,13 @@ impl Cache {
     ) -> io::Result<(CachePin, Room<'_>)> {
         let (pin, mut download) = self.begin_download(contents, Purpose::DataFolder)?;
         let mut origin = Origin::Depot { open: open_depot, connection: None };
-        loop {
-            let before = download.remaining_bytes();
-            match patiently(patience, || download.run(&mut origin)) {
-                Ok(()) => return Ok((pin, download.room)),
-                // A long download may outlast the patience, so progress renews it.
-                Err(error) if is_passing(&error) && download.remaining_bytes() < before => {}
-                Err(error) => return Err(error),
-            }
-        }
+        download.run_patiently(&mut origin, patience)?;
+        Ok((pin, download.room))
+    }
+
+    /// Returns the size of those of the contents that the cache lacks.
+    pub fn lacking_bytes(&self, contents: &[Content]) -> u64 {
+        remaining_bytes(&self.user(), contents)
     }
 
     /// Pins the contents, and finds those that are missing.
@@ -207,6 +220,11 @@ fn begun_bytes(user: &UserFolder, content: Content) -> u64 {
     fs::metadata(user.incoming(content.name)).map_or(0, |meta| meta.len().min(content.size))
 }
 
+fn remaining_bytes(user: &UserFolder, contents: &[Content]) -> u64 {
+    let lacking = contents.iter().filter(|content| !user.file(content.name).exists());
+    lacking.map(|content| content.size - begun_bytes(user, *content)).fold(0, u64::saturating_add)
+}
+
 pub(super) fn wrong_size(name: Digest) -> io::Error {
     DepotError::Invalid(format!("the file {name} does not have the size that its list states")).into()
 }
@@ -232,9 +250,9 @@ impl<'a> Download<'a> {
         self.user.file(content.name).exists()
     }
 
-    fn remaining_bytes(&self) -> u64 {
-        let lacking = self.missing.iter().filter(|content| !self.has(**content));
-        lacking.map(|content| content.size - begun_bytes(&self.user, *content)).fold(0, u64::saturating_add)
+    fn run_patiently(&mut self, origin: &mut Origin<'_>, patience: Duration) -> io::Result<()> {
+        let (user, missing) = (self.user.clone(), self.missing.clone());
+        patiently_since_progress(patience, || remaining_bytes(&user, &missing), || self.run(origin))
     }
 
     /// Fetches all that is still missing. It may be called again after an error.

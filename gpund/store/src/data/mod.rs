@@ -20,6 +20,7 @@
 
 mod contents;
 mod room;
+mod saves;
 #[cfg(test)]
 mod tests;
 pub mod trees;
@@ -36,9 +37,12 @@ use gpund_launch::spec::LaunchSpec;
 
 pub use self::contents::Content;
 pub(super) use self::room::record_used_bytes;
+pub(super) use self::saves::fetch_save_ahead;
+pub use self::saves::fits_cache;
 pub(super) use self::trees::{fetch_ahead, own_bytes_of_tree};
 pub use self::trees::{fetch_for_job, hold_for_job};
 use self::user_folder::UserFolder;
+use super::image::fetch::AheadOrder;
 use super::image::{self, IMAGE_PERCENT};
 
 /// The subfolder of a job's folder with its changes to each scratch folder. They count as the job's use of the disk.
@@ -67,6 +71,15 @@ impl Cache {
             uid: spec.user().0,
             cap: spec.limits.image_cache,
             percent: spec.limits.image_percent.unwrap_or(IMAGE_PERCENT),
+        }
+    }
+
+    fn of_order(order: &AheadOrder) -> Self {
+        Self {
+            store: image::store(&order.share),
+            uid: order.uid,
+            cap: order.image_cache,
+            percent: order.image_percent.unwrap_or(IMAGE_PERCENT),
         }
     }
 

@@ -30,7 +30,7 @@ use super::room::{BLOCK_BYTES, Room, in_blocks};
 use super::user_folder::UserFolder;
 use super::{Cache, OpenDepot, trees_folder};
 use crate::image::fetch::AheadOrder;
-use crate::image::{self, IMAGE_PERCENT, collect, sync_file_system};
+use crate::image::{collect, sync_file_system};
 use crate::order;
 
 /// The subfolder of a tree's folder that holds the user's files.
@@ -66,12 +66,7 @@ pub fn fetch_for_job(spec: &LaunchSpec) -> Result<(), PrepareError> {
 
 /// Fetches the data folders of a job that is not placed yet. The process may be killed at any time.
 pub fn fetch_ahead(order: &AheadOrder, open_depot: &OpenDepot<'_>) -> Result<(), PrepareError> {
-    let cache = Cache {
-        store: image::store(&order.share),
-        uid: order.uid,
-        cap: order.image_cache,
-        percent: order.image_percent.unwrap_or(IMAGE_PERCENT),
-    };
+    let cache = Cache::of_order(order);
     let lists: Vec<Digest> = order.lists.iter().copied().map(Digest).collect();
     cache.hold_trees(&lists)?;
     for list in lists {

@@ -3,8 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blake3::Hash;
 use gpun_depot::bulk::BulkConnection;
@@ -21,6 +20,10 @@ use super::error::depot_cause;
 /// How long a request is repeated while the depot is unreachable. It is short, because a machine's owner is waiting.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// For this long after a bulk connection has failed, chunks take the ordinary connections. Each further try costs a
+/// second where a firewall drops it.
+const BULK_PAUSE: Duration = Duration::from_secs(60);
+
 /// A client for the objects of one job in the depot. Its clones share a pool of connections.
 #[derive(Clone, Debug)]
 pub struct DepotObjects {
@@ -29,8 +32,10 @@ pub struct DepotObjects {
     attempt: u32,
     class: TrafficClass,
     idle_connections: Arc<Mutex<Vec<Connection>>>,
-    /// After one failure, all chunks take the ordinary connections.
-    has_bulk_failed: Arc<AtomicBool>,
+    /// When a bulk connection has last failed.
+    bulk_failure: Arc<Mutex<Option<Instant>>>,
+    /// How long one request is repeated while the depot is unreachable.
+    pub(super) patience: Duration,
     /// Whether chunks are fetched by bulk connections too. A reader that removes damaged objects must not set it.
     pub(super) gets_in_bulk: bool,
 }
@@ -56,7 +61,8 @@ impl DepotObjects {
             attempt,
             class,
             idle_connections: Arc::default(),
-            has_bulk_failed: Arc::default(),
+            bulk_failure: Arc::default(),
+            patience: RETRY_TIMEOUT,
             gets_in_bulk: false,
         }
     }
@@ -73,16 +79,16 @@ impl DepotObjects {
         let name = name.map(|name| name.as_bytes().to_vec()).unwrap_or_default();
         let request = DepotObject { act: action.into(), kind: kind.to_owned(), name, size: bytes.len() as u64 };
         let suits_bulk = kind == CHUNKS && (action == Act::Put || (action == Act::Get && self.gets_in_bulk));
-        if suits_bulk && !self.has_bulk_failed.load(Ordering::Relaxed) {
+        if suits_bulk && self.bulk_failure.lock().is_none_or(|failed| failed.elapsed() >= BULK_PAUSE) {
             match self.with_connection(|connection| connection.exchange_in_bulk(self.class, &request, bytes)) {
                 Err(error) if !is_missing(&error) => {
                     tracing::debug!(%error, "cannot use a bulk connection to the depot; going on without");
-                    self.has_bulk_failed.store(true, Ordering::Relaxed);
+                    *self.bulk_failure.lock() = Some(Instant::now());
                 }
                 reply => return reply,
             }
         }
-        patiently(RETRY_TIMEOUT, || self.with_connection(|connection| connection.exchange(&request, bytes, limit)))
+        patiently(self.patience, || self.with_connection(|connection| connection.exchange(&request, bytes, limit)))
     }
 
     /// Runs [`DepotObjects::call_blocking`] on a thread of its own.

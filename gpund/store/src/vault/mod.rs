@@ -8,7 +8,7 @@
 //! can reuse, and whatever is read is verified against its name.
 //!
 //! The name of an object is secret. The key that encrypts the object is derived from it, and so is the *public name*
-//! under which it is stored (see `secret`). The name of a list, the *manifest*, is kept in the replicated log. Whoever
+//! under which it is stored (see `gpun_depot::pack::secret`). The name of a list, the *manifest*, is kept in the replicated log. Whoever
 //! knows it can read and verify the whole checkpoint, and nobody else can.
 //!
 //! An object begins with a count and that many public names, unencrypted: those of the chunks that it refers to, and
@@ -25,7 +25,7 @@
 //! | `tree`, `attributes`, `pagemap`, `list` | cut files and memory into chunks, and put them together again |
 //! | `file_images`, `stored_gzip` | cut CRIU's images of `/dev/shm` and of deleted files into chunks |
 //! | `received` | keep the new chunks of a frozen job, until they are stored |
-//! | `object`, `secret`, `compression` | the format of one object |
+//! | `object` | the format of one object |
 //! | `journal`, `ahead`, `spool`, `draft` | let the next node fetch and unpack chunks before the job is placed there |
 //! | `place`, `depot`, `direct` | move objects |
 //! | `remount` | keep a job's view of a folder the same as the daemon's |
@@ -49,7 +49,6 @@
 
 pub mod ahead;
 mod attributes;
-mod compression;
 mod depot;
 pub mod direct;
 pub mod draft;
@@ -65,7 +64,6 @@ mod place;
 mod prune;
 pub mod received;
 mod remount;
-mod secret;
 pub mod spool;
 mod store;
 mod stored_gzip;
@@ -79,9 +77,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
+use gpun_depot::pack::{damaged, secret};
+use gpun_depot::turn::TurnRequest;
 use gpun_disk::{Claim, Need};
 use gpun_proto::background::TrafficClass;
 use gpun_proto::vault::{CHUNKS, LISTS};
@@ -90,7 +90,7 @@ use tokio::runtime::Runtime;
 
 use self::direct::VaultPeer;
 use self::index::JobIndex;
-use self::object::{ObjectParts, damaged, object_limit};
+use self::object::{ObjectParts, object_limit};
 use self::place::VaultBackend;
 use self::tree::CHUNK_BYTES;
 
@@ -133,6 +133,8 @@ pub struct Vault {
     /// See [`VaultLocation::relay`].
     relay: Option<PathBuf>,
     transferred_bytes: AtomicU64,
+    /// How a checkpoint asks for its turn, if it waits for one.
+    queue: Option<TurnRequest>,
 }
 
 impl Vault {
@@ -152,12 +154,24 @@ impl Vault {
             slot: place.slot,
             relay: place.relay.clone(),
             transferred_bytes: AtomicU64::new(0),
+            queue: None,
         })
     }
 
     /// Makes this client a job's writer, which notes each object in `index` and takes its room from `claim`.
     pub fn for_job(self, index: Option<JobIndex>, claim: Option<Claim>) -> Self {
         Self { backend: self.backend.for_job(index, claim), ..self }
+    }
+
+    /// Makes each request wait this long for a depot that is away, so that a break loses nothing that has been fetched.
+    pub fn with_patience(mut self, patience: Duration) -> Self {
+        self.backend.set_patience(patience);
+        self
+    }
+
+    /// Makes each checkpoint that this client stores wait for its turn in the depot's queue.
+    pub fn in_queue(self, queue: Option<TurnRequest>) -> Self {
+        Self { queue, ..self }
     }
 
     /// Checks that the vault works and has room for `bytes` as it is. With `spare`, a part of the room is left for jobs

@@ -9,7 +9,7 @@ use super::direct::VaultPeer;
 use super::error::{clearer_error, object_error};
 use super::list::ContentList;
 use super::secret::SecretName;
-use super::{CHUNK_BYTES, LISTS, Vault, is_unreachable, run_blocking};
+use super::{CHUNK_BYTES, LISTS, Vault, damaged, is_unreachable, run_blocking};
 
 /// The size of the longest list that is read, which describes a checkpoint of some terabytes.
 pub(super) const LIST_BYTES_MAX: u64 = 1 << 30;
@@ -140,10 +140,6 @@ pub(super) async fn decode_object(
         Ok(contents)
     })
     .await
-}
-
-pub(super) fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "it is damaged")
 }
 
 /// The two parts of a stored object.

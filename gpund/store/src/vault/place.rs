@@ -109,6 +109,13 @@ impl VaultBackend {
         }
     }
 
+    /// Sets [`DepotObjects::patience`].
+    pub(super) fn set_patience(&mut self, patience: Duration) {
+        if let Storage::Depot(depot) = &mut self.store {
+            depot.patience = patience;
+        }
+    }
+
     pub(super) fn index(&self) -> Option<&JobIndex> {
         self.index.as_ref()
     }

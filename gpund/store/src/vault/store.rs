@@ -15,6 +15,7 @@ use std::time::{Instant, SystemTime};
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::attempt::PINS;
+use gpun_depot::turn::Turn;
 use parking_lot::Mutex;
 
 use super::list::ContentList;
@@ -85,12 +86,23 @@ pub(super) struct ChunkWriter<'a> {
     /// The size of each chunk that this writer has written or relies on, by its secret name.
     stored_sizes: Mutex<HashMap<String, u64>>,
     began: SystemTime,
+    turn: Arc<Turn>,
 }
 
 impl<'a> ChunkWriter<'a> {
     /// Returns a writer of chunks that no list refers to yet.
     pub(super) fn ahead_of_list(vault: &'a Vault, salt: [u8; 32]) -> io::Result<Self> {
-        Ok(Self { vault, salt, referenced: HashMap::new(), stored_sizes: Mutex::default(), began: vault.time()? })
+        let (referenced, stored_sizes, turn) = Default::default();
+        Ok(Self { vault, salt, referenced, stored_sizes, began: vault.time()?, turn })
+    }
+
+    async fn take_turn(&self, bytes: u64) -> io::Result<()> {
+        if self.turn.may_send() {
+            self.turn.take(bytes);
+            return Ok(());
+        }
+        let turn = Arc::clone(&self.turn);
+        tokio::task::spawn_blocking(move || turn.take(bytes)).await.map_err(io::Error::other)
     }
 
     /// Stores the chunks, and returns each with its name. `on_stored` is called for them in their order.
@@ -110,6 +122,7 @@ impl<'a> ChunkWriter<'a> {
     }
 
     async fn store_source(&self, source: ChunkSource) -> io::Result<(ChunkSource, Option<SecretName>)> {
+        self.take_turn(source.bytes()).await?;
         let reader = source.clone();
         let name = self.store(move || reader.read()).await?;
         Ok((source, name))
@@ -184,6 +197,7 @@ impl<'a> ChunkWriter<'a> {
             return Ok(secret);
         }
         let size = file.metadata()?.len();
+        self.take_turn(size).await?;
         if !self.find_lasting(secret).await?.is_some_and(|found| found.may_have_size(size)) {
             let written_bytes = self.vault.backend.put_file(CHUNKS, &public_name, file).await?;
             self.vault.transferred_bytes.fetch_add(written_bytes, Ordering::Relaxed);
@@ -268,7 +282,9 @@ impl Vault {
         names.retain(|name| captured.is_none_or(|trees| trees.entries.iter().all(|entry| entry.path() != *name)));
         let (entries, sources) =
             tree::scan(request.base, &names, self.slot, &request.named, &request.cuts, received, &|| Ok(()))?;
-        let writer = ChunkWriter { referenced, ..ChunkWriter::ahead_of_list(self, request.salt)? };
+        let turn = self.queue.as_ref().map(|queue| queue.enter(bytes_to_store(request, &sources))).unwrap_or_default();
+        let writer =
+            ChunkWriter { referenced, turn: Arc::new(turn), ..ChunkWriter::ahead_of_list(self, request.salt)? };
 
         for received in request.received.iter().chain(&request.captured) {
             self.runtime.block_on(writer.store_all_received(received, |name| on_stored(Some(name))))?;
@@ -375,6 +391,14 @@ impl Vault {
         }
         Ok(Some(name))
     }
+}
+
+/// Returns the size of a request's new chunks of memory, and of the `sources` that are read for it.
+fn bytes_to_store(request: &StoreRequest<'_>, sources: &[ChunkSource]) -> u64 {
+    let folders: HashSet<&Path> =
+        request.received.iter().chain(&request.captured).map(ReceivedMemory::folder).collect();
+    let objects = folders.into_iter().flat_map(crate::data::entries_of).filter_map(|file| file.metadata().ok());
+    objects.map(|object| object.len()).chain(sources.iter().map(ChunkSource::bytes)).sum()
 }
 
 fn read_memory(memory: &File, ranges: &[Range<u64>]) -> io::Result<Vec<u8>> {

@@ -29,7 +29,7 @@ use super::received::{ReceivedFile, ReceivedMemory};
 use crate::data::CHANGES_FOLDER;
 
 /// The size of the longest chunk. Files are cut at multiples of it, and so are the addresses of memory.
-pub const CHUNK_BYTES: usize = 1 << 20;
+pub use gpun_depot::pack::CHUNK_BYTES;
 
 /// Files below this size share a chunk, because each object in the vault costs as much as many kilobytes.
 pub const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;

@@ -156,6 +156,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         lab: None,
         fetches_ahead: true,
         expects_jobs: true,
+        fetches_saves: true,
         runs_projects: true,
         data_bytes_max: None,
         boot: None,

@@ -82,7 +82,7 @@ pub(super) fn read_frame(frame: &[u8], limit: u64) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vault::tests::noise;
+    use crate::pack::tests::noise;
 
     fn frame_of(contents: &[u8]) -> Vec<u8> {
         let mut frame = Vec::new();

@@ -1,8 +1,8 @@
-//! The names and keys of the vault's objects.
+//! The names and keys of the vault's objects, and of the chunks in packs.
 //!
 //! All machines of a cluster may see the vault, and each belongs to somebody. So what a job had in memory must be
 //! readable only with the checkpoint's secret name, which only the nodes that save and restore the job are told. The
-//! node that expects a job which is leaving learns the secret names of that dump's memory (see `draft`).
+//! node that expects a job which is leaving learns the secret names of that dump's memory.
 
 use std::io;
 
@@ -26,11 +26,11 @@ impl SecretName {
         Hash::from_hex(text).map(Self).map_err(|_| io::Error::other(format!("`{text}` is not the name of a chunk")))
     }
 
-    pub(super) fn from_bytes(bytes: [u8; 32]) -> Self {
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(Hash::from_bytes(bytes))
     }
 
-    pub(super) fn as_bytes(&self) -> &[u8; 32] {
+    pub fn as_bytes(&self) -> &[u8; 32] {
         self.0.as_bytes()
     }
 

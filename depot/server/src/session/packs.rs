@@ -1,0 +1,101 @@
+//! Serves the packs of a training's save: as they are to the job's next node, and decrypted to those who ask for a file.
+//!
+//! Those are pulls, and nodes of earlier versions.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Read, Write},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use gpun_core::Digest;
+use gpun_depot::{
+    client::{name, names},
+    error::DepotError,
+    list, pack,
+};
+use gpun_host::log::Discard as _;
+use gpun_proto::pb::{DepotAnswer, DepotSavePacks, FileEntry};
+
+use super::{POLL_INTERVAL, Session, SessionScope, denied};
+use crate::jobs::JobKey;
+
+/// The longest delay of an answer that names no further pack.
+const ANSWER_DELAY: Duration = Duration::from_secs(2);
+
+impl Session<'_> {
+    pub(super) fn note_pack(&self, name: Digest, size: u64) {
+        let Ok((key, ticket)) = self.deposit_scope() else { return };
+        let noted = self.depot.jobs.with(key, |files| {
+            files.note_pack(ticket.attempt, name, size);
+            Ok(())
+        });
+        noted.warn_err("cannot offer a pack to the job's next node");
+    }
+
+    /// Names the packs that the caller may fetch ahead, once they are not `known_count`.
+    pub(super) fn save_packs(&mut self, known_count: u64) -> Result<DepotSavePacks, DepotError> {
+        let begun = Instant::now();
+        loop {
+            let state = self.depot.cluster.state();
+            let job = self
+                .fetched_ahead(&state)
+                .ok_or_else(|| denied("this machine has no order to fetch the job's save"))?;
+            if !job.saves_to_depot() {
+                return Ok(DepotSavePacks { is_complete: true, ..DepotSavePacks::default() });
+            }
+            let save = self.depot.jobs.with_job(&job, |files| files.save_packs(&job))?;
+            let packs = save.packs.as_ref().map(|packs| packs.names.as_slice()).unwrap_or_default();
+            if save.is_complete || names(packs).count() as u64 != known_count || begun.elapsed() >= ANSWER_DELAY {
+                self.offered_packs = names(packs).collect();
+                return Ok(save);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the entry of a file that the connection's job has as packs, if the caller may read the job's files.
+    pub(super) fn find_packed(&mut self, content: Digest) -> Option<(JobKey, FileEntry)> {
+        let key = match self.scope {
+            SessionScope::OwnJob(key) => key,
+            _ => JobKey::of(&*self.running_sealed(&self.depot.cluster.state()).ok()?),
+        };
+        let store = &self.depot.store;
+        let folder = key.folder(store).join("files");
+        let is_whole = |entry: &&FileEntry| {
+            list::stored_parts(entry).all(|(pack, _)| store.has_or_recalls(&folder.join(pack.to_string())))
+        };
+        if self.packed_files.get(content.0.as_slice()).filter(is_whole).is_none() {
+            let found = self.depot.jobs.with(key, |files| Ok(files.packed_files()));
+            let entries = found.inspect_err(|error| tracing::debug!(%error, "cannot look for a packed file")).ok()?;
+            self.packed_files =
+                entries.iter().filter(is_whole).map(|entry| (entry.content.clone(), entry.clone())).collect();
+        }
+        Some((key, self.packed_files.get(content.0.as_slice())?.clone()))
+    }
+
+    /// Answers a Get with a packed file. The size has been sent when a pack proves damaged, so the connection then ends.
+    pub(super) fn send_packed(&mut self, key: JobKey, entry: &FileEntry) -> io::Result<()> {
+        self.reply(Ok(DepotAnswer { size: entry.size, ..DepotAnswer::default() }.into()))?;
+        let folder = key.folder(&self.depot.store).join("files");
+        for part in pack::parts(entry) {
+            let path = folder.join(name(&part.pack.name)?.to_string());
+            let sent = read_pack(&path)
+                .and_then(|mut records| part.decrypt(&mut records, |_, chunk| self.writer.write_all(chunk)));
+            if sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
+                // The next try then gets it from the copy, or is told that it is missing.
+                tracing::warn!(path = %path.display(), "a pack of a save is damaged; removing it");
+                fs::remove_file(&path)?;
+            }
+            sent?;
+        }
+        Ok(())
+    }
+}
+
+fn read_pack(path: &Path) -> io::Result<Vec<u8>> {
+    let mut records = Vec::new();
+    File::open(path)?.take(pack::BYTES_MAX).read_to_end(&mut records)?;
+    Ok(records)
+}
