@@ -68,6 +68,7 @@ pub(super) struct MoveSite {
     /// The compiled `pages.c`.
     pub pages: PathBuf,
     pub copy_script: PathBuf,
+    pub save_script: PathBuf,
     /// The image of sealed jobs.
     pub image: PathBuf,
 }
@@ -93,6 +94,7 @@ impl MoveSite {
             dir: dir.to_owned(),
             pages,
             copy_script: sources.join("copy_folder.py"),
+            save_script: sources.join("save_noise.py"),
             image,
         })
     }

@@ -17,6 +17,8 @@ use gpun_testkit::{processes, shell};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum LinkSpeed {
     Unshaped,
+    /// 200 Mbit/s, at which the link is the limit even on few cores
+    Slow,
     /// 1 Gbit/s
     Gigabit,
     /// 10 Gbit/s
@@ -27,16 +29,18 @@ impl LinkSpeed {
     pub fn label(self) -> &'static str {
         match self {
             Self::Unshaped => "unshaped",
+            Self::Slow => "200 Mbit/s",
             Self::Gigabit => "1 Gbit/s",
             Self::TenGigabit => "10 Gbit/s",
         }
     }
 
-    pub fn gbit_per_s(self) -> Option<u32> {
+    pub fn mbit_per_s(self) -> Option<u32> {
         match self {
             Self::Unshaped => None,
-            Self::Gigabit => Some(1),
-            Self::TenGigabit => Some(10),
+            Self::Slow => Some(200),
+            Self::Gigabit => Some(1000),
+            Self::TenGigabit => Some(10_000),
         }
     }
 }
@@ -76,10 +80,18 @@ impl Machine {
 
     /// Returns the bytes that a lab's machine has sent, with their headers.
     pub fn sent_bytes(&self) -> Result<u64> {
+        // Eight counters of what was received come first.
+        self.link_counter(8)
+    }
+
+    pub fn received_bytes(&self) -> Result<u64> {
+        self.link_counter(0)
+    }
+
+    fn link_counter(&self, column: usize) -> Result<u64> {
         let table = fs::read_to_string(format!("/proc/{}/net/dev", self.namespaces.pid()))?;
         let counters = table.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
-        // Eight counters of what was received come first.
-        Ok(counters.and_then(|counters| counters.split_whitespace().nth(8)).context("eth0 is missing")?.parse()?)
+        Ok(counters.and_then(|counters| counters.split_whitespace().nth(column)).context("eth0 is missing")?.parse()?)
     }
 }
 
@@ -108,8 +120,8 @@ impl Network {
             lab.run_script(&format!(
                 "ip address add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {gateway}"
             ))?;
-            if let Some(rate) = speed.gbit_per_s() {
-                let shape = format!("tbf rate {rate}gbit burst {rate}mb latency 20ms");
+            if let Some(rate) = speed.mbit_per_s() {
+                let shape = format!("tbf rate {rate}mbit burst {rate}kb latency 20ms");
                 for (machine, device) in [(&home, *name), (lab, "eth0")] {
                     machine.run_script(&format!("tc qdisc add dev {device} root {shape}"))?;
                 }

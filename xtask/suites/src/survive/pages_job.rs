@@ -93,6 +93,15 @@ pub(super) fn sbatch_command(cluster: &LinkedCluster) -> Command {
     sbatch
 }
 
+/// Gives both labs the image of sealed jobs, so that unpacking it is no part of a move.
+pub(super) fn fetch_image_on_labs(cluster: &LinkedCluster) -> Result<()> {
+    for lab in &cluster.network.labs {
+        let options = ["--wait", "--quiet", "--output=/dev/null", "--wrap=:", "--nodelist", lab.name];
+        shell::run(sbatch_command(cluster).args(options))?;
+    }
+    Ok(())
+}
+
 pub(super) struct PagesJob<'a> {
     cluster: &'a LinkedCluster<'a>,
     pub id: String,
@@ -104,11 +113,7 @@ impl<'a> PagesJob<'a> {
     /// Submits the program with these arguments, with which it holds `mib`, and waits for its first step.
     pub fn start(cluster: &'a LinkedCluster<'a>, arguments: &str, mib: u64) -> Result<Self> {
         if cluster.plan.kind == JobKind::Sealed {
-            // Both labs get the image first, so that unpacking it is no part of a move.
-            for lab in &cluster.network.labs {
-                let options = ["--wait", "--quiet", "--output=/dev/null", "--wrap=:", "--nodelist", lab.name];
-                shell::run(sbatch_command(cluster).args(options))?;
-            }
+            fetch_image_on_labs(cluster)?;
         }
         fs::copy(&cluster.site.pages, cluster.work_folder().join(program_name()))?;
         let mut sbatch = sbatch_command(cluster);

@@ -64,7 +64,7 @@ fn move_container(site: &MoveSite, bundle: &Path, container: &str, link: LinkSpe
 }
 
 /// Copies a folder from one lab's machine to the other's, and returns the seconds that it took.
-fn copy_over_link(site: &MoveSite, network: &Network, from: &Path, to: &Path) -> Result<f64> {
+pub(super) fn copy_over_link(site: &MoveSite, network: &Network, from: &Path, to: &Path) -> Result<f64> {
     let [source, destination] = &network.labs;
     let mut receive = destination.command(PYTHON);
     receive.arg(&site.copy_script).args(["receive", destination.address]).arg(to);

@@ -101,11 +101,15 @@ pub(super) fn move_job(site: &MoveSite, case: Case) -> Result<MoveRound> {
 
         let stages = wait_for_stages(cluster, drained_at, Duration::from_secs_f64(10.0 + 5.0 * pause_s));
         let processor_s = processor::seconds()? - processor_before;
-        let peaks = cluster.daemons().into_iter().map(|pid| memory_bytes(&format!("/proc/{pid}/status"), "VmHWM"));
-        let daemon_bytes = peaks.sum();
+        let daemon_bytes = daemon_bytes(cluster);
         job.finish()?;
         Ok(MoveRound { periodic, free_s: drain.free_s, pause_s, processor_s, sent_bytes, peak, daemon_bytes, stages })
     })
+}
+
+/// Returns the sum of the daemons' peak memory.
+pub(super) fn daemon_bytes(cluster: &LinkedCluster) -> u64 {
+    cluster.daemons().into_iter().map(|pid| memory_bytes(&format!("/proc/{pid}/status"), "VmHWM")).sum()
 }
 
 /// Returns the pause at a drain of a plain job that has `count` files of `bytes` each in its `/tmp`.

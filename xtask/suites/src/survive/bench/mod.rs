@@ -8,6 +8,7 @@ mod measure;
 mod plan;
 mod processor;
 mod report;
+mod training;
 
 use std::process::Command;
 
@@ -16,16 +17,15 @@ use gpun_testkit::shell;
 
 use self::report::{CaseResults, SeriesResults};
 use super::linked_cluster::MoveSite;
-use super::machine::LinkSpeed;
 
 pub(super) use self::plan::Selection;
 pub(super) use self::report::median;
 
-/// A plain copy fills a link if it reaches this share of its rate. Headers take about 5 %.
-const FILLED_SHARE: f64 = 0.85;
-
 /// Takes the selected measurements, and prints their tables. A missed target is no failure, but a lost job is.
 pub(super) fn run(site: &MoveSite, selection: &Selection) -> Result<()> {
+    if selection.training {
+        return run_trainings(site, selection);
+    }
     let mut results = Vec::new();
     let measured = measure_all(site, selection, &mut results);
     // The results from before a failure are printed too.
@@ -43,12 +43,22 @@ pub(super) fn run(site: &MoveSite, selection: &Selection) -> Result<()> {
     Ok(())
 }
 
+fn run_trainings(site: &MoveSite, selection: &Selection) -> Result<()> {
+    let link = selection.link();
+    let mut results = Vec::new();
+    for &mib in selection.sizes() {
+        let rounds = (1..=selection.rounds_of(mib)).map(|round| {
+            eprintln!("bench: a save of {mib} MiB: round {round}");
+            training::measure(site, mib, link)
+        });
+        results.push((mib, rounds.collect::<Result<Vec<_>>>()?));
+    }
+    print!("{}", report::training_table(link, &results));
+    Ok(())
+}
+
 fn measure_all(site: &MoveSite, selection: &Selection, results: &mut Vec<SeriesResults>) -> Result<()> {
     for series in selection.series() {
-        if series.link == LinkSpeed::TenGigabit && selection.link.is_none() && !can_fill(site, series.mib, series.link)?
-        {
-            continue;
-        }
         let cases = series.cases.iter().map(|case| CaseResults { case: *case, rounds: Vec::new() }).collect();
         let result = results.push_mut(SeriesResults { mib: series.mib, link: series.link, bare: Vec::new(), cases });
         for round in 1..=series.rounds {
@@ -60,16 +70,6 @@ fn measure_all(site: &MoveSite, selection: &Selection, results: &mut Vec<SeriesR
         }
     }
     Ok(())
-}
-
-/// Returns whether a plain copy fills the link, and says so if not. The cases would then only repeat the unshaped ones.
-fn can_fill(site: &MoveSite, mib: u64, link: LinkSpeed) -> Result<bool> {
-    let reached = (mib << 20) as f64 * 8e-9 / bare::measure(site, mib, link)?.copy_s;
-    let is_filled = link.gbit_per_s().is_none_or(|rate| reached >= FILLED_SHARE * f64::from(rate));
-    if !is_filled {
-        println!("\n{mib} MiB at {} is left out, because a plain copy reaches only {reached:.1} Gbit/s.", link.label());
-    }
-    Ok(is_filled)
 }
 
 /// Flushes earlier writes to disk, so that they do not slow the next measurement down.

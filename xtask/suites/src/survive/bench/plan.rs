@@ -8,8 +8,8 @@ use crate::survive::linked_cluster::JobKind;
 use crate::survive::machine::LinkSpeed;
 
 /// Jobs of at least this size are slow, so they get fewer cases and rounds.
-const LARGE_MIB: u64 = 8192;
-const DEFAULT_MIB: [u64; 2] = [1024, LARGE_MIB];
+const LARGE_MIB: u64 = 2560;
+const DEFAULT_MIB: [u64; 2] = [256, LARGE_MIB];
 const DEFAULT_PERCENTS: [u64; 3] = [0, 10, 100];
 const DEFAULT_SHM_PERCENT: u64 = 25;
 const SMALL_ROUNDS: u32 = 5;
@@ -18,7 +18,7 @@ const LARGE_ROUNDS: u32 = 3;
 #[derive(Args, Default, PartialEq)]
 #[command(next_help_heading = "Cases of `bench`")]
 pub struct Selection {
-    /// The sizes of the job's memory [default: 1024,8192]
+    /// The sizes of the job's memory or save [default: 256,2560]
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(1..=1 << 20))]
     pub(crate) mib: Vec<u64>,
     /// The shares of it that are rewritten between checkpoints [default: 0,10,100]
@@ -27,15 +27,18 @@ pub struct Selection {
     /// The shares of it that are in /dev/shm [default: 0; on a shaped link also 25, unless nothing is rewritten]
     #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = value_parser!(u64).range(0..100))]
     shm: Vec<u64>,
-    /// Only this link [default: all, but ten-gigabit only if a plain copy fills it]
+    /// The link between the machines [default: slow]
     #[arg(long)]
-    pub(super) link: Option<LinkSpeed>,
+    link: Option<LinkSpeed>,
     /// Only this kind of job
     #[arg(long)]
     job: Option<JobKind>,
-    /// The rounds of each case [default: 5; from 8192 MiB, 3]
+    /// The rounds of each case [default: 5; from 2560 MiB, 3]
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     pub(crate) rounds: Option<u32>,
+    /// Move a sealed training by its save, instead of a job by its memory
+    #[arg(long)]
+    pub(super) training: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,19 +82,22 @@ pub(super) struct Series {
 }
 
 impl Selection {
+    pub(super) fn sizes(&self) -> &[u64] {
+        if self.mib.is_empty() { &DEFAULT_MIB } else { &self.mib }
+    }
+
+    pub(super) fn link(&self) -> LinkSpeed {
+        self.link.unwrap_or(LinkSpeed::Slow)
+    }
+
+    pub(super) fn rounds_of(&self, mib: u64) -> u32 {
+        self.rounds.unwrap_or(if mib < LARGE_MIB { SMALL_ROUNDS } else { LARGE_ROUNDS })
+    }
+
     pub(super) fn series(&self) -> Vec<Series> {
-        let sizes = if self.mib.is_empty() { &DEFAULT_MIB[..] } else { &self.mib };
-        let mut series = Vec::new();
-        for &mib in sizes {
-            for &link in LinkSpeed::value_variants() {
-                let cases = self.cases(mib, link);
-                let rounds = if mib < LARGE_MIB { SMALL_ROUNDS } else { LARGE_ROUNDS };
-                if !cases.is_empty() {
-                    series.push(Series { mib, link, rounds: self.rounds.unwrap_or(rounds), cases });
-                }
-            }
-        }
-        series
+        let link = self.link();
+        let series = |&mib: &u64| Series { mib, link, rounds: self.rounds_of(mib), cases: self.cases(mib, link) };
+        self.sizes().iter().map(series).collect()
     }
 
     fn cases(&self, mib: u64, link: LinkSpeed) -> Vec<Case> {
@@ -116,16 +122,8 @@ impl Selection {
     }
 
     fn includes(&self, case: Case) -> bool {
-        if self.link.is_some_and(|link| link != case.link) || self.job.is_some_and(|kind| kind != case.kind) {
-            return false;
-        }
-        if case.mib < LARGE_MIB || (self.link.is_some() && self.job.is_some()) {
-            return true;
-        }
-        match case.link {
-            LinkSpeed::Unshaped => case.kind == JobKind::Plain,
-            LinkSpeed::Gigabit | LinkSpeed::TenGigabit => case.rewritten_percent == 100 || !self.rewritten.is_empty(),
-        }
+        let is_for_its_size = case.mib < LARGE_MIB || case.rewritten_percent == 100 || !self.rewritten.is_empty();
+        is_for_its_size && self.job.is_none_or(|kind| kind == case.kind)
     }
 
     /// Returns whether the jobs with many files are measured, which they are unless cases have been chosen.
@@ -148,14 +146,7 @@ mod tests {
 
     #[test]
     fn large_jobs_get_fewer_cases_and_rounds() {
-        let expected = [
-            (1024, LinkSpeed::Unshaped, 5, 6),
-            (1024, LinkSpeed::Gigabit, 5, 10),
-            (1024, LinkSpeed::TenGigabit, 5, 10),
-            (8192, LinkSpeed::Unshaped, 3, 3),
-            (8192, LinkSpeed::Gigabit, 3, 4),
-            (8192, LinkSpeed::TenGigabit, 3, 4),
-        ];
+        let expected = [(256, LinkSpeed::Slow, 5, 10), (2560, LinkSpeed::Slow, 3, 4)];
         assert_eq!(outline(&Selection::default()), expected);
         assert!(Selection::default().includes_files());
     }
@@ -170,6 +161,7 @@ mod tests {
             link,
             job: Some(JobKind::Plain),
             rounds: Some(2),
+            training: false,
         };
         assert_eq!(outline(&selection), [(8192, LinkSpeed::Gigabit, 2, 1)]);
         assert!(!selection.includes_files());

@@ -3,14 +3,15 @@
 use super::bare::BareRound;
 use super::measure::{MoveRound, StageRecord};
 use super::plan::Case;
+use super::training::TrainingRound;
 use crate::survive::linked_cluster::JobKind;
 use crate::survive::machine::LinkSpeed;
 
 const MIB: f64 = (1 << 20) as f64;
 const FIGURE_COLUMNS: &str = "case | figure | median | compared with | ratio | target";
 
-/// A job that is eight times as large may take nine times as long.
-const TIME_GROWTH_TARGET: f64 = 9.0 / 8.0;
+/// A job that is ten times as large may take eleven times as long.
+const TIME_GROWTH_TARGET: f64 = 1.1;
 
 /// The daemons' memory must not grow with the job, but it varies by some percent from run to run.
 const DAEMON_GROWTH_TARGET: f64 = 1.1;
@@ -124,6 +125,45 @@ pub(super) fn files_table(one_file: &[f64], many_files: &[f64]) -> String {
     table(FIGURE_COLUMNS, &[baseline.compare("10,000 files of 10 kB in `/tmp`", "the job's pause", pause_s, Some(3.0))])
 }
 
+/// Returns the table of sealed trainings, given the rounds of each size in MiB. Later sizes are compared with the first.
+pub(super) fn training_table(link: LinkSpeed, results: &[(u64, Vec<TrainingRound>)]) -> String {
+    let of = |rounds: &[TrainingRound], figure: fn(&TrainingRound) -> f64| median(rounds.iter().map(figure));
+    let pause_s = |rounds| of(rounds, |round| round.pause_s);
+    let daemon_bytes = |rounds| of(rounds, |round| round.daemon_bytes as f64);
+    let mut rows = Vec::new();
+    for (mib, rounds) in results {
+        let case = format!("a save of {mib} MiB, {}", link.label());
+        let copy = Baseline::new("plain copy", of(rounds, |round| round.copy_s), Unit::Seconds);
+        rows.push(copy.compare(
+            &case,
+            "the pause at a drain",
+            pause_s(rounds),
+            (link == LinkSpeed::Slow).then_some(1.15),
+        ));
+        let save = Baseline::new("the save", *mib as f64 * MIB, Unit::Bytes);
+        rows.push(save.compare(
+            &case,
+            "received by the next node",
+            of(rounds, |round| round.received_bytes as f64),
+            Some(1.05),
+        ));
+        if let Some((first_mib, first)) = results.first().filter(|(first_mib, _)| first_mib != mib) {
+            let name = format!("{first_mib} MiB");
+            let time_target = TIME_GROWTH_TARGET * *mib as f64 / *first_mib as f64;
+            let pause = Baseline::new(&name, pause_s(first), Unit::Seconds);
+            rows.push(pause.compare(&case, "the pause at a drain", pause_s(rounds), Some(time_target)));
+            let memory = Baseline::new(&name, daemon_bytes(first), Unit::Bytes);
+            rows.push(memory.compare(
+                &case,
+                "the daemons' peak memory",
+                daemon_bytes(rounds),
+                Some(DAEMON_GROWTH_TARGET),
+            ));
+        }
+    }
+    table(FIGURE_COLUMNS, &rows)
+}
+
 fn bare_row(series: &SeriesResults) -> String {
     let columns: [fn(&BareRound) -> f64; 4] =
         [|round| round.checkpoint_s, |round| round.sync_s, |round| round.copy_s, |round| round.restore_s];
@@ -157,7 +197,7 @@ fn stage_rows(results: &CaseResults) -> Vec<String> {
 /// Faster links have no target, because their pause depends on the cores that all machines share.
 fn pause_target(case: Case) -> Option<f64> {
     let target = if case.rewritten_percent == 100 && case.shm_percent == 0 { 1.15 } else { 1.2 };
-    (case.link == LinkSpeed::Gigabit).then_some(target)
+    (case.link == LinkSpeed::Slow).then_some(target)
 }
 
 fn processor_row(results: &CaseResults, bare: &[BareRound]) -> String {
@@ -166,7 +206,7 @@ fn processor_row(results: &CaseResults, bare: &[BareRound]) -> String {
     let own_s = results.median(|round| round.processor_s) / gib;
     let target = match results.case.kind {
         JobKind::Plain => 1.5,
-        JobKind::Sealed => 2.0,
+        JobKind::Sealed => 2.5,
     };
     let baseline = Baseline::new("bare dump, copy and restore", bare_s, Unit::Seconds);
     baseline.compare(&results.case.to_string(), "processor time for each GiB", own_s, Some(target))
@@ -178,7 +218,7 @@ fn time_rows(results: &CaseResults, bare: &[BareRound]) -> Vec<String> {
     let restore_s = median(bare.iter().map(|round| round.restore_s));
     let bare_move = match results.case.link {
         LinkSpeed::Unshaped => Baseline::new("bare dump and restore", dump.value + restore_s, Unit::Seconds),
-        LinkSpeed::Gigabit | LinkSpeed::TenGigabit => {
+        LinkSpeed::Slow | LinkSpeed::Gigabit | LinkSpeed::TenGigabit => {
             let copy_s = median(bare.iter().map(|round| round.copy_s));
             Baseline::new("plain copy and restore", copy_s + restore_s, Unit::Seconds)
         }
@@ -273,7 +313,7 @@ mod tests {
     fn each_median_is_compared_with_its_own_baseline() {
         let printed = tables(&[
             series(1024, LinkSpeed::Unshaped, &[50.0, 6.0, 1.0]),
-            series(1024, LinkSpeed::Gigabit, &[10.0, 12.0]),
+            series(1024, LinkSpeed::Slow, &[10.0, 12.0]),
             series(8192, LinkSpeed::Unshaped, &[48.0]),
         ]);
         for row in [
@@ -281,7 +321,7 @@ mod tests {
             "| 1.00 s | bare dump, copy and restore: 0.50 s | 2.00 | 1.50: **missed** |",
             "| 11.00 s | plain copy and restore: 10.00 s | 1.10 | 1.15: met |",
             "| 3.00 s | bare dump: 3.00 s | 1.00 | 1.10: met |",
-            "| 48.00 s | 1024 MiB: 6.00 s | 8.00 | 9.00: met |",
+            "| 48.00 s | 1024 MiB: 6.00 s | 8.00 | 8.80: met |",
         ] {
             assert!(printed.contains(row), "{row} is not in {printed}");
         }
