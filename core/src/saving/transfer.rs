@@ -290,7 +290,9 @@ mod tests {
         for (node_rate, depot_rate) in [(125 * MB, 1250 * MB), (125 * MB, 500 * MB), (125 * MB, 2500 * MB)] {
             let arrived = morning(node_rate, depot_rate);
             let [(median_s, expected_s), (last_s, _)] = [arrived[99], arrived[199]];
-            assert!(median_s < shorter_half_bytes / depot_rate * 5 / 4, "{depot_rate}: {median_s}");
+            // When the middle one arrives, those that run beside it are half done.
+            let least_s = shorter_half_bytes / depot_rate + 35_000 * MB / node_rate / 2;
+            assert!(median_s < least_s * 6 / 5, "{depot_rate}: {median_s}");
             assert!(last_s < all_bytes / depot_rate * 6 / 5, "{depot_rate}: {last_s}");
             assert!(expected_s.abs_diff(median_s) < median_s / 3, "{depot_rate}: {expected_s} {median_s}");
         }

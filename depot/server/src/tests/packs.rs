@@ -11,7 +11,7 @@ use std::{
 };
 
 use gpun_core::{
-    Command, Digest, JobId, MemoryMib,
+    Command, Digest, JobId,
     command::{EndKind, JobEvent, JobReport},
     node::Inventory,
     prefetch::ATTEMPT_AHEAD,
@@ -163,7 +163,7 @@ fn the_next_node_gets_the_packs_while_they_are_sent_and_the_job_waits_for_that()
     deposit(&world, &first, STATE).unwrap();
     let saved = Some(TrainingSave { step: 10, bytes: 1 << 30, ..TrainingSave::default() });
     world.report(&first, JobEvent::Training(Box::new(PartTraining { saved, live_fits: 1, ..PartTraining::default() })));
-    let lab = Inventory { cpus: 8, memory: MemoryMib(100), has_depot: true, seals: true, ..Inventory::default() };
+    let lab = Inventory::clone(&world.state().node_named("lab").unwrap().inventory);
     let inventory = Box::new(Inventory { expects_jobs: true, fetches_ahead: true, fetches_saves: true, ..lab });
     world.apply(Command::RegisterNode { name: "another".to_owned(), inventory });
 
