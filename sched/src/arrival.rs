@@ -102,14 +102,21 @@ impl<'a> Planner<'a> {
     /// Returns the node that a running job would get if it waited now, unless it needs no choice.
     fn choose_next_node(&mut self, job: &'a Job, source: &Node) -> Option<&'a Node> {
         let state = self.state;
-        let will_continue =
-            job.sleep.is_none() && (job.saves_to_depot() || state.why_unsavable(job, &source.inventory).is_none());
-        if !will_continue || job.state.is_final() || self.expecting_nodes.contains_key(&job.id) {
+        if job.sleep.is_some() || job.state.is_final() || self.expecting_nodes.contains_key(&job.id) {
             return None;
         }
         let now = self.now;
-        let is_suitable =
-            |node: &Node| node.id != source.id && node.takes_jobs() && state.could_move_to(job, node, now);
+        if state.why_unsavable(job, &source.inventory).is_none()
+            && let Some(next) = self.choose_among(job, source, |node| state.could_continue_on(job, node, now))
+        {
+            return Some(next);
+        }
+        job.saves_to_depot().then(|| self.choose_among(job, source, |node| state.could_move_to(job, node, now)))?
+    }
+
+    fn choose_among(&mut self, job: &'a Job, source: &Node, could_take: impl Fn(&Node) -> bool) -> Option<&'a Node> {
+        let state = self.state;
+        let is_suitable = |node: &Node| node.id != source.id && node.takes_jobs() && could_take(node);
         if job.returns {
             return state.node(job.home?).map(|home| &**home).filter(|home| is_suitable(home));
         }

@@ -195,7 +195,7 @@ pub(super) fn sending_end_lines(before: &OwnerAnswer, now: &OwnerAnswer, unsent_
     let transfers = transfer_lines(now);
     if !transfers.is_empty() {
         lines.extend(transfers);
-        lines.push("You can switch the machine off when `gpun status` no longer shows that.".to_owned());
+        lines.push("The sending goes on without this command; `gpun status` shows how far it is.".to_owned());
     }
     lines
 }

@@ -42,7 +42,8 @@ impl Session<'_> {
             let job = self
                 .fetched_ahead(&state)
                 .ok_or_else(|| denied("this machine has no order to fetch the job's save"))?;
-            if !job.saves_to_depot() {
+            let stays = job.holds_resources() && !state.nodes().any(|node| state.expects(node, job.id));
+            if !job.saves_to_depot() || job.attempt.0 == 0 || stays {
                 return Ok(DepotSavePacks { is_complete: true, ..DepotSavePacks::default() });
             }
             let save = self.depot.jobs.with_job(&job, |files| files.save_packs(&job))?;
