@@ -41,7 +41,8 @@ pub(crate) fn node_events<L>(key: Key, report: shimlink::Event, started: TimeMs)
 struct Dumper {
     is_for_leaving: bool,
     succeeds: bool,
-    until: Ms,
+    /// `None` while the job runs again, and its periodic dump is being stored.
+    until: Option<Ms>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -69,7 +70,8 @@ impl Container for SimContainer {
                 let (outcome, takes) = self.next_dump.ok_or("it cannot be saved")?;
                 let until = self.now + if outcome == SaveOutcome::Stuck { within_s * 1000 + STUCK_FOR } else { takes };
                 let is_for_leaving = purpose == DumpPurpose::Leaving;
-                self.dumper = Some(Dumper { is_for_leaving, succeeds: outcome == SaveOutcome::Saved, until });
+                self.dumper =
+                    Some(Dumper { is_for_leaving, succeeds: outcome == SaveOutcome::Saved, until: Some(until) });
                 self.facts.is_dump_under_way = true;
                 self.effects.push(Effect::Freeze(true));
             }
@@ -127,9 +129,29 @@ impl SimSupervisor {
         self.handle(event, now)
     }
 
-    /// Returns when the dumper will exit, if there is one.
+    /// Returns when the dumper will exit, if there is one that is not [storing](Self::begin_storing).
     pub fn dump_end(&self) -> Option<Ms> {
-        self.container.dumper.map(|dumper| dumper.until)
+        self.container.dumper?.until
+    }
+
+    /// Resumes the job after a periodic dump, whose dumper stays until [`Self::end_storing`] or an eviction. Returns `None`
+    /// if the job has to leave with its dump.
+    pub fn begin_storing(&mut self) -> Option<Vec<Effect>> {
+        self.container.dumper.as_mut().filter(|dumper| !dumper.is_for_leaving)?.until = None;
+        self.container.resume();
+        Some(std::mem::take(&mut self.container.effects))
+    }
+
+    pub fn is_storing(&self) -> bool {
+        self.container.dumper.is_some_and(|dumper| dumper.until.is_none())
+    }
+
+    /// Lets a dumper that is storing `saved` exit.
+    pub fn end_storing(&mut self, saved: Leaving, is_stored: bool, now: Ms) -> Vec<Effect> {
+        if let Some(dumper) = &mut self.container.dumper {
+            dumper.succeeds = is_stored;
+        }
+        self.end_dump(saved, now)
     }
 
     /// Lets the dumper exit. `saved` is its checkpoint, should it succeed.

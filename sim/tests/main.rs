@@ -6,5 +6,6 @@
 
 mod campus;
 mod commands;
+mod depot;
 mod seeds;
 mod sessions;

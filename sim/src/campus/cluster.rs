@@ -122,7 +122,7 @@ impl<'a> CommandBuilder<'a> {
         changes
     }
 
-    fn uid(&self, work: &CampusJob) -> u32 {
+    pub fn uid(&self, work: &CampusJob) -> u32 {
         self.uids.get(work.user.as_str()).copied().unwrap_or_default()
     }
 

@@ -29,6 +29,7 @@ impl Rank {
 pub(super) struct Fit {
     step: Ms,
     save_takes: Ms,
+    save_bytes: Option<u64>,
     /// `None` if the fit continues from memory, and so began in an earlier attempt.
     resumed_step: Option<u64>,
     saved_step: Option<u64>,
@@ -37,10 +38,10 @@ pub(super) struct Fit {
 
 impl Fit {
     /// Creates a fit. `loaded` is the work that it has loaded from files, or `None` if it continues from memory.
-    pub fn new(step: Ms, save_takes: Ms, loaded: Option<Ms>) -> Self {
+    pub fn new(step: Ms, save_takes: Ms, save_bytes: Option<u64>, loaded: Option<Ms>) -> Self {
         let step = step.max(1);
         let resumed_step = loaded.map(|done| done / step);
-        Self { step, save_takes, resumed_step, saved_step: None, ranks: BTreeMap::new() }
+        Self { step, save_takes, save_bytes, resumed_step, saved_step: None, ranks: BTreeMap::new() }
     }
 
     pub fn request_on(&self, node: NodeId) -> Option<Request> {
@@ -78,6 +79,7 @@ impl Fit {
             request: self.ranks.get(&node).and_then(|rank| rank.answered),
             saved_step: self.saved_step,
             save_ms: is_saved.then_some(self.save_takes),
+            bytes: if is_saved { self.save_bytes } else { None },
             step_ms: Some(self.step),
             resumed_step: self.resumed_step,
             ..FitReport::new(RANK_PID, "fit", if is_saved { FitState::Saved } else { FitState::Training })

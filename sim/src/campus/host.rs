@@ -9,11 +9,13 @@ use gpun_node::{
     idle::Work,
     phase::{Chip, ExitKind, ExitRecord, Leaving},
     shimlink::ShimCommand,
-    training::{ControlDir, Storage, TrainingStatus},
+    training::{CommittedSave, ControlDir, Storage, TrainingStatus},
 };
 
 use super::{
     Machine,
+    departure::{Departure, deliver},
+    depot::{DepotReply, DepotRequest, Occasion, StateKind},
     fit::RANK_PID,
     program::{Advanced, ProgramSpec, Programs},
 };
@@ -43,7 +45,7 @@ pub(super) struct Launch {
 #[derive(Debug)]
 struct Container {
     launch: Launch,
-    /// When the script starts. That takes time only if it is restored.
+    /// When the script starts. That takes time only if it is restored, and is not known while its state is downloaded.
     starts: Ms,
     has_started: bool,
     /// Since when the container is being restored or dumped.
@@ -53,9 +55,51 @@ struct Container {
     control_dir: Option<ControlDir>,
     /// The last status of the control directory that the node has received.
     reported: Option<TrainingStatus>,
+    /// The periodic states of a sealed job that are on their way to the depot.
+    sent_dump: Option<Leaving>,
+    sent_save: Option<CommittedSave>,
 }
 
 impl Container {
+    fn is_sealed(&self) -> bool {
+        self.launch.program.sealed.is_some()
+    }
+
+    /// Returns how long the start takes once the job's state is on this machine.
+    fn restore_takes(&self) -> Ms {
+        self.launch.resume.and(self.launch.save_takes).unwrap_or(0)
+    }
+
+    /// Returns how a dump that begins now would end and how long it would take, or `None` if there is to be none.
+    fn next_dump(&self) -> Option<(SaveOutcome, Ms)> {
+        let status = self.control_dir.as_ref().map(ControlDir::status);
+        if status.is_some_and(|status| status.reason_to_skip_sealed_dump().is_some()) {
+            return None;
+        }
+        self.launch.save_takes.map(|takes| (SaveOutcome::Saved, takes))
+    }
+
+    /// Returns true if the job is being dumped, or its training has yet to save in order to leave.
+    fn is_saving(&self) -> bool {
+        let status = self.control_dir.as_ref().map(ControlDir::status);
+        let awaits_save = status
+            .is_some_and(|status| status.live_fits > 0 && status.is_leaving() && !status.have_ranks_saved_to_leave());
+        self.has_started && (self.paused.is_some() || awaits_save)
+    }
+
+    /// Begins or stops the upload of a periodic save. The save of a job that leaves is sent after its end.
+    fn update_sent_save(&mut self) -> Option<DepotRequest> {
+        let status = self.control_dir.as_ref()?.status();
+        if status.is_leaving() {
+            return self.sent_save.take().map(|_| DepotRequest::StopUpload(StateKind::Save));
+        }
+        if self.sent_save.is_some() {
+            return None;
+        }
+        self.sent_save = Some(status.undelivered?);
+        Some(DepotRequest::Upload(StateKind::Save, Occasion::Periodic))
+    }
+
     /// Returns when the pause ends, or else when the program changes by itself. Only the script's part drives that.
     fn next_change(&self, key: Key, programs: &Programs) -> Option<Ms> {
         match self.supervisor.dump_end() {
@@ -102,6 +146,9 @@ pub(super) struct Host {
     id: NodeId,
     chip: Chip,
     containers: BTreeMap<Key, Container>,
+    departures: BTreeMap<Key, Departure>,
+    /// The requests that the run has not passed to the depot yet.
+    pub depot_requests: Vec<(Key, DepotRequest)>,
     /// The node's actions that are not carried out yet.
     acts: VecDeque<Act<Launch>>,
     /// When the machine needs its next turn.
@@ -123,6 +170,8 @@ impl Host {
             id,
             chip: Chip { name: machine.gpu.clone(), driver: machine.driver.clone(), ..Chip::default() },
             containers: BTreeMap::new(),
+            departures: BTreeMap::new(),
+            depot_requests: Vec::new(),
             acts: VecDeque::new(),
             wake: now,
             next_reading: None,
@@ -148,6 +197,41 @@ impl Host {
         for key in keys {
             if let Some(done) = programs.work(key, now) {
                 self.handle(Event::Worked(key, Work { cpu_us: done * 1000, gpu: done }), now);
+            }
+        }
+    }
+
+    /// Handles the end of a transfer, and asks for a turn.
+    pub fn on_depot_reply(&mut self, key: Key, reply: DepotReply, programs: &mut Programs, now: Ms) {
+        self.wake = now;
+        match reply {
+            DepotReply::Stored(kind) => self.end_upload(key, kind, true, programs, now),
+            DepotReply::NoRoom(kind) => self.end_upload(key, kind, false, programs, now),
+            DepotReply::Downloaded => {
+                if let Some(container) = self.containers.get_mut(&key) {
+                    container.starts = now + container.restore_takes();
+                }
+            }
+        }
+    }
+
+    fn end_upload(&mut self, key: Key, kind: StateKind, is_stored: bool, programs: &mut Programs, now: Ms) {
+        if let Some(mut departure) = self.departures.remove(&key) {
+            departure.record(key, kind, is_stored, programs);
+            return self.depart(key, departure, now);
+        }
+        let Some(container) = self.containers.get_mut(&key) else { return };
+        match kind {
+            StateKind::Dump => {
+                let Some(saved) = container.sent_dump.take() else { return };
+                let effects = container.supervisor.end_storing(saved, is_stored, now);
+                self.apply_effects(key, effects, programs, now);
+            }
+            StateKind::Save => {
+                let Some(save) = container.sent_save.take() else { return };
+                let Some(control_dir) = &mut container.control_dir else { return };
+                let result = deliver(key, save, control_dir.status(), is_stored, programs);
+                control_dir.record_delivery(save, result);
             }
         }
     }
@@ -180,6 +264,9 @@ impl Host {
                     // All machines read at the same times, so that the run has fewer of them.
                     self.next_reading = self.node.sessions().map(|(_, every)| (now + 1).next_multiple_of(every)).min();
                     let next_change = self.next_change(programs).map(|(when, _)| when);
+                    // The node's only timers for jobs that have no processes repeat its kills.
+                    let is_only_sending = self.containers.is_empty() && !self.departures.is_empty();
+                    let wake = if is_only_sending { None } else { wake };
                     self.wake = next_change.into_iter().chain(wake).chain(self.next_reading).min().unwrap_or(Ms::MAX);
                     return;
                 }
@@ -197,6 +284,7 @@ impl Host {
     fn changed_training(&mut self, programs: &mut Programs, now: Ms) -> Option<(Key, TrainingStatus)> {
         for (key, container) in &mut self.containers {
             if let Some(status) = container.exchange(*key, self.id, programs, now) {
+                self.depot_requests.extend(container.update_sent_save().map(|request| (*key, request)));
                 return Some((*key, status));
             }
         }
@@ -219,6 +307,13 @@ impl Host {
         let mut saved = progress.saved(wall(paused).0);
         if let Leaving::Saved { gpus, .. } = &mut saved {
             *gpus = (container.launch.gpus > 0).then(|| Box::new((self.chip.clone(), container.launch.gpus)));
+        }
+        if container.is_sealed()
+            && let Some(effects) = container.supervisor.begin_storing()
+        {
+            container.sent_dump = Some(saved);
+            self.depot_requests.push((key, DepotRequest::Upload(StateKind::Dump, Occasion::Periodic)));
+            return self.apply_effects(key, effects, programs, now);
         }
         let effects = container.supervisor.end_dump(saved.clone(), now);
         if container.supervisor.is_dumped() {
@@ -247,14 +342,18 @@ impl Host {
             programs.start(key, launch.program.clone(), launch.resume, now);
         }
         if launch.saves_training {
-            *control_dir = Some(ControlDir::new(Storage::SharedFolder, launch.runs_script, now));
+            let storage = if launch.program.sealed.is_some() { Storage::Depot } else { Storage::SharedFolder };
+            *control_dir = Some(ControlDir::new(storage, launch.runs_script, now));
         }
         self.handle(Event::Running { key, started: wall(now), since_ms: now }, now);
     }
 
     fn end(&mut self, key: Key, signal: u8, leaving: Option<Leaving>, programs: &mut Programs, now: Ms) {
+        let was_saving = self.containers.get(&key).is_some_and(Container::is_saving);
         self.end_pause(key, now);
         let Some(container) = self.containers.remove(&key) else { return };
+        let is_sealed = container.is_sealed();
+        let is_cut_short = was_saving && signal != 0 && leaving.is_none();
         let last_report = programs.report(key, self.id);
         container.leave_program(key, programs, now);
         let training = container
@@ -267,8 +366,38 @@ impl Host {
             container.has_started.then(|| wall(container.starts)),
             wall(now),
         );
-        self.handle(Event::Ended(key, ExitRecord { leaving, training, ..exit }), now);
-        self.handle(Event::Closed(key), now);
+        let departure = Departure::new(ExitRecord { leaving, training, ..exit }, is_sealed);
+        if is_sealed {
+            self.send_last_states(key, &departure, is_cut_short);
+        }
+        self.depart(key, departure, now);
+    }
+
+    /// Replaces the transfers of a sealed job that has ended by the uploads of its last states.
+    fn send_last_states(&mut self, key: Key, departure: &Departure, is_cut_short: bool) {
+        let mut requests = vec![
+            DepotRequest::StopDownload,
+            DepotRequest::StopUpload(StateKind::Dump),
+            DepotRequest::StopUpload(StateKind::Save),
+        ];
+        if is_cut_short {
+            requests.push(DepotRequest::KilledWhileSaving);
+        }
+        requests.extend(departure.unsent.iter().map(|kind| DepotRequest::Upload(*kind, Occasion::Leaving)));
+        self.depot_requests.extend(requests.into_iter().map(|request| (key, request)));
+        if !departure.unsent.is_empty() {
+            self.node.report_move(key, true);
+        }
+    }
+
+    /// Reports a job's end, unless that has to wait for an upload.
+    fn depart(&mut self, key: Key, departure: Departure, now: Ms) {
+        if departure.unsent.is_empty() {
+            self.handle(Event::Ended(key, departure.exit), now);
+            self.handle(Event::Closed(key), now);
+        } else {
+            self.departures.insert(key, departure);
+        }
     }
 
     fn apply_effects(&mut self, key: Key, effects: Vec<Effect>, programs: &mut Programs, now: Ms) {
@@ -285,7 +414,7 @@ impl Host {
                 }
                 Effect::Kill => self.end(key, SIGKILL, None, programs, now),
                 Effect::Report(report) => {
-                    node_events(key, *report, wall(container.starts))
+                    node_events(key, *report, wall(container.starts.min(now)))
                         .into_iter()
                         .for_each(|event| self.handle(event, now));
                 }
@@ -296,16 +425,23 @@ impl Host {
     fn carry_out(&mut self, act: Act<Launch>, programs: &mut Programs, now: Ms) {
         match act {
             Act::Launch(key, launch, _) => {
-                let takes = launch.resume.and(launch.save_takes).unwrap_or(0);
-                let container = Container {
+                let mut container = Container {
                     launch,
-                    starts: now + takes,
+                    starts: Ms::MAX,
                     has_started: false,
                     paused: Some(now),
                     supervisor: SimSupervisor::default(),
                     control_dir: None,
                     reported: None,
+                    sent_dump: None,
+                    sent_save: None,
                 };
+                if container.is_sealed() {
+                    let kind = if container.launch.resume.is_some() { StateKind::Dump } else { StateKind::Save };
+                    self.depot_requests.push((key, DepotRequest::Download(kind)));
+                } else {
+                    container.starts = now + container.restore_takes();
+                }
                 self.containers.insert(key, container);
             }
             Act::Order(key, command) => self.obey(key, command, programs, now),
@@ -330,8 +466,10 @@ impl Host {
             // No job of a campus is suspended or cut off.
             ShimCommand::Freeze { .. } => {}
             _ => {
-                let next_dump = container.launch.save_takes.map(|takes| (SaveOutcome::Saved, takes));
-                let effects = container.supervisor.obey(&command, next_dump, now);
+                let effects = container.supervisor.obey(&command, container.next_dump(), now);
+                if !container.supervisor.is_storing() && container.sent_dump.take().is_some() {
+                    self.depot_requests.push((key, DepotRequest::StopUpload(StateKind::Dump)));
+                }
                 self.apply_effects(key, effects, programs, now);
             }
         }

@@ -2,8 +2,11 @@
 //!
 //! The state, the planner, the leader and the nodes' decisions are the real ones. Unlike in [`crate::world`], messages
 //! and the log take no time and never fail, and time jumps from one event to the next. A month therefore takes seconds.
+//! The machines share their files, unless the campus has a [`Depot`], to which states travel over links.
 
 mod cluster;
+mod departure;
+mod depot;
 mod fit;
 mod host;
 mod program;
@@ -11,9 +14,12 @@ mod run;
 mod turnaround;
 mod user;
 
-use gpun_core::{Attempt, JobId, MemoryMib, history::AttemptRecord};
+use gpun_core::{Attempt, JobId, MemoryMib, NodeId, history::AttemptRecord};
 
-pub use self::turnaround::{JobKind, Turnaround};
+pub use self::{
+    depot::{Depot, DepotOutcome, StateSizes},
+    turnaround::{JobKind, Turnaround},
+};
 use crate::{invariant::Violation, message::Ms};
 
 #[doc(hidden)]
@@ -38,6 +44,15 @@ pub struct Machine {
     pub gpu_memory: Option<MemoryMib>,
     /// The times in which the machine is away, in order and without overlap.
     pub absences: Vec<Absence>,
+}
+
+/// Node ids follow the order of [`Campus::machines`].
+fn node_of(machine: usize) -> NodeId {
+    NodeId(machine as u32 + 1)
+}
+
+fn machine_of(node: NodeId) -> usize {
+    node.0 as usize - 1
 }
 
 /// A time in which a machine runs no jobs.
@@ -194,6 +209,8 @@ pub struct CampusOutcome {
     /// Starts that were promised.
     pub promises: u64,
     pub turnaround: Turnaround,
+    /// `None` if the campus has no depot.
+    pub depot: Option<DepotOutcome>,
 }
 
 /// The work that a program had really done when an attempt ended unfinished, and what its job kept of that.
@@ -248,5 +265,20 @@ pub fn run_with_losses(
     on_record: &mut dyn FnMut(AttemptRecord),
     progress: &mut dyn FnMut(Ms),
 ) -> Result<(CampusOutcome, Vec<Restart>), Violation> {
-    run::CampusRun::new(campus, budgets, arm, on_record).finish(progress)
+    run::CampusRun::new(campus, budgets, None, arm, on_record).finish(progress)
+}
+
+/// Runs a campus as [`run_with_losses`] does, without budgets, and with jobs whose states pass through `depot`.
+pub fn run_with_depot(
+    campus: &Campus,
+    depot: &Depot,
+    arm: Arm,
+    on_record: &mut dyn FnMut(AttemptRecord),
+    progress: &mut dyn FnMut(Ms),
+) -> Result<(CampusOutcome, Vec<Restart>), Violation> {
+    if depot.node_link_rates.len() != campus.machines.len() || depot.state_sizes.len() != campus.work.len() {
+        let why = "the depot needs a link for each machine and sizes for each job".to_owned();
+        return Err(Violation::new("the campus can be set up", why));
+    }
+    run::CampusRun::new(campus, &Budgets::default(), Some(depot), arm, on_record).finish(progress)
 }

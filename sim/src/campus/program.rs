@@ -11,7 +11,7 @@ use gpun_node::{
     training::{FitReport, Request},
 };
 
-use super::{FileSaves, Restart, fit::Fit};
+use super::{FileSaves, Restart, StateSizes, fit::Fit};
 use crate::{leave::Progress, message::Ms};
 
 /// The data from which a program is started.
@@ -28,6 +28,8 @@ pub(super) struct ProgramSpec {
     pub has_cells: bool,
     /// The position on its node of the GPU of which the program has a slice.
     pub shared_gpu: Option<u32>,
+    /// Set if the job is sealed. A save of its training then counts only after [`Programs::keep_training`].
+    pub sealed: Option<StateSizes>,
 }
 
 /// The work that is in a job's files. A file counts only once it is written completely.
@@ -139,7 +141,9 @@ impl Program {
                 Activity::Computing
             }
             Activity::Transferring { transfer: Transfer::TrainingSave, .. } => {
-                saved.training = Some(self.done);
+                if self.spec.sealed.is_none() {
+                    saved.training = Some(self.done);
+                }
                 self.answer_requests()
             }
             Activity::Waiting | Activity::Stalled | Activity::Idle => self.activity,
@@ -213,11 +217,12 @@ impl Programs {
             None | Some(0) => Activity::Computing,
             Some(_) => Activity::Transferring { transfer: Transfer::Resume, left: files.resume_takes },
         };
+        let save_bytes = spec.sealed.map(|sizes| sizes.save);
         let program = Program {
             goal: spec.runs,
             sharers: 1,
             spec,
-            fit: files.training_step.map(|step| Fit::new(step, files.write_takes, loaded)),
+            fit: files.training_step.map(|step| Fit::new(step, files.write_takes, save_bytes, loaded)),
             activity,
             is_frozen: false,
             since: now,
@@ -226,6 +231,11 @@ impl Programs {
         };
         self.running.insert(key, program);
         self.update(key, now);
+    }
+
+    /// Notes that a save with this much work has reached the depot.
+    pub fn keep_training(&mut self, job: JobId, work: Ms) {
+        self.saved.entry(job).or_default().training = Some(work);
     }
 
     fn record_restart(&mut self, job: JobId, end: ProgramEnd, resumed: Ms) {

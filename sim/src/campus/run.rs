@@ -23,9 +23,11 @@ use gpun_node::{
 use gpun_sched::{Plan, PlanLimits};
 
 use super::{
-    Arm, Budgets, Campus, CampusJob, CampusOutcome, FileSaves, Machine, Restart,
+    Arm, Budgets, Campus, CampusJob, CampusOutcome, Depot, FileSaves, Machine, Restart,
     cluster::CommandBuilder,
+    depot::SimDepot,
     host::{Host, Launch},
+    node_of,
     program::{ProgramSpec, Programs},
     turnaround::Turnaround,
     user::{SessionState, SessionUser, UserAction, WaitCounts},
@@ -40,6 +42,9 @@ use crate::{
 /// The time between two checks of the leader's deadlines. The real leader checks every second; to save time, this one
 /// checks only this often and whenever something is known to be due.
 const TICK: Ms = 600_000;
+
+/// How long a machine that shuts down waits for its uploads.
+const SHUTDOWN_WAIT: Ms = 300_000;
 
 /// An entry of the agenda. Entries with the same time are handled in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,10 +65,12 @@ enum CampusEvent {
     Due,
 }
 
-/// A mirror that passes history records to a callback, and stores only when each job has completed.
+/// A mirror that passes history records to a callback, and stores only which jobs have ended.
 struct RecordSink<'a> {
     on_record: &'a mut dyn FnMut(AttemptRecord),
     completed: BTreeMap<JobId, Ms>,
+    /// The jobs that have got a record in the last entry.
+    just_recorded: Vec<JobId>,
 }
 
 impl MirrorSink for RecordSink<'_> {
@@ -74,6 +81,7 @@ impl MirrorSink for RecordSink<'_> {
             let job = &record.view.job;
             let ended = job.ended.filter(|_| job.state == JobState::Completed);
             self.completed.extend(ended.map(|ended| (job.id, ended.0 - START.0)));
+            self.just_recorded.push(job.id);
             (self.on_record)(record);
         }
     }
@@ -97,9 +105,10 @@ pub(super) struct CampusRun<'a> {
     acts: VecDeque<control::Act>,
     last_plan: Plan,
     promises: Promises,
-    /// The machines whose power is on. Node ids follow the order of the machines.
+    /// The machines whose power is on.
     hosts: BTreeMap<NodeId, Host>,
     programs: Programs,
+    depot: Option<SimDepot<'a>>,
     work: BTreeMap<JobId, &'a CampusJob>,
     /// The users of the sessions that idle, until those end.
     users: BTreeMap<JobId, SessionUser<'a>>,
@@ -107,14 +116,11 @@ pub(super) struct CampusRun<'a> {
     outcome: CampusOutcome,
 }
 
-fn node_of(machine: usize) -> NodeId {
-    NodeId(machine as u32 + 1)
-}
-
 impl<'a> CampusRun<'a> {
     pub fn new(
         campus: &'a Campus,
         budgets: &'a Budgets,
+        depot: Option<&'a Depot>,
         arm: Arm,
         on_record: &'a mut dyn FnMut(AttemptRecord),
     ) -> Self {
@@ -125,6 +131,11 @@ impl<'a> CampusRun<'a> {
             for absence in absences {
                 agenda.insert((absence.from, CampusEvent::Leaves { machine, with_notice: absence.with_notice }));
                 agenda.insert((absence.until, CampusEvent::Arrives(machine)));
+                let off = absence.from + SHUTDOWN_WAIT;
+                if off < absence.until && depot.is_some_and(|depot| depot.shutdowns.contains(&(machine, absence.from)))
+                {
+                    agenda.insert((off, CampusEvent::Leaves { machine, with_notice: false }));
+                }
             }
         }
         Self {
@@ -132,7 +143,7 @@ impl<'a> CampusRun<'a> {
             budgets,
             gpu_time: UsedTime::default(),
             commands: CommandBuilder::new(campus, arm),
-            records: RecordSink { on_record, completed: BTreeMap::new() },
+            records: RecordSink { on_record, completed: BTreeMap::new(), just_recorded: Vec::new() },
             now: 0,
             agenda,
             state: State::default(),
@@ -143,6 +154,7 @@ impl<'a> CampusRun<'a> {
             promises: Promises::default(),
             hosts: BTreeMap::new(),
             programs: Programs::default(),
+            depot: depot.map(SimDepot::new),
             work: BTreeMap::new(),
             users: BTreeMap::new(),
             waits: WaitCounts::default(),
@@ -174,7 +186,9 @@ impl<'a> CampusRun<'a> {
             }
             let users = self.users.values().filter_map(SessionUser::next_action);
             let hosts = self.hosts.values().map(|host| host.wake);
-            let next = hosts.chain(users).chain(self.wake).chain(self.agenda.first().map(|(when, _)| *when)).min();
+            let agenda = self.agenda.first().map(|(when, _)| *when);
+            let depot = self.depot.as_ref().and_then(SimDepot::wake);
+            let next = hosts.chain(users).chain(self.wake).chain(agenda).chain(depot).min();
             self.now = next.unwrap_or(Ms::MAX).max(self.now + 1);
         }
         // The period may end before the patience of a user whose session has started.
@@ -202,6 +216,7 @@ impl<'a> CampusRun<'a> {
             lost_ms: times.lost_ms,
             idle_sessions: self.campus.has_idle_sessions().then(|| self.waits.finish()),
             promises: self.promises.made,
+            depot: self.depot.map(|depot| depot.finish(self.campus.length)),
             ..self.outcome
         };
         Ok((outcome, restarts))
@@ -233,6 +248,9 @@ impl<'a> CampusRun<'a> {
                 self.promises.excuse();
                 if let Some(host) = self.hosts.remove(&node) {
                     host.lose_power(&mut self.programs, self.now);
+                }
+                if let Some(depot) = &mut self.depot {
+                    depot.power_off(node, self.now);
                 }
                 // The leader last heard from the machine up to a `TICK` ago, but its silence must count from this time.
                 self.notify_leader(control::Event::Heard { node });
@@ -315,7 +333,13 @@ impl<'a> CampusRun<'a> {
         let machine = &self.campus.machines[index];
         let now = self.now;
         let taken_back = leave.is_some().then(|| eviction_notice(self.wall()));
-        let inventory = Inventory { taken_back, ..self.commands.inventory(machine) };
+        let expects_jobs = self.depot.is_some();
+        let inventory = Inventory { taken_back, expects_jobs, ..self.commands.inventory(machine) };
+        match &mut self.depot {
+            Some(depot) if leave.is_some() => depot.take_back(node, now),
+            Some(depot) => depot.lend(node),
+            None => {}
+        }
         let host = self.hosts.entry(node).or_insert_with(|| Host::new(node, machine, now));
         host.node.ledger.view.leave = leave;
         host.handle(Event::Answered(now), now);
@@ -332,6 +356,9 @@ impl<'a> CampusRun<'a> {
         match self.apply(vec![self.commands.submit(at, work)]).pop() {
             Some(CommandOutcome::Submitted { job }) => {
                 self.work.insert(job, work);
+                if let Some(depot) = &mut self.depot {
+                    depot.add_job(job, at, self.commands.uid(work));
+                }
                 let Some(patience) = work.patience else { return };
                 if work.cells.is_empty() {
                     self.agenda.insert((self.now + patience, CampusEvent::GivesUp(job)));
@@ -347,6 +374,13 @@ impl<'a> CampusRun<'a> {
     fn apply(&mut self, commands: Vec<Command>) -> Vec<CommandOutcome> {
         let entry = Entry { version: ENTRY_VERSION, stamp: self.wall(), commands };
         let outcomes = self.state.apply(entry, &mut self.records);
+        for job in self.records.just_recorded.drain(..) {
+            if let Some(depot) = &mut self.depot
+                && self.state.job(job).is_none_or(|job| job.state.is_final())
+            {
+                depot.remove_job(job, self.now);
+            }
+        }
         // The leader does not check every second, so it needs a check when each preemption is due.
         let due = self.state.preempted().filter_map(|job| job.preempted).map(|preemption| preemption.due().0 - START.0);
         self.agenda.extend(due.filter(|due| *due > self.now).map(|due| (due, CampusEvent::Due)));
@@ -367,6 +401,7 @@ impl<'a> CampusRun<'a> {
             while let Some(act) = self.acts.pop_front() {
                 self.carry_out(act)?;
             }
+            self.pass_on_depot_replies();
             for node in self.programs.take_affected() {
                 if let Some(host) = self.hosts.get_mut(&node) {
                     host.wake = now;
@@ -375,9 +410,24 @@ impl<'a> CampusRun<'a> {
             let Some((&node, host)) = self.hosts.iter_mut().find(|(_, host)| host.wake <= now) else { return Ok(()) };
             host.turn(&mut self.programs, now);
             self.outcome.saving_ms += std::mem::take(&mut host.saving_ms);
+            if let Some(depot) = &mut self.depot {
+                for (key, request) in host.depot_requests.drain(..) {
+                    depot.handle(node, key, request, now);
+                }
+            }
             if let Some((number, reports)) = host.node.next_message() {
                 host.handle(Event::Taken(number), now);
                 self.apply(vec![Command::Report { node, reports }]);
+            }
+        }
+    }
+
+    /// Passes on all replies that are due. That precedes each turn of a host, which may withdraw what they answer.
+    fn pass_on_depot_replies(&mut self) {
+        let Some(depot) = &mut self.depot else { return };
+        while let Some((node, key, reply)) = depot.next_reply(self.now) {
+            if let Some(host) = self.hosts.get_mut(&node) {
+                host.on_depot_reply(key, reply, &mut self.programs, self.now);
             }
         }
     }
@@ -389,6 +439,11 @@ impl<'a> CampusRun<'a> {
             }
             control::Act::Plan { number, aside } => self.make_plan(number, &aside)?,
             control::Act::Send { node, document, launches, .. } => {
+                if let Some(depot) = &mut self.depot {
+                    for arrival in &document.arrivals {
+                        depot.expect(arrival.expected.job, node, self.now);
+                    }
+                }
                 let launches = launches
                     .iter()
                     .filter_map(|(job, attempt)| self.launch(Key { job: *job, attempt: *attempt }, node));
@@ -417,8 +472,8 @@ impl<'a> CampusRun<'a> {
             self.apply(commands);
             limits::hold(&self.state, &self.campus.max_gpus)?;
         }
-        if self.hosts.len() < self.campus.machines.len() {
-            // The planner may still count on a machine that has lost its power.
+        if self.hosts.len() < self.campus.machines.len() || self.depot.is_some() {
+            // The planner may still count on a machine that has lost its power, and cannot know how long transfers take.
             self.promises.excuse();
         }
         self.promises.are_kept(&self.state, &plan)?;
@@ -440,7 +495,10 @@ impl<'a> CampusRun<'a> {
         let training_step = if job.spec.saves_training() { work.files.training_step } else { None };
         let inventory = &self.state.node(node)?.inventory;
         let shards = run.allocs.first()?.gres.iter().find(|gres| gres.name == SHARD);
+        // A sealed job has one node.
+        let depot = if run.allocs.len() == 1 { self.depot.as_ref() } else { None };
         let program = ProgramSpec {
+            sealed: depot.and_then(|depot| depot.sizes(key.job)),
             runs: work.runs,
             files: FileSaves { training_step, ..work.files },
             nodes: run.allocs.iter().map(|alloc| alloc.node).collect(),
