@@ -7,7 +7,7 @@ use gpun_core::moves::Course;
 pub use gpun_sim::campus::Arm;
 use gpun_sim::{
     START,
-    campus::{self, Budgets, Campus, CampusOutcome, Restart},
+    campus::{self, Budgets, Campus, CampusOutcome, Depot, Restart},
 };
 
 use crate::figures::{Figures, FiguresBuilder, LabFigures};
@@ -53,18 +53,26 @@ impl ArmResult {
     /// Simulates one arm. `progress` receives the fraction of the period that is over.
     ///
     /// An error means that the simulator found a violated invariant, which is a bug.
-    pub fn new(
+    pub fn new(campus: &Campus, arm: (&'static str, Arm), progress: &mut dyn FnMut(f64)) -> Result<Self, String> {
+        Self::with_depot(campus, None, arm, progress)
+    }
+
+    /// Simulates one arm as [`Self::new`] does. With a depot, the jobs are sealed.
+    pub fn with_depot(
         campus: &Campus,
+        depot: Option<&Depot>,
         (name, arm): (&'static str, Arm),
         progress: &mut dyn FnMut(f64),
     ) -> Result<Self, String> {
         let machines: Vec<_> =
             campus.machines.iter().map(|machine| (machine.name.clone(), machine.inventory())).collect();
         let mut sum = FiguresBuilder::new(&machines, START, gpun_core::TimeMs(START.0 + campus.length));
-        let result =
-            campus::run_with_losses(campus, &Budgets::default(), arm, &mut |record| sum.add(&record), &mut |now| {
-                progress(now as f64 / campus.length as f64)
-            });
+        let mut on_record = |record| sum.add(&record);
+        let mut on_time = |now| progress(now as f64 / campus.length as f64);
+        let result = match depot {
+            Some(depot) => campus::run_with_depot(campus, depot, arm, &mut on_record, &mut on_time),
+            None => campus::run_with_losses(campus, &Budgets::default(), arm, &mut on_record, &mut on_time),
+        };
         let (outcome, losses) = result.map_err(|broken| format!("in the arm {name}, {broken}; please report this"))?;
         let restarts: BTreeMap<_, _> = losses.iter().map(|restart| ((restart.job, restart.attempt), restart)).collect();
         sum.replace_losses(|job, attempt, with_notice| Some(sequel_of(restarts.get(&(job, attempt))?, with_notice)));

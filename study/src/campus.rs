@@ -12,13 +12,18 @@ use std::{
 use gpun_compat::text::{hostlist, memory};
 use gpun_core::{MemoryMib, layout::GPU, machine::is_name, node::Inventory};
 use gpun_sim::{
-    campus::{Absence, Campus, CampusJob, FileSaves, Machine},
+    campus::{Absence, Campus, CampusJob, Depot, FileSaves, Machine, StateSizes},
     dice::Dice,
     message::Ms,
 };
 use serde::Deserialize;
 
-use crate::{sessions::SessionModel, trace::JOBS_MAX};
+use crate::{
+    depot::{DepotDescription, LINK_GBIT_S_MAX, LINK_GBIT_S_MIN, link_rate},
+    owners::DailyOwner,
+    sessions::SessionModel,
+    trace::JOBS_MAX,
+};
 
 #[doc(hidden)]
 pub use crate::former::campus::*;
@@ -27,10 +32,11 @@ pub use crate::former::campus::*;
 pub const EXAMPLE: &str = include_str!("../../examples/campus.toml");
 
 pub(crate) const HOUR: f64 = 3_600_000.0;
-const DAY: f64 = 24.0 * HOUR;
+pub(crate) const DAY: f64 = 24.0 * HOUR;
 const WEEK: f64 = 7.0 * DAY;
 const DAYS_MAX: f64 = 3660.0;
 const USUAL_GPU_GB: u32 = 24;
+const USUAL_LINK_GBIT_S: f64 = 1.0;
 const GPU_GB_MAX: u32 = 1024;
 const MACHINES_MAX: usize = 10_000;
 
@@ -49,6 +55,8 @@ pub struct CampusDescription {
     load: LoadModel,
     sessions: SessionModel,
     checkpoint: CheckpointCosts,
+    /// `None` means that all machines share their files.
+    depot: Option<DepotDescription>,
     #[serde(rename = "lab")]
     labs: Vec<LabDescription>,
     #[serde(rename = "machine")]
@@ -213,6 +221,9 @@ struct MachineGroup {
     drains_per_week: f64,
     crashes_per_week: f64,
     away_hours: f64,
+    owner: Option<DailyOwner>,
+    link_gbit_s: Option<f64>,
+    shutdown_percent: Option<u32>,
 }
 
 impl MachineGroup {
@@ -233,7 +244,21 @@ impl MachineGroup {
         }
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self, has_depot: bool) -> Result<(), String> {
+        let depot_keys = [
+            ("link_gbit_s", self.link_gbit_s, LINK_GBIT_S_MIN, LINK_GBIT_S_MAX),
+            ("shutdown_percent", self.shutdown_percent.map(f64::from), 0.0, 100.0),
+        ];
+        for (key, value, min, max) in depot_keys {
+            let Some(value) = value else { continue };
+            if !has_depot {
+                return Err(self.error(format!("{key} has no effect without a depot: add the line [depot]")));
+            }
+            self.check_key(key, value, min, max)?;
+        }
+        if let Some(owner) = &self.owner {
+            owner.check(&self.name)?;
+        }
         self.check_key("cpus", self.cpus.into(), 1.0, 65_536.0)?;
         self.check_key("gpus", self.gpus.into(), 0.0, 256.0)?;
         self.check_key("gpu_gb", self.gpu_gb.into(), 1.0, GPU_GB_MAX.into())?;
@@ -286,6 +311,9 @@ impl Default for MachineGroup {
             drains_per_week: 0.0,
             crashes_per_week: 0.0,
             away_hours: 3.0,
+            owner: None,
+            link_gbit_s: None,
+            shutdown_percent: None,
         }
     }
 }
@@ -335,6 +363,9 @@ impl CampusDescription {
         description.load.check()?;
         description.sessions.check()?;
         description.checkpoint.check()?;
+        if let Some(depot) = &description.depot {
+            depot.check()?;
+        }
         for lab in &mut description.labs {
             normalize_lab_name(&mut lab.name)?;
         }
@@ -347,7 +378,7 @@ impl CampusDescription {
             lab.check()?;
         }
         for group in &description.machines {
-            group.check()?;
+            group.check(description.depot.is_some())?;
         }
         let own_processors = description.machines.iter().filter_map(|group| group.processor.as_ref());
         for name in description.processors.iter().chain(own_processors) {
@@ -369,10 +400,15 @@ impl CampusDescription {
     ///
     /// Fails if a machine's name or memory is invalid, if there are no jobs, or if a limit is exceeded.
     pub fn campus(&self, trace: Option<Vec<CampusJob>>) -> Result<Campus, String> {
+        self.campus_with_depot(trace).map(|(campus, _)| campus)
+    }
+
+    /// Returns what [`Self::campus`] returns, and the depot if the description has one.
+    pub fn campus_with_depot(&self, trace: Option<Vec<CampusJob>>) -> Result<(Campus, Option<Depot>), String> {
         let trace_length = trace.iter().flatten().map(|work| work.submitted.saturating_add(work.runs)).max();
         let days = self.days.or(trace_length.map(|ms| (ms + 1000) as f64 / DAY)).unwrap_or(30.0);
         check_range("the number of days", days, 1e-5, DAYS_MAX)?;
-        let machines = self.generate_machines(days * DAY)?;
+        let (machines, groups): (Vec<_>, Vec<_>) = self.generate_machines(days * DAY)?.into_iter().unzip();
         let mut work = match trace {
             Some(trace) => self.assign_labs(trace, &machines),
             None => self.generate_jobs(&machines, days * DAY)?,
@@ -381,18 +417,37 @@ impl CampusDescription {
             return Err("there are no jobs: give a trace, or gpu_hours_per_day in a [[lab]] of the campus".to_owned());
         }
         work.sort_by_key(|work| work.submitted);
-        self.set_save_times_and_patience(&mut work);
+        let state_sizes = self.set_save_times_and_patience(&mut work);
         if self.has_idle_sessions {
             self.sessions.divide(&mut work, &mut Dice::new(self.seed ^ 0xce11_0000_0000))?;
         }
-        Ok(Campus {
+        let mut depot = self.depot.as_ref().map(DepotDescription::depot);
+        if let Some(depot) = &mut depot {
+            depot.state_sizes = state_sizes;
+            self.connect_machines(depot, &machines, &groups);
+        }
+        let campus = Campus {
             machines,
             work,
             max_gpus: self.labs.iter().filter_map(|lab| Some((lab.name.clone(), lab.max_gpus?))).collect(),
             length: (days * DAY) as Ms,
             grace_s: self.checkpoint.grace_s.into(),
             forgets_promises: false,
-        })
+        };
+        Ok((campus, depot))
+    }
+
+    /// Adds the machines' links to a depot, and draws the drains that are shutdowns. `groups` has each machine's table.
+    fn connect_machines(&self, depot: &mut Depot, machines: &[Machine], groups: &[&MachineGroup]) {
+        let mut dice = Dice::new(self.seed ^ 0x0ff_0000_0000);
+        for (index, (machine, group)) in machines.iter().zip(groups).enumerate() {
+            depot.node_link_rates.push(link_rate(group.link_gbit_s.unwrap_or(USUAL_LINK_GBIT_S)));
+            for absence in machine.absences.iter().filter(|absence| absence.with_notice) {
+                if dice.percent(group.shutdown_percent.unwrap_or(0).into()) {
+                    depot.shutdowns.insert((index, absence.from));
+                }
+            }
+        }
     }
 
     /// Returns a warning for the labs that have only machines, and one for those that have only jobs.
@@ -422,18 +477,22 @@ impl CampusDescription {
     }
 
     /// Draws how each job can be saved and how long that takes, and sets the patience of the interactive sessions.
-    fn set_save_times_and_patience(&self, jobs: &mut [CampusJob]) {
+    /// Returns the sizes of each job's states.
+    fn set_save_times_and_patience(&self, jobs: &mut [CampusJob]) -> Vec<StateSizes> {
+        let mut sizes = Vec::new();
         let mut dice = Dice::new(self.seed ^ 0x5a7e);
         // The kind of program has a generator of its own, so that its shares leave all other draws as they are.
         let mut program_dice = Dice::new(self.seed ^ 0x7a1_0000_0000);
         for job in jobs {
             let gb_per_gpu = dice.choose(&self.load.state_gb).unwrap_or(0.0);
+            let dump_gb = gb_per_gpu * f64::from(job.gpus.max(1));
+            sizes.push(StateSizes::new((dump_gb * 1e9) as u64, (gb_per_gpu * 1e9) as u64));
             let is_unsavable = dice.percent(self.load.unsavable_percent);
             let would_use_nccl = program_dice.percent(self.load.nccl_percent.into());
             job.save_takes = if is_unsavable || (would_use_nccl && job.gpus > 1) {
                 None
             } else {
-                Some(self.checkpoint.transfer_takes(gb_per_gpu * f64::from(job.gpus.max(1))))
+                Some(self.checkpoint.transfer_takes(dump_gb))
             };
             if job.gpus > 0 && job.patience.is_none() {
                 job.files = self.draw_file_saves(gb_per_gpu, &mut program_dice);
@@ -444,6 +503,7 @@ impl CampusDescription {
                 job.vram = Some(MemoryMib(((gb_per_gpu * 1024.0) as u64).max(1)));
             }
         }
+        sizes
     }
 
     /// Draws whether a batch job is a training, and whether it saves itself.
@@ -462,12 +522,13 @@ impl CampusDescription {
         }
     }
 
-    /// Expands the groups into single machines, each with its absences within `length`.
-    fn generate_machines(&self, length: f64) -> Result<Vec<Machine>, String> {
+    /// Expands the groups into single machines, each with its absences within `length`, and with its group.
+    fn generate_machines(&self, length: f64) -> Result<Vec<(Machine, &MachineGroup)>, String> {
         let mut machines = Vec::new();
         let mut names = BTreeSet::new();
         let mut dice = Dice::new(self.seed);
         let mut processor_dice = Dice::new(self.seed ^ 0xc9_0000_0000);
+        let mut owner_dice = Dice::new(self.seed ^ 0x8a_0000_0000);
         let mut departures = 0;
         for group in &self.machines {
             let memory = MemoryMib(memory::parse_mib(&group.memory).map_err(|error| group.error(error))?);
@@ -479,11 +540,14 @@ impl CampusDescription {
                 if !names.insert(name.clone()) {
                     return Err(group.error(format!("{name} is named twice")));
                 }
-                let absences = group.draw_absences(length, &mut dice);
+                let mut absences = group.draw_absences(length, &mut dice);
+                if let Some(owner) = &group.owner {
+                    absences = owner.add_stays(absences, length, &mut owner_dice);
+                }
                 departures += absences.len();
                 check_range("the number of departures", departures as f64, 0.0, JOBS_MAX as f64)?;
                 let drawn = processor_dice.choose(&Vec::from_iter(&self.processors));
-                machines.push(Machine {
+                let machine = Machine {
                     processor: group.processor.as_ref().or(drawn).cloned().unwrap_or_default(),
                     name,
                     lab: group.lab.clone(),
@@ -494,7 +558,8 @@ impl CampusDescription {
                     driver: group.driver.clone(),
                     gpu_memory: Some(MemoryMib(u64::from(group.gpu_gb) << 10)),
                     absences,
-                });
+                };
+                machines.push((machine, group));
             }
         }
         Ok(machines)

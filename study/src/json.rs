@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     arms::ArmResult,
     figures::{Figures, LabFigures},
-    measures::measures_of,
+    measures::{DEPOT_MEASURES, Quantity, measures_of},
     seeds::SeedResult,
     text::hours,
 };
@@ -84,6 +84,17 @@ fn arm(run: &ArmResult) -> Value {
         "sessions": run.outcome.sessions,
         "sessions_served": run.outcome.sessions_served,
         "checkpoint_hours": hours(run.outcome.saving_ms),
+        "depot": run.outcome.depot.map(|_| depot(run)),
         "figures": figures(&run.figures),
     })
+}
+
+fn depot(run: &ArmResult) -> Value {
+    let mut object = Map::new();
+    for row in &DEPOT_MEASURES {
+        let value = row.measure.value(run, &[]);
+        let value = if row.quantity == Quantity::Count { json!(value.map(|count| count as u64)) } else { json!(value) };
+        object.insert(row.key.to_owned(), value);
+    }
+    Value::Object(object)
 }

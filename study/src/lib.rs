@@ -15,11 +15,13 @@
 
 pub mod arms;
 pub mod campus;
+mod depot;
 pub mod figures;
 mod former;
 pub mod gpu_use;
 pub mod json;
 mod measures;
+mod owners;
 pub mod seeds;
 mod sessions;
 pub mod svg;

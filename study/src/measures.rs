@@ -46,6 +46,18 @@ pub(crate) enum Measure {
     LessLost,
     CheckpointHours,
     LessLostWithCheckpoints,
+    SentAfterReturn,
+    MedianUntilSafe,
+    LongestUntilSafe,
+    StatesGivenUp,
+    GivenUpForQuota,
+    GivenUpAtPowerOff,
+    GivenUpAfterGrace,
+    PeriodicRefused,
+    UploadUtilisation,
+    DownloadUtilisation,
+    LinkFull,
+    DiskFull,
 }
 
 /// A measure with its names.
@@ -63,10 +75,29 @@ const fn row(measure: Measure, key: &'static str, label: &'static str, quantity:
 }
 
 /// Returns the measures by which these arms are compared, in the order of the table.
-pub(crate) fn measures_of(seeds: &[&[ArmResult]]) -> &'static [MeasureRow] {
+pub(crate) fn measures_of(seeds: &[&[ArmResult]]) -> Vec<&'static MeasureRow> {
     let has_idle_sessions = seeds.iter().copied().flatten().any(|run| run.outcome.idle_sessions.is_some());
-    if has_idle_sessions { &SESSION_MEASURES } else { &MEASURES }
+    let mut rows = Vec::from_iter(if has_idle_sessions { &SESSION_MEASURES[..] } else { &MEASURES[..] });
+    if seeds.iter().copied().flatten().any(|run| run.outcome.depot.is_some()) {
+        rows.extend(&DEPOT_MEASURES);
+    }
+    rows
 }
+
+pub(crate) const DEPOT_MEASURES: [MeasureRow; 12] = [
+    row(Measure::SentAfterReturn, "sent_after_return", "jobs sent after an owner's return", Quantity::Count),
+    row(Measure::MedianUntilSafe, "median_until_safe_s", "  median time until safe", Quantity::Seconds),
+    row(Measure::LongestUntilSafe, "max_until_safe_s", "  longest", Quantity::Seconds),
+    row(Measure::StatesGivenUp, "states_given_up", "states given up", Quantity::Count),
+    row(Measure::GivenUpForQuota, "given_up_for_quota", "  no room in the quota", Quantity::Count),
+    row(Measure::GivenUpAtPowerOff, "given_up_at_power_off", "  machine off too early", Quantity::Count),
+    row(Measure::GivenUpAfterGrace, "given_up_after_grace", "  not written within the grace", Quantity::Count),
+    row(Measure::PeriodicRefused, "periodic_refused", "periodic states without room", Quantity::Count),
+    row(Measure::UploadUtilisation, "upload_utilisation", "depot's link, used by uploads", Quantity::Fraction),
+    row(Measure::DownloadUtilisation, "download_utilisation", "  by downloads", Quantity::Fraction),
+    row(Measure::LinkFull, "link_full_s", "  at its limit for", Quantity::Seconds),
+    row(Measure::DiskFull, "disk_full_s", "depot's disk, at its limit for", Quantity::Seconds),
+];
 
 const SESSION_MEASURES: [MeasureRow; 13] = [
     row(Measure::Sessions, "sessions", "interactive sessions", Quantity::Count),
@@ -165,8 +196,10 @@ impl Measure {
     }
 
     /// Returns the value in `run`, which is one of `arms`.
-    fn value(self, run: &ArmResult, arms: &[ArmResult]) -> Option<f64> {
+    pub fn value(self, run: &ArmResult, arms: &[ArmResult]) -> Option<f64> {
         let total: &LabFigures = &run.figures.total;
+        let depot = run.outcome.depot;
+        let period_ms = run.figures.until.0 - run.figures.from.0;
         match self {
             Self::Utilisation => run.figures.utilisation(total),
             Self::UsefulUtilisation => run.useful(),
@@ -199,6 +232,18 @@ impl Measure {
             Self::LessLostWithCheckpoints => {
                 less_than_requeue(run, arms, |arm| arm.figures.total.lost_ms + arm.outcome.saving_ms)
             }
+            Self::SentAfterReturn => Some(depot?.sent_after_return as f64),
+            Self::MedianUntilSafe => Some(depot?.median_until_safe? as f64 / 1000.0),
+            Self::LongestUntilSafe => Some(depot?.longest_until_safe? as f64 / 1000.0),
+            Self::StatesGivenUp => Some(depot?.given_up() as f64),
+            Self::GivenUpForQuota => Some(depot?.given_up_for_quota as f64),
+            Self::GivenUpAtPowerOff => Some(depot?.given_up_at_power_off as f64),
+            Self::GivenUpAfterGrace => Some(depot?.given_up_after_grace as f64),
+            Self::PeriodicRefused => Some(depot?.periodic_refused as f64),
+            Self::UploadUtilisation => ratio(depot?.upload_ms, period_ms),
+            Self::DownloadUtilisation => ratio(depot?.download_ms, period_ms),
+            Self::LinkFull => Some(depot?.link_full_ms as f64 / 1000.0),
+            Self::DiskFull => Some(depot?.disk_full_ms as f64 / 1000.0),
         }
     }
 }

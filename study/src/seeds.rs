@@ -122,9 +122,9 @@ impl Study<'_> {
     fn simulate(&self, task: &Task, queue: &TaskQueue<'_>) -> Result<ArmResult, String> {
         let mut description = self.description.clone();
         description.seed = task.seed;
-        let campus = description.campus(self.trace.map(<[CampusJob]>::to_vec))?;
+        let (campus, depot) = description.campus_with_depot(self.trace.map(<[CampusJob]>::to_vec))?;
         let mut counted = 0;
-        ArmResult::new(&campus, task.arm, &mut |fraction| {
+        ArmResult::with_depot(&campus, depot.as_ref(), task.arm, &mut |fraction| {
             let steps = (fraction * PROGRESS_STEPS as f64) as u64;
             if steps > counted {
                 queue.add_progress(steps - counted);

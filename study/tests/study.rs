@@ -9,7 +9,7 @@ use gpun_study::{
     campus::{CampusDescription, EXAMPLE},
     figures::Moves,
     json,
-    seeds::Study,
+    seeds::{SeedResult, Study},
     svg, text,
     trace::{self, ReadOptions, Trace},
 };
@@ -235,6 +235,13 @@ fn a_campus_that_cannot_be_is_refused_with_the_cause() {
         ("load.training_percent = 101\n[[machine]]\nname = \"a\"", "load.training_percent is 101"),
         ("load.self_saving_minutes = 0\n[[machine]]\nname = \"a\"", "load.self_saving_minutes is 0"),
         ("checkpoint.step_s = [0]\n[[machine]]\nname = \"a\"", "checkpoint.step_s is 0"),
+        ("depot.link_gbit_s = 0\n[[machine]]\nname = \"a\"", "depot.link_gbit_s is 0"),
+        ("depot.disk_mb_per_s = inf\n[[machine]]\nname = \"a\"", "depot.disk_mb_per_s is inf"),
+        ("depot.user_gib = -1\n[[machine]]\nname = \"a\"", "depot.user_gib is -1"),
+        ("[[machine]]\nname = \"a\"\nlink_gbit_s = 1", "link_gbit_s has no effect without a depot"),
+        ("[depot]\n[[machine]]\nname = \"a\"\nshutdown_percent = 101", "shutdown_percent of the machine \"a\" is 101"),
+        ("[[machine]]\nname = \"a\"\nowner.returns_hour = 25", "owner.returns_hour of the machine \"a\" is 25"),
+        ("[[machine]]\nname = \"a\"\nowner = \"ann\"", "expected a table such as"),
         ("days = 1e9\n[[machine]]\nname = \"a\"", "the number of days"),
     ];
     for (text, expected) in rows {
@@ -398,6 +405,69 @@ fn idle_sessions_have_their_share_of_pauses_and_leave_the_other_jobs_as_they_are
 
     let batch_only = trace::read("submit,runtime,gpus\n0,3h,1\n", false).unwrap();
     assert!(description.campus(Some(batch_only)).unwrap_err().contains("no sessions"));
+}
+
+#[test]
+fn an_owner_returns_each_day_and_no_absences_overlap() {
+    let describe = |keys: &str| {
+        let text = format!("days = 20\n[[machine]]\nname = \"a\"\nowner.within_minutes = 30\n{keys}");
+        let trace = trace::read("submit,runtime\n0,60\n", false).unwrap();
+        CampusDescription::parse(&text).unwrap().campus(Some(trace)).unwrap().machines.remove(0).absences
+    };
+    let stays = describe("");
+    assert_eq!(stays.len(), 20);
+    for (day, stay) in (0..).zip(&stays) {
+        assert!((0..=HOUR_MS / 2).contains(&(stay.from - (24 * day + 8) * HOUR_MS)));
+        assert_eq!((stay.until - stay.from, stay.with_notice), (9 * HOUR_MS, true));
+    }
+
+    let absences = describe("crashes_per_week = 20");
+    assert!(absences.len() > 20 && absences.windows(2).all(|pair| pair[0].until < pair[1].from));
+    assert!(stays.iter().all(|stay| absences.iter().any(|away| away.from <= stay.from && stay.until <= away.until)));
+}
+
+/// Simulates the example of a morning without periodic states, and with each pair of texts replaced.
+fn simulate_morning(changes: &[(&str, &str)]) -> Vec<SeedResult> {
+    // Only a machine with a lab has periodic states.
+    let mut text = include_str!("../../examples/morning.toml").replace("lab = \"campus\"", "");
+    for (old, new) in changes {
+        assert!(text.contains(old), "{old}");
+        text = text.replace(old, new);
+    }
+    let description = CampusDescription::parse(&text).unwrap();
+    Study { description: &description, trace: None, arms: &ARMS[2..], seeds: 1 }.run(&|_| {}).unwrap()
+}
+
+#[test]
+fn the_morning_takes_as_long_as_the_depot_needs_for_its_bytes() {
+    let at_once = ("within_minutes = 60", "within_minutes = 0");
+    // The median and the longest minutes are those of a separate fluid model of 200 states, which have 6.7 TB. The
+    // example's have 7.1 TB.
+    let rows: [(&[(&str, &str)], [f64; 2]); 3] = [
+        (&[at_once], [79.0, 96.0]),
+        (&[], [34.0, 67.0]),
+        (&[at_once, ("disk_mb_per_s = 2000", "disk_mb_per_s = 500")], [186.0, 225.0]),
+    ];
+    for (changes, expected) in rows {
+        let depot = &json::study(&simulate_morning(changes))["arms"][0]["depot"];
+        assert_eq!((depot["sent_after_return"].as_u64(), depot["states_given_up"].as_u64()), (Some(200), Some(0)));
+        for (key, minutes) in ["median_until_safe_s", "max_until_safe_s"].into_iter().zip(expected) {
+            let factor = depot[key].as_f64().unwrap() / 60.0 / minutes;
+            assert!((1.0..1.1).contains(&factor), "{changes:?} {key}: {factor}");
+        }
+    }
+}
+
+#[test]
+fn the_table_says_why_states_were_given_up_only_if_there_is_a_depot() {
+    let results =
+        simulate_morning(&[("[1-200]", "[1-9]"), ("link_gbit_s = 1\n", "link_gbit_s = 0.1\nshutdown_percent = 100\n")]);
+    let table = text::study(&results);
+    assert!(table.lines().any(|line| line.starts_with("  machine off too early") && line.ends_with(" 9")), "{table}");
+    assert_eq!(json::study(&results)["ranges"][0]["given_up_at_power_off"]["max"], 9.0);
+
+    let runs = simulate_two_labs();
+    assert!(!text::arms(&runs).contains("depot") && json::arms(&runs)["arms"][0]["depot"].is_null());
 }
 
 fn rounded_hours(ms: u64) -> u64 {
