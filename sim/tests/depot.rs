@@ -39,6 +39,8 @@ struct Simulation {
     resumed: Vec<Ms>,
     /// The minutes at which jobs have completed.
     completed: Vec<Ms>,
+    /// The minutes at which those jobs got their last nodes.
+    last_placed: Vec<Ms>,
 }
 
 fn minutes(ms: Ms) -> Ms {
@@ -66,25 +68,26 @@ impl Scenario {
 
     fn simulate(&self, arm: Arm) -> Simulation {
         let mut completed = Vec::new();
+        let mut last_placed = Vec::new();
         let mut on_record = |record: AttemptRecord| {
             let job = &record.view.job;
             if job.state == JobState::Completed {
                 completed.push(minutes(job.ended.unwrap().0 - START.0));
+                last_placed.push(minutes(job.run.as_ref().unwrap().placed.0 - START.0));
             }
         };
         let (outcome, restarts) =
             campus::run_with_depot(&self.campus, &self.depot, arm, &mut on_record, &mut |_| {}).unwrap();
         let resumed = restarts.iter().map(|restart| minutes(restart.resumed)).collect();
-        Simulation { outcome, depot: outcome.depot.unwrap(), resumed, completed }
+        Simulation { outcome, depot: outcome.depot.unwrap(), resumed, completed, last_placed }
     }
 }
 
 #[test]
-fn a_free_node_downloads_a_dump_while_the_source_uploads() {
-    // The planner chooses no next node for a job that leaves without a dump.
-    for (work, completed) in [(job(2 * HOUR), 130), (training(2 * HOUR), 140)] {
+fn a_free_node_downloads_a_state_while_the_source_uploads() {
+    for work in [job(2 * HOUR), training(2 * HOUR)] {
         let run = Scenario::new(2, vec![work.clone()]).drain(0, HOUR, 9 * HOUR).simulate(Arm::Defaults);
-        assert_eq!((run.resumed, run.completed), (vec![60], vec![completed]), "{work:?}");
+        assert_eq!((run.resumed, run.completed), (vec![60], vec![130]), "{work:?}");
         assert_eq!(run.depot.longest_until_safe.map(minutes), Some(10));
         assert_eq!(minutes(run.depot.download_ms), 10);
     }
@@ -92,8 +95,11 @@ fn a_free_node_downloads_a_dump_while_the_source_uploads() {
 
 #[test]
 fn a_job_without_a_free_node_downloads_when_it_gets_one() {
-    let run = Scenario::new(1, vec![job(2 * HOUR)]).drain(0, HOUR, 2 * HOUR).simulate(Arm::Defaults);
-    assert_eq!((run.resumed, run.completed), (vec![60], vec![190]));
+    // A row has the minute at which the job is placed again. A training's save is fetched before that.
+    for (work, placed) in [(job(2 * HOUR), 120), (training(2 * HOUR), 130)] {
+        let run = Scenario::new(1, vec![work]).drain(0, HOUR, 2 * HOUR).simulate(Arm::Defaults);
+        assert_eq!((run.resumed, run.last_placed, run.completed), (vec![60], vec![placed], vec![190]));
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use gpun_core::{
     accounting::{AssociationChange, Change, Limit, Rule, Tres, change::AssociationKey, limit::LimitEdit},
     checkpoint::CheckpointOptions,
     command::{Act, Blob, Identity, Submit},
+    depot::{PinnedImage, Workspace},
     gpu::{Gpu, GpuModel, SHARD},
     interval::INTERVAL_MIN_S,
     job::Owner,
@@ -26,13 +27,14 @@ use super::{Arm, Budgets, Campus, CampusJob, Machine};
 pub(super) struct CommandBuilder<'a> {
     campus: &'a Campus,
     arm: Arm,
+    has_depot: bool,
     uids: BTreeMap<&'a str, u32>,
 }
 
 impl<'a> CommandBuilder<'a> {
-    pub fn new(campus: &'a Campus, arm: Arm) -> Self {
+    pub fn new(campus: &'a Campus, arm: Arm, has_depot: bool) -> Self {
         let users: BTreeSet<&str> = campus.work.iter().map(|work| work.user.as_str()).collect();
-        Self { campus, arm, uids: users.into_iter().zip(1000..).collect() }
+        Self { campus, arm, has_depot, uids: users.into_iter().zip(1000..).collect() }
     }
 
     /// Returns the commands that create the settings, partitions, accounts and users.
@@ -75,6 +77,13 @@ impl<'a> CommandBuilder<'a> {
         let count = machine.gpus * machine.gpu_memory.map_or(0, |memory| (memory.0 >> 10) as u32);
         if self.arm.has_slices() && count > 0 {
             inventory.gres.push(GresInventory { name: SHARD.to_owned(), kind: None, count, files: Vec::new() });
+        }
+        if self.has_depot {
+            inventory.has_depot = true;
+            inventory.seals = true;
+            inventory.expects_jobs = true;
+            inventory.fetches_ahead = true;
+            inventory.fetches_saves = true;
         }
         inventory
     }
@@ -153,7 +162,7 @@ impl<'a> CommandBuilder<'a> {
         let gpus =
             (work.gpus > 0).then(|| GresRequest { name: name.to_owned(), kind: None, count: work.gpus, bare: false });
         let (gres, gres_total) = if fits_one_node { (gpus, None) } else { (None, gpus) };
-        let spec = JobSpec {
+        let mut spec = JobSpec {
             account: Some(work.lab.clone()),
             partitions: if self.arm == Arm::Alone { vec![work.lab.clone()] } else { Vec::new() },
             ntasks: Some(work.cpus.max(1)),
@@ -169,6 +178,9 @@ impl<'a> CommandBuilder<'a> {
         };
         let uid = self.uid(work);
         let digest = Digest([0; 32]);
+        if self.has_depot && fits_one_node {
+            seal(&mut spec, &self.campus.machines[0]);
+        }
         Command::Submit(Box::new(Submit {
             request: RequestId((number as u128).to_be_bytes()),
             owner: Owner { uid, gid: uid, user: user_name(uid), ..Owner::default() },
@@ -180,6 +192,16 @@ impl<'a> CommandBuilder<'a> {
             submitter: None,
         }))
     }
+}
+
+/// Gives a job an image and a workspace, which are empty and already in the depot.
+fn seal(spec: &mut JobSpec, submit_node: &Machine) {
+    let digest = Digest([1; 32]);
+    let image = PinnedImage { digest, bytes: 0, architectures: Vec::new(), is_sent: true, is_there: true, cuda: None };
+    let workspace = Workspace { porter: submit_node.name.clone(), list: Some(digest), ..Workspace::default() };
+    spec.container_image = Some("/image".into());
+    spec.image = Some(Box::new(image));
+    spec.workspace = Some(Box::new(workspace));
 }
 
 /// Returns the change that sets a limit on the GPUs of `lab`.

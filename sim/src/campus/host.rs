@@ -207,6 +207,7 @@ impl Host {
         match reply {
             DepotReply::Stored(kind) => self.end_upload(key, kind, true, programs, now),
             DepotReply::NoRoom(kind) => self.end_upload(key, kind, false, programs, now),
+            DepotReply::Fetched => self.node.report_fetch(key.job),
             DepotReply::Downloaded => {
                 if let Some(container) = self.containers.get_mut(&key) {
                     container.starts = now + container.restore_takes();

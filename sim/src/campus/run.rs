@@ -9,6 +9,7 @@ use gpun_control::{self as control, Leader, Now, StreamId};
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome as CommandOutcome, State, TimeMs,
     command::{Act, ENTRY_VERSION, Identity, JobRef},
+    depot::DepotEvent,
     gpu::SHARD,
     history::{self, AttemptRecord},
     job::JobState,
@@ -142,7 +143,7 @@ impl<'a> CampusRun<'a> {
             campus,
             budgets,
             gpu_time: UsedTime::default(),
-            commands: CommandBuilder::new(campus, arm),
+            commands: CommandBuilder::new(campus, arm, depot.is_some()),
             records: RecordSink { on_record, completed: BTreeMap::new(), just_recorded: Vec::new() },
             now: 0,
             agenda,
@@ -333,8 +334,7 @@ impl<'a> CampusRun<'a> {
         let machine = &self.campus.machines[index];
         let now = self.now;
         let taken_back = leave.is_some().then(|| eviction_notice(self.wall()));
-        let expects_jobs = self.depot.is_some();
-        let inventory = Inventory { taken_back, expects_jobs, ..self.commands.inventory(machine) };
+        let inventory = Inventory { taken_back, ..self.commands.inventory(machine) };
         match &mut self.depot {
             Some(depot) if leave.is_some() => depot.take_back(node, now),
             Some(depot) => depot.lend(node),
@@ -385,6 +385,11 @@ impl<'a> CampusRun<'a> {
         let due = self.state.preempted().filter_map(|job| job.preempted).map(|preemption| preemption.due().0 - START.0);
         self.agenda.extend(due.filter(|due| *due > self.now).map(|due| (due, CampusEvent::Due)));
         self.notify_leader(control::Event::Applied);
+        // A sealed job's results come home at once.
+        let returning = self.state.undelivered().find(|job| job.is_returning()).map(|job| job.id);
+        if let Some(job) = returning {
+            self.apply(vec![Command::Act { who: Identity::ROOT, act: Act::Depot(DepotEvent::Delivered(job)) }]);
+        }
         outcomes
     }
 
@@ -441,7 +446,12 @@ impl<'a> CampusRun<'a> {
             control::Act::Send { node, document, launches, .. } => {
                 if let Some(depot) = &mut self.depot {
                     for arrival in &document.arrivals {
-                        depot.expect(arrival.expected.job, node, self.now);
+                        if self.state.open_arrival(node, arrival.expected.job).is_some() {
+                            depot.fetch_dump(arrival.expected.job, node, self.now);
+                        }
+                    }
+                    for fetch in &document.fetches {
+                        depot.fetch_save(fetch.job, node, self.now);
                     }
                 }
                 let launches = launches
@@ -495,8 +505,7 @@ impl<'a> CampusRun<'a> {
         let training_step = if job.spec.saves_training() { work.files.training_step } else { None };
         let inventory = &self.state.node(node)?.inventory;
         let shards = run.allocs.first()?.gres.iter().find(|gres| gres.name == SHARD);
-        // A sealed job has one node.
-        let depot = if run.allocs.len() == 1 { self.depot.as_ref() } else { None };
+        let depot = if job.spec.is_sealed() { self.depot.as_ref() } else { None };
         let program = ProgramSpec {
             sealed: depot.and_then(|depot| depot.sizes(key.job)),
             runs: work.runs,

@@ -1,8 +1,8 @@
 //! Simulates the way of sealed jobs' states to the depot and back. A *state* is a dump of memory or a training's save.
 //!
 //! Hosts send [`DepotRequest`]s and get [`DepotReply`]s. A state that fits its user's [`quota`] becomes a transfer on the
-//! [`links`], which share their [`rates`]. A node that expects a job begins its download during the upload. That download
-//! is a transfer like any other: it could overtake the upload on a faster link, but the job starts only after both.
+//! [`links`], which share their [`rates`]. A node fetches a state ahead when its desired document says so, which can be
+//! during the upload. That download could overtake the upload on a faster link, but the job starts only after both.
 
 mod links;
 mod quota;
@@ -11,7 +11,7 @@ mod spec;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gpun_core::{JobId, NodeId};
+use gpun_core::{JobId, NodeId, prefetch::ATTEMPT_AHEAD};
 use gpun_node::agent::Key;
 
 pub use self::spec::{Depot, DepotOutcome, StateSizes};
@@ -46,6 +46,7 @@ pub(super) enum DepotRequest {
     StopUpload(StateKind),
     /// Asks for the job's newest state of this kind. If there is none, the reply comes at once.
     Download(StateKind),
+    /// Stops the downloads to this host, and forgets those that are complete.
     StopDownload,
     /// The job was killed while it wrote a state.
     KilledWhileSaving,
@@ -56,12 +57,14 @@ pub(super) enum DepotReply {
     Stored(StateKind),
     NoRoom(StateKind),
     Downloaded,
+    /// A fetch ahead that the planner has ordered is over, with or without the save.
+    Fetched,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Transfer {
     Upload(JobId, StateKind),
-    Download(JobId),
+    Download(JobId, StateKind, NodeId),
 }
 
 /// Tells the states of all jobs apart.
@@ -80,11 +83,12 @@ struct Upload {
 
 #[derive(Debug, Clone, Copy)]
 struct Download {
-    node: NodeId,
     state: StateId,
     is_complete: bool,
-    /// The attempt that waits for it. `None` means that the node only expects the job.
+    /// The attempt that waits for it. `None` means that the node fetches ahead.
     launch: Option<Key>,
+    /// Whether the planner waits for it.
+    is_ordered: bool,
 }
 
 #[derive(Debug)]
@@ -93,7 +97,7 @@ struct SealedJob {
     sizes: StateSizes,
     stored: BTreeMap<StateKind, StateId>,
     uploads: BTreeMap<StateKind, Upload>,
-    download: Option<Download>,
+    downloads: BTreeMap<(StateKind, NodeId), Download>,
 }
 
 impl SealedJob {
@@ -102,6 +106,11 @@ impl SealedJob {
             StateKind::Dump => self.sizes.dump,
             StateKind::Save => self.sizes.save,
         }
+    }
+
+    /// Returns the state that the job is sending after it has left its node.
+    fn leaving_state(&self, kind: StateKind) -> Option<StateId> {
+        self.uploads.get(&kind).filter(|upload| upload.occasion == Occasion::Leaving).map(|upload| upload.state)
     }
 }
 
@@ -137,15 +146,17 @@ impl<'a> SimDepot<'a> {
     /// Adds the job that has this index in the load.
     pub fn add_job(&mut self, id: JobId, index: usize, uid: u32) {
         let sizes = self.spec.state_sizes[index];
-        self.jobs
-            .insert(id, SealedJob { uid, sizes, stored: BTreeMap::new(), uploads: BTreeMap::new(), download: None });
+        self.jobs.insert(
+            id,
+            SealedJob { uid, sizes, stored: BTreeMap::new(), uploads: BTreeMap::new(), downloads: BTreeMap::new() },
+        );
     }
 
     /// Removes a job that is over, with its states.
     pub fn remove_job(&mut self, id: JobId, now: Ms) {
         self.stop_upload(id, StateKind::Dump, now);
         self.stop_upload(id, StateKind::Save, now);
-        self.stop_download(id, now);
+        self.stop_downloads(id, now, |_, _| true);
         self.quotas.release(id);
         self.jobs.remove(&id);
     }
@@ -159,7 +170,7 @@ impl<'a> SimDepot<'a> {
             DepotRequest::Upload(kind, occasion) => self.upload(node, key, kind, occasion, now),
             DepotRequest::StopUpload(kind) => self.stop_upload(key.job, kind, now),
             DepotRequest::Download(kind) => self.download(node, key, kind, now),
-            DepotRequest::StopDownload => self.stop_download(key.job, now),
+            DepotRequest::StopDownload => self.stop_downloads(key.job, now, |(_, to), _| to == node),
             DepotRequest::KilledWhileSaving if self.taken_back.contains_key(&node) => {
                 self.outcome.given_up_after_grace += 1;
             }
@@ -167,11 +178,20 @@ impl<'a> SimDepot<'a> {
         }
     }
 
-    /// Lets a node download the state with which a job is leaving another. Repeating that changes nothing.
-    pub fn expect(&mut self, id: JobId, node: NodeId, now: Ms) {
-        let Some(job) = self.jobs.get(&id) else { return };
-        if let Some((&kind, upload)) = job.uploads.iter().find(|(_, upload)| upload.occasion == Occasion::Leaving) {
-            self.ensure_download(id, node, kind, upload.state, now);
+    /// Lets the one node that expects a job download the dump with which that is leaving. Repeating it changes nothing.
+    pub fn fetch_dump(&mut self, id: JobId, node: NodeId, now: Ms) {
+        let Some(state) = self.jobs.get(&id).and_then(|job| job.leaving_state(StateKind::Dump)) else { return };
+        self.stop_downloads(id, now, |(kind, to), _| kind == StateKind::Dump && to != node);
+        self.ensure_download(id, node, StateKind::Dump, state, now);
+    }
+
+    /// Carries out the planner's order to fetch the save from which a job starts next. The order may be repeated.
+    pub fn fetch_save(&mut self, id: JobId, node: NodeId, now: Ms) {
+        let kind = StateKind::Save;
+        let state = self.jobs.get(&id).and_then(|job| job.leaving_state(kind).or(job.stored.get(&kind).copied()));
+        match state.and_then(|state| self.ensure_download(id, node, kind, state, now)) {
+            Some(download) if !download.is_complete => download.is_ordered = true,
+            _ => self.replies.push_back(fetched(id, node)),
         }
     }
 
@@ -216,7 +236,7 @@ impl<'a> SimDepot<'a> {
         while let Some(transfer) = self.links.take_ended(now) {
             match transfer {
                 Transfer::Upload(id, kind) => self.complete_upload(id, kind, now),
-                Transfer::Download(id) => self.complete_download(id),
+                Transfer::Download(id, kind, node) => self.complete_download(id, kind, node),
             }
         }
         self.replies.pop_front()
@@ -246,7 +266,7 @@ impl<'a> SimDepot<'a> {
     fn admit(&mut self, transfer: Transfer, node: NodeId, bytes: u64, now: Ms) {
         let direction = match transfer {
             Transfer::Upload(..) => Direction::Up,
-            Transfer::Download(_) => Direction::Down,
+            Transfer::Download(..) => Direction::Down,
         };
         let rate = self.spec.node_link_rates[super::machine_of(node)];
         self.links.open(transfer, NodeLink { node, direction, rate }, bytes, now);
@@ -289,52 +309,70 @@ impl<'a> SimDepot<'a> {
         if job.stored.is_empty() && job.uploads.is_empty() {
             self.quotas.release(id);
         }
-        if job.download.is_some_and(|download| download.state == upload.state) {
-            self.stop_download(id, now);
-        }
+        self.stop_downloads(id, now, |_, download| download.state == upload.state);
     }
 
     fn download(&mut self, node: NodeId, key: Key, kind: StateKind, now: Ms) {
-        match self.jobs.get(&key.job).and_then(|job| job.stored.get(&kind)) {
-            Some(&state) => self.ensure_download(key.job, node, kind, state, now),
-            None => self.stop_download(key.job, now),
-        }
-        match self.jobs.get_mut(&key.job).and_then(|job| job.download.as_mut()) {
+        let state = self.jobs.get(&key.job).and_then(|job| job.stored.get(&kind).copied());
+        self.stop_downloads(key.job, now, |(other, to), _| other == StateKind::Dump && to != node);
+        match state.and_then(|state| self.ensure_download(key.job, node, kind, state, now)) {
             Some(download) if !download.is_complete => download.launch = Some(key),
             _ => self.replies.push_back((node, key, DepotReply::Downloaded)),
         }
     }
 
-    /// Begins a download in place of the job's last one, unless that is of the same state and to the same node.
-    fn ensure_download(&mut self, id: JobId, node: NodeId, kind: StateKind, state: StateId, now: Ms) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        if job.download.is_some_and(|download| download.node == node && download.state == state) {
+    /// Returns a node's download of a state. If there is none, one begins in place of that of an earlier state.
+    fn ensure_download(
+        &mut self,
+        id: JobId,
+        node: NodeId,
+        kind: StateKind,
+        state: StateId,
+        now: Ms,
+    ) -> Option<&mut Download> {
+        let job = self.jobs.get_mut(&id)?;
+        if job.downloads.get(&(kind, node)).is_none_or(|download| download.state != state) {
+            let download = Download { state, is_complete: false, launch: None, is_ordered: false };
+            job.downloads.insert((kind, node), download);
+            let bytes = job.bytes(kind);
+            self.links.close(Transfer::Download(id, kind, node), now);
+            self.admit(Transfer::Download(id, kind, node), node, bytes, now);
+        }
+        self.jobs.get_mut(&id)?.downloads.get_mut(&(kind, node))
+    }
+
+    fn complete_download(&mut self, id: JobId, kind: StateKind, node: NodeId) {
+        let Some(download) = self.jobs.get_mut(&id).and_then(|job| job.downloads.get_mut(&(kind, node))) else {
             return;
-        }
-        job.download = Some(Download { node, state, is_complete: false, launch: None });
-        let bytes = job.bytes(kind);
-        self.links.close(Transfer::Download(id), now);
-        self.admit(Transfer::Download(id), node, bytes, now);
-    }
-
-    fn complete_download(&mut self, id: JobId) {
-        let Some(download) = self.jobs.get_mut(&id).and_then(|job| job.download.as_mut()) else { return };
+        };
         download.is_complete = true;
-        self.replies.extend(download.launch.take().map(|key| (download.node, key, DepotReply::Downloaded)));
-    }
-
-    fn stop_download(&mut self, id: JobId, now: Ms) {
-        if let Some(job) = self.jobs.get_mut(&id) {
-            job.download = None;
+        self.replies.extend(download.launch.take().map(|key| (node, key, DepotReply::Downloaded)));
+        if std::mem::take(&mut download.is_ordered) {
+            self.replies.push_back(fetched(id, node));
         }
-        self.links.close(Transfer::Download(id), now);
     }
 
-    fn stop_downloads_to(&mut self, node: NodeId, now: Ms) {
-        for (id, job) in &mut self.jobs {
-            if job.download.take_if(|download| download.node == node).is_some() {
-                self.links.close(Transfer::Download(*id), now);
+    /// Removes the downloads of a job that `is_stopped` selects. A fetch that fails counts as over.
+    fn stop_downloads(&mut self, id: JobId, now: Ms, is_stopped: impl Fn((StateKind, NodeId), &Download) -> bool) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        for ((kind, node), download) in job.downloads.extract_if(.., |key, download| is_stopped(*key, download)) {
+            self.links.close(Transfer::Download(id, kind, node), now);
+            if download.is_ordered {
+                self.replies.push_back(fetched(id, node));
             }
         }
     }
+
+    /// Removes the downloads of a machine that leaves. It gets the planner's orders again when it is back.
+    fn stop_downloads_to(&mut self, node: NodeId, now: Ms) {
+        for (id, job) in &mut self.jobs {
+            for ((kind, _), _) in job.downloads.extract_if(.., |(_, to), _| *to == node) {
+                self.links.close(Transfer::Download(*id, kind, node), now);
+            }
+        }
+    }
+}
+
+fn fetched(job: JobId, node: NodeId) -> (NodeId, Key, DepotReply) {
+    (node, Key { job, attempt: ATTEMPT_AHEAD }, DepotReply::Fetched)
 }
