@@ -121,6 +121,43 @@ fn uploads_share_the_depots_link_and_its_disk() {
 }
 
 #[test]
+fn a_machine_that_shuts_down_sends_before_those_with_shorter_states() {
+    // The depot's link needs 20 minutes for all states. The largest is on the machine that goes off after five.
+    let mut scenario = Scenario::new(20, vec![job(9 * HOUR); 20]);
+    scenario.depot.state_sizes = vec![StateSizes::new(GB, GB); 20];
+    scenario.depot.state_sizes[0].dump = GB + GB / 20;
+    for machine in 0..20 {
+        scenario = scenario.drain(machine, HOUR, 20 * HOUR);
+    }
+    scenario.depot.shutdowns.insert((0, HOUR));
+    for (skips_queue, given_up) in [(false, 0), (true, 1)] {
+        scenario.depot.skips_queue = skips_queue;
+        assert_eq!(scenario.simulate(Arm::Defaults).depot.given_up(), given_up);
+    }
+}
+
+#[test]
+fn a_job_that_a_node_expects_is_sent_first_and_downloaded_meanwhile() {
+    // Only the first job fits the one machine that stays. Without the queue, its upload ends last, after 201 minutes.
+    for work in [job(2 * HOUR), training(2 * HOUR)] {
+        let mut jobs = vec![CampusJob { cpus: 4, ..job(9 * HOUR) }; 20];
+        jobs[0] = work;
+        let mut scenario = Scenario::new(21, jobs);
+        scenario.depot.user_bytes = 1000 * GB;
+        scenario.depot.state_sizes[0] = StateSizes::new(11 * GB, 11 * GB);
+        scenario.campus.machines[20].cpus = 1;
+        scenario = scenario.drain(20, 0, HOUR / 2);
+        for machine in 0..20 {
+            scenario = scenario.drain(machine, HOUR, 20 * HOUR);
+        }
+        // It shares the link with three others, or with four during a trial.
+        let run = scenario.simulate(Arm::Defaults);
+        assert!(matches!(run.completed[..], [164..=175]), "{:?}", run.completed);
+        assert_eq!(minutes(run.depot.download_ms), 11);
+    }
+}
+
+#[test]
 fn a_shutdown_waits_five_minutes_and_then_the_job_goes_back_to_its_previous_state() {
     // The job moves from the first machine to the second, which is shut down. A row has the GB of its state.
     for (gb, is_lost) in [(4, false), (6, true)] {
@@ -184,6 +221,43 @@ fn a_job_on_several_nodes_saves_into_a_shared_folder() {
     let work = CampusJob { cpus: 2, gpus: 2, ..training(2 * HOUR) };
     let run = Scenario::new(2, vec![work]).drain(0, HOUR, 2 * HOUR).simulate(Arm::Defaults);
     assert_eq!((run.resumed, run.depot), (vec![60], DepotOutcome::default()));
+}
+
+/// Returns 200 machines at 1 Gbit/s, whose jobs have states of 10 to 60 GB. A third are trainings, which are sending
+/// periodic saves when the owners begin to return.
+fn morning(returns_within: Ms, disk_rate: u64) -> Scenario {
+    const GBIT_PER_S: u64 = GB / 8;
+    let mut dice = Dice::new(1);
+    let work = (0..200).map(|number| if number % 3 == 0 { training(20 * HOUR) } else { job(20 * HOUR) });
+    let mut scenario = Scenario::new(200, work.collect());
+    scenario.campus.length = 5 * HOUR;
+    scenario.depot.link_rate = 10 * GBIT_PER_S;
+    scenario.depot.node_link_rates.fill(GBIT_PER_S);
+    scenario.depot.disk_rate = disk_rate;
+    scenario.depot.user_bytes = 20_000 * GB;
+    for index in 0..200 {
+        let bytes = dice.range(10, 60) * GB;
+        scenario.depot.state_sizes[index] = StateSizes::new(bytes, bytes);
+        scenario = scenario.drain(index, 20 * MINUTE + dice.range(0, returns_within), 20 * HOUR);
+    }
+    scenario
+}
+
+#[test]
+fn the_queue_halves_the_median_time_until_the_jobs_of_a_morning_are_safe() {
+    for (returns_within, disk_rate) in [(0, 2 * GB), (HOUR, 2 * GB), (0, GB / 2), (HOUR, GB / 2)] {
+        let mut scenario = morning(returns_within, disk_rate);
+        let queued = scenario.simulate(Arm::Defaults).depot;
+        scenario.depot.skips_queue = true;
+        let unqueued = scenario.simulate(Arm::Defaults).depot;
+        let both = format!("{returns_within} {disk_rate}: {queued:?} {unqueued:?}");
+        let all_bytes: u64 = scenario.depot.state_sizes.iter().map(|sizes| sizes.dump).sum();
+        assert!(queued.upload_ms * scenario.depot.link_rate / 1000 > all_bytes + 300 * GB, "no periodic saves: {both}");
+        assert_eq!((queued.sent_after_return, queued.given_up()), (200, 0), "{both}");
+        assert!(queued.median_until_safe.unwrap() * 2 <= unqueued.median_until_safe.unwrap(), "{both}");
+        // The last job would be much later if the queue left the depot idle.
+        assert!(queued.longest_until_safe.unwrap() <= unqueued.longest_until_safe.unwrap() * 6 / 5, "{both}");
+    }
 }
 
 /// Returns a campus whose machines often leave during its first day, and whose links and quotas are small.

@@ -9,7 +9,7 @@ use gpun_study::{
     campus::{CampusDescription, EXAMPLE},
     figures::Moves,
     json,
-    seeds::{SeedResult, Study},
+    seeds::Study,
     svg, text,
     trace::{self, ReadOptions, Trace},
 };
@@ -426,20 +426,19 @@ fn an_owner_returns_each_day_and_no_absences_overlap() {
     assert!(stays.iter().all(|stay| absences.iter().any(|away| away.from <= stay.from && stay.until <= away.until)));
 }
 
-/// Simulates the example of a morning without periodic states, and with each pair of texts replaced.
-fn simulate_morning(changes: &[(&str, &str)]) -> Vec<SeedResult> {
-    // Only a machine with a lab has periodic states.
+/// Returns the example of a morning without periodic dumps, and with each pair of texts replaced.
+fn morning(changes: &[(&str, &str)]) -> CampusDescription {
+    // Only a machine with a lab has periodic dumps.
     let mut text = include_str!("../../examples/morning.toml").replace("lab = \"campus\"", "");
     for (old, new) in changes {
         assert!(text.contains(old), "{old}");
         text = text.replace(old, new);
     }
-    let description = CampusDescription::parse(&text).unwrap();
-    Study { description: &description, trace: None, arms: &ARMS[2..], seeds: 1 }.run(&|_| {}).unwrap()
+    CampusDescription::parse(&text).unwrap()
 }
 
 #[test]
-fn the_morning_takes_as_long_as_the_depot_needs_for_its_bytes() {
+fn a_morning_without_the_queue_takes_as_long_as_the_depot_needs_for_its_bytes() {
     let at_once = ("within_minutes = 60", "within_minutes = 0");
     // The median and the longest minutes are those of a separate fluid model of 200 states, which have 6.7 TB. The
     // example's have 7.1 TB.
@@ -449,7 +448,11 @@ fn the_morning_takes_as_long_as_the_depot_needs_for_its_bytes() {
         (&[at_once, ("disk_mb_per_s = 2000", "disk_mb_per_s = 500")], [186.0, 225.0]),
     ];
     for (changes, expected) in rows {
-        let depot = &json::study(&simulate_morning(changes))["arms"][0]["depot"];
+        let (campus, depot) = morning(changes).campus_with_depot(None).unwrap();
+        let mut depot = depot.unwrap();
+        depot.skips_queue = true;
+        let result = ArmResult::with_depot(&campus, Some(&depot), ARMS[2], &mut |_| {}).unwrap();
+        let depot = &json::arms(&[result])["arms"][0]["depot"];
         assert_eq!((depot["sent_after_return"].as_u64(), depot["states_given_up"].as_u64()), (Some(200), Some(0)));
         for (key, minutes) in ["median_until_safe_s", "max_until_safe_s"].into_iter().zip(expected) {
             let factor = depot[key].as_f64().unwrap() / 60.0 / minutes;
@@ -460,8 +463,9 @@ fn the_morning_takes_as_long_as_the_depot_needs_for_its_bytes() {
 
 #[test]
 fn the_table_says_why_states_were_given_up_only_if_there_is_a_depot() {
-    let results =
-        simulate_morning(&[("[1-200]", "[1-9]"), ("link_gbit_s = 1\n", "link_gbit_s = 0.1\nshutdown_percent = 100\n")]);
+    let description =
+        morning(&[("[1-200]", "[1-9]"), ("link_gbit_s = 1\n", "link_gbit_s = 0.1\nshutdown_percent = 100\n")]);
+    let results = Study { description: &description, trace: None, arms: &ARMS[2..], seeds: 1 }.run(&|_| {}).unwrap();
     let table = text::study(&results);
     assert!(table.lines().any(|line| line.starts_with("  machine off too early") && line.ends_with(" 9")), "{table}");
     assert_eq!(json::study(&results)["ranges"][0]["given_up_at_power_off"]["max"], 9.0);

@@ -185,6 +185,9 @@ impl<'a> CampusRun<'a> {
             while self.let_users_act() {
                 self.settle()?;
             }
+            if let Some(depot) = &mut self.depot {
+                depot.grant_turns(&self.state, self.now);
+            }
             let users = self.users.values().filter_map(SessionUser::next_action);
             let hosts = self.hosts.values().map(|host| host.wake);
             let agenda = self.agenda.first().map(|(when, _)| *when);

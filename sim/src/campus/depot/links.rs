@@ -1,5 +1,5 @@
 //! Moves the bytes of the open transfers between nodes and the depot, as a fluid: rates change only when a transfer
-//! opens or ends.
+//! opens, pauses, continues or ends.
 //!
 //! Transfers with the same direction and the same share of their node's link always have the same rate, and form a
 //! *lane*. A lane counts what each of its transfers has moved, and a transfer ends at a certain value of that counter. So
@@ -57,7 +57,10 @@ pub(super) struct LinkUse {
 #[derive(Debug)]
 pub(super) struct Links<T> {
     depot: DepotRates,
+    /// The transfers that run.
     link_of: BTreeMap<T, NodeLink>,
+    /// The others, with what each has left to move.
+    paused: BTreeMap<T, (NodeLink, Amount)>,
     /// The transfers on each link, with their entries in [`Lane::ends`].
     on_link: BTreeMap<NodeLink, BTreeMap<T, Amount>>,
     lanes: BTreeMap<LaneKey, Lane<T>>,
@@ -72,6 +75,7 @@ impl<T: Copy + Ord> Links<T> {
         Self {
             depot,
             link_of: BTreeMap::new(),
+            paused: BTreeMap::new(),
             on_link: BTreeMap::new(),
             lanes: BTreeMap::new(),
             bottlenecks: Bottlenecks::default(),
@@ -82,25 +86,55 @@ impl<T: Copy + Ord> Links<T> {
 
     /// Opens a transfer that is not open yet.
     pub fn open(&mut self, transfer: T, link: NodeLink, bytes: u64, now: Ms) {
-        self.pass_time(now);
-        self.link_of.insert(transfer, link);
-        let mut left = self.take_from_lane(link);
-        left.insert(transfer, Amount::from(bytes) * 1000);
-        self.put_into_lane(link, left);
-        self.set_rates();
+        self.run(transfer, link, Amount::from(bytes) * 1000, now);
     }
 
     /// Closes a transfer, if it is open.
     pub fn close(&mut self, transfer: T, now: Ms) {
+        self.pause(transfer, now);
+        self.paused.remove(&transfer);
+    }
+
+    /// Pauses a transfer, if it runs.
+    pub fn pause(&mut self, transfer: T, now: Ms) {
         let Some(link) = self.link_of.remove(&transfer) else { return };
         self.pass_time(now);
         let mut left = self.take_from_lane(link);
-        left.remove(&transfer);
+        self.paused.extend(left.remove(&transfer).map(|amount| (transfer, (link, amount))));
         self.put_into_lane(link, left);
         self.set_rates();
     }
 
-    /// Returns when the first transfer ends, unless another is opened or closed before.
+    /// Continues a transfer, if it is paused.
+    pub fn resume(&mut self, transfer: T, now: Ms) {
+        if let Some((link, amount)) = self.paused.remove(&transfer) {
+            self.run(transfer, link, amount, now);
+        }
+    }
+
+    pub fn is_paused(&self, transfer: T) -> bool {
+        self.paused.contains_key(&transfer)
+    }
+
+    /// Returns the bytes that an open transfer has left to move.
+    pub fn left_bytes(&mut self, transfer: T, now: Ms) -> Option<u64> {
+        if let Some((_, amount)) = self.paused.get(&transfer) {
+            return Some((amount / 1000) as u64);
+        }
+        self.pass_time(now);
+        let link = self.link_of.get(&transfer)?;
+        let ends = self.on_link.get(link)?;
+        let lane = self.lanes.get(&LaneKey::of(*link, ends.len()))?;
+        Some((ends.get(&transfer)?.saturating_sub(lane.moved) / 1000) as u64)
+    }
+
+    /// Returns the sum of all that the depot has received.
+    pub fn uploaded_bytes(&mut self, now: Ms) -> u64 {
+        self.pass_time(now);
+        (self.used.uploaded / 1000) as u64
+    }
+
+    /// Returns when the first transfer ends, unless the rates change before.
     pub fn next_end(&self) -> Option<Ms> {
         self.first_end().map(|(when, _)| when)
     }
@@ -115,6 +149,15 @@ impl<T: Copy + Ord> Links<T> {
     pub fn finish(mut self, now: Ms) -> LinkUse {
         self.pass_time(now);
         self.used
+    }
+
+    fn run(&mut self, transfer: T, link: NodeLink, amount: Amount, now: Ms) {
+        self.pass_time(now);
+        self.link_of.insert(transfer, link);
+        let mut left = self.take_from_lane(link);
+        left.insert(transfer, amount);
+        self.put_into_lane(link, left);
+        self.set_rates();
     }
 
     fn first_end(&self) -> Option<(Ms, T)> {
@@ -210,6 +253,19 @@ mod tests {
         assert_eq!(run_out(&mut links), [(1, 2000), (4, 2000), (2, 4500)]);
         let used = links.finish(9000);
         assert_eq!((used.uploaded, used.downloaded, used.link_full_ms), (540_000, 240_000, 0));
+    }
+
+    #[test]
+    fn a_paused_transfer_leaves_its_share_to_others_and_continues_where_it_stopped() {
+        let mut links = Links::new(DepotRates { link: 100, disk: 1000 });
+        links.open(1, uplink(1, 100), 200, 0);
+        links.open(2, uplink(2, 100), 300, 0);
+        links.pause(1, 1000);
+        assert_eq!([1, 2].map(|transfer| links.left_bytes(transfer, 2000)), [Some(150), Some(150)]);
+        assert_eq!(links.uploaded_bytes(2000), 200);
+        assert_eq!(run_out(&mut links), [(2, 3500)]);
+        links.resume(1, 4000);
+        assert_eq!(run_out(&mut links), [(1, 5500)]);
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! Simulates the way of sealed jobs' states to the depot and back. A *state* is a dump of memory or a training's save.
 //!
 //! Hosts send [`DepotRequest`]s and get [`DepotReply`]s. A state that fits its user's [`quota`] becomes a transfer on the
-//! [`links`], which share their [`rates`]. A node fetches a state ahead when its desired document says so, which can be
-//! during the upload. That download could overtake the upload on a faster link, but the job starts only after both.
+//! [`links`], which share their [`rates`]. Uploads wait for their [`turns`]. A node fetches a state ahead when its desired
+//! document says so, which can be during the upload. That download pauses with the upload. It could overtake the upload
+//! on a faster link, but the job starts only after both.
 
 mod links;
 mod quota;
 mod rates;
 mod spec;
+mod turns;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,6 +21,7 @@ use self::{
     links::{Links, NodeLink},
     quota::Quotas,
     rates::{DepotRates, Direction},
+    turns::Turns,
 };
 use super::turnaround::percentile;
 use crate::message::Ms;
@@ -118,6 +121,7 @@ impl SealedJob {
 pub(super) struct SimDepot<'a> {
     spec: &'a Depot,
     links: Links<Transfer>,
+    turns: Turns,
     quotas: Quotas,
     jobs: BTreeMap<JobId, SealedJob>,
     last_state: StateId,
@@ -133,6 +137,7 @@ impl<'a> SimDepot<'a> {
         Self {
             spec,
             links: Links::new(DepotRates { link: spec.link_rate, disk: spec.disk_rate }),
+            turns: Turns::default(),
             quotas: Quotas::new(spec.user_bytes),
             jobs: BTreeMap::new(),
             last_state: StateId(0),
@@ -198,6 +203,7 @@ impl<'a> SimDepot<'a> {
     /// Notes that the owner of a machine has returned, who now waits for the jobs that were leaving it already.
     pub fn take_back(&mut self, node: NodeId, now: Ms) {
         self.taken_back.insert(node, now);
+        self.turns.note_change(now);
         for upload in self.jobs.values_mut().flat_map(|job| job.uploads.values_mut()) {
             if upload.node == node && upload.occasion == Occasion::Leaving {
                 upload.awaited_since.get_or_insert(now);
@@ -226,9 +232,9 @@ impl<'a> SimDepot<'a> {
         self.stop_downloads_to(node, now);
     }
 
-    /// Returns when a transfer ends next.
+    /// Returns when a transfer ends next, or [`Self::grant_turns`] is due.
     pub fn wake(&self) -> Option<Ms> {
-        self.links.next_end()
+        self.links.next_end().into_iter().chain(self.turns.due).min()
     }
 
     /// Returns the next reply that is due.
@@ -262,8 +268,7 @@ impl<'a> SimDepot<'a> {
         }
     }
 
-    /// Every transfer begins here. The depot has no queue, so it is open at once.
-    fn admit(&mut self, transfer: Transfer, node: NodeId, bytes: u64, now: Ms) {
+    fn open(&mut self, transfer: Transfer, node: NodeId, bytes: u64, now: Ms) {
         let direction = match transfer {
             Transfer::Upload(..) => Direction::Up,
             Transfer::Download(..) => Direction::Down,
@@ -284,13 +289,18 @@ impl<'a> SimDepot<'a> {
         }
         self.last_state.0 += 1;
         let awaited_since = if occasion == Occasion::Leaving { self.taken_back.get(&node).copied() } else { None };
-        job.uploads.insert(kind, Upload { key, node, state: self.last_state, occasion, awaited_since });
-        self.admit(Transfer::Upload(key.job, kind), node, bytes, now);
+        let upload = Upload { key, node, state: self.last_state, occasion, awaited_since };
+        job.uploads.insert(kind, upload);
+        self.open(Transfer::Upload(key.job, kind), node, bytes, now);
+        if !self.spec.skips_queue {
+            self.turns.enter(kind, upload, bytes, now);
+        }
     }
 
     fn complete_upload(&mut self, id: JobId, kind: StateKind, now: Ms) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(upload) = job.uploads.remove(&kind) else { return };
+        self.turns.leave(id, kind, now);
         job.stored.insert(kind, upload.state);
         if let Some(since) = upload.awaited_since
             && job.uploads.is_empty()
@@ -306,6 +316,7 @@ impl<'a> SimDepot<'a> {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(upload) = job.uploads.remove(&kind) else { return };
         self.links.close(Transfer::Upload(id, kind), now);
+        self.turns.leave(id, kind, now);
         if job.stored.is_empty() && job.uploads.is_empty() {
             self.quotas.release(id);
         }
@@ -335,8 +346,17 @@ impl<'a> SimDepot<'a> {
             let download = Download { state, is_complete: false, launch: None, is_ordered: false };
             job.downloads.insert((kind, node), download);
             let bytes = job.bytes(kind);
-            self.links.close(Transfer::Download(id, kind, node), now);
-            self.admit(Transfer::Download(id, kind, node), node, bytes, now);
+            let is_arriving = job.uploads.get(&kind).is_some_and(|upload| upload.state == state);
+            let transfer = Transfer::Download(id, kind, node);
+            self.links.close(transfer, now);
+            self.open(transfer, node, bytes, now);
+            if is_arriving {
+                // A node expects the job, so its upload has become more urgent.
+                self.turns.note_change(now);
+                if self.links.is_paused(Transfer::Upload(id, kind)) {
+                    self.links.pause(transfer, now);
+                }
+            }
         }
         self.jobs.get_mut(&id)?.downloads.get_mut(&(kind, node))
     }

@@ -22,6 +22,8 @@ pub struct Depot {
     pub state_sizes: Vec<StateSizes>,
     /// The absences with notice at which the owner shuts her machine down: its index, and the start of the absence.
     pub shutdowns: BTreeSet<(usize, Ms)>,
+    /// Lets all uploads run at once, so that a test can show what the queue gains. A real depot has no such setting.
+    pub skips_queue: bool,
 }
 
 /// The sizes of a job's states, in bytes.
