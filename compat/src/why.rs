@@ -208,8 +208,11 @@ fn describe_failed_save(job: &Job, why: &str) -> String {
     let subject = if job.is_known_training() { "its memory" } else { "it" };
     let mut out = if why == gpun_core::quota::VAULT_FULL_TEXT {
         format!("\n  After its last checkpoint, saving {subject} was stopped: {why}.")
+    } else if job.is_known_training() {
+        // A training that has saved leaves without its memory on purpose.
+        format!("\n  Its memory was not saved: {}.", printable(why))
     } else {
-        format!("\n  The last try to save {subject} failed: {}.", printable(why))
+        format!("\n  The last try to save it failed: {}.", printable(why))
     };
     if job.is_known_training() {
         return out;

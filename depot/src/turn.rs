@@ -25,8 +25,11 @@ use crate::{
 /// The time between two reports of a transfer that runs.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An older file of progress is that of a sender which has died, or which does not reach the depot.
-const PROGRESS_AGE_MAX: Duration = Duration::from_secs(10);
+/// After this time without a report, the sender does not reach the depot, or has died.
+pub const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+/// The progress of a stalled transfer is shown for this long.
+const PROGRESS_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// In an attempt's notes: the node's daemon writes this file when the machine begins to shut down.
 pub const SHUTDOWN_MARK: &str = "shutdown";
@@ -80,11 +83,16 @@ struct TurnState {
 
 impl TurnRequest {
     /// Enters a transfer of this size into the queue.
-    pub fn enter(&self, total_bytes: u64) -> Turn {
-        if total_bytes < QUEUED_BYTES_MIN {
+    pub fn enter(&self, bytes: u64) -> Turn {
+        self.enter_rest(bytes, bytes)
+    }
+
+    /// Enters a transfer of which an earlier try has sent a part.
+    pub(crate) fn enter_rest(&self, left_bytes: u64, total_bytes: u64) -> Turn {
+        if left_bytes < QUEUED_BYTES_MIN {
             return Turn::default();
         }
-        let state = Mutex::new(TurnState { left_bytes: total_bytes, may_send: false, is_over: false });
+        let state = Mutex::new(TurnState { left_bytes, may_send: false, is_over: false });
         let shared = Arc::new(SharedTurn { state, changed: Condvar::new() });
         let (request, reported) = (self.clone(), Arc::clone(&shared));
         match std::thread::Builder::new().spawn(move || request.keep_reporting(&reported, total_bytes)) {
@@ -205,15 +213,17 @@ pub fn last_answer(notes: &Path) -> Option<SystemTime> {
 /// Returns the transfers that are under way for the attempt that has these notes.
 pub fn transfers_in(notes: &Path) -> impl Iterator<Item = DepotTransfer> + use<> {
     let files = [TransferKind::Dump, TransferKind::Files].map(|kind| kind.progress_file(notes));
-    let recent = files.into_iter().filter(|file| is_younger(file, PROGRESS_AGE_MAX));
-    recent.filter_map(|file| DepotTransfer::decode(&*fs::read(file).ok()?).ok()).filter(|known| known.turn.is_some())
+    files.into_iter().filter(|file| is_younger(file, PROGRESS_AGE_MAX)).filter_map(|file| {
+        let transfer = DepotTransfer::decode(&*fs::read(&file).ok()?).ok().filter(|known| known.total_bytes > 0)?;
+        Some(DepotTransfer { turn: transfer.turn.filter(|_| is_younger(&file, STALLED_AFTER)), ..transfer })
+    })
 }
 
 /// Says how far a transfer is, such as `2.0 GiB of 30.0 GiB sent, about 4 min left`.
 pub fn describe(transfer: &DepotTransfer) -> String {
     let sent = size(transfer.total_bytes.saturating_sub(transfer.left_bytes));
     let mut text = format!("{sent} of {} sent", size(transfer.total_bytes));
-    let turn = transfer.turn.unwrap_or_default();
+    let Some(turn) = transfer.turn else { return text + ", and no progress at present" };
     match turn.ahead {
         _ if turn.may_send => {}
         1 => text += ", waiting behind 1 other transfer",
@@ -244,5 +254,6 @@ mod tests {
             let transfer = DepotTransfer { total_bytes: 3 << 30, left_bytes: 2 << 30, turn, ..Default::default() };
             assert_eq!(describe(&transfer), format!("1.0 GiB of 3.0 GiB sent{expected}"));
         }
+        assert!(describe(&DepotTransfer::default()).ends_with("no progress at present"));
     }
 }

@@ -2,14 +2,14 @@
 
 use crate::build::*;
 use gpun_core::{
-    Command, Digest, JobId, MemoryMib,
+    Attempt, Command, Digest, JobId, MemoryMib,
     command::{Act, EndKind, JobEvent, JobReport},
     cuda::CudaVersion,
     depot::PinnedImage,
     gpu::Gpu,
     job::Reason,
-    node::Inventory,
-    prefetch::ATTEMPT_AHEAD,
+    node::{Inventory, Node},
+    prefetch::{ATTEMPT_AHEAD, FetchNeed},
     reservation::Reservation,
     spec::JobSpec,
 };
@@ -237,4 +237,17 @@ fn an_image_needs_the_depot_and_its_architecture() {
     spec.image.as_mut().unwrap().architectures = strings(&["x86_64"]);
     let job = cluster.submit(spec);
     assert_eq!(shortages(&cluster, job), [Shortage::NoDepot, Shortage::Architecture]);
+}
+
+#[test]
+fn a_job_does_not_wait_for_the_save_of_another_in_the_same_image() {
+    let mut cluster = Cluster::uniform(1, desktop("13.2", None));
+    let [first, second] = [(); 2].map(|()| cluster.submit(in_image(gpu_job(600), LARGE_BYTES, "")));
+    cluster.run_plan();
+    let mut node = Node::clone(cluster.state.node_named("n1").unwrap());
+    let need_of = |node: &Node, job| node.fetch_need(cluster.state.job(job).unwrap(), cluster.state.now());
+    assert!(matches!(need_of(&node, second), FetchNeed::Wait(_)));
+
+    node.fetches[0].save_of = Some(Attempt(1));
+    assert!(matches!([first, second].map(|job| need_of(&node, job)), [FetchNeed::Wait(_), FetchNeed::Order]));
 }

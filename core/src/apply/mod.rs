@@ -248,7 +248,10 @@ impl Applier<'_> {
             && !job.holds_resources()
         {
             self.bill_run(ran);
-            job.make_mut().count_towards_total(ran, self.now);
+            // A node reports an end only when it has sent the save, which is no run time.
+            let reported =
+                self.ended_attempt.as_ref().filter(|ended| ended.id == id && self.version >= version::STREAMED_SAVES);
+            job.make_mut().count_towards_total(reported.unwrap_or(ran), self.now);
         }
         self.record_history(&job, was_over, ran.as_deref());
         self.write_letters(&mut job, old_standing);

@@ -47,7 +47,7 @@ impl Applier<'_> {
             ordered: self.now,
             is_over: false,
             lists: job.spec.distinct_data_folders().map(|folder| folder.list).collect(),
-            save_of: has_save.then_some(job.attempt),
+            save_of: Some(job.attempt).filter(|attempt| has_save && attempt.0 > 0),
         };
         self.change_node(node, |node| node.add_fetch(fetch));
     }

@@ -236,7 +236,8 @@ pub(crate) const SINGLETON_TASKS: u16 = LOCAL_FOLDERS;
 /// A sealed job keeps that checkpoint as a spare. A job's memory or its own files take it past its time limit.
 pub(crate) const UNLIKE_MACHINES: u16 = LOCAL_FOLDERS;
 
-/// A sealed job's next node fetches its image, its data and its training's save while the job leaves.
+/// A sealed job's next node fetches its image, its data and its training's save while the job leaves. The upload does
+/// not count against the job's total.
 pub(crate) const STREAMED_SAVES: u16 = LOCAL_FOLDERS;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -163,7 +163,9 @@ impl Node {
 
     fn lacking(&self, job: &Job, image: &PinnedImage, now: TimeMs) -> Lacking {
         let uid = job.owner.uid;
-        let fetches = self.fetches.iter().filter(|fetch| fetch.uid == uid && fetch.is_recent(now));
+        // Another job's fetch may have brought the image long before it has that job's save.
+        let is_of_use = |fetch: &ImageFetch| fetch.job == job.id || fetch.is_over || fetch.save_of.is_none();
+        let fetches = self.fetches.iter().filter(|fetch| fetch.uid == uid && fetch.is_recent(now) && is_of_use(fetch));
         let mut lacking = Lacking::default();
         let save_bytes = if self.inventory.fetches_saves { job.save_bytes_to_fetch() } else { 0 };
         if save_bytes > 0 {

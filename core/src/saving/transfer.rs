@@ -28,6 +28,9 @@ const YIELD_MS: u64 = 600_000;
 /// A transfer's own rate is known after it has run for this long.
 const MEASURED_AFTER_MS: u64 = 1_000;
 
+/// A transfer's own rate is that of between one and two such times.
+const WINDOW_MS: u64 = 10_000;
+
 /// Why a transfer is needed, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -65,8 +68,8 @@ struct Transfer {
     urgency: Urgency,
     since: TimeMs,
     left: Reading,
-    /// What was left when its present turn began. `None` while it waits.
-    granted: Option<Reading>,
+    /// What was left when the last two windows of its present turn began. `None` while it waits.
+    granted: Option<[Reading; 2]>,
     ahead: u32,
     bytes_ahead: u64,
 }
@@ -78,7 +81,7 @@ impl Transfer {
     }
 
     fn bytes_per_s(&self) -> Option<u64> {
-        let granted = self.granted?;
+        let [granted, _] = self.granted?;
         let elapsed_ms = self.left.at.0.saturating_sub(granted.at.0);
         (elapsed_ms >= MEASURED_AFTER_MS).then(|| per_second(granted.bytes.saturating_sub(self.left.bytes), elapsed_ms))
     }
@@ -135,6 +138,14 @@ impl<K: Ord> TransferQueue<K> {
         let left = Reading { at: now, bytes: left_bytes };
         let new = Transfer { node, urgency, since: now, left, granted: None, ahead: 0, bytes_ahead: 0 };
         let transfer = self.transfers.entry(key).or_insert(new);
+        if let Some([older, newer]) = &mut transfer.granted {
+            // The rate before and during a break says nothing about the rest.
+            if now.0.saturating_sub(transfer.left.at.0) >= TRIAL_MS {
+                (*older, *newer) = (left, left);
+            } else if now.0.saturating_sub(newer.at.0) >= WINDOW_MS {
+                (*older, *newer) = (*newer, left);
+            }
+        }
         transfer.urgency = urgency;
         transfer.left = left;
     }
@@ -162,7 +173,7 @@ impl<K: Ord> TransferQueue<K> {
             if self.running < self.slots && *on_node < SLOTS_PER_NODE && !yields {
                 *on_node += 1;
                 self.running += 1;
-                transfer.granted.get_or_insert(Reading { at: now, ..transfer.left });
+                transfer.granted.get_or_insert([Reading { at: now, ..transfer.left }; 2]);
             } else {
                 transfer.granted = None;
             }
@@ -248,6 +259,24 @@ mod tests {
             }
             queue.grant(0, TimeMs(seconds * 1000));
             assert_eq!(running(&queue), expected, "{transfers:?} {seconds}");
+        }
+    }
+
+    #[test]
+    fn the_expected_time_follows_the_recent_rate() {
+        let mut queue = TransferQueue::default();
+        let mut left = 1000;
+        let mut now_ms = 0;
+        // So many reports come at this interval, each with these bytes. The expected seconds follow.
+        for (reports, interval_ms, bytes, expected) in
+            [(11, 1000, 10, Some(89)), (1, 20_000, 0, None), (2, 1000, 10, Some(87)), (20, 1000, 5, Some(154))]
+        {
+            for _ in 0..reports {
+                (left, now_ms) = (left - bytes, now_ms + interval_ms);
+                queue.report(0, NodeId(1), Stopped, left, TimeMs(now_ms));
+                queue.grant(0, TimeMs(now_ms));
+            }
+            assert_eq!(queue.standing(&0).unwrap().remaining_s, expected, "{now_ms}");
         }
     }
 

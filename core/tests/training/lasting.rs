@@ -167,7 +167,13 @@ fn a_saved_training_returns_at_its_limit_until_its_total_is_used() {
 fn a_drained_run_counts_towards_the_total_and_a_run_without_a_save_is_the_last() {
     let mut world = new_world();
     let job = world.submit(with_total(12 * 60));
-    world.run(job, 240, (EndKind::Released, BY_SIGKILL), left(saved(4, 240), LeaveAnswer::Saved));
+    world.start_again("n1", job);
+    world.advance(240);
+    let training = Some(Box::new(left(saved(4, 240), LeaveAnswer::Saved)));
+    let end = PartEndReport { training, ..ended(world.now, EndKind::Released, BY_SIGKILL) };
+    // The save takes this long to reach the depot.
+    world.advance(100);
+    world.report_now("n1", job, JobEvent::Ended(end));
     world.start_again("n2", job);
     assert_eq!(world.orders_of("n2").time_limit, minutes(8));
 

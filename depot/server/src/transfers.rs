@@ -9,6 +9,7 @@ use gpun_core::{
     NodeId, TimeMs,
     transfer::{TransferQueue, Urgency},
 };
+use gpun_depot::turn::STALLED_AFTER;
 use gpun_proto::pb::{DepotTransfer, DepotTurn};
 use parking_lot::{Condvar, Mutex};
 
@@ -80,7 +81,8 @@ impl Transfers {
     pub(crate) fn of_job(&self, job: JobKey) -> Vec<DepotTransfer> {
         let table = self.table.lock();
         let of_job = table.reports.iter().filter(|(_, report)| report.job == job);
-        of_job.map(|(number, report)| DepotTransfer { turn: Some(table.turn_of(*number)), ..report.transfer }).collect()
+        let turn_of = |number, report: &Report| (report.at.elapsed() < STALLED_AFTER).then(|| table.turn_of(number));
+        of_job.map(|(number, report)| DepotTransfer { turn: turn_of(*number, report), ..report.transfer }).collect()
     }
 }
 

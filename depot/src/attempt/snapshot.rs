@@ -274,8 +274,11 @@ impl SnapshotUpload {
         lacking: &mut ContentNames,
     ) -> Result<(), DepotError> {
         let files = &self.scan.files;
-        let turn = order.queue.enter(chosen.iter().map(|index| self.bytes_to_send(&files[*index], lacking)).sum());
         let (planned, plain): (Vec<usize>, Vec<usize>) = chosen.iter().partition(|index| files[**index].is_planned);
+        let left_bytes: u64 = chosen.iter().map(|index| self.bytes_to_send(&files[*index], lacking)).sum();
+        let packs = planned.iter().flat_map(|index| &files[*index].entry.packs);
+        let sent_bytes: u64 = packs.filter(|pack| !lacking.contains(&pack.name)).map(|pack| pack.size).sum();
+        let turn = order.queue.enter_rest(left_bytes, left_bytes + sent_bytes);
         let failed = self.put_packs(depot, &turn, &planned, order.keep)?;
         // The scan changes while the other files are sent, so these are found again by their random names.
         let failed: HashMap<Vec<u8>, io::Error> =
