@@ -2,9 +2,18 @@
 
 use std::fs;
 
-use gpun_e2e::{Campus, User, small_image};
+use gpun_e2e::{Campus, Site, User, small_image};
 
 use super::{ALICE, LAST_SAVED_AT, SAVED_AT, TOML, TrainingJob, number_after};
+
+/// The columns of the switch's counters for what a machine has sent, and for what it has received.
+const SENT_COLUMN: u8 = 2;
+const RECEIVED_COLUMN: u8 = 10;
+
+/// Returns a counter of the link of a campus's second machine.
+fn link_bytes(lab: &Site, column: u8) -> u64 {
+    lab.sh(User::Root, &format!("awk '/cable2:/ {{ print ${column} }}' /proc/net/dev")).trim().parse().unwrap()
+}
 
 #[test]
 fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_stays_off() {
@@ -34,12 +43,41 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     let room_mib = || Some(fs::read_to_string(&room_file).ok()?.trim().parse::<u64>().ok()? >> 20);
     job.wait("its room is measured", || room_mib().filter(|mib| (175..=180).contains(mib)));
 
+    let mut last_saved = 0;
+    for count in 1..=10 {
+        if count == 5 {
+            home.gpun("down --keep-jobs");
+            home.gpun("up");
+        }
+        last_saved =
+            job.wait("a periodic save", || number_after(&job.why(), LAST_SAVED_AT).filter(|step| *step > last_saved));
+    }
+
+    // A job that returns finds in the cache what it has sent when it left. A periodic save may have sent that before.
+    let mut downloads = Vec::new();
+    let mut drained_steps = vec![0];
+    for _ in 0..2 {
+        first.gpun("drain --now");
+        job.wait("it has left", || home.sh(ALICE, "squeue -h -o %T").contains("PENDING").then_some(()));
+        let step = number_after(&job.why(), SAVED_AT).unwrap();
+        let before = link_bytes(first, RECEIVED_COLUMN);
+        first.gpun("resume");
+        job.wait_for_why(&format!("Its training resumed at step {step}."));
+        downloads.push(link_bytes(first, RECEIVED_COLUMN) - before);
+        drained_steps.push(step);
+        job.wait("a periodic save", || number_after(&job.why(), LAST_SAVED_AT).filter(|saved| *saved > step));
+    }
+    assert!(downloads.iter().any(|bytes| *bytes < 1 << 20), "{downloads:?}");
+
     // The owner switches the machine off as soon as the drain has returned.
     second.gpun("resume");
     first.gpun("drain --now");
     first.power_off();
-    let why = job.wait_for_why("Its training resumed at step ");
-    let drained_at = number_after(&why, SAVED_AT).expect(&why);
+    let drained_at = job.wait("it resumes on the second machine", || {
+        number_after(&job.why(), "Its training resumed at step ").filter(|step| Some(step) > drained_steps.last())
+    });
+    assert_eq!(number_after(&job.why(), SAVED_AT), Some(drained_at));
+    drained_steps.push(drained_at);
     assert_eq!(job.node(), second.name);
     job.wait("a periodic save", || number_after(&job.why(), LAST_SAVED_AT).filter(|step| *step > drained_at));
 
@@ -57,7 +95,10 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     home.sh(ALICE, &format!("cd p; : > sealed.stop; gpun workspace push {} || true", job.id));
     job.assert_completes();
     let starts = job.starts();
-    assert!(starts.len() == 3 && starts[1] == drained_at && starts[2] >= reported, "{starts:?} {reported}");
+    assert!(
+        starts.len() == 5 && starts[..4] == drained_steps && starts[4] >= reported,
+        "{starts:?} {drained_steps:?} {reported}"
+    );
     let until_loss = job.logged("step ").into_iter().take(reported as usize);
     assert!(until_loss.eq(1..=reported), "{}", job.read("log"));
     assert!(!job.folder.join(".gpun-training").exists());
@@ -77,10 +118,7 @@ fn the_machine_is_free_before_a_sealed_save_is_sent_and_frozen_weights_are_sent_
     lab.join(home, "--apart");
     home.gpun("drain");
     home.sh(ALICE, "mkdir p");
-    let sent_bytes = || -> u64 {
-        // This is what the switch has received from the lab's machine.
-        lab.sh(User::Root, "awk '/cable2:/ { print $2 }' /proc/net/dev").trim().parse().unwrap()
-    };
+    let sent_bytes = || link_bytes(lab, SENT_COLUMN);
     let options = ["--workspace=sync", &format!("--container-image={}", small_image(home)), super::TRAINING_ONLY];
     let freeze = format!("mkdir -p $f; [ -e $f/weights ] || head -c {FROZEN_BYTES} /dev/urandom > $f/weights");
     let line = format!("f=$GPUN_TRAINING_STATE/frozen; {freeze}; sh fit.sh lora");
