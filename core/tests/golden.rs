@@ -126,11 +126,10 @@ fn entries() -> Vec<Entry> {
         resumes_trainings: false,
         saves_max: None,
         expects_jobs: false,
-        fetches_saves: false,
         disks: None,
         processor_name: String::new(),
         cpuid: Vec::new(),
-        data_bytes_max: None,
+        ..Inventory::default()
     };
     let full = JobSpec {
         name: "full".into(),
