@@ -54,6 +54,21 @@ pub struct ImageFetch {
     pub save_of: Option<Attempt>,
 }
 
+impl Default for ImageFetch {
+    fn default() -> Self {
+        Self {
+            job: JobId(0),
+            uid: 0,
+            digest: Digest([0; 32]),
+            is_sent: false,
+            ordered: TimeMs(0),
+            is_over: false,
+            lists: Vec::new(),
+            save_of: None,
+        }
+    }
+}
+
 impl ImageFetch {
     /// Returns true if the fetch includes the save from which `job` starts next.
     pub fn has_save_of(&self, job: &Job) -> bool {
