@@ -11,14 +11,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use gpun_core::transfer::QUEUED_BYTES_MIN;
+use gpun_core::{Digest, prefetch::ATTEMPT_AHEAD, transfer::QUEUED_BYTES_MIN};
 use gpun_host::{file, log::Discard as _};
 use gpun_proto::pb::{DepotAttempt, DepotTransfer, DepotTurn, DepotTurnRequest, depot_ask::Ask};
 use parking_lot::{Condvar, Mutex};
 use prost::Message;
 
 use crate::{
-    client::{Depot, is_passing},
+    client::{Depot, Each, Source, is_passing},
     size,
 };
 
@@ -43,6 +43,7 @@ const SHUTDOWN_AGE_MAX: Duration = Duration::from_secs(600);
 pub enum TransferKind {
     Files,
     Dump,
+    Download,
 }
 
 impl TransferKind {
@@ -50,6 +51,7 @@ impl TransferKind {
         notes.join(match self {
             Self::Files => "sending-files",
             Self::Dump => "sending-dump",
+            Self::Download => "fetching",
         })
     }
 }
@@ -82,6 +84,17 @@ struct TurnState {
 }
 
 impl TurnRequest {
+    /// Returns the request of a node that fetches a job's state ahead. Its progress is written into the folder `notes`.
+    pub fn for_download(socket: PathBuf, job_id: u32, notes: PathBuf) -> Self {
+        let ticket = DepotAttempt { job_id, attempt: ATTEMPT_AHEAD.0, ..DepotAttempt::default() };
+        Self { socket, notes, ticket, kind: TransferKind::Download, is_periodic: false }
+    }
+
+    /// Connects to the depot for the job and the attempt of this request.
+    pub fn connect(&self) -> io::Result<Depot> {
+        Depot::for_job(&self.socket, self.ticket.job_id, self.ticket.attempt)
+    }
+
     /// Enters a transfer of this size into the queue.
     pub fn enter(&self, bytes: u64) -> Turn {
         self.enter_rest(bytes, bytes)
@@ -122,6 +135,7 @@ impl TurnRequest {
             total_bytes,
             is_periodic: self.is_periodic,
             is_dump: self.kind == TransferKind::Dump,
+            is_download: self.kind == TransferKind::Download,
             ..DepotTransfer::default()
         };
         loop {
@@ -164,9 +178,19 @@ impl Turn {
     /// Waits until the transfer may send, and then counts `bytes` as done.
     pub fn take(&self, bytes: u64) {
         let Some(shared) = &self.0 else { return };
+        shared.changed.wait_while(&mut shared.state.lock(), |state| !state.may_send);
+        self.count(bytes);
+    }
+
+    fn count(&self, bytes: u64) {
+        let Some(shared) = &self.0 else { return };
         let mut state = shared.state.lock();
-        shared.changed.wait_while(&mut state, |state| !state.may_send);
         state.left_bytes = state.left_bytes.saturating_sub(bytes);
+    }
+
+    /// Returns a source that counts each content as done. It never waits, because its reader may hold a lock.
+    pub fn counting<'a>(&'a self, inner: &'a mut dyn Source) -> impl Source {
+        CountedSource { turn: self, inner }
     }
 
     /// Returns a reader that [takes](Self::take) all that it reads.
@@ -181,6 +205,17 @@ impl Drop for Turn {
             shared.state.lock().is_over = true;
             shared.changed.notify_all();
         }
+    }
+}
+
+struct CountedSource<'a> {
+    turn: &'a Turn,
+    inner: &'a mut dyn Source,
+}
+
+impl Source for CountedSource<'_> {
+    fn get(&mut self, names: &[Digest], each: &mut Each<'_>) -> io::Result<()> {
+        self.inner.get(names, &mut |index, size, bytes| each(index, size, bytes).map(|()| self.turn.count(size)))
     }
 }
 
@@ -212,7 +247,7 @@ pub fn last_answer(notes: &Path) -> Option<SystemTime> {
 
 /// Returns the transfers that are under way for the attempt that has these notes.
 pub fn transfers_in(notes: &Path) -> impl Iterator<Item = DepotTransfer> + use<> {
-    let files = [TransferKind::Dump, TransferKind::Files].map(|kind| kind.progress_file(notes));
+    let files = [TransferKind::Dump, TransferKind::Files, TransferKind::Download].map(|kind| kind.progress_file(notes));
     files.into_iter().filter(|file| is_younger(file, PROGRESS_AGE_MAX)).filter_map(|file| {
         let transfer = DepotTransfer::decode(&*fs::read(&file).ok()?).ok().filter(|known| known.total_bytes > 0)?;
         Some(DepotTransfer { turn: transfer.turn.filter(|_| is_younger(&file, STALLED_AFTER)), ..transfer })
@@ -222,7 +257,8 @@ pub fn transfers_in(notes: &Path) -> impl Iterator<Item = DepotTransfer> + use<>
 /// Says how far a transfer is, such as `2.0 GiB of 30.0 GiB sent, about 4 min left`.
 pub fn describe(transfer: &DepotTransfer) -> String {
     let sent = size(transfer.total_bytes.saturating_sub(transfer.left_bytes));
-    let mut text = format!("{sent} of {} sent", size(transfer.total_bytes));
+    let verb = if transfer.is_download { "received" } else { "sent" };
+    let mut text = format!("{sent} of {} {verb}", size(transfer.total_bytes));
     let Some(turn) = transfer.turn else { return text + ", and no progress at present" };
     match turn.ahead {
         _ if turn.may_send => {}

@@ -23,6 +23,13 @@ pub struct Site {
     gpun: Mutex<PathBuf>,
 }
 
+/// A direction of a machine's link, as the machine sees it.
+#[derive(Clone, Copy, Debug)]
+pub enum LinkDirection {
+    Sent,
+    Received,
+}
+
 impl Deref for Site {
     type Target = Cluster;
 
@@ -32,6 +39,17 @@ impl Deref for Site {
 }
 
 impl Site {
+    /// Returns the bytes that have passed the machine's link.
+    pub fn link_bytes(&self, direction: LinkDirection) -> u64 {
+        // These are the columns of the switch's counters.
+        let column = match direction {
+            LinkDirection::Sent => 2,
+            LinkDirection::Received => 10,
+        };
+        let script = format!("awk '/{}:/ {{ print ${column} }}' /proc/net/dev", self.machine.cable);
+        self.sh(User::Root, &script).trim().parse().expect("a number")
+    }
+
     /// Makes [`Site::gpun`] run this program, and so start the daemons beside it.
     pub fn install(&self, gpun: PathBuf) {
         *self.gpun.lock().expect("no thread has panicked") = gpun;

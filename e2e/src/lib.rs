@@ -38,7 +38,7 @@ use std::{
 
 pub use account::{Account, add_account};
 pub use bucket::Bucket;
-pub use campus::{Campus, Site};
+pub use campus::{Campus, LinkDirection, Site};
 pub use clock::Clock;
 pub use cluster::{Cluster, Ran, User, processes};
 pub use controller::{Controller, submit};

@@ -26,7 +26,7 @@ pub struct Network;
 pub struct Machine {
     namespaces: Namespaces,
     /// The name of the cable's interface in the test's namespace.
-    cable: String,
+    pub(crate) cable: String,
 }
 
 /// Runs a program that must succeed. `args` is split at spaces.

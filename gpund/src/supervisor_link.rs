@@ -20,6 +20,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::checkpoint::saving::waiting_save;
 use crate::container::accounts;
 use crate::event::{Event, ShimEvent};
 use crate::launch::attempts;
@@ -167,8 +168,16 @@ impl SupervisorWatcher {
         }
     }
 
-    async fn report_phase(&self, phase: Phase) {
+    async fn report_phase(&self, mut phase: Phase) {
         self.log_phase(&phase);
+        if let Phase::Ended(exit) = &mut phase
+            && let Some(status) = waiting_save::unsent(&self.dir, exit)
+        {
+            self.report(ShimEvent::Training(Box::new(status.clone())));
+            waiting_save::await_delivery(&self.dir, status).await;
+            let (dir, exit) = (self.dir.clone(), exit.clone());
+            run_blocking(move || dir.write_exit(&exit)).await.warn_err("cannot record what has become of the save");
+        }
         // The notices are written first, so that they are in the output when the job is shown as ended.
         if let Phase::Ended(exit) = &phase {
             if exit.oom && !self.oom_notice.is_empty() {

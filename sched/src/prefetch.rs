@@ -1,5 +1,5 @@
 //! Has nodes fetch a job's image before the job starts there. [`gpun_core::prefetch`] says which jobs that concerns. A
-//! job's data folders and the save of its training are fetched with its image.
+//! job's data folders, and its checkpoint or the save of its training, are fetched with its image.
 //!
 //! A job that fits, but whose nodes lack its image, is not placed. Its resources are held from the time at which the
 //! fetch is expected to end, so later jobs get them only if they end before that. The job that is first in line has its
@@ -38,7 +38,7 @@ impl<'a> Fetches<'a> {
         let mut nodes = BTreeMap::new();
         for node in state.nodes() {
             for fetch in node.fetches.iter().filter(|fetch| fetch.is_recent(now)) {
-                let has_save = |job: &Job| job.save_bytes_to_fetch() == 0 || fetch.has_save_of(job);
+                let has_save = |job: &Job| !job.has_state_to_fetch() || fetch.has_save_of(job);
                 if node.inventory.fetches_saves && !state.job(fetch.job).is_none_or(|job| has_save(job)) {
                     continue;
                 }
@@ -108,7 +108,7 @@ impl<'a> Planner<'a> {
                 FetchNeed::Nothing => {}
                 FetchNeed::Wait(ordered) => last_ordered = last_ordered.max(Some(ordered)),
                 FetchNeed::Order => {
-                    if self.fetches.ordered.insert((node.id, job.owner.uid, digest)) || job.save_bytes_to_fetch() > 0 {
+                    if self.fetches.ordered.insert((node.id, job.owner.uid, digest)) || job.has_state_to_fetch() {
                         self.plan.fetches.push((job.id, node.id));
                     }
                     last_ordered = Some(self.now);

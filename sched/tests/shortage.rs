@@ -240,6 +240,30 @@ fn an_image_needs_the_depot_and_its_architecture() {
 }
 
 #[test]
+fn a_sealed_job_gets_its_gpu_when_its_checkpoint_has_been_fetched() {
+    let node = Inventory { seals: true, fetches_saves: true, ..desktop("13.2", None) };
+    // The size of the checkpoint, whether the job has a GPU, and whether it waits for a fetch.
+    for (bytes, has_gpu, waits) in [(LARGE_BYTES, true, true), (1, true, false), (LARGE_BYTES, false, false)] {
+        let mut cluster = Cluster::uniform(1, node.clone());
+        let mut workspace = gpun_core::depot::Workspace::default();
+        (workspace.porter, workspace.list) = ("n1".into(), Some(Digest([4; 32])));
+        let spec = if has_gpu { gpu_job(600) } else { task_job(1, 600) };
+        let spec = JobSpec { workspace: Some(Box::new(workspace)), nodes_max: Some(1), ..in_image(spec, 1, "") };
+        let job = cluster.submit(spec);
+        cluster.run_plan();
+        cluster.launch(job);
+        let mut checkpoint = cluster.checkpoint();
+        checkpoint.bytes = bytes;
+        cluster.end_as(job, EndKind::Released, Some(checkpoint));
+        if waits {
+            assert!(next_starts(&mut cluster).is_empty() && next_starts(&mut cluster).is_empty());
+            report_fetched(&mut cluster, job, "n1");
+        }
+        assert_eq!(next_starts(&mut cluster), ["1=n1:1"], "{bytes} {has_gpu}");
+    }
+}
+
+#[test]
 fn a_job_does_not_wait_for_the_save_of_another_in_the_same_image() {
     let mut cluster = Cluster::uniform(1, desktop("13.2", None));
     let [first, second] = [(); 2].map(|()| cluster.submit(in_image(gpu_job(600), LARGE_BYTES, "")));

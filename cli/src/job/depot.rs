@@ -261,6 +261,18 @@ fn canonical_or_unchanged(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
+/// Says how far one of a job's transfers is.
+pub(crate) fn transfer_line(transfer: &gpun_proto::pb::DepotTransfer) -> String {
+    let subject = if transfer.is_download {
+        "Its saved state is on the way to its next node"
+    } else if transfer.is_dump {
+        "Its checkpoint is on the way to the depot"
+    } else {
+        "Its files are on the way to the depot"
+    };
+    format!("{subject}: {}.", gpun_depot::turn::describe(transfer))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -164,7 +164,7 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
     lines.extend(saved.filter(|save| has_saved_in_run || status.resumed_step <= Some(save.step)).map(last_save));
     lines.extend(status.problem.map(problem_sentence));
     if status.live_fits > 0 {
-        lines.push(schedule_sentence(answer.training_every_s, saved.is_some()));
+        lines.push(schedule_sentence(job, answer.training_every_s));
         lines.extend(slowness_warning(status.step_ms, saved));
     }
     lines
@@ -192,8 +192,12 @@ fn with_reason(what: &str, reason: &str) -> String {
     }
 }
 
-fn schedule_sentence(every_s: u64, has_save: bool) -> String {
-    let subject = if has_save { "It" } else { "Its training has no save yet. It" };
+fn schedule_sentence(job: &Job, every_s: u64) -> String {
+    let subject = match job.training_save() {
+        Some(_) => "It",
+        None if job.spec.is_sealed() => "No save of its training has reached the depot yet. It",
+        None => "Its training has no save yet. It",
+    };
     if every_s == 0 {
         format!("{subject} is asked to save when it has to leave a node, but not at an interval.")
     } else {

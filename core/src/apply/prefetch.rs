@@ -38,7 +38,8 @@ impl Applier<'_> {
     fn add_fetch(&mut self, id: JobId, node: NodeId) {
         let Some(job) = self.state.job(id) else { return };
         let Some(image) = job.fetchable_image() else { return };
-        let has_save = job.saves_to_depot() && self.state.node(node).is_some_and(|node| node.inventory.fetches_saves);
+        let Some(next) = self.state.node(node) else { return };
+        let has_save = (job.saves_to_depot() && next.inventory.fetches_saves) || next.fetches_checkpoint_of(job);
         let fetch = ImageFetch {
             job: id,
             uid: job.owner.uid,

@@ -1,6 +1,6 @@
 //! Lets a node fetch a GPU job's image and data folders before the job is placed there, so that the job neither holds
-//! its GPUs nor is billed for them during a long download. The same goes for the save of any sealed training. A node that
-//! [expects](crate::arrival) such a job gets the order while the save is still being sent.
+//! its GPUs nor is billed for them during a long download. The same goes for a sealed GPU job's checkpoint, and for the save
+//! of any sealed training. A node that [expects](crate::arrival) a training gets the order while the save is being sent.
 //!
 //! The planner orders the fetch with [`crate::Command::FetchImage`]. The node finds the order in its desired document,
 //! and reports [`crate::command::JobEvent::ImageFetched`] when it is over.
@@ -10,7 +10,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Attempt, Digest, JobId, TimeMs, depot::PinnedImage, job::Job, node::Node};
+use crate::{Attempt, Digest, JobId, TimeMs, depot::PinnedImage, job::Job, need::NodeRequirements, node::Node};
 
 /// The attempt by which a node names a job to the depot, and in its report, while it fetches ahead.
 pub const ATTEMPT_AHEAD: Attempt = Attempt(u32::MAX);
@@ -49,7 +49,7 @@ pub struct ImageFetch {
     /// The [`crate::depot::DataFolder::list`] of each of the job's data folders, without repeats.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub lists: Vec<Digest>,
-    /// The attempt whose last save the node fetches too.
+    /// The attempt whose last save or checkpoint the node fetches too.
     #[n(7)]
     pub save_of: Option<Attempt>,
 }
@@ -70,7 +70,7 @@ impl Default for ImageFetch {
 }
 
 impl ImageFetch {
-    /// Returns true if the fetch includes the save from which `job` starts next.
+    /// Returns true if the fetch includes the save or the checkpoint from which `job` starts next.
     pub fn has_save_of(&self, job: &Job) -> bool {
         self.job == job.id && self.save_of == Some(job.attempt)
     }
@@ -99,7 +99,7 @@ impl Job {
     /// Returns the job's image if nodes fetch it ahead, together with the job's data folders and its save. The components
     /// of a heterogeneous job do not wait for that, and neither does a job whose client would give up meanwhile.
     pub fn image_to_fetch_ahead(&self) -> Option<&PinnedImage> {
-        self.fetchable_image().filter(|image| self.has_large_inputs(image) || self.save_bytes_to_fetch() > 0)
+        self.fetchable_image().filter(|image| self.has_large_inputs(image) || self.has_state_to_fetch())
     }
 
     pub(crate) fn fetchable_image(&self) -> Option<&PinnedImage> {
@@ -122,9 +122,22 @@ impl Job {
         let save = self.training_save().filter(|_| self.spec.is_sealed() && self.checkpoint.is_none());
         save.map(|save| save.bytes).filter(|bytes| *bytes >= AHEAD_BYTES_MIN).unwrap_or(0)
     }
+
+    /// Returns the size of the checkpoint with which the job waits, or 0 unless that is worth fetching ahead.
+    fn checkpoint_bytes_to_fetch(&self) -> u64 {
+        let Some(checkpoint) = self.checkpoint.as_ref().filter(|saved| saved.bytes >= AHEAD_BYTES_MIN) else {
+            return 0;
+        };
+        if self.spec.is_sealed() && self.spec.wants_gpus() && !self.holds_resources() { checkpoint.bytes } else { 0 }
+    }
+
+    /// Returns true if the job starts next from a save or a checkpoint that is worth fetching ahead.
+    pub fn has_state_to_fetch(&self) -> bool {
+        self.save_bytes_to_fetch() > 0 || self.checkpoint_bytes_to_fetch() > 0
+    }
 }
 
-/// The part of a job's image, data folders and save that a node is not known to have.
+/// The part of a job's image, data folders and state that a node is not known to have.
 #[derive(Default)]
 struct Lacking {
     /// The bytes for which no fetch has been ordered.
@@ -165,6 +178,21 @@ impl Node {
         }
     }
 
+    /// Returns true if a fetch for this job includes its checkpoint. A node that expects the job has that already.
+    pub fn fetches_checkpoint_of(&self, job: &Job) -> bool {
+        job.checkpoint_bytes_to_fetch() > 0
+            && self.inventory.fetches_saves
+            && self.arrival_of(job.id).is_none()
+            && NodeRequirements::of(job).admits(&self.inventory)
+    }
+
+    fn state_bytes_to_fetch(&self, job: &Job) -> u64 {
+        if self.fetches_checkpoint_of(job) {
+            return job.checkpoint_bytes_to_fetch();
+        }
+        if self.inventory.fetches_saves { job.save_bytes_to_fetch() } else { 0 }
+    }
+
     pub(crate) fn has_room_for_fetch(&self, now: TimeMs) -> bool {
         self.fetches.iter().filter(|fetch| fetch.is_awaited(now)).count() < FETCHES_MAX
     }
@@ -182,9 +210,9 @@ impl Node {
         let is_of_use = |fetch: &ImageFetch| fetch.job == job.id || fetch.is_over || fetch.save_of.is_none();
         let fetches = self.fetches.iter().filter(|fetch| fetch.uid == uid && fetch.is_recent(now) && is_of_use(fetch));
         let mut lacking = Lacking::default();
-        let save_bytes = if self.inventory.fetches_saves { job.save_bytes_to_fetch() } else { 0 };
-        if save_bytes > 0 {
-            lacking.add(save_bytes, fetches.clone().find(|fetch| fetch.has_save_of(job)), now);
+        let state_bytes = self.state_bytes_to_fetch(job);
+        if state_bytes > 0 {
+            lacking.add(state_bytes, fetches.clone().find(|fetch| fetch.has_save_of(job)), now);
         } else if !job.has_large_inputs(image) {
             return lacking;
         }

@@ -23,7 +23,7 @@ pub enum Stall {
     /// Its writes to the node's disk would soon fail.
     #[n(0)]
     PausedForDisk,
-    /// It has been dumped to leave, and the depot is absent or has no room.
+    /// It has been dumped or has saved its training to leave, and the depot is absent or has no room.
     #[n(1)]
     DumpWaits,
 }

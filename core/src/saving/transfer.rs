@@ -1,4 +1,4 @@
-//! Decides which nodes may send states and results to the depot now.
+//! Decides which nodes may send states and results to the depot now. A second queue does that for the downloads of states.
 //!
 //! Transfers that share a link all finish late. So only as many run as keep the depot busy, and the others wait. The
 //! queue does not know the depot's link or disk. It finds that number by trying more and fewer, and comparing the rates.
@@ -38,7 +38,7 @@ pub enum Urgency {
     Shutdown,
     /// Another node is ready to continue the job.
     NodeIsFree,
-    /// The job has left or ended.
+    /// The job has left or ended, or its user waits for the save.
     Stopped,
     /// The job runs on.
     Periodic,
@@ -157,7 +157,7 @@ impl<K: Ord> TransferQueue<K> {
         }
     }
 
-    /// Decides anew which transfers run. `received_bytes` is the sum of all that the depot has ever received.
+    /// Decides anew which transfers run. `received_bytes` is the sum of all that has ever been transferred.
     pub fn grant(&mut self, received_bytes: u64, now: TimeMs) {
         self.measure(Reading { at: now, bytes: received_bytes });
         let mut order: Vec<&mut Transfer> = self.transfers.values_mut().collect();

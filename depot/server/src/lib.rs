@@ -164,7 +164,8 @@ pub struct Depot {
     copier: Option<Copier>,
     uploads: Mutex<Vec<FolderUpload>>,
     bulk_offers: session::BulkOffers,
-    transfers: transfers::Transfers,
+    upload_queue: transfers::Transfers,
+    download_queue: transfers::Transfers,
     /// Since then, all leases of sync agents have come from this process.
     serving_since: Mutex<Instant>,
 }
@@ -210,7 +211,8 @@ impl Depot {
             copier,
             uploads: Mutex::default(),
             bulk_offers: Mutex::default(),
-            transfers: transfers::Transfers::default(),
+            upload_queue: transfers::Transfers::new(|| traffic::WITH_NODES.received_bytes()),
+            download_queue: transfers::Transfers::new(|| traffic::WITH_NODES.sent_bytes()),
             serving_since: Mutex::new(Instant::now()),
         })
     }

@@ -13,7 +13,7 @@ use gpun_depot::turn::STALLED_AFTER;
 use gpun_proto::pb::{DepotTransfer, DepotTurn};
 use parking_lot::{Condvar, Mutex};
 
-use crate::{jobs::JobKey, traffic::WITH_NODES};
+use crate::jobs::JobKey;
 
 /// The longest delay of the answer to a transfer that goes on waiting.
 const ANSWER_DELAY: Duration = Duration::from_secs(1);
@@ -21,8 +21,10 @@ const ANSWER_DELAY: Duration = Duration::from_secs(1);
 /// A sender that has not reported for this long hangs, or is cut off. It loses its place.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// The transfers that are in the queue.
+/// The queue of one direction.
 pub(crate) struct Transfers {
+    /// Returns the sum of all that has ever been transferred in that direction.
+    traffic: fn() -> u64,
     began: Instant,
     table: Mutex<TransferTable>,
     freed: Condvar,
@@ -49,12 +51,6 @@ pub(crate) struct QueuedTransfer<'a> {
     node: NodeId,
 }
 
-impl Default for Transfers {
-    fn default() -> Self {
-        Self { began: Instant::now(), table: Mutex::default(), freed: Condvar::new() }
-    }
-}
-
 impl TransferTable {
     fn turn_of(&self, number: u64) -> DepotTurn {
         let standing = self.queue.standing(&number);
@@ -67,6 +63,10 @@ impl TransferTable {
 }
 
 impl Transfers {
+    pub(crate) fn new(traffic: fn() -> u64) -> Self {
+        Self { traffic, began: Instant::now(), table: Mutex::default(), freed: Condvar::new() }
+    }
+
     fn now(&self) -> TimeMs {
         TimeMs(self.began.elapsed().as_millis() as u64)
     }
@@ -97,7 +97,7 @@ impl QueuedTransfer<'_> {
         reports.insert(self.number, Report { job: self.job, transfer, at: Instant::now() });
         let now = self.transfers.now();
         queue.report(self.number, self.node, urgency, transfer.left_bytes, now);
-        queue.grant(WITH_NODES.received_bytes(), now);
+        queue.grant((self.transfers.traffic)(), now);
         if transfer.turn.is_some_and(|known| !known.may_send) {
             self.transfers.freed.wait_while_for(&mut table, |table| !table.turn_of(self.number).may_send, ANSWER_DELAY);
         }
@@ -110,7 +110,7 @@ impl Drop for QueuedTransfer<'_> {
         let mut table = self.transfers.table.lock();
         table.reports.remove(&self.number);
         table.queue.remove(&self.number);
-        table.queue.grant(WITH_NODES.received_bytes(), self.transfers.now());
+        table.queue.grant((self.transfers.traffic)(), self.transfers.now());
         self.transfers.freed.notify_all();
     }
 }

@@ -15,6 +15,7 @@ use prost::Message;
 
 use super::{
     AttemptFiles, DepositOutcome, INDEX_FILE, SealedAttempt, is_whole,
+    packing::KeepPack,
     round::{RoundNote, RoundReader, RunningJob, changed_paths, fingerprint},
     scan::shown_path_of,
     snapshot::{RoundFacts, SendOrder, SnapshotUpload},
@@ -112,7 +113,7 @@ impl SealedAttempt {
 
     /// Sends a periodic snapshot, which has the job's files as they are at one instant.
     pub fn deposit_instant(&self, job: &dyn RunningJob) -> Result<DepositOutcome, DepotError> {
-        Ok(match self.run_round(job, None)? {
+        Ok(match self.run_round(job, None, None)? {
             RoundEnd::NotWanted => DepositOutcome::Postponed,
             RoundEnd::Unchanged | RoundEnd::Sent { is_whole: true, .. } => DepositOutcome::Complete,
             RoundEnd::Sent { is_whole: false, .. } => DepositOutcome::Partial,
@@ -120,7 +121,12 @@ impl SealedAttempt {
     }
 
     /// `save` is the shown path of a training's state folder, if the round is for a save in that.
-    pub(super) fn run_round(&self, job: &dyn RunningJob, save: Option<&[u8]>) -> Result<RoundEnd, DepotError> {
+    pub(super) fn run_round(
+        &self,
+        job: &dyn RunningJob,
+        save: Option<&[u8]>,
+        keep: Option<&KeepPack<'_>>,
+    ) -> Result<RoundEnd, DepotError> {
         let _lock = self.files.lock()?;
         let mut depot = Depot::connect(&self.socket)?;
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
@@ -166,7 +172,7 @@ impl SealedAttempt {
         job.check_files()?;
         self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec()).log_err();
         let queue = self.turn_request(TransferKind::Files, true);
-        let order = SendOrder { queue, keep: None, check_files: &|| job.check_files() };
+        let order = SendOrder { queue, keep, check_files: &|| job.check_files() };
         let snapshot = self.send_snapshot(&mut upload, &mut depot, &order)?;
         self.note_packs(&upload);
         self.files.write_note(ROUND_FILE, &reader.finish(&upload).encode_to_vec()).log_err();

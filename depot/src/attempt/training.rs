@@ -6,6 +6,7 @@ use gpun_proto::pb::{DepotOccasion, file_entry::Kind};
 
 use super::{
     AttemptFiles, SealedAttempt,
+    packing::KeepPack,
     round::RunningJob,
     running::{RoundEnd, UnpausedJob},
     scan::{is_in_home_cache, shown_path_of},
@@ -37,6 +38,16 @@ impl TrainingFolder {
         }
     }
 
+    /// Calls `read` with a path to the folder, unless it is missing, behind a link, or in a cache that no snapshot has.
+    pub fn visit<T>(&self, workspace: &Path, home: &Path, read: impl FnOnce(&Path) -> T) -> io::Result<Option<T>> {
+        let (top, path) = match self.shown_path.strip_prefix(b"~/") {
+            Some(path) if is_in_home_cache(list::as_path(path)) => return Ok(None),
+            Some(path) => (home, path),
+            None => (workspace, self.shown_path.as_slice()),
+        };
+        Ok(OpenFolder::open(top)?.find_subfolder(path)?.map(|folder| read(&folder.path_of(b"."))))
+    }
+
     fn sizes_in(&self, upload: &SnapshotUpload) -> impl Iterator<Item = u64> {
         let folder = list::as_path(&self.shown_path);
         let files = upload.scan.files.iter().filter(|file| file.entry.kind() == Kind::File);
@@ -65,15 +76,7 @@ impl AttemptFiles {
 impl SealedAttempt {
     /// Checks that the attempt's last snapshot will have `folder`: no link leads to it, and it is in no cache.
     pub fn check_training_is_carried(&self, folder: &TrainingFolder) -> Result<(), DepotError> {
-        let (top, path) = match folder.shown_path.strip_prefix(b"~/") {
-            Some(path) if is_in_home_cache(list::as_path(path)) => return Err(not_carried()),
-            Some(path) => (&self.files.home, path),
-            None => (&self.files.workspace, folder.shown_path.as_slice()),
-        };
-        match OpenFolder::open(top)?.find_subfolder(path)? {
-            Some(_) => Ok(()),
-            None => Err(not_carried()),
-        }
+        folder.visit(&self.files.workspace, &self.files.home, |_| ())?.ok_or_else(not_carried)
     }
 
     /// Returns the number of a training's saves that this attempt has begun to send.
@@ -94,17 +97,22 @@ impl SealedAttempt {
 
     /// Like [`SealedAttempt::deposit_save`], for a job that cannot be paused.
     pub fn deposit_training(&self, folder: &TrainingFolder, processes: &JobProcesses<'_>) -> Result<(), DepotError> {
-        self.deposit_save(folder, &UnpausedJob(processes))
+        self.deposit_save(folder, &UnpausedJob(processes), None)
     }
 
     /// Sends a periodic snapshot, and succeeds only if the job can start again from all that `folder` holds.
     ///
     /// The text of an error says why the save does not count.
-    pub fn deposit_save(&self, folder: &TrainingFolder, job: &dyn RunningJob) -> Result<(), DepotError> {
+    pub fn deposit_save(
+        &self,
+        folder: &TrainingFolder,
+        job: &dyn RunningJob,
+        keep: Option<&KeepPack<'_>>,
+    ) -> Result<(), DepotError> {
         let save_count = self.training_save_count() + 1;
         self.files.write_note(SAVE_COUNT_FILE, save_count.to_string().as_bytes())?;
         for _ in 0..ROUNDS_MAX {
-            let RoundEnd::Sent { upload, .. } = self.run_round(job, Some(&folder.shown_path))? else {
+            let RoundEnd::Sent { upload, .. } = self.run_round(job, Some(&folder.shown_path), keep)? else {
                 return Err(DepotError::Denied("the job has left its node before the save was sent".to_owned()));
             };
             match upload.first_missing_in(&folder.shown_path) {

@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, processes, rounds, small_image};
+use gpun_e2e::{COUNT, Campus, LinkDirection, Site, User, assert_counted, processes, rounds, small_image};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -329,11 +329,22 @@ fn soak_a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_fi
 
 #[test]
 fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored_and_a_power_cut_only_pauses_that() {
-    let sent_bytes = stream_memory("accept", |lab, job| {
+    let cut_power = |lab: &Site, job| {
         let mark = lab.dir().join(format!("nodes/m2/jobs/{job}.1/dump.flushed"));
         lab.wait("the dump is flushed", || mark.exists().then_some(()));
         lab.power_off();
         lab.gpun("up");
+    };
+    let sent_bytes = stream_memory("accept", cut_power, |campus, job| {
+        // The first lab still has the memory, which has not changed, when the job returns.
+        let [home, first, second, _] = &campus.0;
+        home.gpun("drain");
+        second.gpun("drain --now");
+        let before = first.link_bytes(LinkDirection::Received);
+        first.gpun("resume");
+        wait_until_counting_on(first, home, job);
+        let received_bytes = first.link_bytes(LinkDirection::Received) - before;
+        assert!(received_bytes < 5_000_000, "{received_bytes}");
     });
     // The chunks that were on their way are sent again.
     assert!((20_000_000..30_000_000).contains(&sent_bytes), "{sent_bytes}");
@@ -341,13 +352,13 @@ fn the_next_node_unpacks_a_jobs_memory_while_that_is_being_stored_and_a_power_cu
 
 #[test]
 fn a_jobs_memory_passes_firewalls_that_drop_bulk_connections_and_gpun_down_waits_for_it() {
-    assert!((1..100_000).contains(&stream_memory("drop", |lab, _| drop(lab.gpun("down")))));
+    assert!((1..100_000).contains(&stream_memory("drop", |lab, _| drop(lab.gpun("down")), |_, _| {})));
 }
 
 /// Moves a job between labs whose firewalls have this verdict on bulk connections. Returns what the first has sent on those.
 ///
-/// `interrupt` gets the first lab and the job while that is being sent.
-fn stream_memory(verdict: &str, interrupt: fn(&Site, u32)) -> u64 {
+/// `interrupt` gets the first lab and the job while that is being sent, and `then` is called after the move.
+fn stream_memory(verdict: &str, interrupt: fn(&Site, u32), then: fn(&Campus, u32)) -> u64 {
     // The first packet has 52 bytes of headers, a `b` and a token.
     const MARK_BULK: &str = "meta l4proto tcp meta length 85 @th,256,8 0x62 ct mark set 7";
     let campus = start_campus(2);
@@ -382,6 +393,7 @@ fn stream_memory(verdict: &str, interrupt: fn(&Site, u32)) -> u64 {
         interrupt(first, job);
     });
     wait_until_counting_on(second, home, job);
+    then(&campus, job);
 
     home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
     assert_eq!(home.wait_over(job), "COMPLETED");

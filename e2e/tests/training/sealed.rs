@@ -2,18 +2,9 @@
 
 use std::fs;
 
-use gpun_e2e::{Campus, Site, User, small_image};
+use gpun_e2e::{Campus, LinkDirection, User, small_image};
 
 use super::{ALICE, LAST_SAVED_AT, SAVED_AT, TOML, TrainingJob, number_after};
-
-/// The columns of the switch's counters for what a machine has sent, and for what it has received.
-const SENT_COLUMN: u8 = 2;
-const RECEIVED_COLUMN: u8 = 10;
-
-/// Returns a counter of the link of a campus's second machine.
-fn link_bytes(lab: &Site, column: u8) -> u64 {
-    lab.sh(User::Root, &format!("awk '/cable2:/ {{ print ${column} }}' /proc/net/dev")).trim().parse().unwrap()
-}
 
 #[test]
 fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_stays_off() {
@@ -44,11 +35,7 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     job.wait("its room is measured", || room_mib().filter(|mib| (175..=180).contains(mib)));
 
     let mut last_saved = 0;
-    for count in 1..=10 {
-        if count == 5 {
-            home.gpun("down --keep-jobs");
-            home.gpun("up");
-        }
+    for _ in 0..10 {
         last_saved =
             job.wait("a periodic save", || number_after(&job.why(), LAST_SAVED_AT).filter(|step| *step > last_saved));
     }
@@ -56,14 +43,31 @@ fn a_sealed_training_resumes_after_a_drain_and_from_the_depot_if_its_machine_sta
     // A job that returns finds in the cache what it has sent when it left. A periodic save may have sent that before.
     let mut downloads = Vec::new();
     let mut drained_steps = vec![0];
-    for _ in 0..2 {
-        first.gpun("drain --now");
+    for has_outage in [true, false] {
+        if has_outage {
+            // The depot is away at the drain, and the machine then loses power with the only copy of the save.
+            home.gpun("down --keep-jobs");
+            first.gpun("drain --now");
+            let flushed = first.dir().join(format!("nodes/m2/outbox/{}.1/synced", job.id));
+            first.wait("the save is flushed", || flushed.exists().then_some(()));
+            first.power_off();
+            assert!(first.try_gpun("status").out.contains("has the only copy of work of job"));
+            std::thread::scope(|scope| {
+                // This command waits for the controller.
+                scope.spawn(|| first.try_gpun("up"));
+                let waits = || first.try_gpun("status").out.contains("waits on this machine for the depot");
+                first.wait("the save waits", || waits().then_some(()));
+                home.gpun("up");
+            });
+        } else {
+            first.gpun("drain --now");
+        }
         job.wait("it has left", || home.sh(ALICE, "squeue -h -o %T").contains("PENDING").then_some(()));
         let step = number_after(&job.why(), SAVED_AT).unwrap();
-        let before = link_bytes(first, RECEIVED_COLUMN);
+        let before = first.link_bytes(LinkDirection::Received);
         first.gpun("resume");
         job.wait_for_why(&format!("Its training resumed at step {step}."));
-        downloads.push(link_bytes(first, RECEIVED_COLUMN) - before);
+        downloads.push(first.link_bytes(LinkDirection::Received) - before);
         drained_steps.push(step);
         job.wait("a periodic save", || number_after(&job.why(), LAST_SAVED_AT).filter(|saved| *saved > step));
     }
@@ -118,7 +122,7 @@ fn the_machine_is_free_before_a_sealed_save_is_sent_and_frozen_weights_are_sent_
     lab.join(home, "--apart");
     home.gpun("drain");
     home.sh(ALICE, "mkdir p");
-    let sent_bytes = || link_bytes(lab, SENT_COLUMN);
+    let sent_bytes = || lab.link_bytes(LinkDirection::Sent);
     let options = ["--workspace=sync", &format!("--container-image={}", small_image(home)), super::TRAINING_ONLY];
     let freeze = format!("mkdir -p $f; [ -e $f/weights ] || head -c {FROZEN_BYTES} /dev/urandom > $f/weights");
     let line = format!("f=$GPUN_TRAINING_STATE/frozen; {freeze}; sh fit.sh lora");

@@ -273,7 +273,7 @@ impl Listeners {
         };
         handshake.trust();
         match (peer.purpose, peer.who) {
-            (Purpose::Peer, Some(machine)) => self.serve_preamble(stream, machine, key_outdated).await,
+            (Purpose::Peer, Some(machine)) => self.serve_preamble(stream, machine, key_outdated, pass).await,
             (Purpose::Node, Some(who)) => self.serve_node(stream, Node { who, address }, pass).await,
             (Purpose::Join, _) => {
                 let admission = self.services.borrow().as_ref().map(|services| services.admission.clone());
@@ -292,6 +292,7 @@ impl Listeners {
         mut stream: RemoteStream,
         machine: MachineIdentity,
         key_outdated: impl Future<Output = ()> + Send + 'static,
+        pass: ConnectionPermit,
     ) -> io::Result<()> {
         let is_controller = machine.role == Role::Controller;
         match Opening::receive(&mut stream).await? {
@@ -326,6 +327,10 @@ impl Listeners {
             Opening::Errand(Preamble::Terms) if !is_controller => self.announce_terms(stream).await,
             opening => {
                 let forwarded = forwarded(&machine, opening).ok_or_else(not_permitted)?;
+                if forwarded.destination.protocol() == UserSocket::Depot {
+                    // It counts as the depot's from here on, also if it is passed on to another controller.
+                    drop(pass);
+                }
                 self.serve_forwarded(stream, &machine, forwarded, key_outdated).await
             }
         }

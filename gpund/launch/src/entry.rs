@@ -18,6 +18,8 @@ pub enum JobEntry {
     Running,
     /// Exists once the job was told to end because it has to leave.
     SentAway,
+    /// The exit record of a sealed training that has left, from before its last save was sent.
+    BeforeUpload,
     /// The exit record, while only the epilog is left.
     BeforeEpilog,
     /// Takes the room that the exit record will need.
@@ -145,6 +147,7 @@ impl JobEntry {
             Self::Log => "shim.log",
             Self::Running => "phase.json",
             Self::SentAway => "sent-away",
+            Self::BeforeUpload => "before-upload.json",
             Self::BeforeEpilog => "before-epilog.json",
             Self::ReservedExit => "exit.json.new",
             Self::Exit => "exit.json",

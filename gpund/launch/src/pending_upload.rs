@@ -11,6 +11,7 @@
 //! | `stdout`, `stderr` | its output |
 //! | the name of a [`DepotOccasion`] | empty; says how the attempt ended, and its time says when |
 //! | `synced`, `waits`, `abandoned` | empty; see [`UploadMark`] |
+//! | `refusal` | why the last round has left files, unless the depot was away |
 //! | others | the notes of [`gpun_depot::attempt`] |
 //!
 //! The pending upload's folder is created inside the attempt's when that starts. Packing then only renames files and
@@ -36,6 +37,8 @@ use crate::entry::JobEntry;
 pub const UPLOAD_FOLDER: &str = JobEntry::Upload.name();
 
 const LABEL_FILE: &str = "parcel.json";
+
+const REFUSAL_FILE: &str = "refusal";
 
 /// The ways in which an attempt ends. If a packing was repeated and left two, the first in this list counts.
 const ENDINGS: [DepotOccasion; 5] = [
@@ -233,6 +236,25 @@ impl PendingUpload {
 
     pub fn set_mark(&self, mark: UploadMark) -> io::Result<()> {
         File::create(self.0.join(mark.file_name())).map(drop)
+    }
+
+    /// Returns true if a round has ended with files left over.
+    pub fn has_waited(&self) -> bool {
+        self.has_mark(UploadMark::Waits)
+    }
+
+    /// Returns why the last round has left files, unless the depot was away.
+    pub fn refusal(&self) -> Option<String> {
+        fs::read_to_string(self.0.join(REFUSAL_FILE)).ok()
+    }
+
+    /// Sets what [`Self::refusal`] returns.
+    pub fn note_refusal(&self, why: Option<&str>) -> io::Result<()> {
+        let file = self.0.join(REFUSAL_FILE);
+        match why {
+            Some(why) => gpun_host::file::replace_unsynced(&file, why.as_bytes(), 0o600),
+            None => ignore_not_found(fs::remove_file(file)),
+        }
     }
 
     /// Flushes the files to disk, unless the machine has restarted since the job ran and it is too late for that.

@@ -18,8 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use gpun_core::prefetch::ATTEMPT_AHEAD;
-use gpun_depot::{attempt::OUTBOX_FOLDER, client::Depot};
+use gpun_depot::{attempt::OUTBOX_FOLDER, turn::TurnRequest};
 use gpun_node::phase::ExitKind;
 use gpun_node::supervisor::{ChildFailure, FailureKind};
 use gpund::child_report::ReportPath;
@@ -35,6 +34,7 @@ use gpund::step::{ahead, away, pmi, run};
 use gpund::sys::cgroup::Cgroups;
 use gpund::sys::{self, Linux, log_line};
 use gpund::{checkpoint, gpu};
+use gpund_store::data::fetch_state_ahead;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::stat::{Mode, umask};
 use tracing::span::EnteredSpan;
@@ -305,9 +305,11 @@ fn prefetch(mut args: ModeArguments) -> Result<()> {
     let socket = PathBuf::from(args.word()?);
     let job = u32::try_from(args.number()?)?;
     let order = serde_json::from_str(&args.text()?).context("cannot read the order")?;
+    let queue = TurnRequest::for_download(socket, job, args.word()?.into());
     reset_umask();
     setrlimit(Resource::RLIMIT_AS, UNPACK_MEMORY, UNPACK_MEMORY)?;
-    Ok(fetch_ahead(&order, &|| Depot::for_job(&socket, job, ATTEMPT_AHEAD.0))?)
+    fetch_ahead(&order, &|| queue.connect())?;
+    Ok(fetch_state_ahead(&order, job, &queue)?)
 }
 
 fn unpack(dir: &JobDir) -> Result<()> {

@@ -1,47 +1,61 @@
-//! Fetches the images and data folders of jobs that are not placed yet, as the desired document orders.
+//! Fetches the images, data folders and states of jobs that are not placed yet, as the desired document orders.
 //! [`gpun_core::prefetch`] describes the method.
 //!
 //! Each fetch is a child process. Nothing is stored: a document that still lists a fetch has it run again, which is
 //! quick if the image is there.
 
 use std::collections::BTreeMap;
+use std::fs::DirBuilder;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::ensure;
 use gpun_core::JobId;
 use gpun_core::prefetch::ImageFetch;
+use gpun_depot::turn::transfers_in;
 use gpun_host::log::Discard as _;
+use gpun_proto::pb::DepotTransfer;
 use tokio::task::JoinHandle;
 
 use super::Daemon;
+use crate::checkpoint::vault::spool::SPOOLS_FOLDER;
 use crate::container::helpers::HelperGroup;
 use crate::container::image::fetch::AheadOrder;
 use crate::container::runtime_error::last_line;
 use crate::event::Event;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::DepotImage;
-use crate::sys::raw;
+use crate::sys::{raw, tree};
 
-/// The task that waits for each running fetch. Aborting it kills the child.
-pub(super) type RunningFetches = BTreeMap<JobId, JoinHandle<()>>;
+pub(super) type RunningFetches = BTreeMap<JobId, RunningFetch>;
+
+pub(super) struct RunningFetch {
+    /// Waits for the child. Aborting it kills the child.
+    task: JoinHandle<()>,
+    /// The folder in which the child notes its progress.
+    notes: PathBuf,
+}
+
+impl Drop for RunningFetch {
+    fn drop(&mut self) {
+        self.task.abort();
+        tree::remove(&self.notes).log_err();
+    }
+}
 
 impl Daemon {
     /// Starts the `wanted` fetches that do not run, and ends all others.
     pub(super) fn update_fetches(&mut self, wanted: &[ImageFetch]) {
-        self.fetches.retain(|job, task| {
-            let is_wanted = wanted.iter().any(|fetch| fetch.job == *job);
-            if !is_wanted {
-                task.abort();
-            }
-            is_wanted
-        });
+        self.fetches.retain(|job, _| wanted.iter().any(|fetch| fetch.job == *job));
         for fetch in wanted {
             let job = fetch.job;
             if self.fetches.contains_key(&job) {
                 continue;
             }
-            let command = self.fetch_command(fetch);
+            let notes = self.site.node_dir.join(SPOOLS_FOLDER).join(format!("progress-{job}"));
+            let command = self.fetch_command(fetch, &notes);
             let events = self.events();
             let task = tokio::spawn(async move {
                 if let Err(error) = run_helper(command).await {
@@ -49,7 +63,7 @@ impl Daemon {
                 }
                 events.send(Event::ImageFetched(job)).ignore_closed();
             });
-            self.fetches.insert(job, task);
+            self.fetches.insert(job, RunningFetch { task, notes });
         }
     }
 
@@ -70,7 +84,16 @@ impl Daemon {
         }
     }
 
-    fn fetch_command(&self, fetch: &ImageFetch) -> io::Result<std::process::Command> {
+    /// Describes each fetch. Only that of a large state has sizes.
+    pub(super) fn downloads(&self) -> impl Iterator<Item = DepotTransfer> {
+        self.fetches.iter().map(|(job, fetch)| {
+            let of_any = DepotTransfer { job_id: job.0, is_download: true, ..DepotTransfer::default() };
+            transfers_in(&fetch.notes).next().unwrap_or(of_any)
+        })
+    }
+
+    fn fetch_command(&self, fetch: &ImageFetch, notes: &Path) -> io::Result<std::process::Command> {
+        DirBuilder::new().recursive(true).mode(0o700).create(notes)?;
         let order = AheadOrder {
             share: self.site.share(),
             name: format!("of job {}", fetch.job),
@@ -82,7 +105,7 @@ impl Daemon {
         };
         let mut command = std::process::Command::new(&self.shim);
         command.arg(ShimMode::Prefetch.word()).arg(self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET));
-        command.arg(fetch.job.to_string()).arg(serde_json::to_string(&order)?);
+        command.arg(fetch.job.to_string()).arg(serde_json::to_string(&order)?).arg(notes);
         command.env_clear().current_dir("/").stdin(Stdio::null());
         raw::die_with_parent(&mut command);
         HelperGroup::Large.place(&mut command, &self.site.cgroup_parent())?;

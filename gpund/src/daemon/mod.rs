@@ -66,6 +66,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use crate::checkpoint::saving::waiting_save;
 use crate::checkpoint::vault::spool::SPOOLS_FOLDER;
 use crate::container::helpers::{self, HelperLimits};
 use crate::disk_use::DiskUse;
@@ -165,7 +166,10 @@ impl Daemon {
         let (events, receiver) = unbounded_channel();
         let disk = AttemptStore::open(&site.node_dir)?;
         let floor = disk.floor()?;
-        let found = disk.load()?;
+        let mut found = disk.load()?;
+        for saved in &mut found {
+            saved.exit.take_if(|exit| waiting_save::unsent(&disk.job_dir(saved.key), exit).is_some());
+        }
         let unfinished: Vec<Key> = found.iter().filter(|saved| saved.exit.is_none()).map(|saved| saved.key).collect();
         // This is above every number of an earlier process, which cannot have sent a million messages a second.
         let first_message = probe::now().0.saturating_mul(1000);

@@ -11,7 +11,7 @@ use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 
 use super::{Daemon, gpu_count};
-use crate::checkpoint::{dumped_bytes, gpu, saving::waiting_dump};
+use crate::checkpoint::{dumped_bytes, gpu, saving::waiting_dump, saving::waiting_save};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
 use crate::gpu::monitor::GpuFaults;
@@ -53,7 +53,7 @@ impl Daemon {
         self.store_eviction_order(Some(order), uid)
     }
 
-    /// Keeps the dumps of sealed jobs from waiting for the depot on the owner's disk.
+    /// Keeps the dumps and saves of sealed jobs from waiting for the depot on the owner's disk.
     fn forbid_waiting(&self) {
         for key in self.node.ledger.keys() {
             if let Err(error) = waiting_dump::forbid(&self.disk.job_dir(key)) {
@@ -154,6 +154,7 @@ impl Daemon {
             cache_bytes: self.cache_use.bytes().unwrap_or(0),
             ..OwnerAnswer::default()
         };
+        answer.transfers.extend(self.downloads());
         if let Some(order) = &self.eviction_order {
             answer.taken_ms = order.since_ms;
             answer.until_ms = order.until_ms.unwrap_or(0);
@@ -190,7 +191,8 @@ impl Daemon {
         // A supervisor that is storing a dump tells a new daemon nothing before it has done.
         let started = self.started(key).or_else(|| Some(TimeMs(dir.read_running().ok()??.started_ms)));
         let in_epilog = dir.before_epilog().exists();
-        let gone = in_epilog || (started.is_some() && self.has_vacated(&spec));
+        let gone =
+            in_epilog || waiting_save::has_left_with_save(&dir) || (started.is_some() && self.has_vacated(&spec));
         let order = self.eviction_order.as_ref();
         let unsent_save = if in_epilog { None } else { held.training.as_ref().and_then(|status| status.undelivered) };
         Some(Guest {
@@ -206,7 +208,7 @@ impl Daemon {
             gone,
             sent_away: false,
             in_epilog,
-            awaits_depot: waiting_dump::awaits_depot(&dir),
+            awaits_depot: waiting_dump::awaits_depot(&dir) || waiting_save::awaits_depot(&dir),
             is_saving_training: held
                 .training
                 .as_ref()

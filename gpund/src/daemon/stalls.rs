@@ -12,7 +12,7 @@ use gpun_node::agent::{Eviction, Held, Key, Stage};
 use gpun_proto::EVICTION_GRACE_S;
 
 use super::{Daemon, NodeEvent};
-use crate::checkpoint::{saving::handover, saving::sizes, saving::waiting_dump};
+use crate::checkpoint::{saving::handover, saving::sizes, saving::waiting_dump, saving::waiting_save};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,6 +22,12 @@ pub(super) struct Stalls {
     paused_since: BTreeMap<Key, Instant>,
     /// Each job's last report on the current stream.
     pub reported: BTreeMap<Key, Option<Stall>>,
+}
+
+/// Returns true if a job has been dumped to leave, or has saved its training for that.
+fn is_sending_state(held: &Held) -> bool {
+    held.done.before_release.is_some()
+        || held.training.as_ref().is_some_and(|status| status.have_ranks_saved_to_leave())
 }
 
 impl Daemon {
@@ -69,7 +75,7 @@ impl Daemon {
             if matters && self.stalls.reported.insert(key, stall) != Some(stall) {
                 reports.push(key.report(JobEvent::Stalled(stall)));
             }
-            wait = wait.or(held.done.before_release.map(|_| POLL_INTERVAL));
+            wait = wait.or(is_sending_state(held).then_some(POLL_INTERVAL));
         }
         if !reports.is_empty() {
             self.tell_node(NodeEvent::Reports(reports));
@@ -78,7 +84,8 @@ impl Daemon {
     }
 
     fn stall_of(&self, key: Key, held: &Held) -> Option<Stall> {
-        if held.done.before_release.is_some() && waiting_dump::awaits_depot(&self.disk.job_dir(key)) {
+        let dir = self.disk.job_dir(key);
+        if is_sending_state(held) && (waiting_dump::awaits_depot(&dir) || waiting_save::awaits_depot(&dir)) {
             return Some(Stall::DumpWaits);
         }
         (held.done.frozen && self.stalls.paused_since.contains_key(&key)).then_some(Stall::PausedForDisk)

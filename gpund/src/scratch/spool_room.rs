@@ -4,13 +4,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use gpun_depot::training::TRAINING_FOLDER;
+use gpun_depot::attempt::TrainingFolder;
 use gpun_disk::Need;
 use gpun_host::log::Discard as _;
 use gpund_store::room::NodeStores;
 
 use super::{DiskSpace, JobUsage, measure_job};
 use crate::container::spool;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, WORKSPACE};
 use crate::launch::training::{CONTROL_DIR, REPORTS};
 use crate::sys::Linux;
@@ -54,11 +55,16 @@ fn has_room_file_and_fit(dir: &JobDir) -> bool {
 fn update(dir: &JobDir, percent: u32, training_count: u64) -> io::Result<()> {
     let spec = dir.read_launch_outline()?;
     let measure = || measure_job(dir, &spec, &DiskSpace::of(dir.path())?, percent, &Cgroups::detect(&Linux)?);
-    if spec.sealed.is_some() {
+    if let (Some(_), Some(training)) = (&spec.sealed, &spec.training) {
         // The ranks may write or remove a save meanwhile, which must not add to its room.
         let files = Volume::of(dir.path()).map_or_else(|| dir.path().to_owned(), |volume| volume.live_files());
-        let saves = files.join(WORKSPACE).join(TRAINING_FOLDER);
-        let (before, usage, after) = (bytes_below(&saves), measure()?, bytes_below(&saves));
+        let state =
+            TrainingFolder::locate(training.state.as_path(), spec.work_dir.as_path(), spec.identity.home.as_path());
+        let saved_bytes = || -> io::Result<u64> {
+            let Ok(state) = &state else { return Ok(0) };
+            Ok(state.visit(&files.join(WORKSPACE), &files.join(JobEntry::Home.name()), bytes_below)?.unwrap_or(0))
+        };
+        let (before, usage, after) = (saved_bytes()?, measure()?, saved_bytes()?);
         let room = JobUsage { spool_bytes: before.min(after), ..usage }.spool_room(u64::MAX);
         // A room of 0 means that it has not been measured.
         return spool::set_room(&spool::state_room_file(dir), room.max(1));

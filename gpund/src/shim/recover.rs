@@ -17,6 +17,7 @@ use super::{socket, spool_target, supervisor};
 use crate::checkpoint::saving::waiting_dump;
 use crate::container::hostroot::mount_points;
 use crate::container::spool;
+use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, is_missing_or_torn, read_json};
 use crate::launch::pending_upload::PendingUpload;
 use crate::launch::spec::LaunchSpec;
@@ -131,8 +132,8 @@ pub(super) fn read_script_end(sys: &dyn Sys, dir: &JobDir) -> Option<ScriptExit>
 }
 
 fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<ExitRecord> {
-    // The supervisor died during the epilog. Its record may name the job's checkpoint.
-    if let Ok(record) = read_json(&dir.before_epilog()) {
+    // The supervisor died during the epilog or an upload. Its record may name the job's checkpoint or its save.
+    if let Ok(record) = read_json(&dir.before_epilog()).or_else(|_| read_json(&dir.entry(JobEntry::BeforeUpload))) {
         return Ok(record);
     }
     let cgroups = Cgroups::detect(sys)?;

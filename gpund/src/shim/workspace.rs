@@ -45,6 +45,9 @@ pub(crate) const SENT_PART: u8 = 75;
 /// The exit code of `gpund-shim send` when the depot has postponed the whole pending upload.
 pub(crate) const SENT_NOTHING: u8 = 76;
 
+/// Why a round has ended with one of those two codes.
+pub(crate) const NO_ROOM: &str = "the depot has no room for all of them";
+
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the end of a job that has not started waits for the depot to take its output.
@@ -205,7 +208,11 @@ pub fn send_training(dir: &JobDir, state: &Path) -> io::Result<()> {
     let attempt = running_attempt(dir, &spec, dir.path());
     let job = PausableJob::new(dir, &spec)?;
     let progress = || last_answer(&attempt.files.notes);
-    match patiently_since_progress(TRAINING_DEPOT_WAIT, progress, || Ok(attempt.deposit_save(&folder, &job)?)) {
+    // Only the job's first save has its frozen weights, which a return to this node would otherwise download.
+    let is_first = attempt.training_save_count() == 0 && spec.training.as_ref().is_some_and(|known| !known.has_saves);
+    let keep = keep_in(is_first.then(|| cache_for_return(&spec, &attempt)).flatten());
+    let deposit = || Ok(attempt.deposit_save(&folder, &job, Some(&keep))?);
+    match patiently_since_progress(TRAINING_DEPOT_WAIT, progress, deposit) {
         Err(error) if is_passing(&error) => Err(io::Error::other(format!("it has not reached the depot: {error}"))),
         sent => sent,
     }
@@ -238,10 +245,9 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
             // A power cut just after the job's start has left its volume empty.
             fs::create_dir(&attempt.files.workspace)?;
         }
-        let cache = cache_for_return(&upload);
-        let keep = |pack: &[u8]| {
-            cache.as_ref().map(|cache| cache.keep(pack)).transpose().log_err();
-        };
+        let has_left = upload.occasion()? == DepotOccasion::Evicted;
+        let spec = upload.attempt_folder().filter(|_| has_left).and_then(|dir| dir.read_launch().ok());
+        let keep = keep_in(spec.and_then(|spec| cache_for_return(&spec, &attempt)));
         let deposit = || Ok(attempt.deposit_keeping_packs(upload.occasion()?, Some(&keep))?);
         // Without its volume, the job's output is still sent, and the depot may want no files.
         patiently_since_progress(patience, || last_answer(path), deposit)
@@ -259,17 +265,24 @@ pub fn send_upload(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     }
     // The pending upload stays on this node, as the only copy of what was not sent.
     upload.sync()?;
+    let refusal = match &code {
+        Ok(_) => Some(NO_ROOM.to_owned()),
+        Err(error) => (!is_passing(error)).then(|| error.to_string()),
+    };
+    upload.note_refusal(refusal.as_deref()).warn_err("cannot note why the job's files wait");
     upload.set_mark(UploadMark::Waits)?;
     code
 }
 
-/// Returns the cache that keeps the save of a training which has left, so that it downloads nothing if it returns.
-fn cache_for_return(upload: &PendingUpload) -> Option<Cache> {
-    let spec = upload.attempt_folder()?.read_launch().ok().filter(|spec| spec.training.is_some())?;
-    let attempt =
-        upload.attempt().ok().filter(|_| upload.occasion().is_ok_and(|ending| ending == DepotOccasion::Evicted))?;
+/// Returns the cache if it has room for a training's save, which the job then need not download if it returns.
+fn cache_for_return(spec: &LaunchSpec, attempt: &SealedAttempt) -> Option<Cache> {
+    spec.training.as_ref()?;
     let bytes = tree::bytes_below(&attempt.files.workspace.join(TRAINING_FOLDER));
-    JobContents::of_workspace(&spec).has_room(bytes, 0).then(|| Cache::of_job(&spec))
+    JobContents::of_workspace(spec).has_room(bytes, 0).then(|| Cache::of_job(spec))
+}
+
+fn keep_in(cache: Option<Cache>) -> impl Fn(&[u8]) + Sync {
+    move |pack| cache.as_ref().map(|cache| cache.keep(pack)).transpose().log_err()
 }
 
 /// Runs `send`, and flushes the pending upload meanwhile if that takes long. The job is reported as ended by then, so

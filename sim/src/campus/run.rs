@@ -454,7 +454,9 @@ impl<'a> CampusRun<'a> {
                         }
                     }
                     for fetch in &document.fetches {
-                        depot.fetch_save(fetch.job, node, self.now);
+                        let ordered = self.state.node(node).zip(self.state.job(fetch.job));
+                        let is_dump = ordered.is_some_and(|(node, job)| node.fetches_checkpoint_of(job));
+                        depot.fetch_state(fetch.job, node, is_dump, self.now);
                     }
                 }
                 let launches = launches

@@ -8,13 +8,19 @@ use std::{
 use anyhow::bail;
 use clap::Args;
 use gpun_compat::text::printable::printable;
+use gpun_depot::client::Depot;
 use gpun_proto::core::{
     command::{Act, JobRef},
     job::{Job, JobState},
     training::{SaveAnswer, TrainingSave},
 };
+use gpun_proto::pb::{DepotJobStatuses, DepotTransfer, depot_ask::Ask};
 
-use crate::{catalog::examples, job::named, out::Out};
+use crate::{
+    catalog::examples,
+    job::{depot, named},
+    out::{Out, complain},
+};
 
 /// Save a running job.
 ///
@@ -33,7 +39,10 @@ pub struct Options {
     wait: bool,
 }
 
-/// How long `--wait` waits for the checkpoint.
+/// The time between two reports of how far the upload of a sealed job is.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long `--wait` waits for the checkpoint, unless that is on its way to the depot.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -72,16 +81,24 @@ enum Progress {
 
 /// Waits until the job is saved after the time of `before`. The error says why it was not.
 fn wait_until_saved(id: u32, reference: &JobRef, before: &Job) -> anyhow::Result<Saved> {
-    let started = Instant::now();
+    let mut last_progress = Instant::now();
+    let mut last_report = last_progress;
     loop {
         let job = named::fetch_job(id, reference)?;
+        if job.spec.is_sealed() && last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
+            for transfer in fetch_transfers(&job).unwrap_or_default() {
+                complain(&depot::transfer_line(&transfer));
+                last_progress = transfer.turn.map_or(last_progress, |_| last_report);
+            }
+        }
         let reason = match progress(&job, before) {
             Progress::Done(saved) => return Ok(saved),
             Progress::Failed(reason) => reason,
             Progress::Waiting if job.state != JobState::Running || job.attempt != before.attempt => {
                 "it is no longer running".to_owned()
             }
-            Progress::Waiting if started.elapsed() > SAVE_TIMEOUT => {
+            Progress::Waiting if last_progress.elapsed() > SAVE_TIMEOUT => {
                 "its node has not answered; check later with `gpun checkpoints`".to_owned()
             }
             Progress::Waiting => {
@@ -91,6 +108,12 @@ fn wait_until_saved(id: u32, reference: &JobRef, before: &Job) -> anyhow::Result
         };
         bail!("job {id} was not saved: {}", printable(&reason));
     }
+}
+
+/// Returns `None` if the depot does not answer, as for another user's job.
+fn fetch_transfers(job: &Job) -> Option<Vec<DepotTransfer>> {
+    let found: DepotJobStatuses = Depot::connect(&depot::socket()).ok()?.call(Ask::Jobs(job.id.to_string())).ok()?;
+    Some(found.jobs.into_iter().flat_map(|status| status.transfers).collect())
 }
 
 fn progress(job: &Job, before: &Job) -> Progress {

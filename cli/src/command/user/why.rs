@@ -196,7 +196,7 @@ fn download_line(image: &PinnedImage, ask_depot: impl Fn(&PinnedImage) -> io::Re
     }
 }
 
-/// Returns the depot's lines on the uploads of sealed jobs, and on the missing files of those that have ended or started
+/// Returns the depot's lines on the transfers of sealed jobs, and on the missing files of those that have ended or started
 /// again. The depot answers only for the caller's own jobs.
 fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
     let has_past_run = |job: &Job| job.state.is_final() || job.restarts > 0;
@@ -209,7 +209,7 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
         match depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
             Ok(found) => {
                 for status in found.jobs {
-                    let mut lines: Vec<String> = status.transfers.iter().map(transfer_line).collect();
+                    let mut lines: Vec<String> = status.transfers.iter().map(depot::transfer_line).collect();
                     lines.extend(status.lines.into_iter().filter(|_| has_past_run(job)));
                     statuses.entry(JobId(status.job_id)).or_insert(lines);
                 }
@@ -219,11 +219,6 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
         }
     }
     statuses
-}
-
-fn transfer_line(transfer: &pb::DepotTransfer) -> String {
-    let subject = if transfer.is_dump { "Its checkpoint is" } else { "Its files are" };
-    format!("{subject} on the way to the depot: {}.", gpun_depot::turn::describe(transfer))
 }
 
 fn answer_json(answer: &WhyView, container_warnings: &BTreeMap<JobId, String>) -> Value {

@@ -20,12 +20,21 @@ const SHARED_MACHINE_NOTICE: &str = "This machine is shared: guests run under it
     and services. To prevent that,\nrun `gpun leave`, and join again with an invitation from `gpun invite \
     --apart`.\n";
 
-/// Returns a table of the jobs on each node of this machine. The text is empty if the caller is not the owner, or if no
-/// node daemon runs.
+/// Returns a table of the jobs on each node of this machine. The text is empty if the caller is not the owner.
 pub fn guests() -> String {
     let dir = cluster::dir();
     let mut text = String::new();
-    for answer in &local_nodes() {
+    let answers = local_nodes();
+    let stopped = cluster::local_nodes(&dir).unwrap_or_default();
+    for node in stopped.iter().filter(|node| answers.iter().all(|answer| answer.node != **node)) {
+        let unsent = outbox::jobs_with_unsent_work(&dir, node).join(", ");
+        if !unsent.is_empty() {
+            text.push_str(&format!(
+                "{node} is stopped, and has the only copy of work of job {unsent}; `gpun up` sends it.\n"
+            ));
+        }
+    }
+    for answer in &answers {
         text.push_str(&node_table(answer));
         let waiting = outbox::jobs_with_waiting_files(&dir, &answer.node).join(", ");
         if !waiting.is_empty() {
@@ -79,6 +88,7 @@ fn detail_lines(answer: &OwnerAnswer) -> Vec<String> {
     }
     lines.extend(sending_lines(answer));
     lines.extend(transfer_lines(answer));
+    lines.extend(download_lines(answer));
     let broken = in_force(answer).promises_broken;
     if broken > 0 {
         lines.push(format!("Jobs that a drain evicted before their promised time was up: {broken}."));
@@ -177,8 +187,15 @@ pub(crate) fn sending_lines(answer: &OwnerAnswer) -> Vec<String> {
 
 /// Says how far the large uploads are for which the machine has to stay on.
 pub(super) fn transfer_lines(answer: &OwnerAnswer) -> Vec<String> {
-    let awaited = answer.transfers.iter().filter(|transfer| !transfer.is_periodic);
+    let awaited = answer.transfers.iter().filter(|transfer| !transfer.is_periodic && !transfer.is_download);
     awaited.map(|transfer| format!("Sending job {}: {}.", transfer.job_id, turn::describe(transfer))).collect()
+}
+
+fn download_lines(answer: &OwnerAnswer) -> impl Iterator<Item = String> {
+    answer.transfers.iter().filter(|transfer| transfer.is_download).map(|download| {
+        let progress = if download.total_bytes > 0 { format!(": {}", turn::describe(download)) } else { String::new() };
+        format!("Fetching for job {}, which is to run here{progress}.", download.job_id)
+    })
 }
 
 /// Follows up on the [`sending_lines`] of `before`. `unsent_jobs` have files that wait for the depot.

@@ -14,11 +14,14 @@ use std::{
 use gpun_core::{Digest, checkpoint::Checkpoint, job::Job};
 use gpun_depot::{attempt::PINS, error::DepotError};
 use gpun_host::file::ignore_not_found;
-use gpun_proto::vault::{CHUNKS, LISTS, public_name};
+use gpun_proto::{
+    pb::{DepotContents, DepotSavePacks},
+    vault::{CHUNKS, LISTS, public_name},
+};
 
 use super::{JobContext, JobFiles};
 use crate::{
-    quota::{StateKind, bytes_below},
+    quota::{BLOCK_BYTES, StateKind, bytes_below},
     store::{age, read_folder, read_if_present, touch, unreadable},
 };
 
@@ -135,16 +138,32 @@ impl JobFiles {
     /// Gives the room of the job's checkpoints to its next state. The older one is removed, and the newest stays.
     pub(crate) fn replace_checkpoints(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         self.remove_older_checkpoint(context)?;
-        let newest = context.job.and_then(|job| job.checkpoint.as_ref()).map(|newest| self.list_of(newest));
-        let Some(list) = newest.filter(|list| list.exists()) else { return Ok(()) };
-        // A node may name a chunk many times.
-        let mut sizes = HashMap::new();
-        visit_references(&list, |name| {
-            let bytes = bytes_below(&self.objects_folder(CHUNKS).join(name.to_string()));
-            sizes.extend((bytes > 0).then_some((name, bytes)));
-        })?;
-        self.set_replaced(StateKind::Checkpoint, sizes.into_values().sum());
+        let newest = context.job.and_then(|job| job.checkpoint.as_ref());
+        let Some(newest) = newest.filter(|newest| self.list_of(newest).exists()) else { return Ok(()) };
+        let sizes = self.chunks_of(newest)?.into_values().map(|size| size.max(BLOCK_BYTES));
+        self.set_replaced(StateKind::Checkpoint, sizes.sum());
         Ok(())
+    }
+
+    /// Returns the sizes of a checkpoint's chunks, as far as the depot has them. A node may name a chunk many times.
+    fn chunks_of(&self, checkpoint: &Checkpoint) -> io::Result<HashMap<Digest, u64>> {
+        let mut sizes = HashMap::new();
+        visit_references(&self.list_of(checkpoint), |name| {
+            let chunk = fs::metadata(self.objects_folder(CHUNKS).join(name.to_string()));
+            sizes.extend(chunk.map(|chunk| (name, chunk.len())));
+        })?;
+        Ok(sizes)
+    }
+
+    /// Returns the chunks of the job's checkpoint, for a node that fetches it ahead.
+    pub(crate) fn checkpoint_packs(&self, job: &Job) -> io::Result<DepotSavePacks> {
+        let chunks = job.checkpoint.as_ref().map(|newest| self.chunks_of(newest)).transpose()?.unwrap_or_default();
+        let packs = DepotContents {
+            names: chunks.keys().flat_map(|name| name.0).collect(),
+            sizes: chunks.values().copied().collect(),
+        };
+        let total_bytes = packs.sizes.iter().sum();
+        Ok(DepotSavePacks { packs: Some(packs), total_bytes, is_complete: true, is_checkpoint: true })
     }
 
     /// See [`crate::quota`].

@@ -63,7 +63,7 @@ impl JobFiles {
         } else {
             IncomingSave::default()
         };
-        Ok(DepotSavePacks { packs: Some(save.packs), total_bytes: save.total_bytes, is_complete })
+        Ok(DepotSavePacks { packs: Some(save.packs), total_bytes: save.total_bytes, is_complete, is_checkpoint: false })
     }
 
     /// Returns the packed files in all of the job's lists that can be read.

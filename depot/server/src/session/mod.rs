@@ -135,7 +135,7 @@ struct Session<'a> {
     /// The blobs of a registry's image that the node may fetch.
     image_blobs: HashSet<Digest>,
     /// The packs of a save that the node may fetch ahead.
-    offered_packs: HashSet<Digest>,
+    offered_packs: packs::OfferedPacks,
     /// The job's packed files by the names of their contents, as they were when one was last looked up.
     packed_files: HashMap<Vec<u8>, FileEntry>,
     /// The transfer that this connection keeps in the queue.
@@ -188,7 +188,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         sent_contents: None,
         data_contents: None,
         image_blobs: HashSet::new(),
-        offered_packs: HashSet::new(),
+        offered_packs: packs::OfferedPacks::default(),
         packed_files: HashMap::new(),
         transfer: None,
         folder: None,
@@ -346,7 +346,7 @@ impl Session<'_> {
         self.sent_contents = None;
         self.data_contents = None;
         self.image_blobs.clear();
-        self.offered_packs.clear();
+        self.offered_packs = packs::OfferedPacks::default();
         self.packed_files.clear();
     }
 

@@ -6,7 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{Digest, JobId, Shared, State, TimeMs, depot::DepotEvent, job::Job, prefetch::ATTEMPT_AHEAD};
+use gpun_core::{
+    Digest, JobId, Shared, State, TimeMs, depot::DepotEvent, job::Job, node::Node, prefetch::ATTEMPT_AHEAD,
+};
 use gpun_depot::{error::DepotError, list};
 use gpun_proto::pb::{
     DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotJob, DepotNeeds, DepotOccasion, DepotSnapshot,
@@ -60,23 +62,27 @@ impl Session<'_> {
     }
 
     /// Returns the job of the connection, if that names no attempt and the caller's machine has been ordered to fetch
-    /// the job's image ahead. The machine may then read the image, the data and the encrypted packs of the job's save,
+    /// the job's image ahead. The machine may then read the image, the data, and the job's encrypted save or checkpoint,
     /// until the job ends or starts elsewhere.
     pub(super) fn fetched_ahead(&self, state: &State) -> Option<Shared<Job>> {
+        self.own_order_to_fetch(state).map(|(job, _)| job.clone())
+    }
+
+    pub(super) fn own_order_to_fetch<'s>(&self, state: &'s State) -> Option<(&'s Shared<Job>, &'s Node)> {
         let SessionScope::Running(about) = self.scope else { return None };
-        if about.attempt != ATTEMPT_AHEAD.0 {
-            return None;
-        }
-        let job = state.job(JobId(about.job_id)).filter(|job| !job.state.is_final())?;
-        for node in state.nodes() {
-            let is_ordered = node.open_fetches().any(|fetch| fetch.job == job.id);
-            let may_run_there =
-                job.run.is_none() || state.attempt_on(job.id, node.id).is_some() || state.expects(node, job.id);
-            if is_ordered && may_run_there && self.speaks_for(state, &node.name) {
-                return Some(job.clone());
-            }
-        }
-        None
+        (about.attempt == ATTEMPT_AHEAD.0).then(|| self.order_to_fetch(state, JobId(about.job_id)))?
+    }
+
+    /// Returns a job, and the caller's node that has been ordered to fetch it ahead.
+    pub(super) fn order_to_fetch<'s>(&self, state: &'s State, id: JobId) -> Option<(&'s Shared<Job>, &'s Node)> {
+        let job = state.job(id).filter(|job| !job.state.is_final())?;
+        let node = state.nodes().find(|node| {
+            let is_ordered = node.open_fetches().any(|fetch| fetch.job == id);
+            is_ordered
+                && (job.run.is_none() || state.attempt_on(id, node.id).is_some() || state.expects(node, id))
+                && self.speaks_for(state, &node.name)
+        })?;
+        Some((job, node))
     }
 
     /// Returns the job of the connection, if that names no attempt and the caller's machine expects the job. The
@@ -101,14 +107,14 @@ impl Session<'_> {
         }
     }
 
-    /// Returns the path of a part of the image, data or save that is fetched ahead for `job`.
+    /// Returns the path of a part of the image, data or state that is fetched ahead for `job`.
     fn locate_ahead(&mut self, job: &Job, name: Digest) -> Result<PathBuf, DepotError> {
         if self.image_blobs.contains(&name) {
             return Ok(self.depot.images.blob_path(name));
         }
         let store = &self.depot.store;
-        if self.offered_packs.contains(&name) {
-            return Ok(JobKey::of(job).folder(store).join(format!("files/{name}")));
+        if let Some(folder) = self.offered_packs.folder_of(name) {
+            return Ok(JobKey::of(job).folder(store).join(folder).join(name.to_string()));
         }
         if self.sent_contents.is_none()
             && let Some(image) = job.spec.image.as_ref().filter(|image| image.is_sent)

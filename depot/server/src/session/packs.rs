@@ -1,8 +1,9 @@
-//! Serves the packs of a training's save: as they are to the job's next node, and decrypted to those who ask for a file.
+//! Serves the packs of a job's save or checkpoint to its next node.
 //!
-//! Those are pulls, and nodes of earlier versions.
+//! A save is also decrypted for those who ask for one of its files: pulls, and nodes of earlier versions.
 
 use std::{
+    collections::HashSet,
     fs::{self, File},
     io::{self, ErrorKind, Read, Write},
     path::Path,
@@ -24,6 +25,29 @@ use crate::jobs::JobKey;
 /// The longest delay of an answer that names no further pack.
 const ANSWER_DELAY: Duration = Duration::from_secs(2);
 
+/// The packs that a node may fetch ahead.
+#[derive(Default)]
+pub(super) struct OfferedPacks {
+    names: HashSet<Digest>,
+    is_checkpoint: bool,
+}
+
+impl OfferedPacks {
+    fn of(state: &DepotSavePacks) -> Self {
+        let names = state.packs.iter().flat_map(|packs| names(&packs.names)).collect();
+        Self { names, is_checkpoint: state.is_checkpoint }
+    }
+
+    /// Returns the folder of an offered pack, relative to its job's.
+    pub(super) fn folder_of(&self, name: Digest) -> Option<&'static str> {
+        self.names.contains(&name).then_some(if self.is_checkpoint { "vault/chunks" } else { "files" })
+    }
+}
+
+pub(super) fn no_order() -> DepotError {
+    denied("this machine has no order to fetch the job's state")
+}
+
 impl Session<'_> {
     pub(super) fn note_pack(&self, name: Digest, size: u64) {
         let Ok((key, ticket)) = self.deposit_scope() else { return };
@@ -39,18 +63,19 @@ impl Session<'_> {
         let begun = Instant::now();
         loop {
             let state = self.depot.cluster.state();
-            let job = self
-                .fetched_ahead(&state)
-                .ok_or_else(|| denied("this machine has no order to fetch the job's save"))?;
+            let (job, node) = self.own_order_to_fetch(&state).ok_or_else(no_order)?;
             let stays = job.holds_resources() && !state.nodes().any(|node| state.expects(node, job.id));
-            if !job.saves_to_depot() || job.attempt.0 == 0 || stays {
-                return Ok(DepotSavePacks { is_complete: true, ..DepotSavePacks::default() });
-            }
-            let save = self.depot.jobs.with_job(&job, |files| files.save_packs(&job))?;
-            let packs = save.packs.as_ref().map(|packs| packs.names.as_slice()).unwrap_or_default();
-            if save.is_complete || names(packs).count() as u64 != known_count || begun.elapsed() >= ANSWER_DELAY {
-                self.offered_packs = names(packs).collect();
-                return Ok(save);
+            let offer = if node.fetches_checkpoint_of(job) {
+                self.depot.jobs.with_job(job, |files| Ok(files.checkpoint_packs(job)?))?
+            } else if job.saves_to_depot() && job.attempt.0 > 0 && !stays {
+                self.depot.jobs.with_job(job, |files| files.save_packs(job))?
+            } else {
+                DepotSavePacks { is_complete: true, ..DepotSavePacks::default() }
+            };
+            let count = offer.packs.as_ref().map_or(0, |packs| packs.sizes.len() as u64);
+            if offer.is_complete || count != known_count || begun.elapsed() >= ANSWER_DELAY {
+                self.offered_packs = OfferedPacks::of(&offer);
+                return Ok(offer);
             }
             std::thread::sleep(POLL_INTERVAL);
         }

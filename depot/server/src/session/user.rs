@@ -343,7 +343,7 @@ impl Session<'_> {
         for key in keys {
             let status =
                 self.with_job(&state, key, |files, context| status_if_selected(files, context, key, job_name))?;
-            let transfers = self.depot.transfers.of_job(key);
+            let transfers = [self.depot.upload_queue.of_job(key), self.depot.download_queue.of_job(key)].concat();
             statuses.jobs.extend(status.map(|status| DepotJobStatus { transfers, ..status }));
         }
         if statuses.jobs.is_empty() && !job_name.is_empty() {

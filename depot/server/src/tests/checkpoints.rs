@@ -5,13 +5,22 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use gpun_core::{Digest, JobId, TimeMs, checkpoint::Checkpoint, command::JobEvent, spec::JobSpec};
+use gpun_core::{
+    Command, Digest, JobId, TimeMs,
+    checkpoint::Checkpoint,
+    command::{EndKind, JobEvent},
+    node::{GresInventory, Inventory},
+    spec::{GresRequest, JobSpec},
+    transfer::QUEUED_BYTES_MIN,
+};
 use gpun_depot::{
     attempt::{PINS, SealedAttempt},
+    client::Source as _,
     error::DepotError,
+    turn::{TurnRequest, transfers_in},
 };
 use gpun_proto::{
-    pb::{DepotObject, depot_ask::Ask, depot_object::Act},
+    pb::{DepotObject, DepotSavePacks, depot_ask::Ask, depot_object::Act},
     vault::{CHUNKS, LISTS, public_name},
 };
 
@@ -21,7 +30,7 @@ use super::{
     unreadable::{Damage, EMPTY, TORN},
     world::World,
 };
-use crate::{disk::account::Demand, jobs::JobKey, quota::bytes_below, store::entries};
+use crate::{ClusterLink, disk::account::Demand, jobs::JobKey, quota::bytes_below, store::entries};
 
 /// Returns whether the depot has served the request.
 pub(super) fn ask(world: &World, attempt: &SealedAttempt, act: Act, kind: &str, name: [u8; 32], bytes: &[u8]) -> bool {
@@ -70,6 +79,38 @@ fn a_quota_needs_room_for_one_checkpoint_and_the_one_before_stays_until_the_next
     let depot = world.open_depot();
     depot.sweep(&depot.cluster.state()).unwrap();
     assert!(bytes_below(&depot.store.user(attempt.uid)) < 1 << 20);
+}
+
+#[test]
+fn a_node_with_the_order_fetches_the_chunks_of_the_newest_checkpoint_and_takes_a_turn_for_that() {
+    let (temp, world) = World::create();
+    let mut inventory = Inventory::clone(&world.state().node_named("lab").unwrap().inventory);
+    inventory.gres = vec![GresInventory { name: "gpu".to_owned(), kind: None, count: 1, files: Vec::new() }];
+    (inventory.fetches_ahead, inventory.fetches_saves) = (true, true);
+    world.apply(Command::RegisterNode { name: "lab".to_owned(), inventory: Box::new(inventory) });
+    let gres = vec![GresRequest { name: "gpu".to_owned(), kind: None, count: 1, bare: false }];
+    let job = world.submit(JobSpec { gres, ..JobSpec::default() });
+    let attempt = world.start();
+    for number in [1, 2] {
+        store(&world, &attempt, number, &[number, 3]);
+    }
+    world.report(&attempt, JobEvent::Saved(Checkpoint { manifest: Digest([2; 32]), bytes: 1 << 30, ..checkpoint() }));
+    world.end(&attempt, EndKind::Released);
+    let queue = TurnRequest::for_download(world.socket(), job.0, temp.path().to_owned());
+    assert_eq!(world.place(), []);
+
+    world.with_depot_for(Some("another"), || queue.connect()).unwrap_err();
+    world.with_depot(|| {
+        let mut client = queue.connect().unwrap();
+        let offer: DepotSavePacks = client.call(Ask::SavePacks(0)).unwrap();
+        assert_eq!((offer.is_checkpoint, offer.is_complete, offer.total_bytes), (true, true, 12));
+        client.get(&[Digest([2; 32]), Digest([3; 32])], &mut |_, _, _| Ok(())).unwrap();
+        client.get(&[Digest([1; 32])], &mut |_, _, _| Ok(())).unwrap_err();
+
+        let turn = queue.enter(QUEUED_BYTES_MIN);
+        turn.take(0);
+        assert!(transfers_in(temp.path()).any(|download| download.is_download && download.turn.is_some()));
+    });
 }
 
 /// Stores a list and its chunks, and makes all objects of the job a minute older.

@@ -246,10 +246,11 @@ fn hides_jobs(state: &State) -> bool {
     state.settings().private_data.contains(&PrivateData::Jobs)
 }
 
-/// Says what the nodes of a job fetch from the depot before it starts. They do not report how far they are.
+/// Says what the nodes of a job fetch from the depot before it starts.
 fn fetch_on_nodes(job: &Job, nodes: &[&Node]) -> Cause {
     let names = hostlist::compress(nodes.iter().map(|node| node.name.as_str()));
     let what = match (job.spec.data_folders(), job.spec.workspace.as_ref().and_then(|own| own.environment.as_ref())) {
+        _ if nodes.iter().any(|node| node.fetches_checkpoint_of(job)) => "checkpoint is",
         _ if job.save_bytes_to_fetch() > 0 => "saved training is",
         ([], _) => "image is",
         (_, None) => "image and data are",

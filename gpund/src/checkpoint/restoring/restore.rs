@@ -18,6 +18,7 @@ use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 use gpun_init::ssh_files;
 use gpun_proto::background::TrafficClass;
+use gpund_store::data::Cache;
 
 use crate::checkpoint::files::written::FilesChanged;
 use crate::checkpoint::room::{self, NodeStores};
@@ -70,7 +71,8 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     if let Err(error) = vault.adopt(&retention::newest_manifests(dir, &spec, retention::CHECKPOINTS_KEPT)) {
         tracing::warn!(%error, "cannot add the job's checkpoints to its index; they stay until the job is over");
     }
-    let vault = vault.with_patience(UNREACHABLE_TIMEOUT);
+    let cache = in_depot::uses_depot(&spec).then(|| Cache::of_job(&spec).chunks_of(spec.job_id));
+    let vault = vault.with_patience(UNREACHABLE_TIMEOUT).with_cache(cache);
     let claim = Arc::new(NodeStores::of_job(&spec).fetch_claim(Need::Start));
     let spool = Spool::of(spec.node_dir(), spec.job_id);
     let hold_pages = || pages_in_memory::hold(dir, &spec);

@@ -7,16 +7,19 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use gpun_core::prefetch::AHEAD_BYTES_MIN;
 use gpun_depot::error::DepotError;
 use gpun_depot::size;
 use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotNeeds, depot_ask::Ask};
+use gpund_store::data::Cache;
 use nix::sched::{CloneFlags, setns};
 use nix::unistd::getppid;
 
 use super::retention::{needed_manifests, newest_manifests, prune};
 use super::sizes;
-use crate::checkpoint::vault::Vault;
+use crate::checkpoint::vault::spool::Spool;
+use crate::checkpoint::vault::{Vault, received};
 use crate::launch::folder::JobDir;
 use crate::launch::pending_upload::running_attempt;
 use crate::launch::spec::LaunchSpec;
@@ -24,6 +27,15 @@ use crate::sys::tree::bytes_below;
 
 pub(crate) fn uses_depot(spec: &LaunchSpec) -> bool {
     spec.sealed.is_some() && spec.has_depot()
+}
+
+/// Returns where the node keeps the chunks of the checkpoint of these trees, so that the job need not download them if it
+/// returns. A small one is not kept.
+pub(super) fn cache_for_return(spec: &LaunchSpec, base: &Path, names: &[&str]) -> Option<Spool> {
+    let trees = names.iter().map(|name| JobDir::new(base).private_folder(name)).chain([received::folder_in(base)]);
+    let bytes = uses_depot(spec).then(|| trees.map(|tree| bytes_below(&tree)).sum())?;
+    let admitted = (bytes >= AHEAD_BYTES_MIN).then(|| Cache::of_job(spec).admit_chunks(spec.job_id, bytes))?;
+    admitted.inspect_err(|error| tracing::debug!(%error, "cannot keep a copy of the checkpoint")).ok()?
 }
 
 /// Moves this thread of a dumper from the job's network into the supervisor's, from which bulk connections reach the depot.

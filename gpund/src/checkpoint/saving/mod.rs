@@ -17,3 +17,4 @@ pub(crate) mod timing;
 pub(super) mod unsavable;
 pub(super) mod vault_room;
 pub(crate) mod waiting_dump;
+pub(crate) mod waiting_save;

@@ -294,6 +294,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let attempt = in_depot::uses_depot(&spec).then(|| running_attempt(dir, &spec, base));
     let is_periodic = purpose == DumpPurpose::Periodic;
     let vault = vault.in_queue(attempt.map(|attempt| attempt.turn_request(TransferKind::Dump, is_periodic)));
+    let vault = vault.with_cache(in_depot::cache_for_return(&spec, base, &names));
     let journal = Journal::begin(dir.path(), JournalKind::Names);
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name));
     let is_full = format!("the disk of the vault {} has no room for it", spec.means.vault.at);
@@ -311,7 +312,11 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     written.commit(dir, &spec, &vault)?;
     fallback::unmark(base)?;
     // A job that has left is paused until its end is reported, and its supervisor removes all its files after that.
-    if purpose == DumpPurpose::Leaving { Ok(()) } else { sys::tree::remove(&images) }
+    if purpose == DumpPurpose::Leaving {
+        return Ok(());
+    }
+    previous_manifest(dir, &spec).map(|newest| vault.prune_cache(&newest)).transpose().log_err();
+    sys::tree::remove(&images)
 }
 
 /// Removes the images before the kernel writes them to the disk, which the commit needs.

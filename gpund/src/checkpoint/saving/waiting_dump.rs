@@ -53,7 +53,7 @@ impl Obstacle {
 
 /// Returns the pause before the next try, or `None` if it is time to give up. `unsaved` is how long the job has run
 /// since its last checkpoint.
-fn next_pause(obstacle: Obstacle, waited: Duration, unsaved: Duration) -> Option<Duration> {
+pub(super) fn next_pause(obstacle: Obstacle, waited: Duration, unsaved: Duration) -> Option<Duration> {
     match obstacle {
         Obstacle::Absent => (waited < ABSENCE_WAIT).then_some(PAUSE_MIN),
         // The job could run meanwhile, so it waits no longer than it would need to do the work again. Each try fills the
@@ -159,7 +159,7 @@ pub(crate) fn forbid(dir: &JobDir) -> io::Result<()> {
 }
 
 /// A controller that has ordered the attempt's end would not use its checkpoint.
-fn may_wait(dir: &JobDir) -> bool {
+pub(super) fn may_wait(dir: &JobDir) -> bool {
     !dir.entry(JobEntry::DumpMayNotWait).exists() && read_record(dir).is_none_or(|record| record.wish.end.is_none())
 }
 

@@ -13,15 +13,18 @@ use gpun_node::supervisor::ChildExit;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{OWN_PROGRAM, Supervisor, log};
+use crate::checkpoint::saving::waiting_save;
 use crate::child_report::ChildReport;
 use crate::container::helpers::HelperGroup;
 use crate::container::network::Network;
 use crate::launch::attempts::{end_cause, is_preempted};
+use crate::launch::entry::JobEntry;
 use crate::launch::error::PrepareError;
+use crate::launch::folder::write_json;
 use crate::launch::pending_upload::{PendingUpload, running_attempt};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::SEALING_PROOF;
-use crate::shim::workspace::{self, SENT_NOTHING, SENT_PART, send_command};
+use crate::shim::workspace::{self, NO_ROOM, SENT_NOTHING, SENT_PART, send_command};
 
 /// The time between two checks of the firewall's rules, which a reload of the lab's own firewall removes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +35,7 @@ const CHECKS_PER_RESTART: u32 = 10;
 /// The check at which the output uploader is first started. A shorter job needs none, because its end sends everything.
 const UPLOADER_FIRST_CHECK: u32 = 4;
 
-/// How long the files of a job that has to leave wait for the depot before its end is reported.
+/// How long the files of a job that has to leave wait for the depot before its supervisor ends.
 const EVICTED_WAIT: Duration = Duration::from_secs(15);
 
 /// How long the files of any job wait for a depot of version 20, which takes none after the end is reported.
@@ -203,15 +206,18 @@ impl Supervisor<'_> {
         if undelivered.is_none() && (!is_leaving || is_preempted(&self.dir)) {
             return Ok(());
         }
+        let waits_for_save = undelivered.is_some() && carried.is_ok() && occasion == DepotOccasion::Evicted;
+        let noted = waits_for_save.then(|| write_json(&self.dir.entry(JobEntry::BeforeUpload), record, true));
+        let is_awaited = noted.is_some_and(|noted| {
+            noted.inspect_err(|error| log(&format!("the job's end cannot wait for its save: {error}"))).is_ok()
+        });
         // The daemon sends the rest later. The depot takes the files of a job that has ended only after the report, and
         // the job cannot run again before it has them.
         let sent = if is_leaving { self.send_now(&upload, EVICTED_WAIT) } else { Ok(()) };
-        if let Some(status) = &mut record.training
-            && let Some(save) = undelivered
+        if let Some((status, save)) = record.training.as_mut().zip(undelivered)
+            && (sent.is_ok() || !is_awaited)
         {
-            let sent = sent
-                .map_err(|why| format!("not all files have reached the depot, and it counts only if they do: {why}"));
-            status.record_delivery(save, carried.and(sent));
+            status.record_delivery(save, carried.and(sent.map_err(|why| waiting_save::late_reason(&why))));
         }
         Ok(())
     }
@@ -265,7 +271,7 @@ impl Supervisor<'_> {
         match run().map_err(|error| error.to_string())? {
             ChildExit::Succeeded => Ok(()),
             ChildExit::Code(code) if [SENT_PART, SENT_NOTHING].map(i32::from).contains(&code) => {
-                Err("the depot has no room for all of them".to_owned())
+                Err(NO_ROOM.to_owned())
             }
             exit => Err(exit.explain("the process that sends them")),
         }

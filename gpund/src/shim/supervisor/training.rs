@@ -89,7 +89,7 @@ impl Supervisor<'_> {
                 log(&format!("cannot remove the request to save the training: {error}"));
             }
         }
-        if storage == Storage::Depot && !training.is_named {
+        if storage == Storage::Depot {
             let created =
                 spool::remove(&self.dir).and_then(|()| spool::create_room_file(&spool::state_room_file(&self.dir)));
             created.warn_err("cannot tell the job its room for saves");

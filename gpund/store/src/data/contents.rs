@@ -259,12 +259,7 @@ impl<'a> Download<'a> {
     fn run(&mut self, origin: &mut Origin<'_>) -> io::Result<()> {
         let (large, small): (Vec<Content>, Vec<Content>) =
             self.missing.iter().partition(|content| content.size >= LARGE_BYTES);
-        let mut rest = small.as_slice();
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(batch_length(rest));
-            self.fetch_batch(batch, origin)?;
-            rest = later;
-        }
+        batches(&small).try_for_each(|batch| self.fetch_batch(batch, origin))?;
         large.into_iter().try_for_each(|content| self.fetch_large(content, origin))
     }
 
@@ -377,6 +372,10 @@ impl<'a> Download<'a> {
         }
         Ok(())
     }
+}
+
+pub(super) fn batches(mut contents: &[Content]) -> impl Iterator<Item = &[Content]> {
+    std::iter::from_fn(move || contents.split_off(..batch_length(contents)).filter(|batch| !batch.is_empty()))
 }
 
 /// Returns how many of the first contents form the next batch.

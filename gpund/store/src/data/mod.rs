@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `users/UID/files/NAME` | a content that is verified and on the disk |
 //! | `users/UID/incoming/NAME` | a content that is being fetched, and is never trusted |
+//! | `users/UID/chunks/JOB/NAME` | an encrypted chunk of a checkpoint, which only a restore verifies |
 //! | `users/UID/pins/RANDOM` | the names of contents that the collector spares while this file is locked |
 //! | `users/UID/turn`, `queue` | the locks by which the user's fetches take turns |
 //! | `trees/UID-LIST-3/root` | a complete tree. Use files and leftovers are named as those of layers |
@@ -20,7 +21,7 @@
 
 mod contents;
 mod room;
-mod saves;
+mod states;
 #[cfg(test)]
 mod tests;
 pub mod trees;
@@ -37,8 +38,7 @@ use gpund_launch::spec::LaunchSpec;
 
 pub use self::contents::Content;
 pub(super) use self::room::record_used_bytes;
-pub(super) use self::saves::fetch_save_ahead;
-pub use self::saves::fits_cache;
+pub use self::states::{fetch_state_ahead, fits_cache};
 pub(super) use self::trees::{fetch_ahead, own_bytes_of_tree};
 pub use self::trees::{fetch_for_job, hold_for_job};
 use self::user_folder::UserFolder;

@@ -12,14 +12,18 @@ use std::time::{Duration, SystemTime};
 use gpun_core::Digest;
 use gpun_depot::client::{self, Depot, Each, Source, read_frame};
 use gpun_depot::error::DepotError;
+use gpun_depot::turn::TurnRequest;
 use gpun_node::phase::ExitKind;
-use gpun_proto::pb::{DepotAnswer, DepotAsk, FileEntry, FileList, depot_ask::Ask, file_entry::Kind};
+use gpun_proto::pb::{
+    DepotAnswer, DepotAsk, DepotContents, DepotSavePacks, FileEntry, FileList, depot_ask::Ask, file_entry::Kind,
+};
 use gpun_proto::step::frame;
 use gpund_sys::layer::hold;
 use gpund_sys::overlay::METACOPY_LAYER;
 use parking_lot::Mutex;
 
 use super::contents::{HeldContents, LARGE_BYTES};
+use super::states::fetch_state;
 use super::{Cache, Content, measure, trees};
 use crate::image::collect;
 
@@ -33,6 +37,8 @@ struct Served {
     requests: Vec<(Digest, usize)>,
     /// The next answer for this name ends after this many bytes.
     cut: Option<(Digest, usize)>,
+    /// The state of the job that is fetched ahead.
+    state: DepotSavePacks,
 }
 
 impl Served {
@@ -56,6 +62,13 @@ fn serve(served: &Mutex<Served>, mut stream: UnixStream) -> io::Result<()> {
         match read_frame::<DepotAsk>(&mut stream)?.ask.unwrap() {
             Ask::Get(names) => client::names(&names).try_for_each(|name| served.lock().answer(&mut stream, name, 0))?,
             Ask::GetFrom(at) => served.lock().answer(&mut stream, client::name(&at.name)?, at.offset as usize)?,
+            Ask::Job(_) => stream.write_all(&frame(&DepotAnswer::default()))?,
+            Ask::SavePacks(_) => {
+                let body = frame(&served.lock().state).split_off(4);
+                stream.write_all(
+                    &[frame(&DepotAnswer { size: body.len() as u64, ..DepotAnswer::default() }), body].concat(),
+                )?;
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -368,4 +381,27 @@ fn the_collector_removes_what_is_old_and_leaves_what_a_tree_needs() {
     drop(new_job);
     world.collect_after(31);
     assert_eq!(measure(&world.store()), 0);
+}
+
+#[test]
+fn a_state_is_fetched_as_far_as_the_cache_lacks_it_and_has_room_and_expires_like_any_content() {
+    for is_checkpoint in [false, true] {
+        let world = World::new();
+        let parts = [1, 2, 3].map(|byte| world.put(&vec![byte; MIB]));
+        let queue = TurnRequest::for_download(world.temp.path().join("depot"), 7, world.temp.path().to_owned());
+        // The cache's cap, the parts of the state, and those that are requested.
+        let rows = [(MIB, 0..2, 0..0), (9 * MIB, 0..2, 0..2), (9 * MIB, 1..3, 2..3), (9 * MIB, 1..3, 0..0)];
+        for (cap, state, expected) in rows {
+            let names = parts[state].iter().flat_map(|part| part.name.0).collect();
+            let packs = Some(DepotContents { names, sizes: vec![MIB as u64; 2] });
+            world.served.lock().state =
+                DepotSavePacks { packs, total_bytes: 2 << 20, is_complete: true, is_checkpoint };
+            fetch_state(world.cache(1, Some(cap)), 7, &queue).unwrap();
+            assert_eq!(world.requests(), parts[expected].iter().map(|part| (part.name, 0)).collect::<Vec<_>>());
+        }
+        assert_eq!(measure(&world.store()) >> 20, if is_checkpoint { 2 } else { 3 });
+        world.collect_after(31);
+        assert_eq!(measure(&world.store()), 0);
+        assert!(!world.cache(1, None).chunks_of(7).path().exists());
+    }
 }

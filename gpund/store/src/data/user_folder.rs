@@ -12,11 +12,12 @@ use gpun_depot::client::names;
 use gpun_host::log::Discard as _;
 use gpund_sys::{Linux, Sys, ignore_not_found};
 
-use super::{cache_folder, create_private_folders};
+use super::{cache_folder, create_private_folders, entries_of};
 use crate::listing::{candidates_in, or_kept, read_folder, unreadable};
 
 const FILES: &str = "files";
 const INCOMING: &str = "incoming";
+const CHUNKS: &str = "chunks";
 const PINS: &str = "holds";
 
 /// The length of a content's name in hexadecimal digits. Earlier versions have left copies with longer names.
@@ -69,6 +70,10 @@ impl UserFolder {
         self.0.join(INCOMING).join(name.to_string())
     }
 
+    pub(super) fn chunks(&self, job: u32) -> PathBuf {
+        self.0.join(CHUNKS).join(job.to_string())
+    }
+
     /// Waits until no other process adds small contents here. The turn lasts as long as the file.
     pub(super) fn take_turn(&self) -> io::Result<File> {
         // Locks are not fair. With this one, a process that ends its turn cannot pass the one that waits for it.
@@ -88,14 +93,24 @@ impl UserFolder {
         Ok(CachePin { path, _locked: file })
     }
 
+    /// Sets [`Self::last_used`] to now.
+    pub(super) fn note_use(&self) -> io::Result<()> {
+        self.pin(std::iter::empty()).map(drop)
+    }
+
     /// Returns when contents were last held.
     pub fn last_used(&self) -> io::Result<SystemTime> {
         fs::metadata(self.0.join(PINS))?.modified()
     }
 
     fn stored(&self) -> impl Iterator<Item = (PathBuf, Metadata)> + use<> {
-        let paths = candidates_in(&self.0.join(FILES)).into_iter().chain(candidates_in(&self.0.join(INCOMING)));
+        let folders = [FILES, INCOMING].map(|name| self.0.join(name)).into_iter().chain(self.chunk_folders());
+        let paths = folders.flat_map(|folder| candidates_in(&folder));
         paths.filter_map(|path| or_kept(&path, fs::symlink_metadata(&path)).map(|meta| (path, meta)))
+    }
+
+    fn chunk_folders(&self) -> Vec<PathBuf> {
+        candidates_in(&self.0.join(CHUNKS))
     }
 
     pub(super) fn measure(&self) -> u64 {
@@ -122,6 +137,9 @@ impl UserFolder {
                 ignore_not_found(fs::remove_file(&path))?;
                 freed_bytes += allocated_bytes(&meta);
             }
+        }
+        for folder in self.chunk_folders().iter().filter(|folder| entries_of(folder).next().is_none()) {
+            fs::remove_dir(folder).log_err();
         }
         Ok(freed_bytes)
     }

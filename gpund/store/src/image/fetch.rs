@@ -65,7 +65,7 @@ pub struct AheadOrder {
     pub lists: Vec<[u8; 32]>,
 }
 
-/// Fetches an image, data folders and a training's save, so that the user's jobs find them in the store. The process may be killed at any
+/// Fetches an image and data folders, so that the user's jobs find them in the store. The process may be killed at any
 /// time.
 pub fn fetch_ahead(
     order: &AheadOrder,
@@ -80,8 +80,7 @@ pub fn fetch_ahead(
         image_cache: order.image_cache,
     };
     request.fetch(Origin::Depot(DepotAccess { open_depot, image: order.image, patience: UNREACHABLE_TIMEOUT }))?;
-    data::fetch_ahead(order, open_depot)?;
-    data::fetch_save_ahead(order, open_depot)
+    data::fetch_ahead(order, open_depot)
 }
 
 /// Resolves a job's image, unpacks the layers that the store lacks, and holds all of them until this process ends.

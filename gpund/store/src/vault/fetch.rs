@@ -153,12 +153,21 @@ impl ChunkReader<'_> {
         if let Some(contents) = self.take_from_spool(secret).await {
             return Ok(contents);
         }
+        if let Some(contents) = self.read_from_cache(secret).await {
+            return Ok(contents);
+        }
         match (self.vault.read_local_object(CHUNKS, self.salt, secret).await, self.peer) {
             (Err(local), Some(peer)) => {
                 self.read_from_peer(peer, secret).await.map_err(|remote| clearer_error(local, remote))
             }
             (local, _) => local,
         }
+    }
+
+    async fn read_from_cache(&self, secret: SecretName) -> Option<Vec<u8>> {
+        let cache = self.vault.cache.clone()?;
+        let object = run_blocking(move || Ok(cache.read(&secret.public_name()))).await.ok()??;
+        decode_object(CHUNKS, self.salt, secret, object).await.ok()
     }
 
     async fn take_from_spool(&self, secret: SecretName) -> Option<Vec<u8>> {

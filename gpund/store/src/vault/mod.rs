@@ -92,6 +92,7 @@ use self::direct::VaultPeer;
 use self::index::JobIndex;
 use self::object::{ObjectParts, object_limit};
 use self::place::VaultBackend;
+use self::spool::Spool;
 use self::tree::CHUNK_BYTES;
 
 pub use self::depot::RETRY_TIMEOUT;
@@ -135,6 +136,8 @@ pub struct Vault {
     transferred_bytes: AtomicU64,
     /// How a checkpoint asks for its turn, if it waits for one.
     queue: Option<TurnRequest>,
+    /// The node's own copies of the job's chunks.
+    cache: Option<Spool>,
 }
 
 impl Vault {
@@ -155,6 +158,7 @@ impl Vault {
             relay: place.relay.clone(),
             transferred_bytes: AtomicU64::new(0),
             queue: None,
+            cache: None,
         })
     }
 
@@ -172,6 +176,18 @@ impl Vault {
     /// Makes each checkpoint that this client stores wait for its turn in the depot's queue.
     pub fn in_queue(self, queue: Option<TurnRequest>) -> Self {
         Self { queue, ..self }
+    }
+
+    /// Makes this client add the chunks that it stores to `cache`, and look there for those that it unpacks.
+    pub fn with_cache(self, cache: Option<Spool>) -> Self {
+        Self { cache, ..self }
+    }
+
+    /// Removes from the cache what this checkpoint does not have.
+    pub fn prune_cache(&self, manifest: &str) -> io::Result<()> {
+        let Some(cache) = &self.cache else { return Ok(()) };
+        cache.keep_only(&self.referenced_by(manifest)?.into_iter().collect());
+        Ok(())
     }
 
     /// Checks that the vault works and has room for `bytes` as it is. With `spare`, a part of the room is left for jobs

@@ -16,6 +16,7 @@ use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::attempt::PINS;
 use gpun_depot::turn::Turn;
+use gpun_host::log::Discard as _;
 use parking_lot::Mutex;
 
 use super::list::ContentList;
@@ -158,7 +159,13 @@ impl<'a> ChunkWriter<'a> {
         contents: Vec<u8>,
         found: Option<FoundObject>,
     ) -> io::Result<u64> {
-        let object = run_blocking(move || secret.encrypt(object_header(&[])?, &contents)).await?;
+        let cache = self.vault.cache.clone();
+        let object = run_blocking(move || {
+            let object = secret.encrypt(object_header(&[])?, &contents)?;
+            cache.map(|cache| cache.put(&secret.public_name(), &object)).transpose().log_err();
+            Ok(object)
+        });
+        let object = object.await?;
         let size = object.len() as u64;
         if !found.is_some_and(|found| found.may_have_size(size)) {
             self.vault.count_transfer(&object);
@@ -197,6 +204,7 @@ impl<'a> ChunkWriter<'a> {
             return Ok(secret);
         }
         let size = file.metadata()?.len();
+        self.vault.cache.as_ref().map(|cache| cache.link(&public_name, &file)).transpose().log_err();
         self.take_turn(size).await?;
         if !self.find_lasting(secret).await?.is_some_and(|found| found.may_have_size(size)) {
             let written_bytes = self.vault.backend.put_file(CHUNKS, &public_name, file).await?;

@@ -190,9 +190,9 @@ impl<'a> SimDepot<'a> {
         self.ensure_download(id, node, StateKind::Dump, state, now);
     }
 
-    /// Carries out the planner's order to fetch the save from which a job starts next. The order may be repeated.
-    pub fn fetch_save(&mut self, id: JobId, node: NodeId, now: Ms) {
-        let kind = StateKind::Save;
+    /// Carries out the planner's order to fetch the state from which a job starts next. The order may be repeated.
+    pub fn fetch_state(&mut self, id: JobId, node: NodeId, is_dump: bool, now: Ms) {
+        let kind = if is_dump { StateKind::Dump } else { StateKind::Save };
         let state = self.jobs.get(&id).and_then(|job| job.leaving_state(kind).or(job.stored.get(&kind).copied()));
         match state.and_then(|state| self.ensure_download(id, node, kind, state, now)) {
             Some(download) if !download.is_complete => download.is_ordered = true,
