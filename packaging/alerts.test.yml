@@ -15,6 +15,7 @@ tests:
       - { series: 'gpunion_node_out_of_service{node="n1"}', values: 0x120 1x120 }
       - { series: 'gpunion_node_disk_room_bytes{node="n1"}', values: 9x120 0x120 }
       - { series: 'gpunion_gpu_fault{node="n1"}', values: 0x120 1x120 }
+      - { series: 'gpunion_node_gpu_problem{node="n1"}', values: 0x120 1x120 }
       - { series: 'gpunion_placements_refused_total', values: 0x100 1x19 2+1x120 }
       - { series: 'gpunion_certificate_expiry_timestamp_seconds', values: 612000x240 }
     promql_expr_test:
@@ -35,5 +36,6 @@ tests:
           - { labels: '{alertname="GpunionNodeOutOfService"}', value: 1 }
           - { labels: '{alertname="GpunionNodeDiskFull"}', value: 1 }
           - { labels: '{alertname="GpunionGpuFault"}', value: 1 }
+          - { labels: '{alertname="GpunionGpusNotFound"}', value: 1 }
           - { labels: '{alertname="GpunionPlacementsRefused"}', value: 1 }
           - { labels: '{alertname="GpunionCertificateExpires"}', value: 1 }

@@ -68,6 +68,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A GPU of {{ $labels.node }} is out of service. Run gpun status.
+      - alert: GpunionGpusNotFound
+        expr: gpunion_node_gpu_problem == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.node }} cannot find or use some of its GPUs. Run gpun status.
       - alert: GpunionPlacementsRefused
         expr: increase(gpunion_placements_refused_total[5m]) > 0
         for: 1h

@@ -119,9 +119,9 @@ pub fn all(nodes: &[NodeView]) -> Vec<Device<'_>> {
     devices
 }
 
-/// Returns a sentence for each of these nodes' GPUs that is out of service.
+/// Returns a sentence for each of these nodes' GPUs that is out of service, or was not found.
 pub(crate) fn fault_lines(nodes: &[NodeView]) -> Vec<String> {
-    let mut lines = Vec::new();
+    let mut lines: Vec<String> = nodes.iter().filter_map(problem_line).collect();
     for device in all(nodes) {
         if let Some(fault) = &device.gpu.fault {
             let line = format!("{}: GPU {} is out of service: {fault}.", device.view.node.name, device.position);
@@ -129,6 +129,11 @@ pub(crate) fn fault_lines(nodes: &[NodeView]) -> Vec<String> {
         }
     }
     lines
+}
+
+fn problem_line(view: &NodeView) -> Option<String> {
+    let problem = view.node.inventory.gpu_problem.as_ref()?;
+    Some(printable(&format!("{}: {problem}.", view.node.name)).into_owned())
 }
 
 /// Formats a value that a GPU may not report, with `-` for a missing one.
@@ -166,9 +171,7 @@ pub fn summary(nodes: &[NodeView]) -> Vec<String> {
             }
             lines.push(line);
         }
-        if let Some(problem) = &inventory.gpu_problem {
-            lines.push(format!("{name}: {problem}."));
-        }
+        lines.extend(problem_line(view));
     }
     lines.iter().map(|line| printable(line).into_owned()).collect()
 }

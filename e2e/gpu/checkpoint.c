@@ -99,8 +99,22 @@ static CUresult faults_before(const struct machine *machine, enum call call) {
     return has_fault(machine, "fail_in", call) ? CUDA_ERROR_UNKNOWN : CUDA_SUCCESS;
 }
 
+/* What cuInit answers to a process that sees only the GPU with this UUID. */
+static CUresult init_of_one(const struct machine *machine, const char *uuid) {
+    for (int section = 1; section <= machine_sections(machine); section++) {
+        if (strcmp(text_of(machine, section, "uuid"), uuid)) continue;
+        while (machine_number(machine, section, "cuda_hangs", 0)) pause();
+        return machine_number(machine, section, "lost", 0) ? CUDA_ERROR_NO_DEVICE : CUDA_SUCCESS;
+    }
+    return CUDA_ERROR_NO_DEVICE;
+}
+
 CUresult init_on_host(const struct machine *machine) {
-    CUresult fault = faults_before(machine, CALL_INIT);
+    const char *mask = getenv("CUDA_VISIBLE_DEVICES");
+    CUresult fault = machine_number(machine, 0, "cuda_init", CUDA_SUCCESS);
+    if (fault) return fault;
+    if (mask) return init_of_one(machine, mask);
+    fault = faults_before(machine, CALL_INIT);
     if (fault) return fault;
     if (!machine_sections(machine)) return CUDA_ERROR_NO_DEVICE;
     char path[PATH_MAX];

@@ -319,6 +319,10 @@ static CUresult init_in_job(void) {
     struct gpu gpus[MOST_GPUS] = {0};
     int count = gpus_in_fence(gpus);
     apply_mask(getenv("CUDA_VISIBLE_DEVICES"), gpus, count);
+    struct machine *machine = count ? machine_named(gpus[0].machine) : NULL;
+    CUresult fault = machine ? machine_number(machine, 0, "cuda_init", CUDA_SUCCESS) : CUDA_SUCCESS;
+    machine_free(machine);
+    if (fault) return fault;
     if (!visible_count || !hold_devices(gpus, count)) return CUDA_ERROR_NO_DEVICE;
     if (!listen_on_uvm_socket() || !(box = map_anonymous((void *)MAILBOX_ADDRESS, sizeof *box)) || !start_restore_thread()) {
         release_devices();
@@ -404,7 +408,8 @@ CUresult cuGetErrorName(CUresult error, const char **name) {
         NAMED(CUDA_ERROR_NO_DEVICE), NAMED(CUDA_ERROR_INVALID_DEVICE), NAMED(CUDA_ERROR_INVALID_CONTEXT),
         NAMED(CUDA_ERROR_OPERATING_SYSTEM), NAMED(CUDA_ERROR_INVALID_HANDLE), NAMED(CUDA_ERROR_ILLEGAL_STATE),
         NAMED(CUDA_ERROR_NOT_FOUND), NAMED(CUDA_ERROR_NOT_READY), NAMED(CUDA_ERROR_ILLEGAL_ADDRESS),
-        NAMED(CUDA_ERROR_NOT_SUPPORTED), NAMED(CUDA_ERROR_SYSTEM_DRIVER_MISMATCH), NAMED(CUDA_ERROR_UNKNOWN)};
+        NAMED(CUDA_ERROR_NOT_SUPPORTED), NAMED(CUDA_ERROR_SYSTEM_NOT_READY), NAMED(CUDA_ERROR_SYSTEM_DRIVER_MISMATCH),
+        NAMED(CUDA_ERROR_UNKNOWN)};
     if (!name) return CUDA_ERROR_INVALID_VALUE;
     *name = (unsigned)error <= CUDA_ERROR_UNKNOWN ? NAMES[error] : NULL;
     return *name ? CUDA_SUCCESS : CUDA_ERROR_INVALID_VALUE;

@@ -129,7 +129,8 @@ static nvmlReturn_t enter(struct call *call, bool arguments_are_valid) {
 static nvmlReturn_t select_section(struct call *call, int section) {
     call->section = call->gpu = section;
     while (machine_is_mig(call->machine, call->gpu)) call->gpu--;
-    return machine_number(call->machine, call->gpu, "lost", 0) ? NVML_ERROR_GPU_IS_LOST : NVML_SUCCESS;
+    long long lost = machine_number(call->machine, call->gpu, "lost", 0);
+    return lost == NVML_ERROR_UNKNOWN ? NVML_ERROR_UNKNOWN : lost ? NVML_ERROR_GPU_IS_LOST : NVML_SUCCESS;
 }
 
 static nvmlReturn_t select_uuid(struct call *call, const char *uuid) {
@@ -142,7 +143,8 @@ static nvmlReturn_t select_uuid(struct call *call, const char *uuid) {
 
 static nvmlReturn_t select_handle(struct call *call, nvmlDevice_t device) {
     REQUIRE((uintptr_t)device - (uintptr_t)handles < sizeof handles, INVALID_ARGUMENT);
-    return select_uuid(call, device->uuid) == NVML_SUCCESS ? NVML_SUCCESS : NVML_ERROR_GPU_IS_LOST;
+    nvmlReturn_t selected = select_uuid(call, device->uuid);
+    return selected == NVML_ERROR_NOT_FOUND ? NVML_ERROR_GPU_IS_LOST : selected;
 }
 
 static nvmlReturn_t give_handle(const struct call *call, nvmlDevice_t *device) {
@@ -272,6 +274,8 @@ nvmlReturn_t nvmlDeviceGetHandleByIndex_v2(unsigned index, nvmlDevice_t *device)
 
 nvmlReturn_t nvmlDeviceGetHandleByUUID(const char *uuid, nvmlDevice_t *device) {
     ENTER(uuid && device);
+    /* nvml.h lets this call fail if any GPU is lost. */
+    for (int section = 1; section <= machine_sections(call.machine); section++) TRY(select_section(&call, section));
     TRY(select_uuid(&call, uuid));
     return give_handle(&call, device);
 }

@@ -6,9 +6,11 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
@@ -27,7 +29,7 @@ use gpund::container::image;
 use gpund::daemon::Daemon;
 use gpund::doctor::driver_child::DriverTask;
 use gpund::event::Event;
-use gpund::gpu::{NodeGpus, monitor};
+use gpund::gpu::{NodeGpus, monitor, redetect};
 use gpund::launch::spec::VaultLocation;
 use gpund::launcher::{NodeSettings, cgroup_parent};
 use gpund::network::controller::{ControllerLink, remembered};
@@ -197,6 +199,8 @@ struct NodeSetup {
     tls: Tls,
     inventory: Inventory,
     launches_max: usize,
+    /// The folder below which GPUs are searched for.
+    driver_root: Option<PathBuf>,
     /// Says whether this machine can run sealed jobs.
     seals: watch::Receiver<bool>,
     /// The controllers' addresses.
@@ -228,6 +232,8 @@ fn run(args: &Args, file_limit: u64) -> Result<()> {
     fs::set_permissions(&node_dir, fs::Permissions::from_mode(0o700)).with_context(|| cannot_create(&node_dir))?;
     start_room::release_if_full(&node_dir);
     let _lock = lock_node(&node_dir, &args.node)?;
+    // After an upgrade, the kernel names the running program as a deleted file.
+    let program = std::env::current_exe()?;
     let setup = set_up(args, &dir, &node_dir)?;
     let socket_paths = [setup.sockets.steps.clone(), setup.sockets.owner.clone()];
 
@@ -239,16 +245,37 @@ fn run(args: &Args, file_limit: u64) -> Result<()> {
         keep_images,
         setup.site.means.vault.clone(),
     ));
-    runtime.block_on(serve(setup, ConnectionLimiter::new(ConnectionLimits::for_files(file_limit))))?;
+    let end = runtime.block_on(serve(setup, ConnectionLimiter::new(ConnectionLimits::for_files(file_limit))))?;
 
     for path in socket_paths {
         fs::remove_file(path).log_err();
     }
     // Blocking work that is still under way is not waited for. The next start finds what it had left to do.
     runtime.shutdown_background();
+    if end == DaemonEnd::Restart {
+        return start_again(program);
+    }
     fs::remove_file(node_dir.join("gpund.pid")).log_err();
     tracing::info!("stopped; jobs keep running");
     Ok(())
+}
+
+/// Why the daemon's loop has ended.
+#[derive(PartialEq, Eq)]
+enum DaemonEnd {
+    Stop,
+    /// The machine has other GPUs than at the start.
+    Restart,
+}
+
+/// Replaces this process by a new daemon with the same pid, by which `gpun` knows it. Returns only on failure.
+fn start_again(program: PathBuf) -> Result<()> {
+    tracing::info!("the machine's GPUs have changed; starting again, while jobs keep running");
+    // Helpers die with the thread that has started them, and only the thread that calls `exec` outlives that call.
+    let replacement =
+        std::thread::Builder::new().spawn(|| Command::new(program).args(std::env::args_os().skip(1)).exec())?;
+    let error = replacement.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    Err(error).context("cannot start the daemon again; run `gpun up`")
 }
 
 /// Reads the configuration, examines the machine, and starts the threads that watch it.
@@ -318,6 +345,7 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
     let name = args.node.clone();
     Ok(NodeSetup {
         name,
+        driver_root: driver_root(args, &machine).map(Path::to_owned),
         machine,
         site,
         shim,
@@ -413,8 +441,8 @@ async fn remove_old_checkpoints(vault: VaultLocation) {
     }
 }
 
-/// Starts the daemon and all tasks around it, and runs until a signal stops it. `gate` limits each user's connections.
-async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
+/// Starts the daemon and all tasks around it, and runs until it has to end. `gate` limits each user's connections.
+async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<DaemonEnd> {
     let NodeSetup { machine, site, shim, sockets, .. } = setup;
     let cluster_dir = site.cluster_dir.clone();
     let node_dir = site.node_dir.clone();
@@ -432,6 +460,15 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
         daemon.events(),
     )
     .context("cannot monitor the jobs' disk use")?;
+    let has_other_gpus = Arc::new(AtomicBool::new(false));
+    if let Some(root) = setup.driver_root {
+        let (has_other_gpus, events) = (Arc::clone(&has_other_gpus), daemon.events());
+        let restart = move || {
+            has_other_gpus.store(true, Ordering::Relaxed);
+            events.send(Event::Stop).ignore_closed();
+        };
+        redetect::start(shim.clone(), node_dir.clone(), root, restart).context("cannot search for GPUs")?;
+    }
     let outbox = Outbox {
         node_dir: node_dir.clone(),
         shim,
@@ -472,7 +509,7 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
     tokio::spawn(link.run_with(setup.seals, daemon.registered()));
     daemon.run(events).await;
     recover::remove_unused_cgroups(&Linux, &node_dir, &cgroup_parent).log_err();
-    Ok(())
+    Ok(if has_other_gpus.load(Ordering::Relaxed) { DaemonEnd::Restart } else { DaemonEnd::Stop })
 }
 
 /// Sends [`Event::Stop`] on SIGTERM or SIGINT. SIGHUP is ignored, so that the daemon outlives its terminal.

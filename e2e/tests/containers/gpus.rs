@@ -385,6 +385,59 @@ fn a_gpu_that_fails_is_drained_alone_and_its_job_requeued() {
 }
 
 #[test]
+fn gpus_are_offered_while_cuda_works_and_return_without_a_command() {
+    let hardware = gpu("A100", 128, 0, 1) + &gpu("A100", 128, 1, 2);
+    let world = World::up(&[("n1", "", format!("cuda_init = 802\n{hardware}"))], "", "");
+    let cluster = &world.cluster;
+    let recover = || {
+        world.edit("n1", |ini| ini.replace("cuda_init = 802\n", "").replace("lost = 999\n", ""));
+        world.fault("n1", "# no fault");
+    };
+
+    // The driver is late. The node takes its GPUs by a restart, which its other jobs outlast.
+    world.until(&["status"], "n1: CUDA cannot be used without");
+    let without_gpu = start_sleeping_job(&world, "--mem=10").id;
+    recover();
+    cluster.wait("the GPUs are found", || (gpu_states(&world) == ["free", "free"]).then_some(()));
+    assert_eq!(cluster.state(without_gpu), "RUNNING");
+
+    // A job that fails because CUDA does not work returns to the queue.
+    let program = world.path("program").display().to_string();
+    let script = format!("echo ready; until [ -e go ]; do sleep 0.1; done; {program} 1");
+    let job = cluster.sbatch(ALICE, &["--gpus=2", "-o", "out", "--wrap", &script]);
+    cluster.wait("the job has started", || cluster.read("out").contains("ready").then_some(()));
+    world.fault("n1", "cuda_init = 999");
+    fs::write(cluster.work().join("go"), "").unwrap();
+    world.until(
+        &["why", &job.to_string()],
+        "its GPU on n1 failed: NVIDIA A100 at 0000:01:00.0: CUDA does not work on it",
+    );
+    world.until(&["status"], "after a suspend reload the module nvidia_uvm");
+    recover();
+    wait_for_step_on(cluster, 0);
+    world.gpun(&["scancel", &job.to_string()]);
+
+    // A trial while CUDA is not ready records nothing.
+    world.fault("n1", "cuda_init = 802");
+    let trial = cluster.wait("a GPU is idle", || {
+        Some(cluster.run(User::Root, "gpun", &["doctor", "--gpu", "--yes"]).out).filter(|out| !out.contains("is idle"))
+    });
+    assert!(trial.contains("nvidia-fabricmanager") && trial.contains("the earlier result still holds"), "{trial}");
+    assert!(!cluster.dir().join("nodes/n1/gpu-proof.json").exists());
+    recover();
+
+    // A GPU for which the driver answers "Unknown Error" costs only itself.
+    let neighbour = start_sleeping_job(&world, "--gpus=1");
+    let lost = if neighbour.allocation.ends_with('0') { 1 } else { 0 };
+    world.edit("n1", |ini| ini.replace(&format!("minor = {lost}\n"), &format!("minor = {lost}\nlost = 999\n")));
+    let count = |state: &str| gpu_states(&world).iter().filter(|shown| *shown == state).count();
+    cluster.wait("it is withheld", || (count("fault") == 1 && count("used") == 1).then_some(()));
+    recover();
+    cluster.wait("it is offered again", || (count("free") == 1).then_some(()));
+    assert_eq!(cluster.shown(neighbour.id, "Restarts"), "0");
+}
+
+#[test]
 fn no_job_gets_a_gpu_on_which_the_last_one_has_left_a_process() {
     // The driver lists a process on GPU 0 from the start. No real process has that id.
     let hardware = gpu("A100", 128, 0, 1) + "compute_pids = 4999999\n" + &gpu("T4", 128, 1, 2);

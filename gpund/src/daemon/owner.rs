@@ -14,7 +14,7 @@ use super::{Daemon, gpu_count};
 use crate::checkpoint::{dumped_bytes, gpu, saving::waiting_dump, saving::waiting_save};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
-use crate::gpu::monitor::GpuFaults;
+use crate::gpu::faults::GpuFaults;
 use crate::launch::pending_upload::{PendingUpload, UploadMark};
 use crate::launch::spec::LaunchSpec;
 use crate::policy::Lender;

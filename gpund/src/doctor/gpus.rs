@@ -1,8 +1,8 @@
 //! `gpun doctor --gpu`: proves that programs on a node's GPUs can be saved.
 //!
 //! Each model of GPU is tried on one that is idle. The outcome is recorded in the node's folder, and decides whether
-//! the node saves jobs on that model. A trial that was interrupted, or that failed for a passing shortage, says nothing
-//! about the GPU, so the earlier outcome stays.
+//! the node saves jobs on that model. A trial that was interrupted, or that failed for a shortage or while CUDA did not work,
+//! says nothing about saving, so the earlier outcome stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,6 +17,7 @@ use super::report::{MachineReport, describe_system};
 use super::{CONFIG_CHECK, Finding, examine, trial, try_move, try_sealed};
 use crate::config::MachineConfig;
 use crate::gpu::monitor::GpuJobCache;
+use crate::gpu::probe::Prober;
 use crate::gpu::proof::{TrialOutcome, TrialResults};
 use crate::gpu::{GpuSample, NodeGpus};
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
@@ -29,6 +30,9 @@ pub use crate::former::doctor::gpus::*;
 const IDLE_ADVICE: &str = "wait until one is idle, or move the jobs away with `gpun drain --now`";
 const SHORTAGE_ADVICE: &str = "this says nothing about the GPU, so the earlier result still holds; try again when \
                                other programs leave more memory free";
+
+const NOT_READY_ADVICE: &str = "this says nothing about saving, so the earlier result still holds; the node offers the GPU \
+                                again when CUDA works";
 
 /// The reason why a GPU cannot be tried now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -158,11 +162,18 @@ fn try_model(
     // The daemon gives no job a GPU of this model while this lock is held and the outcome is `Begun`.
     let lock = TrialResults::lock_file(node_dir)?;
     lock.lock()?;
-    let gpus = ModelGpus::sample(node_dir, found, model, settings.shim)?;
+    let mut gpus = ModelGpus::sample(node_dir, found, model, settings.shim)?;
     if gpus.idle.is_empty() {
         let reasons: Vec<String> = gpus.others.iter().map(|(gpu, why)| format!("{} {why}", gpu.pci)).collect();
         let text = format!("no {} is idle: {}", model.chip.name, reasons.join("; "));
         report.checks.push(Finding::failed("use", text, IDLE_ADVICE));
+        return Ok(());
+    }
+    let prober = Prober::new(settings.shim, found, node_dir);
+    let mut probe_failure = None;
+    gpus.idle.retain(|gpu| prober.failure_now(gpu).map(|why| probe_failure = Some(why)).is_none());
+    if let (None, Some(why)) = (gpus.idle.first(), probe_failure) {
+        report.checks.push(Finding::failed("use", format!("{}: {why}", model.chip.name), NOT_READY_ADVICE));
         return Ok(());
     }
     let mut results = TrialResults::read(node_dir, settings.machine.criu().as_deref());
@@ -172,19 +183,20 @@ fn try_model(
         Ok(ModelTrial::new(TrialSettings { machine, ..settings }, dir, found, report).run_checks(&gpus.idle))
     })?;
 
-    let has_met_shortage = match &outcome {
-        None => true,
+    let has_filled =
+        || ModelGpus::sample(node_dir, found, model, settings.shim).is_ok_and(|now| now.has_filled(&gpus.idle));
+    let advice_if_void = match &outcome {
+        Some(TrialOutcome::Begun | TrialOutcome::Passed(_)) => None,
+        None => Some(SHORTAGE_ADVICE),
+        Some(_) if gpus.idle.iter().any(|gpu| prober.failure_now(gpu).is_some()) => Some(NOT_READY_ADVICE),
         // Memory that others have taken can also show as any other failure.
-        Some(TrialOutcome::Unusable(_) | TrialOutcome::Failed(_)) => {
-            ModelGpus::sample(node_dir, found, model, settings.shim).is_ok_and(|now| now.has_filled(&gpus.idle))
-        }
-        Some(TrialOutcome::Begun | TrialOutcome::Passed(_)) => false,
+        Some(_) => has_filled().then_some(SHORTAGE_ADVICE),
     };
-    if has_met_shortage && let Some(failure) = report.checks.last_mut() {
-        failure.advice = Some(SHORTAGE_ADVICE.to_owned());
+    if let Some((advice, failure)) = advice_if_void.zip(report.checks.last_mut()) {
+        failure.advice = Some(advice.to_owned());
     }
     match outcome {
-        Some(outcome) if !has_met_shortage && !trial::is_abandoned() => results.record(&model.chip, outcome)?,
+        Some(outcome) if advice_if_void.is_none() && !trial::is_abandoned() => results.record(&model.chip, outcome)?,
         _ => earlier_results.write()?,
     }
     Ok(())

@@ -17,7 +17,7 @@ use super::trial::{self, TrialJob};
 use crate::checkpoint::gpu;
 use crate::config::MachineConfig;
 use crate::gpu::program::{self, ProgramMode};
-use crate::gpu::proof::{DRIVER_MIN, TrialOutcome, why_never_saved};
+use crate::gpu::proof::{TrialOutcome, why_never_saved};
 use crate::gpu::{NodeGpus, slice};
 use crate::launch::entry::JobEntry;
 use crate::launch::error::{Shortage, is_shortage};
@@ -56,7 +56,7 @@ fn checkpoint_advice(gpu: &GpuUnit) -> String {
     if why_never_saved(gpu).is_none() {
         SAVE_ADVICE.to_owned()
     } else if gpu.sort == GpuKind::Nvidia {
-        format!("a drain restarts programs on this model from the beginning; install driver {DRIVER_MIN} or later")
+        "a drain restarts programs on this model from the beginning; install a later driver".to_owned()
     } else {
         "a drain restarts programs on this kind of GPU from the beginning; only whole GPUs can be saved".to_owned()
     }
@@ -534,7 +534,7 @@ mod tests {
     #[test]
     fn a_known_limit_is_not_to_be_reported() {
         let rows = [
-            (GpuKind::Nvidia, "535.261.03", "install driver 580 or later"),
+            (GpuKind::Nvidia, "535.261.03", "install a later driver"),
             (GpuKind::Mig, "595.45.04", "only whole GPUs"),
             (GpuKind::Nvidia, "595.45.04", "report this"),
         ];

@@ -17,22 +17,40 @@ const DRAIN_AND_RESET: u32 = 4;
 const BUS_RESET: u32 = 6;
 const SYSTEM_REBOOT: u32 = 7;
 
-/// Returns why no job may run on a GPU any more, or `None` if the sample shows no fault.
-pub(super) fn fault(sample: &GpuSample) -> Option<String> {
+/// Why a GPU has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Fault {
+    #[error("its driver asks for a reset of the GPU")]
+    NeedsReset,
+    #[error("its driver asks for a reboot")]
+    NeedsReboot,
+    /// Only one sample shows it, unlike the others.
+    #[error("its driver reported XID {0}")]
+    Xid(u64),
+    #[error("it has disappeared")]
+    Lost,
+}
+
+/// Returns why no job may run on a GPU, or `None` if the sample shows no fault.
+pub(super) fn fault(sample: &GpuSample, has_failed_probe: bool) -> Option<Fault> {
     match sample.recovery_action {
-        Some(GPU_RESET | BUS_RESET) => return Some("its driver asks for a reset of the GPU".to_owned()),
-        Some(NODE_REBOOT | SYSTEM_REBOOT) => return Some("its driver asks for a reboot".to_owned()),
+        Some(GPU_RESET | BUS_RESET) => return Some(Fault::NeedsReset),
+        Some(NODE_REBOOT | SYSTEM_REBOOT) => return Some(Fault::NeedsReboot),
         Some(_) => return None,
         None => {}
     }
     if let Some(xid) = sample.xids.iter().find(|xid| FATAL_XIDS.contains(xid)) {
-        return Some(format!("its driver reported XID {xid}"));
+        return Some(Fault::Xid(*xid));
     }
-    sample.is_lost.then(|| "it has disappeared".to_owned())
+    // An error of NVML alone must not cost a job that runs well.
+    (sample.is_lost || (sample.has_unknown_error && has_failed_probe)).then_some(Fault::Lost)
 }
 
 /// Returns why a GPU gets no new job for now, although its present jobs may finish.
 pub(super) fn reason_to_withhold(sample: &GpuSample) -> Option<&'static str> {
+    if sample.has_unknown_error {
+        return Some("its driver answers \"Unknown Error\"; see `nvidia-smi`");
+    }
     match sample.recovery_action? {
         DRAIN_P2P => Some("its driver asks that its traffic with other GPUs stops"),
         DRAIN_AND_RESET => Some("its driver asks for a reset of the GPU once its jobs have ended"),
@@ -57,16 +75,23 @@ mod tests {
         ];
         for (xids, recovery_action, is_lost, expected) in rows {
             let sample = GpuSample { xids: xids.to_vec(), recovery_action, is_lost, ..GpuSample::default() };
-            assert_eq!(fault(&sample).as_deref(), expected, "{sample:?}");
+            assert_eq!(fault(&sample, true).map(|fault| fault.to_string()).as_deref(), expected, "{sample:?}");
             assert_eq!(reason_to_withhold(&sample), None, "{sample:?}");
         }
+    }
+
+    #[test]
+    fn an_unknown_error_evicts_jobs_only_if_cuda_fails_too() {
+        let sample = GpuSample { has_unknown_error: true, ..GpuSample::default() };
+        assert_eq!([false, true].map(|has_failed_probe| fault(&sample, has_failed_probe)), [None, Some(Fault::Lost)]);
+        assert!(reason_to_withhold(&sample).is_some());
     }
 
     #[test]
     fn a_gpu_that_is_to_be_drained_keeps_its_jobs() {
         for action in [DRAIN_P2P, DRAIN_AND_RESET] {
             let sample = GpuSample { xids: vec![48], recovery_action: Some(action), ..GpuSample::default() };
-            assert!(fault(&sample).is_none() && reason_to_withhold(&sample).is_some(), "{sample:?}");
+            assert!(fault(&sample, true).is_none() && reason_to_withhold(&sample).is_some(), "{sample:?}");
         }
     }
 }

@@ -5,6 +5,7 @@
 
 pub(crate) mod account;
 mod amd;
+pub(crate) mod faults;
 mod features;
 mod guests;
 mod health;
@@ -13,8 +14,10 @@ pub mod monitor;
 pub(crate) mod nvidia;
 mod offer;
 mod others;
+pub(crate) mod probe;
 pub(crate) mod program;
 pub(crate) mod proof;
+pub mod redetect;
 mod sample;
 pub(crate) mod slice;
 mod split;
@@ -40,6 +43,7 @@ pub use crate::former::gpu::*;
 /// Carries out `gpund-shim gpu WHAT PATH`.
 ///
 /// - `find ROOT` prints the GPUs below that folder as JSON.
+/// - `probe ROOT` prints as JSON why CUDA does not work, if it does not.
 /// - `sample LIST` prints a sample of each GPU in that file, and `watch LIST` does so for ever.
 /// - `empty JOB_FOLDER` waits until the driver has forgotten the job's processes.
 /// - `limit JOB_FOLDER` asks the driver to hold the job to its slices.
@@ -49,6 +53,7 @@ pub fn run(what: &str, path: &Path) -> io::Result<()> {
     const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
     match what {
         "find" => Ok(serde_json::to_writer(io::stdout(), &find(path))?),
+        "probe" => probe::run(path),
         "sample" => Ok(serde_json::to_writer(io::stdout(), &Sampler::open(&read_json(path)?)?.sample())?),
         "watch" => {
             let found = read_json(path)?;

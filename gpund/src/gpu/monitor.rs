@@ -22,17 +22,18 @@ use gpun_node::agent::Key;
 use gpun_node::gpu_history::GpuRecorder;
 use gpun_node::phase::ExitCause;
 use gpun_node::shimlink::{Event, ShimCommand};
-use serde::{Deserialize, Serialize};
 
 use super::account::{self, GpuUsageTotals, IdleAction};
+use super::faults::GpuFaults;
 use super::guests::{GuestProcesses, JobPids};
 use super::meter::GpuMeter;
 use super::offer::{GpuCondition, IdleWarnings, LatestSamples, has_running_jobs, list_file};
 use super::others::{self, OthersHistory, OthersWork};
+use super::probe::{self, Prober};
 use super::sample::{EMPTY_TIMEOUT, GpuSample};
 use super::slice::{self, HostMemory};
 use super::split::{GpuHolder, split};
-use super::{NodeGpus, boot_id, driver_command, health, nvidia};
+use super::{NodeGpus, driver_command, health, nvidia};
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuUnit, JobGpus};
@@ -40,7 +41,7 @@ use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
-use crate::sys::{Linux, ignore_not_found, wait_until};
+use crate::sys::{Linux, wait_until};
 use crate::{eviction, notice};
 
 #[doc(hidden)]
@@ -49,7 +50,7 @@ pub use crate::former::gpu::monitor::*;
 /// A driver that delivers no sample for this long counts as hung.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the daemon's start waits for the first sample.
+/// How long the daemon's start waits for the first probes, and then for the first sample.
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the monitor waits before it starts a new sampler.
@@ -65,50 +66,6 @@ pub struct IdleGpuPolicy {
     pub after_s: u64,
     /// The job is ended then, and told earlier.
     pub ends: bool,
-}
-
-/// The GPUs that have failed since the machine was booted.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct GpuFaults {
-    /// The kernel's id of the boot to which the faults belong.
-    boot: String,
-    /// The reason of each fault.
-    by_uuid: BTreeMap<String, String>,
-}
-
-impl GpuFaults {
-    fn file(node_dir: &Path) -> PathBuf {
-        node_dir.join("gpu-faults.json")
-    }
-
-    /// Reads the faults that a node has recorded. Those of an earlier boot are dropped.
-    pub(crate) fn read(node_dir: &Path) -> Self {
-        let boot = boot_id();
-        match read_json::<Self>(&Self::file(node_dir)) {
-            Ok(faults) if faults.boot == boot => faults,
-            _ => Self { boot, by_uuid: BTreeMap::new() },
-        }
-    }
-
-    /// Forgets all faults, and the processes that jobs have left, so that the node offers those GPUs again.
-    pub(crate) fn clear(node_dir: &Path) -> io::Result<()> {
-        GuestProcesses::clear(node_dir)?;
-        ignore_not_found(fs::remove_file(Self::file(node_dir)))
-    }
-
-    pub(super) fn of(&self, unit: &GpuUnit) -> Option<&str> {
-        self.by_uuid.get(&unit.uuid).map(String::as_str)
-    }
-
-    /// Returns why a job with these GPUs cannot stay, or `None` if none of them has failed.
-    pub(crate) fn reason_to_leave(&self, given: &JobGpus) -> Option<String> {
-        for unit in &given.found.units {
-            if let Some(fault) = self.of(unit) {
-                return Some(format!("{} at {}: {fault}", unit.chip.name, unit.pci));
-            }
-        }
-        None
-    }
 }
 
 /// A job that has some of the GPUs which its node has found.
@@ -205,13 +162,17 @@ pub(crate) fn wait_until_empty(dir: &JobDir, given: &JobGpus) {
 
 /// Starts the monitor's thread, if the node has GPUs. `trial` is the command that repeats `gpun doctor --gpu`.
 ///
-/// The call waits briefly for the first sample, so that the node does not offer memory that others hold. It does not
-/// wait while jobs run: a driver that hangs must delay neither the owner's orders nor the renewal of their lease.
+/// The call waits briefly for the first probes and the first sample, so that the node offers what works and is free. It does
+/// not wait while jobs run: a driver that hangs must delay neither the owner's orders nor the renewal of their lease.
 pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Command) -> io::Result<()> {
     if gpus.found.units.is_empty() {
         return Ok(());
     }
     let may_wait = !has_running_jobs(&gpus.node_dir);
+    let first_probes = Prober::new(&shim, &gpus.found, &gpus.node_dir).start(&gpus.found.units)?;
+    if may_wait {
+        first_probes.recv_timeout(FIRST_SAMPLE_TIMEOUT).log_err();
+    }
     let (starting, started) = mpsc::channel();
     let monitor = GpuMonitor {
         meter: GpuMeter::open(&gpus.node_dir),
@@ -294,7 +255,7 @@ impl GpuMonitor {
             let pids = self.cgroups.processes(&Linux, &job.spec.cgroup());
             jobs.push(SampledJob { job, pids });
         }
-        let faults = self.record_faults(&samples);
+        let faults = self.record_faults(&samples, &jobs);
         self.record_guests(&samples, &jobs);
         let work = self.observe_others(&samples, &jobs);
         let jobs_mj = self.meter_use(&samples, &jobs);
@@ -431,35 +392,41 @@ impl GpuMonitor {
         self.gpus.refresh_descriptions(&conditions);
     }
 
-    /// Adds the faults that these samples show to the node's file, and returns all faults.
-    fn record_faults(&self, samples: &[GpuSample]) -> GpuFaults {
-        let mut faults = GpuFaults::read(&self.gpus.node_dir);
+    /// Brings the node's file of faults up to date with these samples, and returns all faults.
+    fn record_faults(&self, samples: &[GpuSample], jobs: &[SampledJob<'_>]) -> GpuFaults {
+        let node_dir = &self.gpus.node_dir;
+        let before = GpuFaults::read(node_dir);
+        let mut faults = before.clone();
         for (unit, sample) in self.gpus.found.units.iter().zip(samples) {
-            if faults.of(unit).is_some() {
-                continue;
+            let fault = health::fault(sample, probe::last_failure(node_dir, unit).is_some());
+            faults.update(unit, fault, jobs.iter().any(|sampled| sampled.job.has(unit)), boot_ms());
+            match (before.describe(unit), faults.describe(unit)) {
+                (None, Some(fault)) => tracing::error!(gpu = unit.uuid, fault, "a GPU has failed"),
+                (Some(_), None) => tracing::info!(gpu = unit.uuid, "a GPU's fault has ended"),
+                _ => {}
             }
-            let Some(fault) = health::fault(sample) else { continue };
-            tracing::error!(gpu = unit.uuid, fault, "a GPU has failed; reboot or run `gpun resume` to offer it again");
-            faults.by_uuid.insert(unit.uuid.clone(), fault);
-            if let Err(error) = write_json(&GpuFaults::file(&self.gpus.node_dir), &faults, false) {
-                tracing::error!(%error, "cannot record the GPU's fault");
-            }
+        }
+        if faults != before {
+            faults.write(node_dir).warn_err("cannot record the GPUs' faults");
         }
         faults
     }
 
-    /// Starts `gpun doctor --gpu` if something was updated since it passed, unless the owner has taken the node back
-    /// or a reboot is due.
+    /// Starts `gpun doctor --gpu` if its result is out of date, unless the owner has taken the node back, a reboot is
+    /// due, or CUDA does not work.
     fn repeat_trial_if_stale(&mut self) {
         let is_due = self.trial_started.is_none_or(|started| started.elapsed() > TRIAL_RETRY_INTERVAL);
-        if !is_due || !self.gpus.trial_results().is_stale(&self.gpus.found.units) {
+        let units = self.gpus.found.units.iter();
+        let working: Vec<GpuUnit> =
+            units.filter(|unit| probe::reason_to_withhold(&self.gpus.node_dir, unit).is_none()).cloned().collect();
+        if !is_due || !self.gpus.trial_results().is_stale(&working) {
             return;
         }
         if nvidia::is_driver_replaced(&self.gpus.found) || !matches!(eviction::read(&self.gpus.node_dir), Ok(None)) {
             return;
         }
         self.trial_started = Some(Instant::now());
-        tracing::info!("software was updated since `gpun doctor --gpu` passed; running it again");
+        tracing::info!("the result of `gpun doctor --gpu` is out of date; running it again");
         match self.trial.spawn() {
             Ok(trial) => reap_in_background(trial),
             Err(error) => tracing::error!(%error, "cannot start `gpun doctor --gpu`"),

@@ -98,6 +98,21 @@ pub(crate) fn is_driver_replaced(found: &GpuSet) -> bool {
     found.cuda_file.is_some() && installed_cuda_file(found) != found.cuda_file
 }
 
+/// Returns a GPU or a MIG instance. NVML's own search by UUID may fail while any other GPU is lost.
+pub(super) fn device_by_uuid<'a>(nvml: &'a Nvml, uuid: &str) -> Result<NvmlDevice<'a>, NvmlError> {
+    nvml.device_by_uuid(uuid).or_else(|error| {
+        let is_wanted = |device: &NvmlDevice<'_>| device.uuid().is_ok_and(|own| own == uuid);
+        for gpu in (0..nvml.device_count()?).filter_map(|index| nvml.device_by_index(index).ok()) {
+            let instances = 0..gpu.mig_device_count().unwrap_or(0);
+            let instance = instances.filter_map(|index| gpu.mig_device_by_index(index).ok()).find(is_wanted);
+            if let Some(device) = instance.or(Some(gpu)).filter(is_wanted) {
+                return Ok(device);
+            }
+        }
+        Err(error)
+    })
+}
+
 /// Returns what the driver asks to be done about a GPU, as a `nvmlDeviceGpuRecoveryAction_t`. Old drivers do not say.
 pub(crate) fn recovery_action(gpu: &NvmlDevice<'_>) -> Option<u32> {
     let mut fields = gpu.field_values_for(&[FieldId(NVML_FI_DEV_GET_GPU_RECOVERY_ACTION)]).ok()?;

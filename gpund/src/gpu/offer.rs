@@ -17,18 +17,19 @@ use gpun_node::agent::Key;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use super::faults::GpuFaults;
 use super::guests::GuestProcesses;
-use super::monitor::{GpuFaults, GpuJobCache};
+use super::monitor::GpuJobCache;
 use super::others::OthersWork;
 use super::proof::TrialResults;
 use super::sample::GpuSample;
-use super::{driver_command, features, nvidia};
+use super::{driver_command, features, nvidia, probe};
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit, JobGpus};
 use crate::sys::wait_until;
 
 /// How long a child may take to query the driver. A machine with many GPUs and no persistence daemon is slow.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// How long the search for GPUs may delay a daemon that has jobs to look after, and a list from an earlier start.
 const BUSY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,6 +80,11 @@ struct OfferedGpu {
 /// Returns the file in which a node lists the GPUs that it offers.
 pub(super) fn list_file(node_dir: &Path) -> PathBuf {
     node_dir.join("gpus.json")
+}
+
+/// Returns the file with all GPUs that a node has found at its start.
+pub(super) fn found_file(node_dir: &Path) -> PathBuf {
+    node_dir.join("gpus-found.json")
 }
 
 impl NodeGpus {
@@ -174,10 +180,10 @@ impl NodeGpus {
             let is_amd = unit.sort == GpuKind::Amd;
             let condition = conditions.get(position).cloned().unwrap_or_default();
             let driver_fault = (is_driver_replaced && !is_amd).then_some(nvidia::DRIVER_UPDATED);
-            let recorded_fault =
-                faults.of(unit).map(|fault| format!("{fault}; a reboot or its owner's `gpun resume` offers it again"));
+            let recorded_fault = faults.describe(unit);
             let lasting_fault = unit.is_left_out.then_some(LEFT_OUT).or(recorded_fault.as_deref()).or(driver_fault);
             let passing_fault = condition.withheld.or_else(|| guests.leftover(&unit.uuid));
+            let passing_fault = passing_fault.or_else(|| probe::reason_to_withhold(&self.node_dir, unit));
             descriptions.push(Gpu {
                 uuid: unit.uuid.clone(),
                 pci: unit.pci.clone(),
@@ -255,11 +261,10 @@ impl NodeGpus {
 /// those jobs, whatever has become of a GPU. It is also reused if other jobs run and the driver does not answer soon,
 /// because the owner's orders and the jobs' lease wait for the daemon.
 fn find_machine_gpus(shim: &Path, node_dir: &Path, root: Option<&Path>) -> GpuSet {
-    let result_file = node_dir.join("gpus-found.json");
-    let is_in_use = GpuJobCache::default().current(node_dir).any(|job| job.dir.shim_alive().unwrap_or(false));
+    let result_file = found_file(node_dir);
     let Some(root) = root else { return GpuSet::default() };
     let previous: GpuSet = read_json(&result_file).unwrap_or_default();
-    if is_in_use {
+    if has_gpu_jobs(node_dir) {
         return previous;
     }
     let must_hurry = !previous.units.is_empty() && has_running_jobs(node_dir);
@@ -270,6 +275,10 @@ fn find_machine_gpus(shim: &Path, node_dir: &Path, root: Option<&Path>) -> GpuSe
         Err(_) if must_hurry && write_json(&result_file, &previous, false).is_ok() => previous,
         Err(error) => GpuSet { problem: Some(format!("cannot detect GPUs: {error}")), ..GpuSet::default() },
     }
+}
+
+pub(super) fn has_gpu_jobs(node_dir: &Path) -> bool {
+    GpuJobCache::default().current(node_dir).any(|job| job.dir.shim_alive().unwrap_or(false))
 }
 
 /// Returns whether the supervisor of any job is alive, with or without GPUs.

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,12 @@ use crate::launch::gpus::{GpuKind, GpuUnit, SavePermit};
 
 /// The first major version of the driver that restores a program on another GPU.
 pub(crate) const DRIVER_MIN: u32 = 580;
+
+/// The last major version of the driver that is known not to save programs on a DGX Spark.
+const SPARK_DRIVER_UNFIT: u32 = 580;
+
+/// A model that a trial could not use is tried again after this time.
+const UNUSABLE_FOR: Duration = Duration::from_secs(3600);
 
 /// How a trial ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,9 +88,18 @@ impl TrialResults {
             .map(|record| &record.outcome)
     }
 
-    /// Returns whether a trial has passed for one of these GPUs, but something was updated since.
+    /// Returns whether a trial has passed for one of these GPUs but something was updated since, or could not use it some
+    /// time ago.
     pub(super) fn is_stale(&self, units: &[GpuUnit]) -> bool {
-        units.iter().any(|unit| self.has_passed_with_any_software(unit) && self.current(unit).is_none())
+        units.iter().any(|unit| match self.current(unit) {
+            None => self.has_passed_with_any_software(unit),
+            Some(TrialOutcome::Unusable(_)) => self.age().is_some_and(|age| age > UNUSABLE_FOR),
+            Some(_) => false,
+        })
+    }
+
+    fn age(&self) -> Option<Duration> {
+        fs::metadata(Self::file(&self.node_dir)).ok()?.modified().ok()?.elapsed().ok()
     }
 
     fn has_passed_with_any_software(&self, unit: &GpuUnit) -> bool {
@@ -128,6 +144,9 @@ pub(crate) fn why_never_saved(unit: &GpuUnit) -> Option<String> {
         GpuKind::Amd => Some("AMD GPUs do not support checkpoints in containers".to_owned()),
         GpuKind::Mig => Some("MIG instances do not support checkpoints".to_owned()),
         GpuKind::Virtual => Some("vGPUs do not support checkpoints".to_owned()),
+        GpuKind::Nvidia if unit.chip.name.ends_with(" GB10") && driver_major <= Some(SPARK_DRIVER_UNFIT) => {
+            Some(format!("a DGX Spark needs a later driver than {SPARK_DRIVER_UNFIT} for that"))
+        }
         GpuKind::Nvidia => is_old.then(|| format!("driver {} is older than {DRIVER_MIN}", unit.chip.driver)),
     }
 }
@@ -161,5 +180,24 @@ mod tests {
         assert_eq!(read().permit(&gpu), Ok(permit));
         assert!(read().permit(&updated[0]).is_err() && read().is_stale(&updated));
         assert!(TrialResults::read(dir.path(), Some(Path::new("/bin/sh"))).is_stale(&[gpu]), "another CRIU");
+    }
+
+    #[test]
+    fn a_model_that_could_not_be_used_is_tried_again_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let gpus = [GpuUnit::default()];
+        let mut results = TrialResults::read(dir.path(), None);
+        results.record(&gpus[0].chip, TrialOutcome::Unusable("802".to_owned())).unwrap();
+        assert!(!results.is_stale(&gpus));
+        File::open(TrialResults::file(dir.path())).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(results.is_stale(&gpus));
+    }
+
+    #[test]
+    fn a_dgx_spark_needs_a_later_driver() {
+        for (driver, is_refused) in [("580.142", true), ("590.1", false)] {
+            let chip = Chip { name: "NVIDIA GB10".to_owned(), driver: driver.to_owned(), ..Chip::default() };
+            assert_eq!(why_never_saved(&GpuUnit { chip, ..GpuUnit::default() }).is_some(), is_refused);
+        }
     }
 }

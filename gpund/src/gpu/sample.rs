@@ -29,6 +29,9 @@ pub(super) const EMPTY_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct GpuSample {
     /// The GPU has vanished.
     pub is_lost: bool,
+    /// The driver answers "Unknown Error" for it, as many do for a GPU that has vanished.
+    #[serde(default)]
+    pub has_unknown_error: bool,
     /// The error codes that the driver has reported since the last sample.
     pub xids: Vec<u64>,
     /// See [`nvidia::recovery_action`].
@@ -96,17 +99,19 @@ impl<'a> Sampler<'a> {
         };
         match self.sample_nvidia(nvml, unit) {
             Ok(sample) => sample,
-            Err(error) => {
-                GpuSample { is_lost: matches!(error, NvmlError::GpuLost | NvmlError::NotFound), ..GpuSample::default() }
-            }
+            Err(error) => GpuSample {
+                is_lost: matches!(error, NvmlError::GpuLost | NvmlError::NotFound),
+                has_unknown_error: matches!(error, NvmlError::Unknown),
+                ..GpuSample::default()
+            },
         }
     }
 
     fn sample_nvidia(&self, nvml: &Nvml, unit: &'a GpuUnit) -> Result<GpuSample, NvmlError> {
-        let gpu = nvml.device_by_uuid(unit.uuid.as_str())?;
+        let gpu = nvidia::device_by_uuid(nvml, &unit.uuid)?;
         // A GPU need not report its memory, so only its loss counts as an error.
         let memory = match gpu.memory_info() {
-            Err(NvmlError::GpuLost) => return Err(NvmlError::GpuLost),
+            Err(error @ (NvmlError::GpuLost | NvmlError::Unknown)) => return Err(error),
             other => other.ok(),
         };
         let utilization = self.read_new_utilization(&gpu, &unit.uuid);

@@ -56,7 +56,7 @@ fn set_limits(spec: &LaunchSpec) -> io::Result<()> {
     let cgroup = Cgroups::detect(&Linux)?.create_for_device_limits(&Linux, &spec.cgroup())?;
     let nvml = nvidia::load_nvml(&given.found.root).map_err(nvidia::explain)?;
     for (unit, mib) in spec.gpu_slices() {
-        let gpu = nvml.device_by_uuid(unit.uuid.as_str()).map_err(io::Error::other)?;
+        let gpu = nvidia::device_by_uuid(&nvml, &unit.uuid).map_err(io::Error::other)?;
         cuda::limit_memory(&given.found.root, &gpu, &cgroup, mib.saturating_mul(1 << 20))?;
     }
     Ok(())

@@ -63,9 +63,6 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     for line in gpus::fault_lines(&nodes) {
         out.line(&line);
     }
-    for (node, problem) in gpu_problems(&nodes) {
-        out.line(&printable(&format!("{node}: {problem}.")));
-    }
     Ok(0)
 }
 

@@ -254,7 +254,7 @@ const NODE_COUNTS: [(&str, &str, fn(&Node) -> bool); 7] = [
 /// A metric of a node: its name, its help text and its value.
 type NodeMetric = (&'static str, &'static str, fn(&Node) -> u64);
 
-const NODE_METRICS: [NodeMetric; 8] = [
+const NODE_METRICS: [NodeMetric; 9] = [
     ("slurm_node_cpus", "CPUs of the node", |node| node.inventory.cpus.into()),
     ("slurm_node_cpus_alloc", "CPUs allocated to jobs", cpus_taken),
     ("slurm_node_cpus_idle", "Idle CPUs", cpus_idle),
@@ -262,6 +262,9 @@ const NODE_METRICS: [NodeMetric; 8] = [
     ("slurm_node_memory_alloc_bytes", "Memory allocated to jobs", |node| node.taken.memory.0 << 20),
     ("gpunion_node_gpus", "GPUs of the node", gpu_count),
     ("gpunion_node_gpus_alloc", "GPUs allocated to jobs", gpus_taken),
+    ("gpunion_node_gpu_problem", "1 if the node could not find or use some GPUs at its start", |node| {
+        node.inventory.gpu_problem.is_some().into()
+    }),
     ("gpunion_node_out_of_service", "1 if the node is down or drained, other than by its owner", |node| {
         health::is_out_of_service(node).into()
     }),

@@ -48,7 +48,7 @@ impl Supervisor<'_> {
         record.files = std::mem::take(&mut self.file_watches).finish();
         let mut end = EndFacts::default();
         end.has_failed = record.code != 0 || record.signal != 0;
-        end.gpu_fault = self.vacate_gpus(&mut record);
+        end.gpu_fault = self.vacate_gpus(&mut record, end.has_failed);
         let departure = self.supervision.departure(&self.facts(), end);
         explain_departure(&mut record, departure.as_ref());
         if let Err(error) = release_resources(self.sys, &self.spec, &self.cgroups) {

@@ -10,7 +10,9 @@ use gpun_node::supervisor::{ChildExit, GpuMove};
 
 use super::{ChildTask, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild, log};
 use crate::checkpoint::gpu;
+use crate::gpu::faults::{GpuFaults, with_gpu};
 use crate::gpu::monitor;
+use crate::gpu::probe::{self, Prober};
 use crate::launch::error::PrepareError;
 use crate::launch::shim_mode::ShimMode;
 
@@ -25,6 +27,12 @@ pub(super) struct Parking {
 }
 
 impl Supervisor<'_> {
+    /// Returns why CUDA does not work on one of the job's GPUs. The controller may not have heard of that yet.
+    pub(super) fn known_cuda_failure(&self) -> Option<String> {
+        let gpus = self.spec.gpus.as_ref()?;
+        gpus.found.units.iter().find_map(|unit| Some(with_gpu(unit, &probe::last_failure(&gpus.node_dir, unit)?)))
+    }
+
     /// Freezes the job, and starts a child that puts its programs on their GPUs.
     pub(super) fn start_mover(&mut self, task: ChildTask) -> Result<(), String> {
         let explain = |why: String| format!("cannot start a process to put it on its GPUs: {why}");
@@ -111,10 +119,11 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits until the job has left its GPUs, and records their usage. Returns the fault of one of them.
+    /// Waits until the job has left its GPUs, and records their usage. Returns the fault of one of them, which for a
+    /// job that `has_failed` by itself includes that CUDA does not work.
     ///
     /// This must happen before the cgroup is removed, because that tells the owner that the machine is free.
-    pub(super) fn vacate_gpus(&mut self, record: &mut ExitRecord) -> Option<String> {
+    pub(super) fn vacate_gpus(&mut self, record: &mut ExitRecord, has_failed: bool) -> Option<String> {
         self.abandon_parking();
         let gpus = self.spec.gpus.as_ref()?;
         let are_dead = self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE).is_ok();
@@ -124,7 +133,11 @@ impl Supervisor<'_> {
         record.usage.gpu = monitor::read_usage(&self.dir).map(|used| used.figures());
         record.usage.energy_j = monitor::read_energy_j(&self.dir);
         record.gpu_history = monitor::read_history(&self.dir).map(Box::new);
-        let fault = monitor::GpuFaults::read(&gpus.node_dir).reason_to_leave(gpus);
+        let mut fault = GpuFaults::read(&gpus.node_dir).reason_to_leave(gpus);
+        if fault.is_none() && has_failed && record.started_ms > 0 && !self.is_killed() {
+            let prober = Prober::new(Path::new(OWN_PROGRAM), &gpus.found, &gpus.node_dir);
+            fault = gpus.found.units.iter().find_map(|unit| Some(with_gpu(unit, &prober.failure_now(unit)?)));
+        }
         if fault.is_none() && !are_dead {
             self.drain_reason = Some(format!("cannot kill the processes of job {}, which has GPUs", self.spec.job_id));
         }

@@ -33,6 +33,9 @@ impl Supervisor<'_> {
                 Err(error) => log(&format!("the epilog will run in the job's mount namespace: {error}")),
             }
         }
+        if let Some(why) = self.known_cuda_failure() {
+            return self.fail_start(PrepareError::shortage(why));
+        }
         self.prologs = hooks::programs(self.spec.hooks.prolog.as_deref()).into();
         self.start_next_prolog();
     }

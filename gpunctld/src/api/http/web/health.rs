@@ -138,6 +138,9 @@ fn faults_of(view: &NodeView) -> Vec<Fault> {
     {
         faults.push(Fault { name: node.name.clone(), state: "not responding".to_owned(), reason });
     }
+    if let Some(reason) = node.inventory.gpu_problem.clone() {
+        faults.push(Fault { name: node.name.clone(), state: "lacks GPUs".to_owned(), reason });
+    }
     for (position, gpu) in node.inventory.gpus.iter().enumerate() {
         if let Some(reason) = gpu.fault.clone() {
             faults.push(Fault { name: format!("{}, GPU {position}", node.name), state: "faulty".to_owned(), reason });
