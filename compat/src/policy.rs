@@ -379,7 +379,7 @@ fn read_policy(text: &str) -> Result<LendingPolicy, Mistake> {
             accounts: read_names(&file.accounts)?,
             not_users: read_names(&file.not_users)?,
             job_time_s,
-            closes: None,
+            ..LendingTerms::default()
         },
         gpus: caps.gpus.map(|gpus| gpus.into_iter().map(u32::from).collect()),
         cpus: caps.cpus.map(u32::from),

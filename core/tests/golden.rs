@@ -716,7 +716,7 @@ fn sealing(
         DepotEvent::Failed(JobId(1013), "no image".into()),
     ];
     let [users, accounts, not_users] = ["alice", "lab", "bob"].map(|name| vec![name.to_owned()]);
-    let terms = LendingTerms { users, accounts, not_users, job_time_s: Some(60), closes: Some(START) };
+    let terms = LendingTerms { users, accounts, not_users, job_time_s: Some(60), closes: Some(START), room: None };
     let mut commands = vec![
         act(Act::Invite { secret: digest(3), role: Role::Apart, valid_s: 3600 }),
         Command::RegisterNode {

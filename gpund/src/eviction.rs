@@ -1,5 +1,4 @@
-//! The owner's order to clear the machine or some of its GPUs. The order is on disk before it is carried out, and needs
-//! no controller.
+//! The terms on which the owner takes back the machine or some of its GPUs. Each claim has such an order.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use crate::launch::folder::write_json;
 /// The length to which the owner's reason is cut.
 pub(crate) const REASON_MAX_BYTES: usize = 256;
 
-/// The owner's latest order. It is stored as `owner.json` in the node's folder until the machine is lent again.
+/// An order of the owner. That of `gpun drain` is stored as `owner.json` in the node's folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOrder {
     /// The time of the order, in Unix milliseconds.
@@ -102,6 +101,12 @@ impl EvictionOrder {
             None if previous.is_some() => Ok(None),
             None => Err("it was not drained on this machine; ask an operator to resume it".to_owned()),
         }
+    }
+
+    /// Returns the order that stands for a stored one which cannot be read.
+    pub(crate) fn unreadable(error: &io::Error) -> Self {
+        let reason = sanitize_reason(&format!("a claim cannot be read: {error}"));
+        Self { since_ms: 1, until_ms: None, uid: 0, reason, gpus: BTreeSet::new(), leave: None, is_fault: false }
     }
 
     /// Returns when the time allowed for saving ends, or `None` if the order saves no jobs.

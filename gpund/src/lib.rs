@@ -15,6 +15,7 @@
 //! | [`container`] | from a launch to a bundle, and its start |
 //! | [`gpund_store`] | the vault, the caches, and room on the disks |
 //! | [`policy`] | the owner's terms, and what they mean for the guests |
+//! | `claims` | what the owner has taken back, by name |
 //! | [`gpu`] | finding and watching GPUs |
 //! | [`launch`], [`child_report`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
 //! | [`sys`] | system calls, cgroups and facts about the machine |
@@ -24,6 +25,8 @@
 mod as_user;
 pub mod checkpoint;
 pub mod child_report;
+#[doc(hidden)]
+pub mod claims;
 pub mod config;
 pub mod container;
 pub mod daemon;

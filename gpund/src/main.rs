@@ -3,7 +3,7 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -20,7 +20,8 @@ use gpun_disk::start_room;
 use gpun_host::folders::{CLUSTER_KEY_FILE, CREDENTIAL_FILE};
 use gpun_host::log::Discard as _;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, raise_file_limit};
-use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
+use gpun_proto::pb::{OwnerAnswer, OwnerAsk};
+use gpun_proto::step::{FrameReader, SOCKET_FOLDER, frame, owner_socket_name, socket_name};
 use gpun_proto::trust::{Credential, Tls};
 use gpund::checkpoint::vault::Vault;
 use gpund::checkpoint::vault::direct::VaultServer;
@@ -38,7 +39,7 @@ use gpund::network::{owner, steps};
 use gpund::outbox::Outbox;
 use gpund::shim::recover;
 use gpund::sys::{Linux, cgroup, firewall, probe, slot};
-use gpund::{doctor, scratch};
+use gpund::{claims, doctor, scratch};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -91,6 +92,16 @@ enum Subtask {
         /// The cluster's folder
         dir: PathBuf,
     },
+    /// For `gpun drain` and others: answer the owner's request on the standard input in place of the node's daemon
+    Claim {
+        /// The cluster's folder
+        dir: PathBuf,
+        /// The node's name
+        node: String,
+        /// Remove the jobs that are in the way of this claim
+        #[arg(long, value_name = "NAME")]
+        clear: Option<String>,
+    },
     /// For `gpun leave`: kill what is left of a node's jobs, and remove its control groups and firewall rules
     Clean {
         /// The cluster's folder
@@ -130,6 +141,16 @@ impl Subtask {
             }
             Self::CallDriver { task } => task.run(),
             Self::TrySealing { dir } => doctor::sealing::prove(&read_machine(&dir)?, &dir, &shim()?),
+            Self::Claim { dir, node, clear } => {
+                let mut request = Vec::new();
+                std::io::stdin().read_to_end(&mut request)?;
+                let mut frames = FrameReader::default();
+                frames.push(&request);
+                let ask =
+                    frames.next_message::<OwnerAsk>()?.and_then(|ask| ask.ask).context("the request is unknown")?;
+                let answer = claims::answer_offline(&dir.join("nodes").join(&node), ask, clear.as_deref())?;
+                Ok(std::io::stdout().write_all(&frame(&OwnerAnswer { node, ..answer }))?)
+            }
             Self::Clean { dir, node } => {
                 let dir = fs::canonicalize(dir)?;
                 let group = cgroup_parent(&dir, &node);
@@ -235,6 +256,7 @@ fn run(args: &Args, file_limit: u64) -> Result<()> {
     // After an upgrade, the kernel names the running program as a deleted file.
     let program = std::env::current_exe()?;
     let setup = set_up(args, &dir, &node_dir)?;
+    let _gpus = setup.site.gpus.reserve(&dir)?;
     let socket_paths = [setup.sockets.steps.clone(), setup.sockets.owner.clone()];
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -51,6 +51,8 @@ pub const CLUSTER_PUBLIC_FILE: &str = "cluster.pub";
 
 /// In a node's folder: its key and certificate (`gpun_proto::trust::Credential`).
 pub const CREDENTIAL_FILE: &str = "badge";
+/// The owner's policy, in a node's folder.
+pub const POLICY_FILE: &str = "policy";
 
 /// In a node's folder: the results of `gpun doctor --gpu`.
 pub const GPU_PROOF_FILE: &str = "gpu-proof.json";

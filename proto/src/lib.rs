@@ -85,6 +85,9 @@ pub const MESSAGE_MAX_BYTES: usize = 16 << 20;
 /// How long saving a job may take when its machine is taken back, unless the owner says otherwise; in seconds.
 pub const EVICTION_GRACE_S: u64 = 60;
 
+/// The name of the claim that `gpun drain` makes unless it is given one.
+pub const DRAIN_CLAIM: &str = "drain";
+
 /// The name under which `gpun` does the task of a [`pb::AsUser`].
 pub const AS_USER_PROGRAM: &str = "gpun-as-user";
 

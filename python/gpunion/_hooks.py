@@ -18,6 +18,7 @@ ATTACHMENTS = {
     "random": "_seeding",
     "numpy.random": "_seeding",
     "torch": "_seeding",
+    "torch.cuda": "_slice",
     "torch.optim.optimizer": "_unattached",
     "transformers.trainer": "_trainer",
     "lightning.pytorch.trainer.trainer": "_lightning",
@@ -30,17 +31,26 @@ first_environment: "dict[str, str]" = {}
 # The node sets this in a job with `--checkpoint=best`, which may train nothing.
 BEST_VARIABLE = "GPUN_TRAINING_BEST"
 
+# The node sets this in a job with a slice of a GPU.
+SLICE_VARIABLE = "SLURM_SHARD_MEM_PER_GPU"
+
 # The modules whose seeding has been put off, each with the state that its generator had when it was imported.
 unseeded: "dict[str, object]" = {}
 
 
 def install() -> None:
-    """Sets the hooks, once, if this process belongs to a job with `--checkpoint=training`."""
-    if first_environment or not os.path.isdir(os.environ.get("GPUN_TRAINING_DOOR", "")):
+    """Sets the hooks, once, if this process belongs to a job with `--checkpoint=training` or with a slice."""
+    if any(isinstance(finder, _Finder) for finder in sys.meta_path):
         return
-    first_environment.update(os.environ)
-    imported = [sys.modules[name] for name in ATTACHMENTS if name in sys.modules]
-    sys.meta_path.insert(0, _Finder())
+    if os.path.isdir(os.environ.get("GPUN_TRAINING_DOOR", "")):
+        first_environment.update(os.environ)
+        names = list(ATTACHMENTS)
+    elif SLICE_VARIABLE in os.environ:
+        names = ["torch.cuda"]
+    else:
+        return
+    imported = [sys.modules[name] for name in names if name in sys.modules]
+    sys.meta_path.insert(0, _Finder(names))
     for module in imported:
         _attach(module)
 
@@ -69,16 +79,17 @@ def _attach(module: "ModuleType") -> None:
 
 
 class _Finder:
-    """Lets the other finders find a module of `ATTACHMENTS`, and wraps the loader that they return."""
+    """Lets the other finders find a module among `names`, and wraps the loader that they return."""
 
-    def __init__(self) -> None:
+    def __init__(self, names: "list[str]") -> None:
+        self._names = names
         # Another hook of this kind may ask all finders in turn, and so this one again.
         self._searching: set[str] = set()
 
     def find_spec(
         self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None
     ) -> "ModuleSpec | None":
-        if name not in ATTACHMENTS or name in self._searching:
+        if name not in self._names or name in self._searching:
             return None
         self._searching.add(name)
         try:

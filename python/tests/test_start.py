@@ -183,3 +183,33 @@ def test_a_later_hook_of_the_program_still_runs(python, torch):
 def test_a_training_that_has_declined_is_not_called_unattached(python, torch):
     python("-c", "import gpunion; list(gpunion.resume(3).range(1))")
     assert python("-c", "from torch import optimizer; optimizer.step()") == ""
+
+
+CUDA = """
+import contextlib, types
+queued = []
+_lazy_call = queued.append
+device_count = lambda: 1
+device = contextlib.nullcontext
+get_device_properties = lambda index: types.SimpleNamespace(total_memory=8 << 30)
+set_per_process_memory_fraction = print
+"""
+
+
+@pytest.mark.parametrize(
+    ("variables", "fraction"),
+    [
+        ({"SLURM_SHARD_MEM_PER_GPU": "0000:01:00.0=2560M"}, "0.25\n"),
+        ({"SLURM_SHARD_MEM_PER_GPU": "0000:01:00.0=2560M", "GPUN_TRAINING_DOOR": ""}, "0.25\n"),
+        ({"SLURM_SHARD_MEM_PER_GPU": "0000:01:00.0=9000M"}, "1.0\n"),
+        ({"SLURM_SHARD_MEM_PER_GPU": "a=2560M", "PYTORCH_ALLOC_CONF": "per_process_memory_fraction:0.1"}, ""),
+        ({}, ""),
+    ],
+)
+def test_pytorch_is_told_its_slice_when_it_begins_to_use_cuda(node, python, variables, fraction):
+    (node.folder / "own/torch").mkdir()
+    (node.folder / "own/torch/__init__.py").write_text("def manual_seed(seed): pass")
+    (node.folder / "own/torch/cuda.py").write_text(CUDA)
+    node.environment = variables
+    code = "from torch import cuda; print('imported'); [call() for call in cuda.queued]"
+    assert python("-c", code).startswith("imported\n" + fraction)

@@ -56,7 +56,7 @@ const AUDIENCES: [Audience; 3] = [
             ("sudo gpun drain --now", "take it back; the jobs move elsewhere"),
             ("sudo gpun resume", "lend it again"),
         ],
-        commands: &["join", "doctor", "policy", "drain", "take", "resume", "leave"],
+        commands: &["join", "doctor", "policy", "drain", "take", "resume", "slurm-prolog", "slurm-epilog", "leave"],
     },
     Audience {
         heading: "For operators, who run the cluster",

@@ -18,7 +18,7 @@ use gpun_compat as compat;
 use self::operator::{announce, bar, install_links, invite, logs, people, reload, report, sim};
 pub use self::operator::{controller, down, import, machines, status, up};
 pub use self::owner::{doctor, drain, join};
-use self::owner::{leave, policy, resume, take};
+use self::owner::{leave, policy, resume, slurm_hooks, take};
 pub use self::slurm::{
     sacct, sacctmgr, salloc, sattach, sbatch, sbcast, scancel, scontrol, sdiag, sinfo, squeue, srun, sstat,
 };
@@ -82,6 +82,8 @@ enum OwnCommand {
     Drain(drain::Options),
     Resume(resume::Options),
     Take(take::Options),
+    SlurmProlog(slurm_hooks::PrologOptions),
+    SlurmEpilog(slurm_hooks::EpilogOptions),
     Policy(policy::Options),
     Checkpoint(checkpoint::Options),
     Checkpoints(checkpoints::Options),
@@ -132,6 +134,8 @@ impl OwnCommand {
             Self::Restore(options) => restore::run(options, out),
             Self::Try(options) => rehearse::run(options, out),
             Self::Take(options) => take::run(options, out),
+            Self::SlurmProlog(options) => slurm_hooks::run_prolog(options, out),
+            Self::SlurmEpilog(options) => slurm_hooks::run_epilog(options, out),
             Self::Policy(options) => policy::run(options, out),
             Self::Why(options) => why::run(options, out),
             Self::Session(options) => session::run(options, out),

@@ -73,7 +73,7 @@ pub(crate) fn long_chore(
     Ok(())
 }
 
-fn chore_command(name: &str, dir: &Path) -> anyhow::Result<Command> {
+pub(crate) fn chore_command(name: &str, dir: &Path) -> anyhow::Result<Command> {
     let mut command = Command::new(program("gpund")?);
     command.arg(name).arg(dir).stdin(Stdio::null());
     Ok(command)

@@ -6,6 +6,7 @@ pub(crate) mod controllers;
 pub mod daemon;
 pub(crate) mod depot_copy;
 pub mod eviction;
+pub(crate) mod first_policy;
 pub mod folder;
 pub(crate) mod handover;
 pub(crate) mod hostnames;

@@ -75,6 +75,8 @@ impl NodeTemplate {
     fn memory_per_cpu_mib(&self) -> Option<u64> {
         let cpus = self.cpus.or_else(machine_cpus)?;
         let memory_mib = self.memory_mib.or_else(machine_memory_mib)?;
+        // The policy of a real node keeps up to a tenth for the machine's own users.
+        let memory_mib = if self.nodes.is_none() { memory_mib - memory_mib / 10 } else { memory_mib };
         let per_cpu = memory_mib / u64::from(cpus.max(1));
         (per_cpu > 0).then_some(per_cpu)
     }

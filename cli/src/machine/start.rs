@@ -187,6 +187,16 @@ fn admit_nodes(dir: &Path, nodes: &[&Node], client: &mut BlockingClient) -> anyh
     Ok(())
 }
 
+/// Starts the daemon of one node, and waits for no controller. Returns `None` if it runs, or another command starts it.
+pub(crate) fn start_node(dir: &Path, name: &str) -> anyhow::Result<Option<Child>> {
+    let Ok(_lock) = daemon::lock(dir) else { return Ok(None) };
+    let mut nodes = nodefile::read(dir, &gpun_proto::host_name())?;
+    nodes.retain(|node| node.name == name);
+    let addresses = membership::controllers(dir)?.map_or_else(|| controllers::addresses(dir), Ok)?;
+    let started = start_nodes(dir, &stopped_nodes(dir, &nodes), &addresses, &Progress::begin())?.pop();
+    Ok(started.map(|node| node.child))
+}
+
 fn start_nodes(
     dir: &Path,
     nodes: &[&Node],

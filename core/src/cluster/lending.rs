@@ -35,6 +35,26 @@ pub struct LendingTerms {
     /// The end of the current lending hours. Only a job that can be saved may have a limit beyond it.
     #[n(4)]
     pub closes: Option<TimeMs>,
+    /// Set while another scheduler's jobs have a part of the machine.
+    #[n(5)]
+    pub room: Option<LendingRoom>,
+}
+
+/// The CPUs and memory that all jobs on a node may hold together for now. The node's size stays, so a larger job waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[non_exhaustive]
+pub struct LendingRoom {
+    #[n(0)]
+    pub cpus: u32,
+    #[n(1)]
+    pub memory: MemoryMib,
+}
+
+impl LendingRoom {
+    pub fn new(cpus: u32, memory: MemoryMib) -> Self {
+        Self { cpus, memory }
+    }
 }
 
 /// The reason why an owner's terms exclude a job.

@@ -14,6 +14,7 @@ use crate::{
     index_set::Range,
     job::NodeAlloc,
     layout::GPU,
+    lending::LendingRoom,
     prefetch::ImageFetch,
     project::CachedList,
 };
@@ -474,13 +475,21 @@ impl Node {
         self.taken.gres.iter().find(|taken| taken.name == name).map(|taken| taken.indexes.clone()).unwrap_or_default()
     }
 
-    /// Returns the number of CPUs that no job holds.
+    /// Returns the number of CPUs that no job holds, and that the owner has not claimed.
     pub fn cpus_free(&self) -> u32 {
-        (u64::from(self.inventory.cpus).saturating_sub(self.taken.cpus.len())) as u32
+        u64::from(self.room().cpus).saturating_sub(self.taken.cpus.len()) as u32
     }
 
-    /// Returns the memory that no job holds.
+    /// Returns the memory that no job holds, and that the owner has not claimed.
     pub fn memory_free(&self) -> MemoryMib {
-        MemoryMib(self.inventory.memory.0.saturating_sub(self.taken.memory.0))
+        MemoryMib(self.room().memory.0.saturating_sub(self.taken.memory.0))
+    }
+
+    fn room(&self) -> LendingRoom {
+        let Inventory { cpus, memory, .. } = *self.inventory;
+        match self.inventory.terms.as_ref().and_then(|terms| terms.room) {
+            Some(room) => LendingRoom::new(cpus.min(room.cpus), memory.min(room.memory)),
+            None => LendingRoom::new(cpus, memory),
+        }
     }
 }

@@ -145,6 +145,9 @@ impl Command {
                 inventory.processor_name.clear();
                 inventory.cpuid.clear();
                 inventory.fetches_saves = false;
+                if let Some(terms) = &mut inventory.terms {
+                    terms.room = None;
+                }
             }
             Self::Place(placement) if placement.starts_over => return Err(Refusal::Upgrading),
             Self::GoBack(_) => return Err(Refusal::Upgrading),

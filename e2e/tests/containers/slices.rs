@@ -57,6 +57,8 @@ fn a_job_beyond_its_slice_ends_and_its_neighbour_runs_on_and_moves() {
     wait_for_output(&world, neighbour, &uuid(1));
     let step = format!("srun --jobid={neighbour} --overlap printenv SLURM_SHARD_MEM_PER_GPU TF_FORCE_GPU_ALLOW_GROWTH");
     assert_eq!(world.cluster.sh(ALICE, &step), "0000:01:00.0=30M\ntrue\n");
+    let step = format!("srun --jobid={neighbour} --overlap sh -c 'cd $PYTHONPATH && ls gpunion/_slice.py'");
+    assert_eq!(world.cluster.sh(ALICE, &step), "gpunion/_slice.py\n");
     assert_eq!(world.cluster.read(&format!("slurm-{neighbour}.out")).matches("step 1 ").count(), 1);
 }
 

@@ -234,6 +234,19 @@ fn take_waits_for_no_promise_and_lends_again() {
     // A machine that was drained before `gpun take` stays drained.
     let status = cluster.sh(User::Root, "gpun drain --node n1; gpun take --node n1 -- true; gpun status");
     assert!(status.contains("n1 on this machine, taken back"), "{status}");
+
+    // A claim needs no daemon. It starts one only to have a job saved, and only its name ends it.
+    cluster.kill("run/gpund-n1.pid");
+    cluster.kill("run/gpund-n2.pid");
+    cluster.sh(User::Root, "gpun resume --node n1; gpun drain --node n1 --now --claim idle");
+    assert!(!cluster.sh(User::Root, "gpun status").contains("n1 on this machine"));
+    cluster.sh(User::Root, "gpun drain --node n2 --now --claim busy");
+    cluster.wait_state(job, "PENDING");
+    cluster.start();
+    let resumed = cluster.sh(User::Root, "gpun resume --node n1");
+    assert!(resumed.contains("The claim idle has n1, and ends with `gpun resume --claim idle`."), "{resumed}");
+    cluster.sh(User::Root, "gpun resume --node n1 --claim idle");
+    wait_counting_on(&cluster, job, "n1");
     finish_counters(&cluster, &[job]);
 }
 
@@ -321,8 +334,32 @@ fn the_owners_program_frees_its_gpu_and_no_other() {
     cluster.wait_state(jobs[1], "RUNNING");
     assert_eq!(jobs.map(|job| cluster.shown(job, "Restarts")), ["0", "1"]);
 
-    let visible = cluster.sh(User::Root, "gpun take --gpu 1 -- printenv CUDA_VISIBLE_DEVICES");
-    assert_eq!(visible.trim(), uuid(1));
+    // Two claims overlap. The first ends first, and the second outlasts its `gpun take`.
+    let take = |gpu: u32| {
+        let script = format!("printenv CUDA_VISIBLE_DEVICES > has{gpu}; until [ -e end{gpu} ]; do sleep 0.1; done");
+        let mut command = cluster.command(User::Root, "gpun");
+        let take = command.args(["take", "--gpu", &gpu.to_string(), "--", "sh", "-c", &script]).spawn().unwrap();
+        cluster.wait("the command runs", || (cluster.read(&format!("has{gpu}")).trim() == uuid(gpu)).then_some(()));
+        take
+    };
+    let [mut first, mut second] = [take(0), take(1)];
+    let own_process = format!("ends with process {}.", second.id());
+    cluster.wait("the command has the claim", || (!world.gpun(&["status"]).contains(&own_process)).then_some(()));
+    second.kill().and_then(|()| second.wait()).unwrap();
+    cluster.touch("end0");
+    assert!(first.wait().unwrap().success());
+    world.until(&["status"], "n1 on this machine, GPU 1 taken back by its owner");
+    cluster.touch("end1");
+    for job in jobs {
+        cluster.wait_state(job, "RUNNING");
+    }
+
+    // A second cluster does not get these GPUs.
+    let other = Cluster::empty();
+    let root = world.path("machines/n1");
+    fs::write(other.dir().join("gpunion.toml"), format!("[[node]]\nname = \"m1\"\ndriver_root = {root:?}\n")).unwrap();
+    let refused = other.run(User::Root, "gpun", &["up"]);
+    assert!(refused.code == 1 && refused.err.contains("already offers this machine's GPU"), "{refused:?}");
 }
 
 /// Returns the CPU time that a running job may take in each tenth of a second.

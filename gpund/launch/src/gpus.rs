@@ -9,7 +9,7 @@ use gpund_sys::text::RawText;
 use serde::{Deserialize, Serialize};
 
 use crate::spec::LaunchSpec;
-use crate::training::{remove, set, value_of};
+use crate::training::{add_package_to_path, remove, set, value_of};
 
 #[doc(hidden)]
 pub use crate::former::gpus::*;
@@ -90,6 +90,12 @@ impl GpuSet {
     pub fn cuda_version(&self) -> Option<CudaVersion> {
         self.cuda.map(CudaVersion::from_driver_number)
     }
+
+    /// Returns the names by which CUDA selects the GPUs, by position. That of another vendor's GPU is empty.
+    pub fn nvidia_uuids(&self) -> Vec<String> {
+        let uuid = |unit: &GpuUnit| if unit.sort == GpuKind::Amd { String::new() } else { unit.uuid.clone() };
+        self.units.iter().map(uuid).collect()
+    }
 }
 
 /// The GPUs that a job gets from those which its node has found.
@@ -128,6 +134,8 @@ impl LaunchSpec {
             return remove(env, SLICE_VARIABLE);
         }
         set(env, SLICE_VARIABLE, sizes.join(",").as_bytes());
+        // The package tells PyTorch.
+        add_package_to_path(env);
         for (name, value) in GROWTH_VARIABLES {
             if value_of(env, name).is_none() {
                 set(env, name, value.as_bytes());

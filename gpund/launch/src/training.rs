@@ -145,9 +145,13 @@ impl LaunchSpec {
             Some(origin) => set(env, ORIGIN_VARIABLE, origin.to_string().as_bytes()),
             None => remove(env, ORIGIN_VARIABLE),
         }
-        let python_path = with_package_first(value_of(env, PATH_VARIABLE));
-        set(env, PATH_VARIABLE, &python_path);
+        add_package_to_path(env);
     }
+}
+
+pub(crate) fn add_package_to_path(env: &mut Vec<RawText>) {
+    let python_path = with_package_first(value_of(env, PATH_VARIABLE));
+    set(env, PATH_VARIABLE, &python_path);
 }
 
 /// Returns the path in the container of an entry of the run folder.

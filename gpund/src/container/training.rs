@@ -1,4 +1,5 @@
-//! Provides the Python package and the control directory to the containers of a job with `--checkpoint=training`.
+//! Provides the Python package and the control directory to the containers of a job with `--checkpoint=training`. A job
+//! with a slice of a GPU gets the package too.
 //!
 //! Both are ordinary files in the run folder, and no mounts. So a checkpoint of memory carries them, and CRIU finds a
 //! file of the control directory that a rank had open. They belong to root, except the control directory's `reports`.
@@ -26,9 +27,12 @@ const STATE_MODE: u32 = 0o700;
 /// Fills the run folder, and returns the binds that the container needs besides. Does nothing for other jobs.
 pub(super) fn provide(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
     let mut binds = Vec::new();
-    let Some(training) = &spec.training else { return Ok(binds) };
     let run = dir.run();
-    write_files(sys, &run, spec).map_err(on_node("cannot fill", &run))?;
+    if spec.training.is_some() || spec.gpu_slices().next().is_some() {
+        write_package(sys, &run, spec).map_err(on_node("cannot fill", &run))?;
+    }
+    let Some(training) = &spec.training else { return Ok(binds) };
+    make_folders(sys, &run, spec).map_err(on_node("cannot fill", &run))?;
     // The container of a step is two levels below its job's folder, and shares the job's control directory.
     if spec.part.is_some()
         && let Some(job) = dir.path().ancestors().nth(2)
@@ -90,7 +94,7 @@ pub(crate) fn install_package(node_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn write_files(sys: &dyn Sys, run: &Path, spec: &LaunchSpec) -> io::Result<()> {
+fn write_package(sys: &dyn Sys, run: &Path, spec: &LaunchSpec) -> io::Result<()> {
     let installed = spec.init.with_file_name(INSTALLED_FOLDER);
     // A job that may be able to change root's files gets its own.
     let may_link = spec.identity.uid != 0 && spec.sealed.is_none() && sys.kind(&installed).is_ok();
@@ -101,6 +105,10 @@ fn write_files(sys: &dyn Sys, run: &Path, spec: &LaunchSpec) -> io::Result<()> {
             sys.create(&file, content, 0o644, None)?;
         }
     }
+    Ok(())
+}
+
+fn make_folders(sys: &dyn Sys, run: &Path, spec: &LaunchSpec) -> io::Result<()> {
     if spec.mounts_training_folder() {
         ensure_dir(sys, &run.join(SAVES), 0o755, None)?;
     }
@@ -167,7 +175,7 @@ mod tests {
             let mut job = LaunchSpec { init: node.path().join("gpun-init"), ..spec() };
             job.identity.uid = uid;
             let run = node.path().join(uid.to_string());
-            write_files(&Linux, &run, &job).unwrap();
+            write_package(&Linux, &run, &job).unwrap();
             assert!(PACKAGE.iter().all(|(name, content)| fs::read(run.join(PYTHON).join(name)).unwrap() == *content));
             assert_eq!(fs::metadata(run.join(PYTHON).join(torn)).unwrap().nlink(), links);
         }

@@ -33,12 +33,12 @@ impl Daemon {
         }
     }
 
-    /// Returns whether the owner's order sends a job away, or the policy does so for the owner's program on its GPU.
+    /// Returns whether the owner's claim sends a job away, or the policy does so for the owner's program on its GPU.
     fn owner_waits_for_gpus(&self, key: Key, held: &Held) -> bool {
-        let view = &self.node.ledger.view;
-        if view.is_ordered_to_leave(&held.wish) {
+        if self.claims.claims().eviction_of(&held.wish.gpus).is_some() {
             return true;
         }
-        view.sent_away.contains(&key) && self.site.gpus.used_by_others().iter().any(|gpu| held.wish.gpus.contains(gpu))
+        self.lender.leaving().contains(&key)
+            && self.site.gpus.used_by_others().iter().any(|gpu| held.wish.gpus.contains(gpu))
     }
 }

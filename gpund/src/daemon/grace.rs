@@ -109,7 +109,7 @@ impl Daemon {
     fn measure_disk_if_due(&mut self, memory_bytes: u64) {
         let is_needed = memory_bytes >= TRIAL_MEMORY_BYTES || self.grace.started.elapsed() >= TRIAL_DELAY;
         let is_due = self.grace.disk_tried.is_none_or(|tried| tried.elapsed() >= TRIAL_RETRY_INTERVAL);
-        if !is_needed || !is_due || self.eviction_order.is_some() {
+        if !is_needed || !is_due || !self.claims.claims().is_empty() {
             return;
         }
         self.grace.disk_tried = Some(Instant::now());

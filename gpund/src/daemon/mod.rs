@@ -68,9 +68,9 @@ use tokio::time::Instant;
 
 use crate::checkpoint::saving::waiting_save;
 use crate::checkpoint::vault::spool::SPOOLS_FOLDER;
+use crate::claims::ClaimStore;
 use crate::container::helpers::{self, HelperLimits};
 use crate::disk_use::DiskUse;
-use crate::eviction::{self, EvictionOrder};
 use crate::launch::attempts::AttemptStore;
 use crate::launcher::NodeSettings;
 use crate::network::controller::RegisteredTerms;
@@ -133,11 +133,8 @@ pub struct Daemon {
     departures: departures::Departures,
     arrivals: arrivals::Arrivals,
 
-    /// The owner's order, while the machine or some of its GPUs are not lent.
-    eviction_order: Option<EvictionOrder>,
-    /// The disk was too full for the order's file, so a restart would undo it.
-    is_order_unstored: bool,
-    /// The notice that the link passes on to the controller, from the owner's order and policy.
+    claims: ClaimStore,
+    /// The notice that the link passes on to the controller, from the owner's claims and policy.
     taken_back: watch::Sender<Option<EvictionNotice>>,
     lender: Lender,
     /// The part of the owner's policy that the link passes on to the controller.
@@ -175,6 +172,7 @@ impl Daemon {
         let first_message = probe::now().0.saturating_mul(1000);
         let mut daemon = Self {
             lender: Lender::open(&site.node_dir, gpu_count(&site))?,
+            claims: ClaimStore::open(&site.node_dir),
             site,
             cgroups: Cgroups::detect(&Linux)?,
             shim,
@@ -200,8 +198,6 @@ impl Daemon {
             fetches: BTreeMap::new(),
             departures: departures::Departures::default(),
             arrivals: arrivals::Arrivals::default(),
-            eviction_order: None,
-            is_order_unstored: false,
             taken_back: watch::Sender::new(None),
             offer: watch::Sender::default(),
             helper_limits: watch::Sender::default(),
@@ -219,8 +215,6 @@ impl Daemon {
         daemon.node.ledger.processor = processor::features();
         // The lease continues from the stored time, because a restart of the daemon is not an answer from a controller.
         daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(clock::boot_ms);
-        let order = eviction::read(&daemon.site.node_dir)?;
-        daemon.set_eviction_order(order);
         daemon.remove_leftovers();
         let trash = daemon.disk.trash();
         // The loop does not wait for this, because a job may have left very many files.
@@ -230,6 +224,7 @@ impl Daemon {
         for key in unfinished {
             daemon.adopt(key);
         }
+        daemon.refresh_claims();
         daemon.apply_policy();
         Ok((daemon, receiver))
     }
@@ -301,8 +296,8 @@ impl Daemon {
     /// Does everything that is due, and returns how long the loop may sleep. Later checks use the results of earlier
     /// ones, so the order matters.
     fn run_checks(&mut self) -> Duration {
-        self.expire_eviction_order();
         let waits = [
+            self.refresh_claims(),
             self.apply_policy(),
             self.check_departures(),
             self.pause_for_disk(),
@@ -318,7 +313,6 @@ impl Daemon {
             self.update_sleep_lock(),
             self.check_health(),
             self.check_stored_jobs(),
-            self.retry_storing_order(),
         ];
         self.reboot_if_ordered();
         waits.into_iter().flatten().fold(SLEEP_MAX, Duration::min)

@@ -21,6 +21,7 @@ use crate::gpu::probe::Prober;
 use crate::gpu::proof::{TrialOutcome, TrialResults};
 use crate::gpu::{GpuSample, NodeGpus};
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
+use crate::launcher::{TRIAL_FOLDER, own_cgroups};
 
 pub use super::report::GpuReport;
 
@@ -162,6 +163,7 @@ fn try_model(
     // The daemon gives no job a GPU of this model while this lock is held and the outcome is `Begun`.
     let lock = TrialResults::lock_file(node_dir)?;
     lock.lock()?;
+    trial::yield_to_claims(node_dir);
     let mut gpus = ModelGpus::sample(node_dir, found, model, settings.shim)?;
     if gpus.idle.is_empty() {
         let reasons: Vec<String> = gpus.others.iter().map(|(gpu, why)| format!("{} {why}", gpu.pci)).collect();
@@ -179,7 +181,7 @@ fn try_model(
     let mut results = TrialResults::read(node_dir, settings.machine.criu().as_deref());
     let earlier_results = results.clone();
     results.record(&model.chip, TrialOutcome::Begun)?;
-    let outcome = trial::in_scratch_folder(settings.machine, cluster_dir, trial::FOLDER, |machine, dir| {
+    let outcome = trial::in_scratch_folder(settings.machine, cluster_dir, TRIAL_FOLDER, |machine, dir| {
         Ok(ModelTrial::new(TrialSettings { machine, ..settings }, dir, found, report).run_checks(&gpus.idle))
     })?;
 
@@ -213,7 +215,8 @@ impl<'a> ModelGpus<'a> {
                 continue;
             }
             let has_job = taken.iter().any(|other| other.uuid == unit.uuid);
-            let obstacle = if has_job { Some(NotIdle::HasJob) } else { why_not_idle(unit, &sample) };
+            let obstacle =
+                if has_job { Some(NotIdle::HasJob) } else { why_not_idle(unit, &sample, &own_cgroups(node_dir)) };
             match obstacle {
                 Some(why) => gpus.others.push((unit, why)),
                 None => gpus.idle.push(unit),
@@ -229,13 +232,13 @@ impl<'a> ModelGpus<'a> {
 }
 
 /// Returns why a GPU without a job cannot be tried, or `None` if it can.
-fn why_not_idle(unit: &GpuUnit, sample: &GpuSample) -> Option<NotIdle> {
+fn why_not_idle(unit: &GpuUnit, sample: &GpuSample, own_cgroups: &[String]) -> Option<NotIdle> {
     // The program's context takes memory too.
     let needed_mib = 2 * program_mib(unit);
     match sample.free_mib {
         _ if sample.is_lost => Some(NotIdle::Lost),
         Some(free_mib) if free_mib < needed_mib => Some(NotIdle::LacksMemory { free_mib, needed_mib }),
-        _ if sample.is_used_by_others() => Some(NotIdle::UsedByOthers),
+        _ if sample.is_used_by_others(own_cgroups) => Some(NotIdle::UsedByOthers),
         _ => None,
     }
 }
@@ -256,7 +259,7 @@ mod tests {
         ];
         for (free_mib, is_lost, expected) in rows {
             let sample = GpuSample { is_lost, free_mib, ..GpuSample::default() };
-            assert_eq!(why_not_idle(&unit, &sample), expected, "{sample:?}");
+            assert_eq!(why_not_idle(&unit, &sample, &[]), expected, "{sample:?}");
         }
     }
 }

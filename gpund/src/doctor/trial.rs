@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -18,19 +18,18 @@ use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpun_proto::pb;
 
+use crate::claims::{self, Claims};
 use crate::config::MachineConfig;
 use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
-use crate::launcher::{NodeSettings, cgroup_parent};
+use crate::launcher::{NodeSettings, TRIAL_FOLDER, cgroup_parent};
 use crate::shim::recover;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, firewall, slot, tree};
 
 pub(super) const NODES: [&str; 2] = ["from", "to"];
-/// The folder, within the cluster's, for the trials of plain jobs and of GPUs.
-pub(super) const FOLDER: &str = "doctor";
 const NOBODY: u32 = 65_534;
 const MEMORY_MIB: u64 = 256;
 /// The timeout of each wait. It is generous, and only ends a hang.
@@ -43,7 +42,7 @@ const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/re
 
 /// Moves a plain job from one node to the other, and leaves nothing behind.
 pub fn run(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Result<()> {
-    in_scratch_folder(machine, cluster_dir, FOLDER, |machine, dir| {
+    in_scratch_folder(machine, cluster_dir, TRIAL_FOLDER, |machine, dir| {
         let [from, to] = NODES.map(|node| spec(machine, dir, node));
         move_job(dir, shim, &from?, to?)?.verify_and_end()
     })
@@ -113,10 +112,19 @@ pub(super) fn job_folder(dir: &Path, spec: &LaunchSpec) -> PathBuf {
     dir.join(&spec.node_name).join(spec.attempt.to_string())
 }
 
-/// Returns whether the process that asked for the trial has exited since the first call of this function.
+/// The folder of the node whose GPUs are tried, and the owner's claims when that began.
+static TRIED_NODE: OnceLock<(PathBuf, Claims)> = OnceLock::new();
+
+/// Has this process's trials end when the owner makes a new claim on the node.
+pub(super) fn yield_to_claims(node_dir: &Path) {
+    TRIED_NODE.get_or_init(|| (node_dir.to_owned(), claims::read(node_dir)));
+}
+
+/// Returns whether the process that asked for the trial has exited since the first call of this function, or the trial
+/// has to [yield](yield_to_claims).
 pub(super) fn is_abandoned() -> bool {
     static PARENT: LazyLock<u32> = LazyLock::new(parent_id);
-    *PARENT != parent_id()
+    *PARENT != parent_id() || TRIED_NODE.get().is_some_and(|(dir, earlier)| claims::read(dir).has_more_than(earlier))
 }
 
 /// Waits until `is_done` holds. Fails with `failure` if the job ends or takes too long.

@@ -6,9 +6,9 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::boot_id;
 use super::guests::GuestProcesses;
 use super::health::Fault;
+use crate::launch::attempts::boot_id;
 use crate::launch::folder::{read_json, write_json};
 use crate::launch::gpus::{GpuUnit, JobGpus};
 use crate::sys::ignore_not_found;

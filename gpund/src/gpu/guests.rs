@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::boot_id;
 use super::sample::GpuSample;
+use crate::launch::attempts::boot_id;
 use crate::launch::folder::{read_json, write_json};
 use crate::sys::ignore_not_found;
 

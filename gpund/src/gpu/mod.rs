@@ -5,6 +5,7 @@
 
 pub(crate) mod account;
 mod amd;
+mod exclusive;
 pub(crate) mod faults;
 mod features;
 mod guests;
@@ -72,11 +73,6 @@ pub(crate) fn driver_command(shim: &Path, what: &str, path: &Path) -> Command {
     command.arg(ShimMode::Gpu.word()).arg(what).arg(path).env_clear().stdin(Stdio::null());
     die_with_parent(&mut command);
     command
-}
-
-/// Returns the kernel's id of the current boot.
-fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
 /// Returns all GPUs of a machine, ordered by their PCI addresses.

@@ -42,7 +42,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
 use crate::sys::{Linux, wait_until};
-use crate::{eviction, notice};
+use crate::{claims, launcher, notice};
 
 #[doc(hidden)]
 pub use crate::former::gpu::monitor::*;
@@ -176,6 +176,7 @@ pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Com
     let (starting, started) = mpsc::channel();
     let monitor = GpuMonitor {
         meter: GpuMeter::open(&gpus.node_dir),
+        own_cgroups: launcher::own_cgroups(&gpus.node_dir),
         others: vec![OthersHistory::default(); gpus.found.units.len()],
         gpus,
         idle,
@@ -196,6 +197,8 @@ struct GpuMonitor {
     gpus: Arc<NodeGpus>,
     idle: IdleGpuPolicy,
     cgroups: Cgroups,
+    /// See [`launcher::own_cgroups`].
+    own_cgroups: Vec<String>,
     /// The history of each GPU, by position.
     others: Vec<OthersHistory>,
     meter: GpuMeter,
@@ -371,7 +374,7 @@ impl GpuMonitor {
         let mut work_by_position = BTreeMap::new();
         let gpus = self.gpus.found.units.iter().zip(samples).zip(&mut self.others);
         for (position, ((unit, sample), history)) in (0..).zip(gpus) {
-            let origins = others::read_origins(sample);
+            let origins = others::read_origins(sample, &self.own_cgroups);
             let has_jobs = jobs.iter().any(|sampled| sampled.job.has(unit));
             if let Some(mib) = others::held_mib(sample, &origins, has_jobs) {
                 history.add_held(mib);
@@ -422,7 +425,7 @@ impl GpuMonitor {
         if !is_due || !self.gpus.trial_results().is_stale(&working) {
             return;
         }
-        if nvidia::is_driver_replaced(&self.gpus.found) || !matches!(eviction::read(&self.gpus.node_dir), Ok(None)) {
+        if nvidia::is_driver_replaced(&self.gpus.found) || !claims::read(&self.gpus.node_dir).is_empty() {
             return;
         }
         self.trial_started = Some(Instant::now());
@@ -495,7 +498,7 @@ fn end_job(job: &GpuJob<'_>, reason: String) -> io::Result<()> {
 }
 
 /// Sends a command, and waits for its answer: a supervisor does not read from a client that has disconnected.
-fn send_to_supervisor(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
+pub(crate) fn send_to_supervisor(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
     let mut client = ShimClient::connect(dir.path())?;
     client.set_timeout(Duration::from_secs(1))?;
     client.send(command)?;

@@ -136,15 +136,6 @@ impl NodeGpus {
         Self::sample_once(shim, scratch_dir)
     }
 
-    /// Returns the names by which CUDA selects the GPUs, by position. That of another vendor's GPU is empty.
-    pub(crate) fn nvidia_uuids(&self) -> Vec<String> {
-        let described = self.described.borrow();
-        described
-            .iter()
-            .map(|gpu| if gpu.vendor == Vendor::Nvidia { gpu.uuid.clone() } else { String::new() })
-            .collect()
-    }
-
     /// Adds the features of the offered GPUs to those that the node's configuration states.
     pub fn add_features(&self, stated: &mut Vec<String>) {
         for feature in features::shared_features(&self.found) {
@@ -156,13 +147,18 @@ impl NodeGpus {
 
     /// Returns the positions of the GPUs on which a program from outside gpunion works. A desktop does not count.
     pub fn used_by_others(&self) -> Vec<u32> {
-        self.latest.lock().map(|latest| latest.work.keys().copied().collect()).unwrap_or_default()
+        self.work_of_others().into_keys().collect()
     }
 
     /// Describes the program that works on each GPU of [`NodeGpus::used_by_others`].
     pub(crate) fn work_of_others(&self) -> BTreeMap<u32, String> {
         let Ok(latest) = self.latest.lock() else { return BTreeMap::new() };
-        latest.work.iter().map(|(position, work)| (*position, work.to_string())).collect()
+        latest
+            .work
+            .iter()
+            .filter(|(_, work)| work.goes_on())
+            .map(|(position, work)| (*position, work.to_string()))
+            .collect()
     }
 
     pub(super) fn trial_results(&self) -> TrialResults {

@@ -4,6 +4,8 @@
 //! process is judged by its load and its memory, and one that draws must show more of either than one that does not.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
 use gpun_core::MemoryMib;
@@ -32,7 +34,7 @@ const HELD_SAMPLES: usize = 3;
 /// Whose a listed process is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The process is part of a job, or a helper of a node.
+    /// The process is part of a job of this cluster, or a helper of a node.
     Guest,
     /// The process is somebody else's, and runs the program with this name.
     Other(String),
@@ -43,21 +45,26 @@ pub(super) enum Origin {
 /// The origin of each process in a sample, by pid.
 pub(super) type Origins = BTreeMap<i32, Origin>;
 
-/// Looks up the processes of a sample in `/proc`.
-pub(super) fn read_origins(sample: &GpuSample) -> Origins {
-    sample.processes.iter().flatten().map(|(pid, _)| (*pid, read_origin(*pid).unwrap_or(Origin::Gone))).collect()
+/// Looks up the processes of a sample in `/proc`. The cgroups of this cluster's jobs begin with one of `own_cgroups`.
+pub(super) fn read_origins(sample: &GpuSample, own_cgroups: &[String]) -> Origins {
+    let pids = sample.processes.iter().flat_map(BTreeMap::keys);
+    pids.map(|&pid| (pid, read_origin(pid, own_cgroups).unwrap_or(Origin::Gone))).collect()
 }
 
-fn read_origin(pid: i32) -> Option<Origin> {
+fn read_origin(pid: i32, own_cgroups: &[String]) -> Option<Origin> {
     let cgroups = fs::read(format!("/proc/{pid}/cgroup")).ok()?;
-    // The cgroups of all nodes on this machine have this prefix, from `launcher::cgroup_parent`.
-    if String::from_utf8_lossy(&cgroups).contains("/gpun_") {
+    let program = || fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let uid = fs::metadata(format!("/proc/{pid}")).ok()?.uid();
+    origin_of(&String::from_utf8_lossy(&cgroups), own_cgroups, uid, program)
+}
+
+fn origin_of(cgroups: &str, own_cgroups: &[String], uid: u32, program: impl Fn() -> Option<PathBuf>) -> Option<Origin> {
+    if own_cgroups.iter().any(|own| cgroups.contains(own)) {
         return Some(Origin::Guest);
     }
-    let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     // Any user can name a program, and the name is shown on the owner's terminal.
-    let name = program.file_name()?.to_string_lossy().replace(char::is_control, "?");
-    Some(if name.starts_with("gpund") { Origin::Guest } else { Origin::Other(name) })
+    let name = program()?.file_name()?.to_string_lossy().replace(char::is_control, "?");
+    Some(if uid == 0 && name.starts_with("gpund") { Origin::Guest } else { Origin::Other(name) })
 }
 
 /// A process outside of the jobs that works on a GPU.
@@ -69,6 +76,13 @@ pub(super) struct OthersWork {
     memory_mib: Option<u64>,
     /// The process draws, and counts only for its load.
     may_be_animation: bool,
+}
+
+impl OthersWork {
+    /// Returns false if the process has ended since the sample.
+    pub(super) fn goes_on(&self) -> bool {
+        Path::new(&format!("/proc/{}", self.pid)).exists()
+    }
 }
 
 impl fmt::Display for OthersWork {
@@ -86,8 +100,8 @@ impl fmt::Display for OthersWork {
 
 impl GpuSample {
     /// Returns whether a program outside of the jobs works on the GPU.
-    pub(crate) fn is_used_by_others(&self) -> bool {
-        find_work(self, &read_origins(self)).is_some()
+    pub(crate) fn is_used_by_others(&self, own_cgroups: &[String]) -> bool {
+        find_work(self, &read_origins(self, own_cgroups)).is_some()
     }
 }
 
@@ -208,6 +222,20 @@ mod tests {
 
     fn work_in(sample: &GpuSample) -> Option<OthersWork> {
         find_work(sample, &origins(sample))
+    }
+
+    #[test]
+    fn only_this_clusters_jobs_and_roots_helpers_are_guests() {
+        let rows = [
+            ("0::/gpun_aa_n1/job_7", 1000, "python", true),
+            ("0::/gpun_bb_n1/job_7", 1000, "python", false),
+            ("0::/system.slice/gpunion.service", 0, "gpund-shim", true),
+            ("0::/user.slice", 1000, "gpund-mine", false),
+        ];
+        for (cgroups, uid, program, is_guest) in rows {
+            let origin = origin_of(cgroups, &["/gpun_aa_".to_owned()], uid, || Some(Path::new("/bin").join(program)));
+            assert_eq!(origin == Some(Origin::Guest), is_guest, "{cgroups} {program}");
+        }
     }
 
     #[test]

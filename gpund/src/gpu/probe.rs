@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use gpun_host::log::Discard as _;
 use serde::{Deserialize, Serialize};
 
-use super::{boot_id, driver_command};
+use super::driver_command;
+use crate::launch::attempts::boot_id;
 use crate::launch::folder::{read_json, write_json};
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
 use crate::sys::cuda::{Cuda, CudaError, OUT_OF_MEMORY};

@@ -120,7 +120,7 @@ impl Dashboard {
                 let status = OwnerRequest::send(&self.news, uid, Ask::Look(OwnerLook {})).await?;
                 Ok(changes_only_hours(&status.policy, &sent.policy))
             }
-            Ask::Shutdown(_) | Ask::Fault(_) => Ok(false),
+            Ask::Shutdown(_) | Ask::Fault(_) | Ask::Claim(_) | Ask::Release(_) => Ok(false),
         }
     }
 }

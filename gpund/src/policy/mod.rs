@@ -14,9 +14,9 @@ use std::{fs, io};
 
 use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::cpus::from_kernel;
-use gpun_core::lending::{ActivePolicy, LendingPolicy, WEEK};
+use gpun_core::lending::{ActivePolicy, LendingPolicy, LendingRoom, WEEK};
 use gpun_core::{MemoryMib, TimeMs};
-use gpun_host::folders::JOINED_FILE;
+use gpun_host::folders::{JOINED_FILE, POLICY_FILE};
 use gpun_host::log::Discard as _;
 use gpun_node::agent::Key;
 use gpun_node::memory::{MachineMemory, MemoryGuard};
@@ -24,6 +24,7 @@ use gpun_node::policy::{Decision, Hours, Sight, Tenant, WORKED_AT, decide, grace
 use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
+use crate::claims::Claims;
 use crate::eviction::EvictionOrder;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::probe::{self, cpu_list};
@@ -36,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub type Offer = (LendingPolicy, Option<TimeMs>);
 
 fn policy_file(node_dir: &Path) -> PathBuf {
-    node_dir.join("policy")
+    node_dir.join(POLICY_FILE)
 }
 
 /// Reads a node's policy. A node without a policy file has the default one.
@@ -64,8 +65,12 @@ pub struct Lender {
     logins: Option<logins::LoginWatch>,
     /// The description of the login that was last in use.
     last_login: String,
-    /// The description of the program that last worked on each GPU, by position.
-    last_gpu_work: BTreeMap<u32, String>,
+    /// The description of the program that works on each GPU, by position.
+    gpu_work: BTreeMap<u32, String>,
+    /// What the owner's claims leave of the CPUs and memory.
+    room: Option<LendingRoom>,
+    /// A claim has had a share of the machine. The other scheduler chooses its CPUs without regard to ours.
+    is_shared: bool,
     /// The default of `caps.memory`.
     lendable_memory: Option<MemoryMib>,
     memory_guard: MemoryGuard,
@@ -87,7 +92,9 @@ impl Lender {
             sight: Sight { gpus, ..Sight::default() },
             logins: None,
             last_login: String::new(),
-            last_gpu_work: BTreeMap::new(),
+            gpu_work: BTreeMap::new(),
+            room: None,
+            is_shared: false,
             lendable_memory: probe::machine_memory().map(MachineMemory::lendable),
             memory_guard: MemoryGuard::default(),
             hours: Hours::Open(None),
@@ -143,26 +150,24 @@ impl Lender {
         spec.limits.image_cache = spec.limits.image_cache.into_iter().chain(spec.limits.disk_max).min();
         // A node whose CPUs were stated binds no job to CPUs. Without a quota, its guests could take those that the
         // owner keeps.
-        if self.has_policy()
-            && let Some(cpu) = &mut spec.limits.cpu
-        {
-            cpu.quota = true;
+        if let Some(cpu) = &mut spec.limits.cpu {
+            cpu.quota |= self.has_policy() || self.is_shared;
+            cpu.list.take_if(|_| self.is_shared);
         }
     }
 
     /// Registers a job that has these GPUs and arrived at the time `came`.
     pub fn admit(&mut self, spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) {
-        let cpu = spec.limits.cpu.as_ref();
-        let tenant = Tenant {
-            came,
-            user: spec.identity.user_name.clone(),
-            cpus: cpu.map_or(0, |cpu| cpu.count),
-            last_cpu: cpu.and_then(|cpu| last_cpu(cpu.list.as_ref()?, &spec.limits.cpu_numbers)),
-            memory: spec.limits.memory_mib.unwrap_or(0),
-            gpus: gpus.clone(),
-            offers: spec.sealed.as_ref().map(|sealed| sealed.offers.clone()).unwrap_or_default(),
-        };
-        self.tenants.insert(Key::new(spec.job_id, spec.attempt), tenant);
+        self.tenants.insert(Key::new(spec.job_id, spec.attempt), tenant_of(spec, gpus, came));
+    }
+
+    pub(crate) fn tenants(&self) -> &BTreeMap<Key, Tenant> {
+        &self.tenants
+    }
+
+    pub(crate) fn limit_room(&mut self, room: Option<LendingRoom>) {
+        self.room = room;
+        self.is_shared |= room.is_some();
     }
 
     /// Forgets a job that has ended.
@@ -173,14 +178,20 @@ impl Lender {
     /// Counts the jobs that the owner's `order` evicts within their promised time, except those that the order `before`
     /// had evicted already.
     pub fn count_broken(&mut self, order: &EvictionOrder, before: Option<&EvictionOrder>) {
-        let mut broken: u32 = 0;
-        for tenant in self.tenants.values() {
-            let is_promised = TimeMs(order.since_ms) < tenant.came.plus_s(self.in_force.policy.promise_s);
-            let was_evicted = before.is_some_and(|before| evicts(before, tenant));
-            if is_promised && evicts(order, tenant) && !was_evicted {
-                broken += 1;
-            }
-        }
+        let is_new = |tenant: &Tenant| evicts(order, tenant) && !before.is_some_and(|before| evicts(before, tenant));
+        self.count_promised(TimeMs(order.since_ms), is_new);
+    }
+
+    /// Works like [`Lender::count_broken`] for claims that have changed `now`.
+    pub(crate) fn count_broken_by(&mut self, claims: &Claims, before: &Claims, now: TimeMs) {
+        self.count_promised(now, |job| {
+            claims.eviction_of(&job.gpus).is_some() && before.eviction_of(&job.gpus).is_none()
+        });
+    }
+
+    fn count_promised(&mut self, now: TimeMs, is_evicted: impl Fn(&Tenant) -> bool) {
+        let promised = self.tenants.values().filter(|tenant| now < tenant.came.plus_s(self.in_force.policy.promise_s));
+        let broken = promised.filter(|tenant| is_evicted(tenant)).count() as u32;
         if broken > 0 {
             self.in_force.promises_broken = self.in_force.promises_broken.saturating_add(broken);
             self.keep().warn_err("cannot store the owner's policy");
@@ -207,7 +218,14 @@ impl Lender {
 
     /// Remembers the programs that work on these GPUs, for [`Lender::describe`].
     pub(crate) fn name_gpu_work(&mut self, work: BTreeMap<u32, String>) {
-        self.last_gpu_work.extend(work);
+        self.gpu_work = work;
+    }
+
+    /// Ends the policy's quiet time on some GPUs. A program that still works there is seen at the next look.
+    pub(crate) fn forget_work_on(&mut self, is_meant: impl Fn(u32) -> bool) {
+        if self.sight.computed.extract_if(.., |gpu, _| is_meant(*gpu)).count() > 0 {
+            self.observed_s = 0;
+        }
     }
 
     /// Gathers the facts that the policy asks about.
@@ -309,6 +327,7 @@ impl Lender {
         };
         let mut policy = self.in_force.policy.clone();
         policy.memory = self.memory_cap();
+        policy.terms.room = self.room;
         let current = (policy, closes);
         let has_changed = *offer != current;
         *offer = current;
@@ -331,13 +350,32 @@ impl Lender {
         }
     }
 
-    /// Names a withheld GPU. One that the policy lends is withheld for the owner's program, which is named too.
+    /// Names a withheld GPU. One that the policy lends is withheld for the owner's program, or the quiet time after it.
     fn describe_withheld(&self, gpu: u32) -> String {
-        let is_lent = self.in_force.policy.gpus.as_ref().is_none_or(|lent| lent.contains(gpu));
-        match self.last_gpu_work.get(&gpu) {
-            Some(work) if is_lent => format!("GPU {gpu} (used by {work})"),
-            _ => format!("GPU {gpu}"),
+        let policy = &self.in_force.policy;
+        let is_lent = policy.gpus.as_ref().is_none_or(|lent| lent.contains(gpu));
+        match (self.sight.computed.get(&gpu).filter(|_| is_lent), self.gpu_work.get(&gpu)) {
+            (Some(_), Some(work)) => format!("GPU {gpu} (used by {work})"),
+            (Some(used), None) => {
+                let minutes = (used.as_s() + policy.quiet_s).saturating_sub(self.observed_s).div_ceil(60).max(1);
+                format!("GPU {gpu} (no longer used; lent again within {minutes} min, or at `gpun resume`)")
+            }
+            (None, _) => format!("GPU {gpu}"),
         }
+    }
+}
+
+/// Describes a job that has these GPUs and arrived at the time `came`.
+pub(crate) fn tenant_of(spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) -> Tenant {
+    let cpu = spec.limits.cpu.as_ref();
+    Tenant {
+        came,
+        user: spec.identity.user_name.clone(),
+        cpus: cpu.map_or(0, |cpu| cpu.count),
+        last_cpu: cpu.and_then(|cpu| last_cpu(cpu.list.as_ref()?, &spec.limits.cpu_numbers)),
+        memory: spec.limits.memory_mib.unwrap_or(0),
+        gpus: gpus.clone(),
+        offers: spec.sealed.as_ref().map(|sealed| sealed.offers.clone()).unwrap_or_default(),
     }
 }
 
@@ -403,6 +441,19 @@ mod tests {
             lender(&policy).furnish(&mut spec, &[]);
             assert_eq!(spec.limits.cpu.unwrap().quota, has_quota);
             assert_eq!((spec.limits.disk_max, spec.limits.image_cache), (disk_max, Some(image_cache)));
+        }
+    }
+
+    #[test]
+    fn a_gpu_says_how_long_it_stays_withheld_and_can_be_lent_earlier() {
+        let mut lender = lender(&LendingPolicy { quiet_s: 900, ..lending() });
+        lender.look(NOW, || vec![0]);
+        lender.look(NOW.plus_s(200), Vec::new);
+        assert!(lender.describe_withheld(0).contains("within 12 min"), "{}", lender.describe_withheld(0));
+        for (still_used, is_withheld) in [(vec![0], true), (vec![], false)] {
+            lender.forget_work_on(|_| true);
+            lender.look(NOW.plus_s(200), || still_used);
+            assert_eq!(lender.notice(None).is_some(), is_withheld);
         }
     }
 

@@ -49,6 +49,8 @@ const FILES: &[(&str, &str, u32)] = &[
     ("packaging/apparmor-profile", "usr/lib/gpunion/apparmor-profile", 0o644),
     ("packaging/create-account", "usr/lib/gpunion/create-account", 0o755),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
+    ("packaging/slurm-epilog", "usr/lib/gpunion/slurm-epilog", 0o755),
+    ("packaging/slurm-prolog", "usr/lib/gpunion/slurm-prolog", 0o755),
     ("packaging/slurm-names", "usr/lib/gpunion/slurm-names", 0o755),
     ("packaging/sshd.conf", "usr/lib/gpunion/sshd.conf", 0o644),
     ("packaging/triggers", "DEBIAN/triggers", 0o644),

@@ -37,6 +37,7 @@ const GROWN: &[Growth] = &[
     Growth::Fields("gpun_core::settings::Settings"),
     Growth::Fields("gpun_core::share::Bill"),
     Growth::Fields("gpun_core::preempt::Preemption"),
+    Growth::Fields("gpun_core::lending::LendingTerms"),
     Growth::Fields("gpun_core::lending::SealedAccess"),
     Growth::Fields("gpun_core::command::PartEndReport"),
     Growth::Fields("gpun_core::command::Placement"),
@@ -56,6 +57,7 @@ const GROWN: &[Growth] = &[
     Growth::Variants("gpun_proto::pb::as_user::Task"),
     Growth::Variants("gpun_proto::pb::depot_ask::Ask"),
     Growth::Variants("gpun_proto::pb::node_ask::Ask"),
+    Growth::Variants("gpun_proto::pb::owner_ask::Ask"),
     Growth::Variants("gpun_proto::caller::Opening"),
 ];
 

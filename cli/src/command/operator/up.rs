@@ -15,6 +15,7 @@ use crate::{
     machine::{
         checks, controllers,
         daemon::{self, Daemon},
+        first_policy,
         folder::{self, Folder, write_programs},
         imported_keys,
         nodefile::{self, NodeSize, NodeTemplate, split_files},
@@ -79,10 +80,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     prepare_folder(&dir, &template, &host)?;
 
+    // Virtual nodes are only for experiments, so they get no policy, and the slow trial of a checkpoint is skipped.
+    let has_real_node = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
+    if has_real_node && !dir.join("nodes").join(&host).exists() {
+        first_policy::write(&dir, &host, first_policy::with_lab(None)?)?;
+    }
     let status = start::start(&dir, controller_count, &host, args.json, out)?;
     out.flush();
-    // Virtual nodes are only for experiments, so the slow trial of a checkpoint is skipped for them.
-    let has_real_node = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
     checks::warn("gpun up", &dir, has_real_node && !args.stay);
     if lets_anybody_preempt(&fs::read_to_string(dir.join(cluster::CONFIG_FILE)).unwrap_or_default()) {
         complain(

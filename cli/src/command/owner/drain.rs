@@ -9,15 +9,18 @@ use std::{
 
 use anyhow::{Context, bail};
 use clap::Args;
-use gpun_compat::text::{array, time};
-use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask};
+use gpun_compat::text::{array, printable::printable, time};
+use gpun_proto::{
+    DRAIN_CLAIM,
+    pb::{Guest, OwnerAnswer, OwnerClaim, OwnerDrain, OwnerLeave, owner_ask::Ask},
+};
 
 use crate::{
     catalog::examples,
     machine::{
         eviction::{
-            FOLLOW_TIMEOUT, GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, print_sending_end,
-            sending_lines, wait_with_progress,
+            FOLLOW_TIMEOUT, GRACE_S, WhichNode, claim, claim_lines, describe_gpus, drain_end_line, follow,
+            print_sending_end, sending_lines, wait_with_progress,
         },
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
@@ -38,6 +41,7 @@ pub use crate::former::command::drain::*;
     ("gpun drain --now", "take the machine back now"),
     ("gpun drain --now --for 2h --reason lecture", "until after the lecture"),
     ("gpun drain --now --gpu 0", "take back one GPU"),
+    ("gpun drain --now --gpu 1 --claim backup", "for a script, beside other drains"),
     ("gpun drain", "let the running jobs finish"),
 ]))]
 pub struct Options {
@@ -59,6 +63,9 @@ pub struct Options {
     /// The reason that `sinfo -R` shows
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
+    /// Keep this drain apart from others, until `gpun resume --claim NAME`; do not wait to tell where the jobs go
+    #[arg(long, value_name = "NAME")]
+    claim: Option<String>,
     #[command(flatten)]
     node: WhichNode,
 }
@@ -84,19 +91,27 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.grace.is_some() && !args.now {
         complain("gpun drain: warning: --grace has no effect without --now");
     }
+    if let Some(name) = &args.claim {
+        return make_claim(&args.node, name, request, out);
+    }
     let drained_node = explain_interrupt()?;
     let started = Instant::now();
-    let mut node = args.node.connect()?;
     // The probe starts first, before checkpoints can fill a slow network.
     let probe = ReachProbe::start();
-    let mut state = node.ask(Ask::Drain(request))?;
+    let (node, mut state) = claim::ask(&args.node, &Ask::Drain(request), DRAIN_CLAIM)?;
     drained_node.get_or_init(|| state.node.clone());
     let affected: Vec<Guest> = state.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
     let subject = describe_gpus(&state.node, &state.gpus);
+    let Some(mut node) = node else {
+        out.line(&outcome_line(&state, leave));
+        out.line(
+            "Its daemon is not running or does not answer. The drain holds when it is back; `sudo gpun up` starts it.",
+        );
+        return Ok(0);
+    };
 
     if leave == OwnerLeave::Stay {
-        let verb = if state.gpus.len() > 1 { "take" } else { "takes" };
-        out.line(&format!("{subject} {verb} no more jobs. {}", describe_remaining_jobs(affected.len())));
+        out.line(&outcome_line(&state, leave));
         print_drain_end(&state, out);
         out.flush();
         if node.wait_until_heard(probe)? == Reach::Silent {
@@ -128,6 +143,31 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         complain(&format!("gpun drain: cannot tell where the jobs go, because {error}; ask `squeue` on a login node"));
     }
     Ok(0)
+}
+
+/// Makes the claim `name`, and returns as soon as the jobs that have to leave have left.
+fn make_claim(which: &WhichNode, name: &str, drain: OwnerDrain, out: &mut Out) -> anyhow::Result<u8> {
+    let leave = drain.leave();
+    let has_left: fn(&Guest) -> bool = if leave == OwnerLeave::Stay { |_| true } else { |guest| guest.gone };
+    let request = OwnerClaim { name: name.to_owned(), drain: Some(drain), ..OwnerClaim::default() };
+    let mut state = claim::clear(which, request, has_left, || {})?;
+    out.line(&outcome_line(&state, leave));
+    state.claims.retain(|claim| claim.name == name);
+    for line in claim_lines(&state).chain(sending_lines(&state)) {
+        out.line(&printable(&line));
+    }
+    Ok(0)
+}
+
+/// Says what a drain has achieved once the jobs that have to leave have left.
+fn outcome_line(state: &OwnerAnswer, leave: OwnerLeave) -> String {
+    let subject = describe_gpus(&state.node, &state.gpus);
+    let (takes, is) = if state.gpus.len() > 1 { ("take", "are") } else { ("takes", "is") };
+    if leave != OwnerLeave::Stay {
+        return format!("{subject} {is} yours.");
+    }
+    let remaining = state.guests.iter().filter(|guest| guest.in_the_way).count();
+    format!("{subject} {takes} no more jobs. {}", describe_remaining_jobs(remaining))
 }
 
 /// Makes Ctrl-C say that the drain continues, once the returned cell has the name of the node that has accepted it.

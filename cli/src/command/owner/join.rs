@@ -22,10 +22,7 @@ use gpun_host::{
 };
 use gpun_proto::{
     client::own_address,
-    core::{
-        lending::LendingPolicy,
-        machine::{Role, is_name},
-    },
+    core::machine::{Role, is_name},
     pb,
     step::{FrameReader, frame},
     trust::{Authority, MachineKey, PublicKey, dial_to_join},
@@ -35,8 +32,7 @@ use crate::{
     catalog::examples,
     cluster, getent,
     machine::{
-        checks, controllers, daemon,
-        eviction::NodeSocket,
+        checks, controllers, daemon, first_policy,
         folder::{self, Folder},
         imported_keys::{self, ImportedKey},
         lab,
@@ -157,14 +153,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     } else {
         check_first_join(&dir, kind)?;
     }
-    // `--lab` is part of the initial policy, which only such a node gets. A repeated join keeps the owner's policy.
+    // A repeated join keeps the owner's policy.
     let becomes_plain_node = !has_joined && kind != InvitationKind::Controller;
     ensure!(
         args.lab.is_none() || becomes_plain_node,
         "--lab is for a machine that joins as a node: set `lab` with `gpun policy edit` instead"
     );
     ensure!(nix::unistd::geteuid().is_root(), "only root can start a node: run the same command with `sudo`");
-    let policy = initial_policy(args.lab.as_deref())?;
+    let policy = first_policy::with_lab(args.lab.as_deref())?;
     let new_node = if has_joined { None } else { Some(describe_node(args, template, &name)?) };
 
     let mut controller_number = None;
@@ -176,10 +172,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         complain(&format!("gpun join: this machine has already joined (in {}); starting its node", dir.display()));
     }
 
+    if !has_joined {
+        first_policy::write(&dir, &name, policy)?;
+    }
     folder::write_programs(&dir, &name, &crate::command::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
     if becomes_plain_node {
-        apply_initial_policy(args, &dir, &name, &policy, out);
+        comment_on_lab(args, &dir, out);
     }
     if !args.json {
         match controller_number {
@@ -218,7 +217,7 @@ fn parse_invitation(text: &str) -> anyhow::Result<(InvitationKind, Invitation)> 
 fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
     if dir.join(CLUSTER_KEY_FILE).exists() || dir.join(cluster::CONFIG_FILE).exists() {
         bail!(
-            "{} already holds a cluster: choose another folder with --dir. If that cluster was restored elsewhere, run `gpun up` here first",
+            "{} already holds a cluster, and only one can offer this machine's GPUs: stop it with `gpun down`, and choose another folder with --dir. If that cluster was restored elsewhere, run `gpun up` here first",
             dir.display()
         );
     }
@@ -265,24 +264,12 @@ fn import_node<'a>(conf: &Path, name: &'a str) -> anyhow::Result<NewNode<'a>> {
     Ok(NewNode { name, table: imported.nodes_toml(), imported_keys: imported.machine })
 }
 
-/// Returns the policy with which a new node starts: the template, with `lab` filled in.
-fn initial_policy(lab: Option<&str>) -> anyhow::Result<LendingPolicy> {
-    let mut text = gpun_compat::policy::TEMPLATE.to_owned();
-    if let Some(lab) = lab {
-        ensure!(is_name(lab), "--lab: {lab:?} is not a valid name for an account");
-        text = text.replace("# lab = \"physics\"", &format!("lab = \"{lab}\""));
-    }
-    Ok(gpun_compat::policy::parse(text.as_bytes())?)
-}
-
-/// Puts `policy` in force on the running node `name`. A failure is only a warning, because the machine has joined.
-fn apply_initial_policy(args: &Options, dir: &Path, name: &str, policy: &LendingPolicy, out: &mut Out) {
-    if let Err(error) = NodeSocket::open_in(dir, name).and_then(|mut node| node.set_policy(policy, false)) {
-        complain(&format!("gpun join: cannot set the policy; set it with `gpun policy edit`: {error:#}"));
-    } else if let Some(lab) = &policy.lab {
-        lab::warn_if_unknown(dir, lab);
-    } else if !args.json {
-        out.line(lab::NO_LAB);
+/// Warns of an unknown lab, or says what a machine without one forgoes.
+fn comment_on_lab(args: &Options, dir: &Path, out: &mut Out) {
+    match &args.lab {
+        Some(lab) => lab::warn_if_unknown(dir, lab),
+        None if args.json => {}
+        None => out.line(lab::NO_LAB),
     }
 }
 

@@ -6,4 +6,5 @@ pub mod join;
 pub(super) mod leave;
 pub(super) mod policy;
 pub(super) mod resume;
+pub(super) mod slurm_hooks;
 pub(super) mod take;

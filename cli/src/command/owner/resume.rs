@@ -2,12 +2,15 @@
 
 use clap::Args;
 use gpun_compat::text::printable::printable;
-use gpun_proto::pb::{OwnerResume, owner_ask::Ask};
+use gpun_proto::{
+    DRAIN_CLAIM,
+    pb::{OwnerRelease, OwnerResume, owner_ask::Ask},
+};
 
 use crate::{
     catalog::examples,
     machine::{
-        eviction::{WhichNode, resume_lines},
+        eviction::{WhichNode, claim, resume_lines},
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
     out::Out,
@@ -15,20 +18,32 @@ use crate::{
 
 /// Lend this machine to the cluster again after `gpun drain`.
 ///
-/// Jobs that are still being saved stay and continue here.
+/// Jobs that are still being saved stay and continue here. It also ends `gpun take`, and the quiet time of a GPU that you
+/// no longer use. A claim that was given a name ends only by that name.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun resume", "let jobs start here again"),
+    ("gpun resume --claim backup", "end `gpun drain --claim backup`, and nothing else"),
 ]))]
 pub struct Options {
+    /// End only the claim with this name, which `gpun status` shows
+    #[arg(long, value_name = "NAME")]
+    claim: Option<String>,
     #[command(flatten)]
     node: WhichNode,
 }
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let mut node = args.node.connect()?;
-    let state = node.ask(Ask::Resume(OwnerResume {}))?;
+    let request = match args.claim.clone() {
+        Some(name) => Ask::Release(OwnerRelease { name }),
+        None => Ask::Resume(OwnerResume {}),
+    };
+    let (node, state) = claim::ask(&args.node, &request, args.claim.as_deref().unwrap_or(DRAIN_CLAIM))?;
+    let Some(mut node) = node else {
+        out.line(&format!("{} is lent again when its daemon runs; `sudo gpun up` starts it.", state.node));
+        return Ok(0);
+    };
     for line in resume_lines(&state) {
         out.line(&printable(&line));
     }

@@ -4,26 +4,29 @@ use std::{
     ffi::OsString,
     io,
     os::unix::process::ExitStatusExt,
-    process::{Command, ExitStatus},
+    process::{self, Command, ExitStatus},
 };
 
 use anyhow::Context;
 use clap::Args;
-use gpun_proto::pb::{OwnerDrain, OwnerLook, OwnerResume, owner_ask::Ask};
+use gpun_proto::{
+    DRAIN_CLAIM,
+    pb::{Guest, OwnerClaim, OwnerDrain, owner_ask::Ask},
+};
 use nix::sys::signal::{SigSet, Signal};
 
 use super::drain::parse_gpu_list;
 use crate::{
     catalog::examples,
-    machine::eviction::{WhichNode, full_drain_request, wait_while},
+    machine::eviction::{WhichNode, claim, full_drain_request},
     out::{Out, complain},
 };
 
 /// Take this machine back, run a command, and lend it again.
 ///
 /// The jobs are saved and continue elsewhere, as with `gpun drain --now`. The command starts when they have left, or
-/// with --gpu when those GPUs are free, and `gpun take` exits with its exit code. The machine stays yours if it was
-/// already taken back, or if `gpun take` is killed.
+/// with --gpu when those GPUs are free, and `gpun take` exits with its exit code. They stay yours until the command ends,
+/// even if `gpun take` is killed. What others have taken or drained stays theirs.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun take -- python train.py", "the whole machine for this program"),
@@ -43,54 +46,44 @@ pub struct Options {
 /// Runs the user's command and returns its exit status, which is 128 plus the signal's number if a signal ended it.
 pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     let (program, arguments) = args.command.split_first().context("no command given")?;
-    let mut node = args.node.connect()?;
-    let before = node.ask(Ask::Look(OwnerLook {}))?;
-    let requested_gpus = parse_gpu_list(args.gpu.as_deref())?;
-    let was_taken = before.taken_ms > 0;
-    // A machine that is already taken back as a whole must not be narrowed to some of its GPUs.
-    let gpus = if was_taken && before.gpus.is_empty() { Vec::new() } else { requested_gpus.clone() };
-    let mut state =
-        node.ask(Ask::Drain(OwnerDrain { gpus, ..full_drain_request("its owner is running a program") }))?;
-    let taken_ms = state.taken_ms;
-    if state.guests.iter().any(|guest| guest.in_the_way) {
-        complain("gpun take: saving the jobs");
-    }
-    if requested_gpus.is_empty() {
-        wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone)?;
-    } else {
-        wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone && !guest.has_released_gpus)?;
-    }
+    let gpus = parse_gpu_list(args.gpu.as_deref())?;
+    let has_left: fn(&Guest) -> bool =
+        if gpus.is_empty() { |guest| guest.gone } else { |guest| guest.gone || guest.has_released_gpus };
+    let request = OwnerClaim {
+        name: format!("take-{}", process::id()),
+        drain: Some(OwnerDrain { gpus: gpus.clone(), ..full_drain_request("its owner is running a program") }),
+        holder_pid: process::id(),
+        ..OwnerClaim::default()
+    };
+    let state = claim::clear(&args.node, request.clone(), has_left, || complain("gpun take: saving the jobs"))?;
 
     let mut command = Command::new(program);
-    command.args(arguments).envs(gpu_variables(&requested_gpus, &state.gpu_uuids));
-    let result = run_to_end(&mut command);
+    command.args(arguments).envs(gpu_variables(&gpus, &state.gpu_uuids));
+    let result = run_to_end(&mut command, |holder_pid| {
+        let handed_over = Ask::Claim(OwnerClaim { holder_pid, ..request.clone() });
+        if let Err(error) = claim::ask(&args.node, &handed_over, &request.name) {
+            complain(&format!("gpun take: {error:#}"));
+        }
+    });
 
-    // A drain that somebody else has ordered, before or meanwhile, stays in force.
-    let is_lent_again = !was_taken && resume_unless_drained_again(&args.node, taken_ms).unwrap_or(false);
-    if !is_lent_again {
+    // The claim ends by itself within a second. This only spares the next command that wait.
+    if let Ok(Some(state)) = claim::release(&args.node, &request.name)
+        && state.claims.iter().any(|claim| claim.name == DRAIN_CLAIM)
+    {
         complain(&format!("gpun take: {} remains drained; run `gpun resume` to lend it again", state.node));
     }
     let status = result.with_context(|| format!("cannot start {}", program.display()))?;
     Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8)
 }
 
-/// Runs `command` and waits for it. The terminal's signals are blocked in this process, which has to outlive the
-/// command in order to lend the machine again.
-fn run_to_end(command: &mut Command) -> io::Result<ExitStatus> {
+/// Runs `command`, passes its pid to `on_start`, and waits for it. The terminal's signals are blocked in this process,
+/// which has to outlive the command in order to pass on its exit status.
+fn run_to_end(command: &mut Command, on_start: impl FnOnce(u32)) -> io::Result<ExitStatus> {
     // The command starts before the signals are blocked, because it would inherit the mask.
     let mut child = command.spawn()?;
     SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP]).thread_block()?;
+    on_start(child.id());
     child.wait()
-}
-
-/// Lends the machine again if the drain from `taken_ms` is still the one in force, and returns whether it did.
-fn resume_unless_drained_again(node: &WhichNode, taken_ms: u64) -> anyhow::Result<bool> {
-    let mut socket = node.connect()?;
-    if socket.ask(Ask::Look(OwnerLook {}))?.taken_ms != taken_ms {
-        return Ok(false);
-    }
-    socket.ask(Ask::Resume(OwnerResume {}))?;
-    Ok(true)
 }
 
 /// Returns the variables that restrict a program to these GPUs. CUDA numbers GPUs in another order than the node does,

@@ -1,9 +1,11 @@
 //! Takes this machine back on behalf of its owner. The jobs that run on a lent machine are called its guests.
 //!
 //! The requests go straight to the node daemons on this machine, through [`NodeSocket`], so they work without a
-//! controller. This file drains a node and waits until nothing that its guests need is left on it. `fate` reports where
-//! the guests have gone, `progress` how far a drain is, and `status` describes a node's current state.
+//! controller. This file drains a node and waits until nothing that its guests need is left on it. `claim` does that also
+//! without the daemon. `fate` reports where the guests have gone,
+//! `progress` how far a drain is, and `status` describes a node's current state.
 
+pub(crate) mod claim;
 mod fate;
 mod progress;
 mod socket;
@@ -19,11 +21,12 @@ use anyhow::bail;
 pub(crate) use gpun_proto::EVICTION_GRACE_S as GRACE_S;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask};
 
+use self::socket::Refusal;
 pub(crate) use self::{
     fate::{FOLLOW_TIMEOUT, follow},
     progress::{describe_gpus, wait_with_progress},
     socket::{NodeSocket, local_nodes, look},
-    status::{drain_end_line, in_force, policy_lines, resume_lines, sending_lines},
+    status::{claim_lines, drain_end_line, in_force, policy_lines, resume_lines, sending_lines},
 };
 pub use self::{socket::WhichNode, status::guests};
 use super::{
@@ -146,24 +149,12 @@ fn wait_until_vacated(
     handover::wait(&node.dir, &state.node, out)
 }
 
-/// Keeps updating `state` from a drained node for as long as `condition` holds for any of its guests.
-pub(crate) fn wait_while(
-    node: &mut NodeSocket,
-    state: &mut OwnerAnswer,
-    condition: fn(&Guest) -> bool,
-) -> anyhow::Result<()> {
-    while state.guests.iter().any(condition) {
-        *state = poll_drained_node(node)?;
-    }
-    Ok(())
-}
-
 /// Pauses, and returns the node's state. Fails if the node is no longer drained.
 fn poll_drained_node(node: &mut NodeSocket) -> anyhow::Result<OwnerAnswer> {
     thread::sleep(POLL_INTERVAL);
     let state = node.look()?;
     if state.taken_ms == 0 {
-        bail!("somebody resumed {} in the meantime", state.node);
+        bail!(Refusal(format!("somebody resumed {} in the meantime", state.node)));
     }
     Ok(state)
 }

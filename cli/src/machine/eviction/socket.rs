@@ -1,6 +1,8 @@
 //! The client for the socket on which a node daemon takes requests from its machine's owner.
 
 use std::{
+    collections::BTreeSet,
+    fmt,
     io::{Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
@@ -8,16 +10,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use gpun_proto::{
     core::lending::LendingPolicy,
-    pb::{OwnerAnswer, OwnerAsk, OwnerLook, owner_ask::Ask},
+    pb::{ClaimState, OwnerAnswer, OwnerAsk, OwnerLook, owner_ask::Ask},
     step::{FrameReader, SOCKET_FOLDER, frame, with_short_path},
 };
 
 use crate::{
     cluster,
-    machine::reach::{Reach, ReachProbe},
+    machine::{
+        nodefile,
+        reach::{Reach, ReachProbe},
+    },
 };
 
 /// How often the node is asked whether a controller has recorded a change, which only takes one write to disk.
@@ -43,6 +48,61 @@ impl WhichNode {
     pub(crate) fn connect(&self) -> anyhow::Result<NodeSocket> {
         NodeSocket::find(self.node.as_deref())
     }
+
+    /// Returns the node's name, whether its daemon runs or not.
+    pub(super) fn name(&self) -> anyhow::Result<String> {
+        choose_node(self.node.as_deref(), &known_nodes())
+    }
+
+    /// Returns whether the machine has any node.
+    pub(crate) fn exists(&self) -> bool {
+        !known_nodes().is_empty()
+    }
+}
+
+/// Returns the nodes of this machine that have a socket, or that its configuration names and that have run before.
+fn known_nodes() -> Vec<String> {
+    let dir = cluster::dir();
+    let configured = nodefile::read(&dir, &gpun_proto::host_name()).into_iter().flatten().map(|node| node.name);
+    let mut names: BTreeSet<String> = configured.filter(|name| dir.join("nodes").join(name).is_dir()).collect();
+    names.extend(cluster::local_nodes(&dir).unwrap_or_default());
+    names.into_iter().collect()
+}
+
+/// Returns the node `name`, or without a name the only one among `names`.
+fn choose_node(name: Option<&str>, names: &[String]) -> anyhow::Result<String> {
+    match (name, names) {
+        (Some(name), running) if !running.is_empty() && !running.iter().any(|node| node == name) => {
+            bail!("no node {name} is running on this machine: choose one with --node ({})", running.join(", "))
+        }
+        (Some(name), _) => Ok(name.to_owned()),
+        (None, [only]) => Ok(only.clone()),
+        (None, []) => bail!("no node daemon of the cluster in {} is running on this machine", cluster::dir().display()),
+        (None, many) => bail!("this machine has several nodes: choose one with --node ({})", many.join(", ")),
+    }
+}
+
+/// A node's reason for not carrying out a request.
+#[derive(Debug)]
+pub(super) struct Refusal(pub(super) String);
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+/// Turns a refusal into an error. With a `claim`, the answer then describes that one in place of the union of all.
+pub(super) fn accepted(mut answer: OwnerAnswer, claim: Option<&str>) -> anyhow::Result<OwnerAnswer> {
+    ensure!(answer.refused.is_empty(), Refusal(answer.refused));
+    // An earlier node lists no claims, and has only one.
+    let Some(name) = claim.filter(|_| !answer.claims.is_empty()) else { return Ok(answer) };
+    let claim = answer.claims.iter().find(|claim| claim.name == name).cloned().unwrap_or_default();
+    for guest in &mut answer.guests {
+        guest.in_the_way = claim.jobs.contains(&guest.job_id);
+    }
+    let ClaimState { since_ms: taken_ms, until_ms, grace_end_ms, reason, gpus, .. } = claim;
+    Ok(OwnerAnswer { taken_ms, until_ms, grace_end_ms, reason, gpus, ..answer })
 }
 
 /// A connection to a node daemon on this machine.
@@ -52,22 +112,18 @@ pub(crate) struct NodeSocket {
     node: String,
     stream: UnixStream,
     frames: FrameReader,
+    /// The claim that the answers describe. `None` means the union of all.
+    claim: Option<String>,
 }
 
 impl NodeSocket {
     /// Connects to the node `name`, or without a name to the only node on this machine.
     pub(super) fn find(name: Option<&str>) -> anyhow::Result<Self> {
-        let dir = cluster::dir();
-        let names = cluster::local_nodes(&dir).unwrap_or_default();
-        match (name, names.as_slice()) {
-            (Some(name), running) if !running.is_empty() && !running.iter().any(|node| node == name) => {
-                bail!("no node {name} is running on this machine: choose one with --node ({})", running.join(", "))
-            }
-            (Some(name), _) => Self::open(name),
-            (None, [only]) => Self::open(only),
-            (None, []) => bail!("no node daemon of the cluster in {} is running on this machine", dir.display()),
-            (None, many) => bail!("this machine has several nodes: choose one with --node ({})", many.join(", ")),
-        }
+        Self::open(&choose_node(name, &cluster::local_nodes(&cluster::dir()).unwrap_or_default())?)
+    }
+
+    pub(super) fn following(self, claim: &str) -> Self {
+        Self { claim: Some(claim.to_owned()), ..self }
     }
 
     pub(crate) fn open(node: &str) -> anyhow::Result<Self> {
@@ -80,22 +136,13 @@ impl NodeSocket {
             format!("cannot reach the daemon of node {node} at {} ({RESTART_ADVICE})", path.display())
         })?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        Ok(Self { dir: dir.to_owned(), node: node.to_owned(), stream, frames: FrameReader::default() })
+        Ok(Self { dir: dir.to_owned(), node: node.to_owned(), stream, frames: FrameReader::default(), claim: None })
     }
 
     /// Puts a policy in force. With `is_test`, only asks what it would do.
     pub(crate) fn send_policy(&mut self, policy: &LendingPolicy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
         let policy = gpun_proto::encode(policy);
         self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy, is_test }))
-    }
-
-    /// Calls [`Self::send_policy`], and waits until a controller has recorded the change.
-    pub(crate) fn set_policy(&mut self, policy: &LendingPolicy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
-        let answer = self.send_policy(policy, is_test)?;
-        if !is_test {
-            self.wait_until_registered()?;
-        }
-        Ok(answer)
     }
 
     /// Waits until a controller has recorded the owner's last change, so that a job that is submitted afterwards is not
@@ -127,10 +174,7 @@ impl NodeSocket {
         loop {
             if let Some(answer) = self.frames.next_message::<OwnerAnswer>()? {
                 self.stream.set_read_timeout(Some(LATER_REPLY_TIMEOUT))?;
-                if !answer.refused.is_empty() {
-                    return Err(anyhow::Error::msg(answer.refused));
-                }
-                return Ok(answer);
+                return accepted(answer, self.claim.as_deref());
             }
             let length = self.stream.read(&mut buffer).with_context(|| self.no_answer_message())?;
             if length == 0 {

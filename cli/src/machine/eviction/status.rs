@@ -6,11 +6,12 @@ use gpun_compat::text::{array, memory, printable::printable, time};
 use gpun_depot::turn;
 use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
+    DRAIN_CLAIM,
     core::lending::{ActivePolicy, GRACE_MAX_S},
-    pb::{Guest, OwnerAnswer},
+    pb::{ClaimState, Guest, OwnerAnswer},
 };
 
-use super::socket::local_nodes;
+use super::{describe_gpus, socket::local_nodes};
 use crate::{
     cluster,
     machine::{folder, outbox},
@@ -64,7 +65,9 @@ pub(crate) fn policy_lines(answer: &OwnerAnswer) -> Vec<String> {
 
 /// Returns sentences that say whether a node is lent after its drain has ended, and when that will change.
 pub(crate) fn resume_lines(answer: &OwnerAnswer) -> Vec<String> {
-    let mut lines = vec![if answer.withheld.is_empty() {
+    let mut lines = vec![if !answer.claims.is_empty() {
+        format!("{} is lent again, but for what is still claimed.", answer.node)
+    } else if answer.withheld.is_empty() {
         format!("{} is lent again.", answer.node)
     } else {
         format!("{} is no longer drained, but the policy withholds {}.", answer.node, answer.withheld)
@@ -77,6 +80,7 @@ pub(crate) fn resume_lines(answer: &OwnerAnswer) -> Vec<String> {
 fn detail_lines(answer: &OwnerAnswer) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(drain_end_line(answer));
+    lines.extend(claim_lines(answer));
     lines.extend(hours_line(answer));
     for guest in &answer.guests {
         if guest.sent_away {
@@ -98,16 +102,42 @@ fn detail_lines(answer: &OwnerAnswer) -> Vec<String> {
 
 /// Says when the owner's drain ends, if there is one.
 pub(crate) fn drain_end_line(answer: &OwnerAnswer) -> Option<String> {
-    if answer.taken_ms == 0 {
-        return None;
-    }
-    let lending = if answer.gpus.is_empty() { "Lending" } else { "Lending of the drained GPUs" };
-    let when = match local_time(answer.until_ms, "%A, %Y-%m-%d at %H:%M %Z") {
-        Some(at) => format!("on {at}"),
-        None => "with `gpun resume`".to_owned(),
+    let (gpus, until_ms) = match answer.claims.iter().find(|claim| claim.name == DRAIN_CLAIM) {
+        Some(drain) => (&drain.gpus, drain.until_ms),
+        // An earlier node lists no claims.
+        None if answer.taken_ms > 0 && answer.claims.is_empty() => (&answer.gpus, answer.until_ms),
+        None => return None,
     };
+    let lending = if gpus.is_empty() { "Lending" } else { "Lending of the drained GPUs" };
+    let when = end_time(until_ms).unwrap_or_else(|| "with `gpun resume`".to_owned());
     let limit = if in_force(answer).policy.hours.is_empty() { "" } else { ", as far as the policy's hours allow" };
     Some(format!("{lending} resumes {when}{limit}."))
+}
+
+/// Says what each claim has besides the drain, and how it ends.
+pub(crate) fn claim_lines(answer: &OwnerAnswer) -> impl Iterator<Item = String> {
+    answer.claims.iter().filter(|claim| claim.name != DRAIN_CLAIM).map(|claim| {
+        let ClaimState { name, reason, gpus, share, .. } = claim;
+        let mut parts = Vec::new();
+        if !gpus.is_empty() || share.is_none() {
+            parts.push(describe_gpus(&answer.node, gpus));
+        }
+        parts.extend(
+            share.map(|share| format!("{} of the CPUs and {} of memory", share.cpus, memory::exact(share.memory_mib))),
+        );
+        let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+        let end = match (claim.holder_pid, end_time(claim.until_ms)) {
+            (0, Some(time)) => time,
+            (0, None) if share.is_some() => "with that job".to_owned(),
+            (0, None) => format!("with `gpun resume --claim {name}`"),
+            (pid, _) => format!("with process {pid}"),
+        };
+        format!("The claim {name}{reason} has {}, and ends {end}.", parts.join(", "))
+    })
+}
+
+fn end_time(until_ms: u64) -> Option<String> {
+    local_time(until_ms, "on %A, %Y-%m-%d at %H:%M %Z")
 }
 
 /// Says when the policy's hours next begin or end. On a drained machine, that neither starts nor stops the lending.

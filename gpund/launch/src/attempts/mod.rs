@@ -114,6 +114,17 @@ impl AttemptStore {
         Ok(found)
     }
 
+    /// Reads the attempts that were started and have not ended. It changes nothing, so a daemon may be running.
+    pub fn unfinished(&self) -> io::Result<Vec<Saved>> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(self.dir.join("jobs"))? {
+            if let Some(key) = entry?.file_name().to_str().and_then(Key::parse) {
+                found.extend(self.load_attempt(key)?.filter(|saved| saved.exit.is_none()));
+            }
+        }
+        Ok(found)
+    }
+
     /// Reads one attempt. Returns `None` if it was never started.
     fn load_attempt(&self, key: Key) -> io::Result<Option<Saved>> {
         let dir = self.job_dir(key);

@@ -12,7 +12,7 @@ use gpun_node::shimlink::Event;
 use super::{Supervisor, log};
 use crate::checkpoint::files::own_files::{FileWatch, PreparedWatch, Sought};
 use crate::checkpoint::handlers::{Handler, find_handler};
-use crate::eviction;
+use crate::claims;
 use crate::launch::attempts::read_record;
 
 const RESUMPTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,10 +115,10 @@ impl Supervisor<'_> {
     /// Returns true if the owner will lend the machine again before the job could repeat this run.
     fn is_lent_again_soon(&self) -> bool {
         let Phase::Running(running) = &self.phase else { return false };
-        let order = or_log(eviction::read(self.spec.node_dir()), "cannot read the owner's order").flatten();
+        let until = claims::read(self.spec.node_dir()).notice().and_then(|notice| notice.until);
         let now_ms = self.sys.now_ms();
         let ran_ms = now_ms.saturating_sub(running.started_ms);
-        order.and_then(|order| order.until_ms).is_some_and(|until_ms| until_ms.saturating_sub(now_ms) <= ran_ms)
+        until.is_some_and(|until| until.0.saturating_sub(now_ms) <= ran_ms)
     }
 
     fn prepare_watch(&self, sought: Sought) -> Option<PreparedWatch> {

@@ -79,6 +79,11 @@ impl GpuCluster {
         Self::without_gpus(gpun, dir).with_world(dir, doubles)
     }
 
+    /// Works like [`Self::prepare`] for labs with two GPUs each.
+    pub fn with_two_gpus(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
+        Self::of_labs(gpun, dir, &[Hardware { gpus: 2, ..ONE_A100 }; 2]).with_world(dir, doubles)
+    }
+
     /// Works like [`Self::prepare`] for three labs that differ in processor, GPU model and driver.
     pub fn unlike(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
         Self::of_labs(gpun, dir, &UNLIKE_HARDWARE).with_world(dir, doubles)
@@ -118,7 +123,7 @@ impl GpuCluster {
         })
     }
 
-    fn world(&self) -> Result<&Path> {
+    pub fn world(&self) -> Result<&Path> {
         self.world.as_deref().context("the labs have no GPUs")
     }
 
@@ -237,10 +242,13 @@ impl LabMachine {
         Ok(())
     }
 
+    pub fn daemon_pid(&self) -> Result<u32> {
+        Ok(fs::read_to_string(self.cluster.dir.join(format!("run/gpund-{}.pid", self.name)))?.trim().parse()?)
+    }
+
     /// Kills the daemon, the supervisors and the jobs at once.
     pub fn power_off(&self) -> Result<()> {
-        let pid_file = self.cluster.dir.join(format!("run/gpund-{}.pid", self.name));
-        let daemon = fs::read_to_string(pid_file)?.trim().parse()?;
+        let daemon = self.daemon_pid()?;
         // The daemon is killed first, so that it cannot report the end of its jobs.
         let mut pids = vec![daemon];
         pids.extend(processes::descendants(daemon));

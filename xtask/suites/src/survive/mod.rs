@@ -3,7 +3,7 @@
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
 //! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
-//! [`science`], [`servers`], [`students_scripts`], [`training`], [`lab_training`] and [`unlike`].
+//! [`science`], [`servers`], [`slurm_owner`], [`students_scripts`], [`training`], [`lab_training`] and [`unlike`].
 
 mod bench;
 mod chain;
@@ -23,6 +23,7 @@ mod sampler;
 mod science;
 mod sealed_job;
 mod servers;
+mod slurm_owner;
 mod students_scripts;
 mod training;
 mod training_job;
@@ -58,6 +59,7 @@ pub struct Options {
     /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key,
     /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut,
     /// `students' scripts` for batch scripts that use conda, pixi, uv, Poetry and Lmod,
+    /// `Slurm` for a machine that lends what its own Slurm leaves idle,
     /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
     filter: String,
@@ -224,8 +226,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_science = !science_rows.is_empty();
     let has_unlike = unlike::DESCRIPTION.contains(filter);
     let has_scripts = students_scripts::DESCRIPTION.contains(filter);
+    let has_slurm = slurm_owner::DESCRIPTION.contains(filter);
     let has_scenario =
-        has_scripts || has_unlike || has_science || has_chain || has_main_job || has_project || has_notebook;
+        has_slurm || has_scripts || has_unlike || has_science || has_chain || has_main_job || has_project || has_notebook;
     ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;
@@ -291,6 +294,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     }
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));
+    }
+    if has_slurm {
+        result = result.and(slurm_owner::run(context, &site.cluster.gpun, &dir.join("slurm-owner")));
     }
     if has_main_job {
         result = result.and(main_job::run(context, &site, &students, &dir.join("main-job")));
