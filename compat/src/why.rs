@@ -197,8 +197,8 @@ fn describe_stall(stall: Stall, nodes: &str) -> String {
         ),
         Stall::DumpWaits => format!(
             " had to leave {nodes}, and is saved there until the depot answers and has room.\n  `gpun workspace usage` \
-             shows your quota and the depot's disk. Without room, the save is given up after as long as its work took, \
-             within a minute to an hour."
+             shows your quota and the depot's disk. If there is no room, the job waits for as long as it would take to \
+             repeat its unsaved work, at least a minute and at most an hour, and then gives this save up."
         ),
     }
 }

@@ -1,6 +1,6 @@
 //! Starts a job now: tries its partitions and preferences in order, and records the placement.
 
-use gpun_core::{MemoryMib, TimeLimit, TimeMs, command::Placement, job::Job};
+use gpun_core::{MemoryMib, TimeLimit, TimeMs, command::Placement, job::Job, prefetch::FetchNeed};
 
 use crate::{
     cache::Preference,
@@ -105,11 +105,17 @@ impl<'a> Planner<'a> {
     }
 
     /// Picks the node that fetches the job's image, so that the job does not begin another wait on each node that
-    /// becomes free.
+    /// becomes free. The exception is the node that the job has left, which has its state already.
     fn pick_where_fetched(&mut self, job: &'a Job, part: usize, until: TimeMs) -> Option<Fit> {
-        let node = self.fetches.node_of(job)?;
-        let shape = self.shape_on_node(job, part, &node.name);
-        self.pick_for_shape(part, shape, until)
+        let fetching = self.fetches.node_of(job)?;
+        let must_wait = job.has_state_to_fetch() && fetching.fetch_need(job, self.now) != FetchNeed::Nothing;
+        let left =
+            job.checkpoint.as_ref().map_or(job.moved.as_ref().and_then(|moved| moved.first_node), |saved| saved.node);
+        let left = left.filter(|_| must_wait).and_then(|id| self.state.node(id)).map(|node| &**node);
+        left.into_iter().chain([fetching]).find_map(|node| {
+            let shape = self.shape_on_node(job, part, &node.name);
+            self.pick_for_shape(part, shape, until)
+        })
     }
 
     /// Picks nodes for the best of the job's preferences that can be met.

@@ -239,28 +239,47 @@ fn an_image_needs_the_depot_and_its_architecture() {
     assert_eq!(shortages(&cluster, job), [Shortage::NoDepot, Shortage::Architecture]);
 }
 
+fn sealing_node() -> Inventory {
+    Inventory { seals: true, fetches_saves: true, ..desktop("13.2", None) }
+}
+
+/// Runs a sealed job, which then leaves its node with a checkpoint of this size.
+fn run_and_save(cluster: &mut Cluster, spec: JobSpec, bytes: u64) -> JobId {
+    let mut workspace = gpun_core::depot::Workspace::default();
+    (workspace.porter, workspace.list) = ("n1".into(), Some(Digest([4; 32])));
+    let spec = JobSpec { workspace: Some(Box::new(workspace)), nodes_max: Some(1), ..in_image(spec, 1, "") };
+    let job = cluster.submit(spec);
+    cluster.run_plan();
+    cluster.launch(job);
+    let mut checkpoint = cluster.checkpoint();
+    checkpoint.bytes = bytes;
+    cluster.end_as(job, EndKind::Released, Some(checkpoint));
+    job
+}
+
 #[test]
 fn a_sealed_job_gets_its_gpu_when_its_checkpoint_has_been_fetched() {
-    let node = Inventory { seals: true, fetches_saves: true, ..desktop("13.2", None) };
     // The size of the checkpoint, whether the job has a GPU, and whether it waits for a fetch.
     for (bytes, has_gpu, waits) in [(LARGE_BYTES, true, true), (1, true, false), (LARGE_BYTES, false, false)] {
-        let mut cluster = Cluster::uniform(1, node.clone());
-        let mut workspace = gpun_core::depot::Workspace::default();
-        (workspace.porter, workspace.list) = ("n1".into(), Some(Digest([4; 32])));
-        let spec = if has_gpu { gpu_job(600) } else { task_job(1, 600) };
-        let spec = JobSpec { workspace: Some(Box::new(workspace)), nodes_max: Some(1), ..in_image(spec, 1, "") };
-        let job = cluster.submit(spec);
-        cluster.run_plan();
-        cluster.launch(job);
-        let mut checkpoint = cluster.checkpoint();
-        checkpoint.bytes = bytes;
-        cluster.end_as(job, EndKind::Released, Some(checkpoint));
+        let mut cluster = Cluster::uniform(1, sealing_node());
+        let job = run_and_save(&mut cluster, if has_gpu { gpu_job(600) } else { task_job(1, 600) }, bytes);
         if waits {
             assert!(next_starts(&mut cluster).is_empty() && next_starts(&mut cluster).is_empty());
             report_fetched(&mut cluster, job, "n1");
         }
         assert_eq!(next_starts(&mut cluster), ["1=n1:1"], "{bytes} {has_gpu}");
     }
+}
+
+#[test]
+fn a_job_does_not_wait_for_a_download_while_the_node_that_it_has_left_is_free() {
+    let mut cluster = Cluster::uniform(2, sealing_node());
+    let job = run_and_save(&mut cluster, gpu_job(600), LARGE_BYTES);
+    let node = cluster.state.node_named("n2").unwrap().id;
+    cluster.apply(gpun_core::Command::FetchImage { job, node });
+    assert!(next_starts(&mut cluster).is_empty());
+    report_fetched(&mut cluster, job, "n1");
+    assert_eq!(next_starts(&mut cluster), ["1=n1:1"]);
 }
 
 #[test]

@@ -19,9 +19,9 @@ use gpun_depot::{
 };
 use gpun_proto::{
     DEPOT_SOCKET,
-    core::{Digest, depot::PinnedImage, spec::JobSpec},
+    core::{Digest, depot::PinnedImage, job::Job, spec::JobSpec},
     decode,
-    pb::{DepotPin, DepotProgress, FileList, depot_ask::Ask},
+    pb::{DepotJobStatus, DepotJobStatuses, DepotPin, DepotProgress, FileList, depot_ask::Ask},
 };
 
 use super::{
@@ -259,6 +259,18 @@ pub(super) fn refuse_home(folder: &Path) -> io::Result<()> {
 
 fn canonical_or_unchanged(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+/// Returns what the depot has of a job, or `None` if it does not answer, as for another user's job.
+pub(crate) fn statuses(job: &Job) -> Option<Vec<DepotJobStatus>> {
+    let found: DepotJobStatuses = Depot::connect(&socket()).ok()?.call(Ask::Jobs(job.id.to_string())).ok()?;
+    Some(found.jobs)
+}
+
+/// Returns whether the depot has removed the checkpoint before a job's last, to make room.
+pub(crate) fn lacks_older_checkpoint(job: &Job) -> bool {
+    let is_lacking = |status: &DepotJobStatus| status.job_id == job.id.0 && status.lacks_older_checkpoint;
+    job.spec.is_sealed() && statuses(job).is_some_and(|statuses| statuses.iter().any(is_lacking))
 }
 
 /// Says how far one of a job's transfers is.

@@ -19,7 +19,7 @@ use gpun_proto::{
     quick::BlockingClient,
 };
 
-use super::reach::ask_briefly;
+use super::{eviction, reach::ask_briefly};
 use crate::{controller, out::Out};
 
 /// How long other nodes may take to fetch the checkpoints.
@@ -64,12 +64,20 @@ fn id_list(jobs: &[JobView]) -> String {
     jobs.iter().map(|view| view.job.id.0.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns a line for the owner if jobs that have left the node `name` still need it, as far as a controller tells.
+/// Returns a line that tells the owner whether jobs that have left the node `name` still need it, if a controller tells.
 pub(crate) fn only_copy_line(dir: &Path, name: String) -> Option<String> {
     let awaited = awaited_copies(dir, &name);
-    let jobs = ask_briefly(dir, move |client| dependent_jobs(client, &name, &awaited, has_only_copy))?;
-    let ids = id_list(&jobs.ok().filter(|jobs| !jobs.is_empty())?);
-    Some(format!("This machine may have the only copy of the checkpoint of job {ids}; leave it on."))
+    let is_vacant = eviction::is_vacant(dir, &name);
+    let jobs = ask_briefly(dir, move |client| {
+        // A vacant node may have the checkpoint of a job whose end the controller has not heard of yet.
+        dependent_jobs(client, &name, &awaited, if is_vacant { needs_node } else { has_only_copy })
+    });
+    let jobs = jobs?.ok()?;
+    if jobs.is_empty() {
+        return is_vacant
+            .then(|| "No job of the cluster needs this machine any more, so it can be switched off.".to_owned());
+    }
+    Some(format!("This machine may have the only copy of the checkpoint of job {}; leave it on.", id_list(&jobs)))
 }
 
 /// Waits until no job needs the node `name`, including jobs that an earlier drain has saved.

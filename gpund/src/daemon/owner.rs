@@ -7,7 +7,7 @@ use gpun_core::TimeMs;
 use gpun_host::log::Discard as _;
 use gpun_node::agent::{Held, Key, Stage};
 use gpun_proto::pb::owner_ask::Ask;
-use gpun_proto::pb::{Guest, OwnerAnswer, OwnerLeave};
+use gpun_proto::pb::{DepotTransfer, Guest, OwnerAnswer, OwnerLeave};
 
 use super::{Daemon, gpu_count};
 use crate::checkpoint::{dumped_bytes, gpu, saving::waiting_dump, saving::waiting_save};
@@ -102,7 +102,7 @@ impl Daemon {
         let mut answer = OwnerAnswer {
             node: self.site.node_name.clone(),
             guests: self.guests(),
-            transfers: self.uploads().iter().flat_map(|upload| transfers_in(upload.path())).collect(),
+            transfers: self.transfers().collect(),
             is_registering: self.is_registering(),
             former_guests: self.former_guests.to_vec(),
             gpu_uuids: self.site.gpus.found.nvidia_uuids(),
@@ -156,7 +156,7 @@ impl Daemon {
             gone,
             sent_away: false,
             in_epilog,
-            awaits_depot: waiting_dump::awaits_depot(&dir) || waiting_save::awaits_depot(&dir),
+            awaits_depot: self.awaits_depot(key),
             is_saving_training: held
                 .training
                 .as_ref()
@@ -167,6 +167,17 @@ impl Daemon {
             dumped_bytes: if held.done.released_ms.is_some() { dumped_bytes(&dir) } else { 0 },
             ..Guest::default()
         })
+    }
+
+    /// Returns whether a job's dump or save has met an absent or full depot, and is not being sent again at present.
+    fn awaits_depot(&self, key: Key) -> bool {
+        let dir = self.disk.job_dir(key);
+        let is_running = |transfer: DepotTransfer| transfer.job_id == key.job.0 && transfer.turn.is_some();
+        (waiting_dump::awaits_depot(&dir) || waiting_save::awaits_depot(&dir)) && !self.transfers().any(is_running)
+    }
+
+    fn transfers(&self) -> impl Iterator<Item = DepotTransfer> {
+        self.uploads().into_iter().flat_map(|upload| transfers_in(upload.path()))
     }
 
     /// Returns true if a job that was started no longer occupies the machine.

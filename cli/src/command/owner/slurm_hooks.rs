@@ -10,9 +10,10 @@ use clap::Args;
 use gpun_compat::text::{array, hostlist};
 use gpun_proto::pb::{OwnerClaim, OwnerShare};
 
+use super::drain::parse_gpu_list;
 use crate::{
     catalog::examples,
-    machine::eviction::{WhichNode, claim, full_drain_request},
+    machine::eviction::{Refusal, WhichNode, claim, full_drain_request},
     out::{Out, complain},
 };
 
@@ -46,18 +47,17 @@ pub fn run_prolog(args: &PrologOptions, _: &mut Out) -> anyhow::Result<u8> {
     if !args.node.exists() {
         return Ok(0);
     }
-    let mut request = OwnerClaim { name: claim_name(&job), ends_with_boot: true, ..OwnerClaim::default() };
-    let reason = match allocation(&job) {
-        Ok((share, gpu_files)) => {
-            request.share = Some(share);
-            request.gpu_files = gpu_files;
-            format!("Slurm's job {job}")
-        }
-        Err(error) => format!("Slurm's job {job}, whose size is unknown: {error:#}"),
+    let clear = |request: OwnerClaim| {
+        let request = OwnerClaim { name: claim_name(&job), ends_with_boot: true, ..request };
+        claim::clear(&args.node, request, |guest| guest.gone, || {})
     };
-    request.drain = Some(full_drain_request(&reason));
-    claim::clear(&args.node, request, |guest| guest.gone, || {})?;
-    Ok(0)
+    let unknown = match allocation(&job).map(clear) {
+        Ok(Err(error)) if error.is::<Refusal>() => error,
+        Ok(cleared) => return cleared.map(|_| 0),
+        Err(error) => error,
+    };
+    let reason = format!("Slurm's job {job}, whose part is unknown: {unknown:#}");
+    clear(OwnerClaim { drain: Some(full_drain_request(&reason)), ..OwnerClaim::default() }).map(|_| 0)
 }
 
 pub fn run_epilog(args: &EpilogOptions, _: &mut Out) -> anyhow::Result<u8> {
@@ -78,17 +78,21 @@ fn claim_name(job: &str) -> String {
     format!("slurm-{job}")
 }
 
-/// Asks Slurm what the job has on this node: its CPUs and memory, and the device files of its GPUs.
-fn allocation(job: &str) -> anyhow::Result<(OwnerShare, Vec<String>)> {
+/// Asks Slurm what the job has on this node.
+fn allocation(job: &str) -> anyhow::Result<OwnerClaim> {
     let node = env::var("SLURMD_NODENAME").context("SLURMD_NODENAME is not set")?;
     let details = run_slurm("scontrol", &["--details", "show", "job", job])?;
     let share = share_on(&details, &node).context("`scontrol --details show job` does not list this node")?;
+    let mut drain = full_drain_request(&format!("Slurm's job {job}"));
+    let mut files = Vec::new();
     let indexes = env::var("SLURM_JOB_GPUS").unwrap_or_default();
-    if indexes.is_empty() {
-        return Ok((share, Vec::new()));
+    if !indexes.is_empty() {
+        // The job gets the device files if Slurm constrains devices. Otherwise it takes the indexes for CUDA's numbers.
+        let listing = run_slurm("slurmd", &["-N", &node, "-G"])?;
+        files = gpu_files(&listing, &indexes).context("`slurmd -G` does not list its GPUs")?;
+        drain.gpus = parse_gpu_list(Some(&indexes))?;
     }
-    let files = gpu_files(&run_slurm("slurmd", &["-N", &node, "-G"])?, &indexes);
-    Ok((share, files.context("`slurmd -G` does not list its GPUs")?))
+    Ok(OwnerClaim { drain: Some(drain), share: Some(share), gpu_files: files, ..OwnerClaim::default() })
 }
 
 /// Runs a program of Slurm, and returns all that it prints. A link to this program under the same name is passed over.

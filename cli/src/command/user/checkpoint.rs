@@ -8,13 +8,12 @@ use std::{
 use anyhow::bail;
 use clap::Args;
 use gpun_compat::text::printable::printable;
-use gpun_depot::client::Depot;
 use gpun_proto::core::{
     command::{Act, JobRef},
     job::{Job, JobState},
     training::{SaveAnswer, TrainingSave},
 };
-use gpun_proto::pb::{DepotJobStatuses, DepotTransfer, depot_ask::Ask};
+use gpun_proto::pb::DepotTransfer;
 
 use crate::{
     catalog::examples,
@@ -110,10 +109,8 @@ fn wait_until_saved(id: u32, reference: &JobRef, before: &Job) -> anyhow::Result
     }
 }
 
-/// Returns `None` if the depot does not answer, as for another user's job.
 fn fetch_transfers(job: &Job) -> Option<Vec<DepotTransfer>> {
-    let found: DepotJobStatuses = Depot::connect(&depot::socket()).ok()?.call(Ask::Jobs(job.id.to_string())).ok()?;
-    Some(found.jobs.into_iter().flat_map(|status| status.transfers).collect())
+    Some(depot::statuses(job)?.into_iter().flat_map(|status| status.transfers).collect())
 }
 
 fn progress(job: &Job, before: &Job) -> Progress {

@@ -9,7 +9,11 @@ use gpun_compat::{
 };
 use gpun_proto::core::{checkpoint::Checkpoint, job::JobState};
 
-use crate::{catalog::examples, job::named, out::Out};
+use crate::{
+    catalog::examples,
+    job::{depot, named},
+    out::Out,
+};
 
 /// List the checkpoints of a job.
 ///
@@ -29,7 +33,10 @@ pub struct Options {
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (id, reference) = named::resolve(&args.job)?;
     let job = named::fetch_job(id, &reference)?;
-    let checkpoints: Vec<_> = (0..).map_while(|back| job.checkpoint.as_ref()?.back(back)).collect();
+    let mut checkpoints: Vec<_> = (0..).map_while(|back| job.checkpoint.as_ref()?.back(back)).collect();
+    if checkpoints.len() > 1 && depot::lacks_older_checkpoint(&job) {
+        checkpoints.truncate(1);
+    }
     let saved_training = job.training_save();
     if !checkpoints.is_empty() {
         print_table(&checkpoints, out);

@@ -4,7 +4,12 @@ use anyhow::bail;
 use clap::Args;
 use gpun_proto::core::{Outcome, Refusal, command::Act};
 
-use crate::{catalog::examples, controller, job::named, out::Out};
+use crate::{
+    catalog::examples,
+    controller,
+    job::{depot, named},
+    out::Out,
+};
 
 /// Continue a job from one of its checkpoints.
 ///
@@ -30,6 +35,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (id, reference) = named::resolve(&args.job)?;
     let text = args.at.as_deref().unwrap_or("1");
     let Ok(number @ 1..) = text.parse::<u32>() else { bail!("`{text}` is not a checkpoint number") };
+    if number > 1 && depot::lacks_older_checkpoint(&*named::fetch_job(id, &reference)?) {
+        bail!("job {id} has only its last checkpoint: the one before was removed to make room in the depot");
+    }
     let mut client = controller::connect().inspect_err(controller::hint)?;
     let outcome = controller::act(&mut client, &Act::Restore { jobs: reference, back: number - 1 })?;
     if let Outcome::Refused(refusal) = outcome {

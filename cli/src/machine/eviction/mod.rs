@@ -21,12 +21,11 @@ use anyhow::bail;
 pub(crate) use gpun_proto::EVICTION_GRACE_S as GRACE_S;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask};
 
-use self::socket::Refusal;
 pub(crate) use self::{
     fate::{FOLLOW_TIMEOUT, follow},
     progress::{describe_gpus, wait_with_progress},
-    socket::{NodeSocket, local_nodes, look},
-    status::{claim_lines, drain_end_line, in_force, policy_lines, resume_lines, sending_lines},
+    socket::{NodeSocket, Refusal, local_nodes, look},
+    status::{claim_lines, drain_end_line, in_force, is_vacant, policy_lines, resume_lines, sending_lines},
 };
 pub use self::{socket::WhichNode, status::guests};
 use super::{

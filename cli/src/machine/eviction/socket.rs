@@ -84,7 +84,7 @@ fn choose_node(name: Option<&str>, names: &[String]) -> anyhow::Result<String> {
 
 /// A node's reason for not carrying out a request.
 #[derive(Debug)]
-pub(super) struct Refusal(pub(super) String);
+pub(crate) struct Refusal(pub(super) String);
 
 impl fmt::Display for Refusal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,9 @@
 //! Describes to a machine's owner which jobs are on it, and what its lending policy is doing.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use gpun_compat::text::{array, memory, printable::printable, time};
 use gpun_depot::turn;
@@ -8,10 +11,13 @@ use gpun_host::folders::JOINED_FILE;
 use gpun_proto::{
     DRAIN_CLAIM,
     core::lending::{ActivePolicy, GRACE_MAX_S},
-    pb::{ClaimState, Guest, OwnerAnswer},
+    pb::{ClaimState, DepotTransfer, DepotTurn, Guest, OwnerAnswer},
 };
 
-use super::{describe_gpus, socket::local_nodes};
+use super::{
+    describe_gpus,
+    socket::{local_nodes, look},
+};
 use crate::{
     cluster,
     machine::{folder, outbox},
@@ -37,7 +43,10 @@ pub fn guests() -> String {
     }
     for answer in &answers {
         text.push_str(&node_table(answer));
-        let waiting = outbox::jobs_with_waiting_files(&dir, &answer.node).join(", ");
+        let mut waiting = outbox::jobs_with_waiting_files(&dir, &answer.node);
+        waiting
+            .retain(|job| !answer.transfers.iter().any(|sent| sent.job_id.to_string() == *job && sent.turn.is_some()));
+        let waiting = waiting.join(", ");
         if !waiting.is_empty() {
             text.push_str(&format!("  Files of job {waiting} wait here for the depot; leave the machine on.\n"));
         }
@@ -46,6 +55,12 @@ pub fn guests() -> String {
         text.push_str(SHARED_MACHINE_NOTICE);
     }
     text
+}
+
+/// Returns whether a node is taken back as a whole, and has neither jobs nor work that it has yet to send.
+pub(crate) fn is_vacant(dir: &Path, node: &str) -> bool {
+    let is_empty = |answer: OwnerAnswer| answer.taken_ms > 0 && answer.gpus.is_empty() && answer.guests.is_empty();
+    look(dir, node).is_ok_and(is_empty) && outbox::jobs_with_unsent_work(dir, node).is_empty()
 }
 
 /// Decodes the policy in a node's answer. One that cannot be decoded counts as the default policy.
@@ -217,8 +232,24 @@ pub(crate) fn sending_lines(answer: &OwnerAnswer) -> Vec<String> {
 
 /// Says how far the large uploads are for which the machine has to stay on.
 pub(super) fn transfer_lines(answer: &OwnerAnswer) -> Vec<String> {
-    let awaited = answer.transfers.iter().filter(|transfer| !transfer.is_periodic && !transfer.is_download);
-    awaited.map(|transfer| format!("Sending job {}: {}.", transfer.job_id, turn::describe(transfer))).collect()
+    let awaited: Vec<_> =
+        answer.transfers.iter().filter(|transfer| !transfer.is_periodic && !transfer.is_download).collect();
+    let all_s = common_remaining_s(&awaited);
+    let line = |transfer: &&DepotTransfer| {
+        let turn = transfer.turn.map(|turn| DepotTurn { remaining_s: all_s.or(turn.remaining_s), ..turn });
+        format!("Sending job {}: {}.", transfer.job_id, turn::describe(&DepotTransfer { turn, ..**transfer }))
+    };
+    awaited.iter().map(line).collect()
+}
+
+/// Returns when all of a machine's transfers end, if all run. They share its link, and each gets faster when another ends.
+fn common_remaining_s(transfers: &[&DepotTransfer]) -> Option<u64> {
+    let mut bytes_s = 0.0;
+    for transfer in transfers {
+        bytes_s += transfer.left_bytes as f64 / transfer.turn.filter(|turn| turn.may_send)?.remaining_s?.max(1) as f64;
+    }
+    let left_bytes: u64 = transfers.iter().map(|transfer| transfer.left_bytes).sum();
+    Some((left_bytes as f64 / bytes_s).round() as u64)
 }
 
 fn download_lines(answer: &OwnerAnswer) -> impl Iterator<Item = String> {
@@ -378,6 +409,16 @@ mod tests {
             let lines = sending_lines(&OwnerAnswer { guests: vec![guest], ..OwnerAnswer::default() });
             assert_eq!(lines[0].contains("being sent"), !awaits_depot, "{lines:?}");
         }
+    }
+
+    #[test]
+    fn transfers_that_share_the_link_end_together() {
+        let transfer = |job_id, remaining_s| {
+            let turn = Some(DepotTurn { may_send: true, ahead: 0, remaining_s: Some(remaining_s) });
+            DepotTransfer { job_id, total_bytes: 90, left_bytes: 90, turn, ..DepotTransfer::default() }
+        };
+        let answer = OwnerAnswer { transfers: vec![transfer(1, 90), transfer(2, 10)], ..OwnerAnswer::default() };
+        assert_eq!(transfer_lines(&answer).iter().filter(|line| line.ends_with("about 18 s left.")).count(), 2);
     }
 
     #[test]

@@ -93,6 +93,11 @@ impl JobFiles {
         Ok(false)
     }
 
+    pub(super) fn lacks_older_checkpoint(&self, job: &Job) -> bool {
+        let older = job.checkpoint.as_ref().and_then(|newest| newest.before.as_ref());
+        older.is_some_and(|older| !self.list_of(older).exists())
+    }
+
     pub fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
         let Some(newest) = &job.checkpoint else { return Ok(None) };
         let Some(older) = &newest.before else { return Ok(None) };

@@ -5,7 +5,7 @@ use gpun_depot::{error::DepotError, list};
 use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotContents, DepotSavePacks, FileEntry, FileList};
 
-use super::{JobFiles, contents::lists_of};
+use super::{JobFiles, contents::lists_of, record::AttemptRecord};
 
 /// The packs of a save, as far as the depot has them.
 #[derive(Clone, Default)]
@@ -53,8 +53,9 @@ impl JobFiles {
 
     /// Returns the packs from which the job starts next. An attempt that still runs has none, because it will save again.
     pub(crate) fn save_packs(&self, job: &Job) -> Result<DepotSavePacks, DepotError> {
-        let owes_snapshot = self.record.attempts.last().is_some_and(|attempt| attempt.owes_snapshot);
-        let is_complete = !owes_snapshot || (!job.holds_resources() && self.activity.open_uploads == 0);
+        // A save that has found no room is sent after the attempt's last snapshot.
+        let is_open = self.record.attempts.last().is_some_and(AttemptRecord::is_open);
+        let is_complete = !is_open || (!job.holds_resources() && self.activity.open_uploads == 0);
         let attempt = self.record.attempt;
         let save = if !is_complete {
             self.activity.incoming_save.clone().filter(|save| save.attempt == attempt).unwrap_or_default()

@@ -359,6 +359,7 @@ impl JobFiles {
             lines,
             notes: record.notes.clone(),
             is_incomplete: record.attempts.iter().any(AttemptRecord::is_open),
+            lacks_older_checkpoint: context.job.is_some_and(|job| self.lacks_older_checkpoint(job)),
             ..DepotJobStatus::default()
         };
         for unsent in record.attempts.iter().filter(|attempt| attempt.is_open()).flat_map(AttemptRecord::unsent) {

@@ -15,12 +15,12 @@ use gpun_core::{
 };
 use gpun_depot::{
     attempt::{PINS, SealedAttempt},
-    client::Source as _,
+    client::{Depot as Client, Source as _},
     error::DepotError,
     turn::{TurnRequest, transfers_in},
 };
 use gpun_proto::{
-    pb::{DepotObject, DepotSavePacks, depot_ask::Ask, depot_object::Act},
+    pb::{DepotJobStatuses, DepotObject, DepotSavePacks, depot_ask::Ask, depot_object::Act},
     vault::{CHUNKS, LISTS, public_name},
 };
 
@@ -146,9 +146,14 @@ fn a_full_disk_takes_of_the_older_checkpoint_what_no_later_one_needs() {
     assert!(has(CHUNKS, [11; 32]));
 
     world.open_depot().remove_caches(None);
-    assert!(has(LISTS, list_name(1)));
+    let is_older_gone = || {
+        let ask = || Client::connect(&world.socket())?.call::<DepotJobStatuses>(Ask::Jobs("1".to_owned()));
+        world.with_depot(ask).unwrap().jobs[0].lacks_older_checkpoint
+    };
+    assert!(has(LISTS, list_name(1)) && !is_older_gone());
     fill_disk();
     fill_disk();
+    assert!(is_older_gone());
     assert_eq!([1, 2].map(|number| has(LISTS, list_name(number))), [false, true]);
     assert_eq!([10, 11, 12, 20].map(|chunk| has(CHUNKS, [chunk; 32])), [true, true, false, true]);
 }

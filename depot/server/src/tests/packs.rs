@@ -183,8 +183,13 @@ fn the_next_node_gets_the_packs_while_they_are_sent_and_the_job_waits_for_that()
     assert_eq!(world.with_depot_for(Some("another"), || fetch(9)).unwrap(), (0, false), "that save is outdated");
     world.with_depot_for(Some("lab"), || fetch(9)).unwrap_err();
 
-    // The sender waits for `keep` to take its next pack.
     save(&first, 20, 4 * MIB);
+    world.set_quota(3 << 20);
+    assert_ne!(world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap(), DepositOutcome::Complete);
+    assert!(!world.with_depot_for(Some("another"), || fetch(9)).unwrap().1, "the save waits for room");
+    world.set_quota(1 << 30);
+
+    // The sender waits for `keep` to take its next pack.
     let during = Mutex::new(None);
     let keep = |_: &[u8]| {
         during.lock().get_or_insert_with(|| fetch(0).unwrap());

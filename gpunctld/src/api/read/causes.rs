@@ -341,10 +341,13 @@ fn crowded_gpus(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
 fn drained_by_owner(state: &State, job: &Job) -> Option<Cause> {
     let mut nodes =
         job.run.as_ref()?.held().filter_map(|alloc| state.node(alloc.node).filter(|node| node.is_left_by(alloc)));
-    let name = &nodes.next()?.name;
-    Some(text_cause(format!(
-        "the owner of {name} has taken it back: the job is being moved, unless the owner lets it finish"
-    )))
+    let Node { name, silent, .. } = &**nodes.next()?;
+    let course = if *silent {
+        "it is not responding now, so the job waits for it until it is declared down"
+    } else {
+        "the job is being moved, unless the owner lets it finish"
+    };
+    Some(text_cause(format!("the owner of {name} has taken it back: {course}")))
 }
 
 /// Names the node that has saved a plain job, if the job's restore may have to wait for it.

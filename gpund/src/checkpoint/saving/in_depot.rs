@@ -86,11 +86,12 @@ pub(crate) fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
     Ok(ask_room(spec, wanted)?.room_for_others)
 }
 
-/// Asks for the room of a whole dump, so that operators see the depot as full for as long as that does not fit.
-pub(crate) fn announce_need(dir: &JobDir, spec: &LaunchSpec) {
-    if let Err(error) = ask_room(spec, bytes_below(&dir.checkpoint()).saturating_add(sizes::private_bytes(dir))) {
-        tracing::debug!(%error, "cannot ask the depot for room");
-    }
+/// Asks for the room of a whole dump, which also shows operators the depot as full for as long as that does not fit.
+pub(crate) fn has_room_for_dump(dir: &JobDir, spec: &LaunchSpec) -> bool {
+    let bytes = bytes_below(&dir.checkpoint()).saturating_add(sizes::private_bytes(dir));
+    // The next try shows what is wrong with a depot that does not answer.
+    let room = ask_room(spec, bytes).inspect_err(|error| tracing::debug!(%error, "cannot ask the depot for room"));
+    room.map_or(true, |room| room.room.max(room.room_for_others) >= bytes)
 }
 
 /// A depot too old to tell counts as unlimited.

@@ -161,8 +161,7 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
             Some(Obstacle::NoRoom) => {
                 // Others may need the room that this try has taken.
                 retention::prune(dir, spec, false);
-                in_depot::announce_need(dir, spec);
-                wait.pause(Obstacle::NoRoom)
+                wait_for_room(dir, spec, &mut wait)
             }
             Some(Obstacle::Absent) => wait.pause(Obstacle::Absent),
             None => false,
@@ -171,6 +170,18 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
             return Err(error);
         }
     }
+}
+
+/// Waits until a dump has room in the depot, because a try that cannot succeed makes the user's other uploads fail too.
+/// Returns false if the saver must stop. The dump's size is only an upper bound, so one try follows the last pause.
+fn wait_for_room(dir: &JobDir, spec: &LaunchSpec, wait: &mut DumpWait<'_>) -> bool {
+    let mut has_room = in_depot::has_room_for_dump(dir, spec);
+    let mut has_paused = false;
+    while !(has_room && has_paused) && wait.pause(Obstacle::NoRoom) {
+        has_paused = true;
+        has_room = in_depot::has_room_for_dump(dir, spec);
+    }
+    has_paused && waiting_dump::may_wait(dir)
 }
 
 /// Takes a checkpoint of a job that runs on. The job is frozen only while its memory and its private folders are copied

@@ -56,7 +56,7 @@ impl Obstacle {
 pub(super) fn next_pause(obstacle: Obstacle, waited: Duration, unsaved: Duration) -> Option<Duration> {
     match obstacle {
         Obstacle::Absent => (waited < ABSENCE_WAIT).then_some(PAUSE_MIN),
-        // The job could run meanwhile, so it waits no longer than it would need to do the work again. Each try fills the
+        // The job could run meanwhile, so it waits no longer than it would need to do the work again. A try may fill the
         // depot's disk once more, so they become rarer.
         Obstacle::NoRoom => {
             (waited < unsaved.clamp(ROOM_WAIT_MIN, ROOM_WAIT_MAX)).then_some((waited / 4).max(PAUSE_MIN))

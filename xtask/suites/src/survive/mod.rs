@@ -227,8 +227,14 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_unlike = unlike::DESCRIPTION.contains(filter);
     let has_scripts = students_scripts::DESCRIPTION.contains(filter);
     let has_slurm = slurm_owner::DESCRIPTION.contains(filter);
-    let has_scenario =
-        has_slurm || has_scripts || has_unlike || has_science || has_chain || has_main_job || has_project || has_notebook;
+    let has_scenario = has_slurm
+        || has_scripts
+        || has_unlike
+        || has_science
+        || has_chain
+        || has_main_job
+        || has_project
+        || has_notebook;
     ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;

@@ -62,7 +62,8 @@ pub(super) fn run(context: &Context, gpun: &Path, dir: &Path) -> Result<()> {
 }
 
 fn submit_guest<'a>(cluster: &'a GpuCluster, project: &Path, image: &Path) -> Result<SealedJob<'a>> {
-    let mut sbatch = cluster.home.command(&["sbatch", "--parsable", "--gres=gpu:1", "--mem=500", "--workspace=sync"])?;
+    let mut sbatch =
+        cluster.home.command(&["sbatch", "--parsable", "--gres=gpu:1", "--mem=500", "--workspace=sync"])?;
     sbatch.arg("--container-image").arg(image).arg("--wrap=./guest 16");
     SealedJob::submit(&cluster.home, sbatch.current_dir(project).uid(USER).gid(USER).env_remove("HOME"))
 }
@@ -102,7 +103,8 @@ fn check_guest(cluster: &GpuCluster, guest: &SealedJob) -> Result<()> {
     cluster.home.run_gpun(&["scancel", &guest.id])?;
     wait_until(&format!("job {} ends", guest.id), || Ok(guest.has_ended()?.then_some(())))?;
     let output = guest.output();
-    let steps: Vec<u32> = output.lines().filter_map(|line| line.strip_prefix("step ")?.split(' ').next()?.parse().ok()).collect();
+    let steps: Vec<u32> =
+        output.lines().filter_map(|line| line.strip_prefix("step ")?.split(' ').next()?.parse().ok()).collect();
     let is_whole = !steps.is_empty() && steps.iter().copied().eq(1..=steps.len() as u32);
     ensure!(is_whole && !output.contains("starts again"), "job {} has lost work", guest.id);
     Ok(())
@@ -145,7 +147,8 @@ impl Slurm {
 
     fn check_jobs(&self) -> Result<()> {
         let records = fs::read_to_string(self.0.join("completed"))?;
-        let (completed, others): (Vec<&str>, Vec<&str>) = records.lines().partition(|job| job.contains("JobState=COMPLETED"));
+        let (completed, others): (Vec<&str>, Vec<&str>) =
+            records.lines().partition(|job| job.contains("JobState=COMPLETED"));
         ensure!(others.is_empty(), "Slurm's jobs have failed, or found a guest on their GPU:\n{}", others.join("\n"));
         ensure!(completed.len() == ROUNDS * SLURM_JOBS.len(), "only {} of Slurm's jobs have run", completed.len());
         ensure!(self.node_state()? == "idle", "Slurm's node is not idle:\n{}", self.run("sinfo -R")?);
@@ -154,7 +157,8 @@ impl Slurm {
 
     fn report_delays(&self, drain_ms: u128) -> Result<()> {
         let prologs = fs::read_to_string(self.0.join("prologs"))?;
-        let parse = |line: &str| line.split_once(' ').and_then(|(moved, ms)| Some((moved.parse().ok()?, ms.parse().ok()?)));
+        let parse =
+            |line: &str| line.split_once(' ').and_then(|(moved, ms)| Some((moved.parse().ok()?, ms.parse().ok()?)));
         let prologs: Vec<(i32, u32)> = prologs.lines().filter_map(parse).collect();
         println!("\n| Slurm's job | jobs | median delay | longest |\n| --- | --- | --- | --- |");
         for (kind, moves_guests) in [("has no guest in its way", false), ("waits for guests", true)] {
@@ -164,7 +168,9 @@ impl Slurm {
             let longest = delays.last().with_context(|| format!("no job {kind}"))?;
             println!("| {kind} | {} | {} ms | {longest} ms |", delays.len(), delays[delays.len() / 2]);
         }
-        println!("\nThe guests' dumps alone took {drain_ms} ms. No GPU had both kinds of job, and no guest lost a step.");
+        println!(
+            "\nThe guests' dumps alone took {drain_ms} ms. No GPU had both kinds of job, and no guest lost a step."
+        );
         Ok(())
     }
 }
