@@ -62,6 +62,11 @@ pub fn disable() -> anyhow::Result<()> {
     control_unit(&["disable", "--now"])
 }
 
+/// Has systemd start the service, unless it runs, and does not wait for that.
+pub(crate) fn begin_start() -> anyhow::Result<()> {
+    control_unit(&["start", "--no-block"])
+}
+
 /// Starts the service if it is enabled. It ends by itself whenever `gpun down` stops the daemons.
 pub fn start_if_enabled() -> anyhow::Result<()> {
     if control_unit(&["is-enabled"]).is_ok() { control_unit(&["start"]) } else { Ok(()) }

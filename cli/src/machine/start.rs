@@ -187,8 +187,12 @@ fn admit_nodes(dir: &Path, nodes: &[&Node], client: &mut BlockingClient) -> anyh
     Ok(())
 }
 
-/// Starts the daemon of one node, and waits for no controller. Returns `None` if it runs, or another command starts it.
+/// Starts the daemon of one node, and waits for no controller. Returns `None` if it runs, or something else starts it.
 pub(crate) fn start_node(dir: &Path, name: &str) -> anyhow::Result<Option<Child>> {
+    // A daemon that the caller starts inherits its limits, which may be those of a Slurm prolog.
+    if service::exists(dir) {
+        return service::begin_start().map(|()| None);
+    }
     let Ok(_lock) = daemon::lock(dir) else { return Ok(None) };
     let mut nodes = nodefile::read(dir, &gpun_proto::host_name())?;
     nodes.retain(|node| node.name == name);

@@ -365,6 +365,9 @@ impl SealedAttempt {
         let mut scan = JobScan::without_mount_points(self.files.mount_points());
         scan.training_state = self.files.training_state();
         scan.add(&ScanOrder { top: &workspace, folder: JobFolder::Workspace, sent: &sent, last_fate });
+        if admission.is_save_obsolete {
+            scan.files.retain(|file| !crate::training::is_training_path(&file.entry.path));
+        }
         for (top, folder) in [(&home, JobFolder::Home), (&image, JobFolder::Image)] {
             if let Some(top) = top {
                 scan.add(&ScanOrder { top, folder, sent: &HashSet::new(), last_fate: FileFate::Withheld });

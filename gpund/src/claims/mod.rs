@@ -84,6 +84,15 @@ impl Claim {
         })
     }
 
+    fn keep_part_of(&mut self, earlier: &Self) {
+        if earlier.is_whole() {
+            self.order.gpus.clear();
+            self.share = None;
+        } else if !self.is_whole() {
+            self.order.gpus.extend(&earlier.order.gpus);
+        }
+    }
+
     fn is_whole(&self) -> bool {
         self.order.gpus.is_empty() && self.share.is_none()
     }
@@ -135,11 +144,20 @@ impl Claims {
                 claims.insert(SHUTDOWN_CLAIM.to_owned(), Claim::of(order));
             }
             Ask::Resume(_) => {
-                claims.retain(|name, claim| name != DRAIN_CLAIM && name != SHUTDOWN_CLAIM && claim.holder.is_none());
+                claims.remove(SHUTDOWN_CLAIM);
+                // Whoever ends a drain does not mean somebody else's `gpun take`.
+                if claims.remove(DRAIN_CLAIM).is_none() {
+                    claims.retain(|_, claim| claim.holder.is_none());
+                }
             }
             Ask::Claim(request) => {
                 check_name(&request.name)?;
-                claims.insert(request.name.clone(), Claim::requested(request, gpu_count, uid, moment)?);
+                let name = request.name.clone();
+                let mut claim = Claim::requested(request, gpu_count, uid, moment)?;
+                if let Some(earlier) = self.0.get(&name) {
+                    claim.keep_part_of(earlier);
+                }
+                claims.insert(name, claim);
             }
             Ask::Release(release) => {
                 let missing = || format!("no claim is named {:?}; `gpun status` lists them", release.name);
@@ -279,6 +297,7 @@ impl Claims {
                 share: claim.share.map(|Share { cpus, memory_mib }| OwnerShare { cpus, memory_mib }),
                 holder_pid: claim.holder.map_or(0, |holder| holder.pid),
                 jobs,
+                ends_with_boot: claim.boot.is_some(),
             });
         }
         answer.grace_end_ms = answer.claims.iter().map(|claim| claim.grace_end_ms).max().unwrap_or(0);

@@ -51,23 +51,28 @@ fn steps() -> impl Strategy<Value = Vec<(Step, bool)>> {
     prop::collection::vec((step, any::<bool>()), 0..16)
 }
 
-/// What each name has, of which `None` is the whole machine, and whether `gpun resume` ends it.
+/// What each name has, of which `None` is the whole machine, and whether it has a holder.
 type Model = BTreeMap<String, (Option<BTreeSet<u32>>, bool)>;
 
 /// Applies a step to the model, and returns its request.
 fn follow(step: Step, model: &mut Model) -> Ask {
     match step {
         Step::Drain(gpus) => {
-            let (taken, _) = model.entry(DRAIN_CLAIM.to_owned()).or_insert((Some(BTreeSet::new()), true));
+            let (taken, _) = model.entry(DRAIN_CLAIM.to_owned()).or_insert((Some(BTreeSet::new()), false));
             *taken = taken.take().filter(|_| !gpus.is_empty()).map(|old| old.into_iter().chain(gpus.clone()).collect());
             Ask::Drain(drain(&gpus, OwnerLeave::Saved, 60))
         }
         Step::Resume => {
-            model.retain(|_, (_, ends)| !*ends);
+            if model.remove(DRAIN_CLAIM).is_none() {
+                model.retain(|_, (_, has_holder)| !*has_holder);
+            }
             Ask::Resume(OwnerResume {})
         }
         Step::Claim { name, gpus, has_share, has_holder } => {
-            let taken = (has_share || !gpus.is_empty()).then(|| gpus.iter().copied().collect());
+            let earlier = model.remove(&name.to_string()).map_or(Some(BTreeSet::new()), |(taken, _)| taken);
+            let taken = earlier
+                .filter(|_| has_share || !gpus.is_empty())
+                .map(|old| old.into_iter().chain(gpus.clone()).collect());
             model.insert(name.to_string(), (taken, has_holder));
             let holder_pid = if has_holder { std::process::id() } else { 0 };
             let request = OwnerClaim { holder_pid, ..named(&name.to_string(), &gpus) };

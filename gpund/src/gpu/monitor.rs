@@ -169,6 +169,9 @@ pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Com
         return Ok(());
     }
     let may_wait = !has_running_jobs(&gpus.node_dir);
+    if may_wait {
+        probe::forget(&gpus.node_dir, &gpus.found.units)?;
+    }
     let first_probes = Prober::new(&shim, &gpus.found, &gpus.node_dir).start(&gpus.found.units)?;
     if may_wait {
         first_probes.recv_timeout(FIRST_SAMPLE_TIMEOUT).log_err();

@@ -18,7 +18,7 @@ use crate::launch::attempts::boot_id;
 use crate::launch::folder::{read_json, write_json};
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
 use crate::sys::cuda::{Cuda, CudaError, OUT_OF_MEMORY};
-use crate::sys::wait_until;
+use crate::sys::{ignore_not_found, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -74,6 +74,11 @@ pub(super) fn reason_to_withhold(node_dir: &Path, unit: &GpuUnit) -> Option<Stri
         Some(record) => record.failure,
         None => is_probed(unit).then(|| "CUDA is being tested on it".to_owned()),
     }
+}
+
+/// Forgets the last probes, so that these GPUs get no job before their next.
+pub(super) fn forget(node_dir: &Path, units: &[GpuUnit]) -> io::Result<()> {
+    units.iter().try_for_each(|unit| ignore_not_found(std::fs::remove_file(ProbeRecord::file(node_dir, unit))))
 }
 
 fn is_probed(unit: &GpuUnit) -> bool {

@@ -4,7 +4,7 @@ use clap::Args;
 use gpun_compat::text::printable::printable;
 use gpun_proto::{
     DRAIN_CLAIM,
-    pb::{OwnerRelease, OwnerResume, owner_ask::Ask},
+    pb::{ClaimState, OwnerLook, OwnerRelease, OwnerResume, owner_ask::Ask},
 };
 
 use crate::{
@@ -18,8 +18,8 @@ use crate::{
 
 /// Lend this machine to the cluster again after `gpun drain`.
 ///
-/// Jobs that are still being saved stay and continue here. It also ends `gpun take`, and the quiet time of a GPU that you
-/// no longer use. A claim that was given a name ends only by that name.
+/// Jobs that are still being saved stay and continue here. It also ends the quiet time of a GPU that you no longer
+/// use. If there is no drain, it ends the claims of `gpun take`. A claim that was given a name ends only by that name.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun resume", "let jobs start here again"),
@@ -39,11 +39,19 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         Some(name) => Ask::Release(OwnerRelease { name }),
         None => Ask::Resume(OwnerResume {}),
     };
+    let before = args.node.connect().and_then(|mut node| node.ask(Ask::Look(OwnerLook {}))).unwrap_or_default();
     let (node, state) = claim::ask(&args.node, &request, args.claim.as_deref().unwrap_or(DRAIN_CLAIM))?;
     let Some(mut node) = node else {
         out.line(&format!("{} is lent again when its daemon runs; `sudo gpun up` starts it.", state.node));
         return Ok(0);
     };
+    let has_ended = |old: &&ClaimState| state.claims.iter().all(|new| new.name != old.name);
+    // Only the claims of programs end with the boot.
+    for ClaimState { name, reason, .. } in before.claims.iter().filter(|old| old.ends_with_boot).filter(has_ended) {
+        out.line(&printable(&format!(
+            "The claim {name} ({reason}) has ended. If its program still runs, guests may come beside it."
+        )));
+    }
     for line in resume_lines(&state) {
         out.line(&printable(&line));
     }

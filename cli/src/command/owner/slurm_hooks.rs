@@ -129,14 +129,14 @@ fn share_on(details: &str, node: &str) -> Option<OwnerShare> {
 
 /// Returns the device files of the GPUs with these `indexes`, which count the GPUs in the order of `slurmd -G`.
 fn gpu_files(listing: &str, indexes: &str) -> Option<Vec<String>> {
-    let gpus: Vec<&str> = listing.lines().filter(|line| field(line, "Name") == Some("gpu")).collect();
-    let mut files = Vec::new();
-    for index in indexes.split(',') {
-        let line = gpus.get(index.parse::<usize>().ok()?).filter(|line| field(line, "Count") == Some("1"))?;
+    let mut gpus = Vec::new();
+    for line in listing.lines().filter(|line| field(line, "Name") == Some("gpu")) {
+        let count = field(line, "Count")?.parse().ok()?;
+        let files = hostlist::expand(field(line, "File")?).ok()?;
         // A MIG instance has several files, of which the first is that of its GPU.
-        files.push(field(line, "File")?.split(',').next()?.to_owned());
+        gpus.extend(files.get(..count)?.to_vec());
     }
-    Some(files)
+    indexes.split(',').map(|index| gpus.get(index.parse::<usize>().ok()?).cloned()).collect()
 }
 
 #[cfg(test)]
@@ -156,8 +156,15 @@ mod tests {
     fn an_index_counts_slurms_gpus_and_is_no_device_number() {
         let listing = "slurmd: Gres Name=shard Type=a100 Count=2 Index=3 ID=1 File=/dev/nvidia3 Links=(null)\n\
             slurmd: Gres Name=gpu Type=a100 Count=1 Index=3 ID=7 File=/dev/nvidia3 Links=(null)\n\
-            slurmd: Gres Name=gpu Type=1g Count=1 Index=1 ID=7 File=/dev/nvidia1,/dev/nvidia-caps/nvidia-cap30\n";
-        let rows = [("0", Some("/dev/nvidia3")), ("0,1", Some("/dev/nvidia3 /dev/nvidia1")), ("2", None), ("x", None)];
+            slurmd: Gres Name=gpu Type=1g Count=1 Index=1 ID=7 File=/dev/nvidia1,/dev/nvidia-caps/nvidia-cap30\n\
+            slurmd: Gres Name=gpu Count=2 Index=4 ID=7 File=/dev/nvidia[4-5]\n";
+        let rows = [
+            ("0", Some("/dev/nvidia3")),
+            ("0,1", Some("/dev/nvidia3 /dev/nvidia1")),
+            ("3", Some("/dev/nvidia5")),
+            ("4", None),
+            ("x", None),
+        ];
         for (indexes, expected) in rows {
             assert_eq!(gpu_files(listing, indexes).map(|files| files.join(" ")).as_deref(), expected, "{indexes}");
         }

@@ -10,7 +10,8 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use gpun_proto::{
-    pb::{Guest, OwnerAnswer, OwnerAsk, OwnerClaim, OwnerRelease, owner_ask::Ask},
+    DRAIN_CLAIM,
+    pb::{Guest, OwnerAnswer, OwnerAsk, OwnerClaim, OwnerLook, OwnerRelease, owner_ask::Ask},
     step::{FrameReader, frame},
 };
 
@@ -99,6 +100,11 @@ pub(crate) fn release(which: &WhichNode, name: &str) -> anyhow::Result<Option<Ow
         Err(error) if error.is::<Refusal>() => Ok(None),
         released => Ok(Some(released?.1)),
     }
+}
+
+/// Describes the jobs and the claims of a node whose daemon does not answer. Only root can read them.
+pub(super) fn look_offline(dir: &Path, node: &str) -> anyhow::Result<OwnerAnswer> {
+    ask_offline(dir, node, &Ask::Look(OwnerLook {}), DRAIN_CLAIM, false)
 }
 
 /// Returns whether the daemon has failed to answer, and this user can act without it.

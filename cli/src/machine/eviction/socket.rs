@@ -61,7 +61,7 @@ impl WhichNode {
 }
 
 /// Returns the nodes of this machine that have a socket, or that its configuration names and that have run before.
-fn known_nodes() -> Vec<String> {
+pub(super) fn known_nodes() -> Vec<String> {
     let dir = cluster::dir();
     let configured = nodefile::read(&dir, &gpun_proto::host_name()).into_iter().flatten().map(|node| node.name);
     let mut names: BTreeSet<String> = configured.filter(|name| dir.join("nodes").join(name).is_dir()).collect();

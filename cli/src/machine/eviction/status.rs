@@ -15,8 +15,8 @@ use gpun_proto::{
 };
 
 use super::{
-    describe_gpus,
-    socket::{local_nodes, look},
+    claim, describe_gpus,
+    socket::{known_nodes, local_nodes, look},
 };
 use crate::{
     cluster,
@@ -32,14 +32,8 @@ pub fn guests() -> String {
     let dir = cluster::dir();
     let mut text = String::new();
     let answers = local_nodes();
-    let stopped = cluster::local_nodes(&dir).unwrap_or_default();
-    for node in stopped.iter().filter(|node| answers.iter().all(|answer| answer.node != **node)) {
-        let unsent = outbox::jobs_with_unsent_work(&dir, node).join(", ");
-        if !unsent.is_empty() {
-            text.push_str(&format!(
-                "{node} is stopped, and has the only copy of work of job {unsent}; `gpun up` sends it.\n"
-            ));
-        }
+    for node in known_nodes().iter().filter(|node| answers.iter().all(|answer| answer.node != **node)) {
+        text.extend(silent_node_lines(&dir, node).iter().map(|line| format!("{}\n", printable(line))));
     }
     for answer in &answers {
         text.push_str(&node_table(answer));
@@ -57,9 +51,29 @@ pub fn guests() -> String {
     text
 }
 
-/// Returns whether a node is taken back as a whole, and has neither jobs nor work that it has yet to send.
+/// Says what is on a node whose daemon does not answer. A controller's machine says nothing if nothing is.
+fn silent_node_lines(dir: &Path, node: &str) -> Vec<String> {
+    let Ok(answer) = claim::look_offline(dir, node) else { return Vec::new() };
+    let mut lines: Vec<String> = claim_lines(&answer).map(|line| format!("  {line}")).collect();
+    lines.extend(answer.guests.iter().map(|guest| format!("  Job {} of {} is still here.", guest.job_id, guest.user)));
+    let unsent = outbox::jobs_with_unsent_work(dir, node).join(", ");
+    if !unsent.is_empty() {
+        lines.push(format!("  It has the only copy of work of job {unsent}, and sends that when it runs."));
+    }
+    if !lines.is_empty() || dir.join(JOINED_FILE).exists() {
+        lines.insert(0, format!("The daemon of {node} is stopped or hangs; `sudo gpun up` starts it."));
+    }
+    lines
+}
+
+/// Returns whether a node is drained as a whole, and has neither other claims, nor jobs, nor work that it has yet to send.
 pub(crate) fn is_vacant(dir: &Path, node: &str) -> bool {
-    let is_empty = |answer: OwnerAnswer| answer.taken_ms > 0 && answer.gpus.is_empty() && answer.guests.is_empty();
+    let is_empty = |answer: OwnerAnswer| {
+        answer.taken_ms > 0
+            && answer.gpus.is_empty()
+            && answer.guests.is_empty()
+            && claim_lines(&answer).next().is_none()
+    };
     look(dir, node).is_ok_and(is_empty) && outbox::jobs_with_unsent_work(dir, node).is_empty()
 }
 
@@ -85,7 +99,7 @@ pub(crate) fn resume_lines(answer: &OwnerAnswer) -> Vec<String> {
     } else if answer.withheld.is_empty() {
         format!("{} is lent again.", answer.node)
     } else {
-        format!("{} is no longer drained, but the policy withholds {}.", answer.node, answer.withheld)
+        format!("{} is not drained, but the policy withholds {}.", answer.node, answer.withheld)
     }];
     lines.extend(detail_lines(answer));
     lines
@@ -143,7 +157,7 @@ pub(crate) fn claim_lines(answer: &OwnerAnswer) -> impl Iterator<Item = String> 
         let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
         let end = match (claim.holder_pid, end_time(claim.until_ms)) {
             (0, Some(time)) => time,
-            (0, None) if share.is_some() => "with that job".to_owned(),
+            (0, None) if claim.ends_with_boot => "with that job".to_owned(),
             (0, None) => format!("with `gpun resume --claim {name}`"),
             (pid, _) => format!("with process {pid}"),
         };
@@ -355,7 +369,7 @@ mod tests {
         let mut answer = OwnerAnswer { node: "n1".to_owned(), ..OwnerAnswer::default() };
         assert_eq!(resume_lines(&answer), ["n1 is lent again."]);
         answer.withheld = "GPU 1".to_owned();
-        assert_eq!(resume_lines(&answer), ["n1 is no longer drained, but the policy withholds GPU 1."]);
+        assert_eq!(resume_lines(&answer), ["n1 is not drained, but the policy withholds GPU 1."]);
     }
 
     #[test]

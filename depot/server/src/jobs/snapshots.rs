@@ -10,6 +10,7 @@
 use std::{collections::HashSet, fs, path::PathBuf, time::Instant};
 
 use gpun_core::{Digest, job::Job};
+use gpun_depot::training::is_training_path;
 use gpun_depot::{client::name, error::DepotError, list};
 use gpun_proto::pb::{DepotOccasion, DepotSnapshot, DepotUnsent, DepotUnsentFile, FileList};
 
@@ -93,6 +94,7 @@ impl JobFiles {
         let is_superseded = self.record.snapshot_attempt > ticket.attempt;
         let is_discarded = self.record.is_discarded;
         let is_requested = self.activity.requested.is_some();
+        let is_save_obsolete = self.is_save_obsolete(ticket);
         let Some(attempt) = self.record.find_attempt_mut(ticket.attempt) else { return Ok(Admission::Done) };
         let has_deposited = attempt.ended_as.is_some();
         let may_bring_more = !has_deposited || (attempt.has_unsent() && is_last(ticket.occasion));
@@ -110,11 +112,20 @@ impl JobFiles {
             return Ok(Admission::Done);
         }
         let wanted = wanted_room(attempt);
+        // The next snapshot leaves that save out, so its node need not wait for room for it.
+        let awaits_obsolete_save = is_save_obsolete
+            && attempt.unsent().flat_map(|unsent| &unsent.first).any(|file| is_training_path(&file.path));
         if context.has_ended() && !self.record.is_released && self.lists().get(&self.record.base).is_ok() {
             // This removes the ended job's checkpoints, which makes room for its results.
             self.save_and_collect(context, Garbage::Delivered)?;
         }
-        Ok(if has_deposited && !is_requested { Admission::SendIfRoom(wanted) } else { Admission::Send })
+        let needs_room = has_deposited && !is_requested && !awaits_obsolete_save;
+        Ok(if needs_room { Admission::SendIfRoom(wanted) } else { Admission::Send })
+    }
+
+    /// Returns true once the job has started again without the save of this attempt.
+    pub(crate) fn is_save_obsolete(&self, ticket: DepositTicket) -> bool {
+        self.record.saves_training && !self.record.is_latest_state(ticket.attempt, ticket.occasion)
     }
 
     /// Returns the next round of each node that has files of an ended job, if room is all that these rounds wait for.

@@ -316,6 +316,7 @@ impl Session<'_> {
         let decided = self.with_job(&state, key, |files, context| {
             let may_end_here = matches!(ticket.occasion, DepotOccasion::Evicted | DepotOccasion::Ended);
             admission.may_restart = may_end_here && !context.has_ended();
+            admission.is_save_obsolete = files.is_save_obsolete(ticket);
             admission.lengths = files.lengths_for(ticket.attempt);
             if ticket.occasion == DepotOccasion::Periodic {
                 files.describe_latest(ticket.attempt, &mut admission);

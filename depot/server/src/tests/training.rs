@@ -394,6 +394,22 @@ fn a_drain_without_room_leaves_the_earlier_save_in_a_folder_that_the_user_names(
 }
 
 #[test]
+fn a_save_without_room_is_not_waited_for_once_the_job_has_started_again() {
+    let (_temp, world) = lent_world(None);
+    world.set_quota(1 << 20);
+    submit(&world);
+    let first = start(&world);
+    save(&first, 10, 2 << 20);
+    let send = || world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
+    assert_ne!(send(), DepositOutcome::Complete);
+    world.end(&first, EndKind::Released);
+    assert!(status_lines(&world).contains("are still on"));
+    start(&world);
+    assert_eq!(send(), DepositOutcome::Complete);
+    assert!(!status_lines(&world).contains("are still on"));
+}
+
+#[test]
 fn without_the_option_the_folder_is_a_result_like_any_other() {
     let (_temp, world) = lent_world(None);
     world.submit(JobSpec { time_limit: Some(TimeLimit::Seconds(600)), ..JobSpec::default() });

@@ -277,7 +277,7 @@ pub(super) fn remove_earlier_run(gpun: &Path, dir: &Path) -> Result<()> {
     remove_with_disks(dir)
 }
 
-fn driver_root(world: &Path, machine_name: &str) -> PathBuf {
+pub(super) fn driver_root(world: &Path, machine_name: &str) -> PathBuf {
     world.join("machines").join(machine_name)
 }
 

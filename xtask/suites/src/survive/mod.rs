@@ -59,7 +59,7 @@ pub struct Options {
     /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key,
     /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut,
     /// `students' scripts` for batch scripts that use conda, pixi, uv, Poetry and Lmod,
-    /// `Slurm` for a machine that lends what its own Slurm leaves idle,
+    /// `as the owner` for a machine that lends what its own Slurm leaves idle,
     /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
     filter: String,

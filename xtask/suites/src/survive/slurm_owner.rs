@@ -17,7 +17,7 @@ use gpun_testkit::{processes, shell};
 use xtask::clients;
 use xtask::context::Context;
 
-use super::gpu_cluster::{GpuCluster, LabMachine, remove_earlier_run};
+use super::gpu_cluster::{GpuCluster, LabMachine, driver_root, remove_earlier_run};
 use super::sealed_job::SealedJob;
 use super::{USER, make_python_image};
 
@@ -117,11 +117,10 @@ impl Slurm {
     /// Starts a Slurm that owns the first lab's machine.
     fn start(repository: &Path, folder: &Path, cluster: &GpuCluster) -> Result<Self> {
         shell::run(Command::new(repository.join("e2e/programs/slurm-owner/prepare")).arg(folder))?;
-        let (lab, world) = (&cluster.labs[0], cluster.world()?);
-        let driver = world.join("machines").join(lab.name).join("usr/lib");
+        let lab = &cluster.labs[0];
         let mut environment = File::options().append(true).open(folder.join("environment"))?;
         writeln!(environment, "export GPUN={:?} GPUN_DIR={:?}", lab.cluster.gpun, lab.cluster.dir)?;
-        writeln!(environment, "export PROGRAM={:?} DRIVER={driver:?}", world.join("program"))?;
+        writeln!(environment, "export MACHINE_INI={:?}", driver_root(cluster.world()?, lab.name).join("machine.ini"))?;
 
         let slurm = Self(folder.to_owned());
         slurm.run(
