@@ -13,7 +13,6 @@ use gpun_core::node::{GresInventory, Inventory};
 use gpun_node::agent::Key;
 use gpun_node::phase::ExitKind;
 use gpun_proto::pb;
-use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::config::MachineConfig;
@@ -32,6 +31,7 @@ use crate::sys::probe::{self, cpu_list};
 use crate::sys::slot::Slot;
 use crate::sys::text::{RawText, to_hex};
 
+pub use crate::cgroup_names::cgroup_parent;
 #[doc(hidden)]
 pub use crate::former::launcher::*;
 
@@ -119,26 +119,6 @@ impl BadLaunch {
 
 /// Every job may have this many processes and threads, unless `pids_max` is lower.
 const PIDS_AT_LEAST: u32 = 128;
-
-/// The folder, within the cluster's, for the trials of plain jobs and of GPUs.
-pub(crate) const TRIAL_FOLDER: &str = "doctor";
-
-/// Returns the parent cgroup of a node's jobs. It differs between the nodes and clusters that share a machine.
-pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
-    let node: String = node_name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' }).collect();
-    cgroup_prefix(cluster_dir) + &node
-}
-
-/// Returns what [`cgroup_parent`] begins with for the cluster of the node in `node_dir`, and for the trials of its GPUs.
-pub(crate) fn own_cgroups(node_dir: &Path) -> Vec<String> {
-    let cluster_dir = node_dir.ancestors().nth(2).unwrap_or(node_dir);
-    vec![cgroup_prefix(cluster_dir), cgroup_prefix(&cluster_dir.join(TRIAL_FOLDER))]
-}
-
-fn cgroup_prefix(cluster_dir: &Path) -> String {
-    let cluster = to_hex(&Sha256::digest(cluster_dir.as_os_str().as_encoded_bytes()));
-    format!("/gpun_{}_", cluster.get(..8).unwrap_or(&cluster))
-}
 
 impl NodeSettings {
     /// Collects the settings of the node `name`, and installs `gpun-init` and the Python package in the node's folder.

@@ -23,10 +23,10 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod as_user;
+mod cgroup_names;
 pub mod checkpoint;
 pub mod child_report;
-#[doc(hidden)]
-pub mod claims;
+mod claims;
 pub mod config;
 pub mod container;
 pub mod daemon;
@@ -40,6 +40,8 @@ pub mod launcher;
 pub mod measure;
 pub mod network;
 pub mod notice;
+#[doc(hidden)]
+pub mod offline;
 pub mod outbox;
 pub mod output;
 pub mod policy;

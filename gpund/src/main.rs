@@ -39,7 +39,7 @@ use gpund::network::{owner, steps};
 use gpund::outbox::Outbox;
 use gpund::shim::recover;
 use gpund::sys::{Linux, cgroup, firewall, probe, slot};
-use gpund::{claims, doctor, scratch};
+use gpund::{doctor, offline, scratch};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -148,7 +148,7 @@ impl Subtask {
                 frames.push(&request);
                 let ask =
                     frames.next_message::<OwnerAsk>()?.and_then(|ask| ask.ask).context("the request is unknown")?;
-                let answer = claims::answer_offline(&dir.join("nodes").join(&node), ask, clear.as_deref())?;
+                let answer = offline::answer(&dir.join("nodes").join(&node), ask, clear.as_deref())?;
                 Ok(std::io::stdout().write_all(&frame(&OwnerAnswer { node, ..answer }))?)
             }
             Self::Clean { dir, node } => {

@@ -1,8 +1,7 @@
 //! The claims with which a machine's owner takes it back, or parts of it. The machine withholds their union (ADR 0078).
 //!
-//! This file decides. `store` keeps the claims on disk, and `offline` serves requests while the daemon does not.
+//! This file decides. `store` keeps the claims on disk, and [`crate::offline`] serves requests while the daemon does not.
 
-mod offline;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -20,7 +19,6 @@ use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{ClaimState, OwnerAnswer, OwnerClaim, OwnerShare};
 use serde::{Deserialize, Serialize};
 
-pub use self::offline::answer_offline;
 pub(crate) use self::store::{ClaimStore, machine_size, read};
 use crate::eviction::EvictionOrder;
 use crate::launch::gpus::{GpuSet, GpuUnit};

@@ -70,7 +70,7 @@ impl ClaimStore {
         Ok(())
     }
 
-    pub(super) fn has_unstored(&self) -> bool {
+    pub(crate) fn has_unstored(&self) -> bool {
         !self.unstored.is_empty()
     }
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::eviction;
-use crate::gpu::character_device;
+use crate::sys::device::Device;
 
 const GPUS: u32 = 4;
 
@@ -204,7 +204,7 @@ fn each_job_leaves_on_the_terms_of_the_claims_on_its_own_gpus() {
 #[test]
 fn a_device_file_names_its_gpu_and_an_unknown_one_the_whole_machine() {
     let unit = |minor| GpuUnit {
-        devices: vec![character_device(format!("/dev/nvidia{minor}"), 195, minor)],
+        devices: vec![Device { path: format!("/dev/nvidia{minor}").into(), is_block: false, major: 195, minor }],
         ..GpuUnit::default()
     };
     let found = GpuSet { units: vec![unit(3), unit(0)], ..GpuSet::default() };

@@ -15,13 +15,13 @@ use super::model_trial::{ModelTrial, TrialSettings, program_mib};
 use super::recording::Recording;
 use super::report::{MachineReport, describe_system};
 use super::{CONFIG_CHECK, Finding, examine, trial, try_move, try_sealed};
+use crate::cgroup_names::{TRIAL_FOLDER, own_cgroups};
 use crate::config::MachineConfig;
 use crate::gpu::monitor::GpuJobCache;
 use crate::gpu::probe::Prober;
 use crate::gpu::proof::{TrialOutcome, TrialResults};
 use crate::gpu::{GpuSample, NodeGpus};
 use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
-use crate::launcher::{TRIAL_FOLDER, own_cgroups};
 
 pub use super::report::GpuReport;
 

@@ -18,13 +18,14 @@ use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpun_proto::pb;
 
+use crate::cgroup_names::TRIAL_FOLDER;
 use crate::claims::{self, Claims};
 use crate::config::MachineConfig;
 use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
-use crate::launcher::{NodeSettings, TRIAL_FOLDER, cgroup_parent};
+use crate::launcher::{NodeSettings, cgroup_parent};
 use crate::shim::recover;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, firewall, slot, tree};

@@ -42,7 +42,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
 use crate::sys::{Linux, wait_until};
-use crate::{claims, launcher, notice};
+use crate::{cgroup_names, claims, notice};
 
 #[doc(hidden)]
 pub use crate::former::gpu::monitor::*;
@@ -179,7 +179,7 @@ pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Com
     let (starting, started) = mpsc::channel();
     let monitor = GpuMonitor {
         meter: GpuMeter::open(&gpus.node_dir),
-        own_cgroups: launcher::own_cgroups(&gpus.node_dir),
+        own_cgroups: cgroup_names::own_cgroups(&gpus.node_dir),
         others: vec![OthersHistory::default(); gpus.found.units.len()],
         gpus,
         idle,
@@ -200,7 +200,7 @@ struct GpuMonitor {
     gpus: Arc<NodeGpus>,
     idle: IdleGpuPolicy,
     cgroups: Cgroups,
-    /// See [`launcher::own_cgroups`].
+    /// See [`cgroup_names::own_cgroups`].
     own_cgroups: Vec<String>,
     /// The history of each GPU, by position.
     others: Vec<OthersHistory>,

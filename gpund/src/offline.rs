@@ -13,7 +13,7 @@ use gpun_node::shimlink::ShimCommand;
 use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{ClaimState, Guest, OwnerAnswer};
 
-use super::{ClaimStore, machine_size};
+use crate::claims::{ClaimStore, machine_size};
 use crate::gpu::NodeGpus;
 use crate::gpu::monitor::send_to_supervisor;
 use crate::launch::attempts::AttemptStore;
@@ -34,7 +34,7 @@ struct RunningJob {
 
 /// Carries out a request on the claims' files, and describes the node. With `clear`, it then removes the jobs that are in
 /// the way of the claim with that name.
-pub fn answer_offline(node_dir: &Path, ask: Ask, clear: Option<&str>) -> io::Result<OwnerAnswer> {
+pub fn answer(node_dir: &Path, ask: Ask, clear: Option<&str>) -> io::Result<OwnerAnswer> {
     let mut store = ClaimStore::open(node_dir);
     store.refresh();
     let gpus = NodeGpus::of_node(node_dir);
