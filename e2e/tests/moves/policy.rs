@@ -238,7 +238,7 @@ fn take_waits_for_no_promise_and_lends_again() {
     // A claim needs no daemon. It starts one only to have a job saved, and only its name ends it.
     cluster.kill("run/gpund-n1.pid");
     cluster.kill("run/gpund-n2.pid");
-    cluster.sh(User::Root, "gpun resume --node n1; gpun drain --node n1 --now --claim idle");
+    cluster.sh(User::Root, "! gpun resume --node n1 && gpun drain --node n1 --now --claim idle");
     assert!(!cluster.sh(User::Root, "gpun status").contains("n1 on this machine"));
     cluster.sh(User::Root, "gpun drain --node n2 --now --claim busy");
     cluster.wait_state(job, "PENDING");

@@ -1,5 +1,6 @@
 //! `gpun resume` lends this machine to the cluster again after its owner has taken it back.
 
+use anyhow::ensure;
 use clap::Args;
 use gpun_compat::text::printable::printable;
 use gpun_proto::{
@@ -42,7 +43,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let before = args.node.connect().and_then(|mut node| node.ask(Ask::Look(OwnerLook {}))).unwrap_or_default();
     let (node, state) = claim::ask(&args.node, &request, args.claim.as_deref().unwrap_or(DRAIN_CLAIM))?;
     let Some(mut node) = node else {
-        out.line(&format!("{} is lent again when its daemon runs; `sudo gpun up` starts it.", state.node));
+        // The end of a named claim is all that was asked for. Otherwise success means that the machine is lent.
+        let name = &state.node;
+        ensure!(
+            args.claim.is_some(),
+            "the drain has ended, but {name} is lent only when its daemon runs: `sudo gpun up` starts it"
+        );
+        out.line(&format!("The claim has ended, but the daemon of {name} is stopped or hangs."));
         return Ok(0);
     };
     let has_ended = |old: &&ClaimState| state.claims.iter().all(|new| new.name != old.name);
