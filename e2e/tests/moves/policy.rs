@@ -235,6 +235,8 @@ fn take_waits_for_no_promise_and_lends_again() {
     let status = cluster.sh(User::Root, "gpun drain --node n1; gpun take --node n1 -- true; gpun status");
     assert!(status.contains("n1 on this machine, taken back"), "{status}");
 
+    wait_counting_on(&cluster, job, "n2");
+
     // A claim needs no daemon. It starts one only to have a job saved, and only its name ends it.
     cluster.kill("run/gpund-n1.pid");
     cluster.kill("run/gpund-n2.pid");

@@ -70,14 +70,15 @@ fn waiting_jobs_have_start_times_and_why_names_the_limit_that_would_fit() {
     let small = cluster.sbatch(ALICE, &["-t", "180", "--wrap", WAIT_FOR_STOP]);
 
     // One CPU is free, but the small job would delay the large one. So it is planned after that job's hour.
-    cluster.wait("both jobs have their start times", || {
+    // All these times move once, when the node reports that the first job's script has begun.
+    cluster.wait("both jobs have their start times, and a third would start with the small one", || {
         let running_end = time_field_s(&cluster, running, "%e")?;
         let large_start = time_field_s(&cluster, large, "%S")?;
         let small_start = time_field_s(&cluster, small, "%S")?;
-        (large_start == running_end && small_start == running_end + 3600).then_some(())
+        let estimate = cluster.run(ALICE, "sbatch", &["--test-only", "-t", "180", "--wrap", "true"]).err;
+        let is_estimated = estimate.contains(&format!("to start at {}", cluster.field(small, "%S")?));
+        (large_start == running_end && small_start == running_end + 3600 && is_estimated).then_some(())
     });
-    let estimate = cluster.run(ALICE, "sbatch", &["--test-only", "-t", "180", "--wrap", "true"]).err;
-    assert!(estimate.contains(&format!("to start at {}", cluster.field(small, "%S").unwrap())), "{estimate}");
 
     // With the time limit that `gpun why` suggests, the small job starts at once.
     let why = cluster.sh(ALICE, &format!("gpun why {small}"));
