@@ -12,7 +12,7 @@ use gpun_host::mountinfo;
 use gpun_proto::{
     core::{
         accounting::book::BookView,
-        authz::{ASK_ELSEWHERE, BARRED},
+        authz::{ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, BARRED, SUBMIT_AGAIN},
         command::{Act, JobRef},
         history::AttemptRecord,
         outcome::Outcome,
@@ -80,7 +80,11 @@ pub fn error_message(error: &CallError) -> String {
         CallError::Connect { .. } | CallError::Io(_) => UNREACHABLE.to_owned(),
         CallError::Status { message, .. } => match error.code() {
             // The caller may be allowed to do this on another machine, which Slurm's words alone would not say.
-            Some(Code::PermissionDenied) if message.ends_with(ASK_ELSEWHERE) || message == BARRED => {
+            Some(Code::PermissionDenied)
+                if [ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, SUBMIT_AGAIN, BARRED]
+                    .iter()
+                    .any(|end| message.ends_with(end)) =>
+            {
                 format!("Access/permission denied ({message})")
             }
             Some(Code::PermissionDenied) => "Access/permission denied".to_owned(),

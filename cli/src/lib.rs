@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod command;
 mod confined;
 pub mod controller;
+mod desk;
 pub mod display;
 mod former;
 mod getent;

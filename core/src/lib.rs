@@ -21,6 +21,7 @@
 //! | [`id`], [`mod@unit`], [`index_set`], [`shared`] | ids, units, sets of numbers and shared values |
 //! | [`spec`], [`layout`], [`dependency`], [`need`] | a job's request, and the nodes that satisfy it |
 //! | [`demand`], [`capacity`], [`node_search`], [`name_order`] | what a request takes of one node and of several, and the order of nodes |
+//! | [`desks`] | the accounts on lent machines that act as the cluster's people |
 //! | [`local_folder`] | the nodes that have the folder of a plain job |
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
@@ -75,7 +76,7 @@ mod values;
 // The folders group the files by subject. A module's path does not name its folder: it is `gpun_core::job`.
 use cluster::{access, primary};
 pub use cluster::{
-    cpus, cuda, desired, gpu, lending, logins, machine, node, partition, people, processor, reboot, reservation,
+    cpus, cuda, desired, desks, gpu, lending, logins, machine, node, partition, people, processor, reboot, reservation,
     settings, topology,
 };
 pub use jobs::{client, delivery, job, job_ref, mail, message, notice, rehearsal, run, session};

@@ -361,7 +361,8 @@ fn the_manual_prints_the_table_of_rights() {
     for call in Call::ALL {
         let row = call.rights();
         let cells =
-            [row.user, row.token, row.login, row.lent_machine, row.lent_login, row.sealed_job].map(word_in_manual);
+            [row.user, row.token, row.login, row.lent_machine, row.lent_login, row.sealed_job, call.grant_at_desk()]
+                .map(word_in_manual);
         table += &format!("| {} | {} |\n", call.description(), cells.join(" | "));
     }
     let manual = include_str!("../../docs/operators/security.md");

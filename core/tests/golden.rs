@@ -8,6 +8,7 @@ mod access;
 mod arrivals;
 mod changes;
 mod departures;
+mod desks;
 mod files;
 mod gpu_histories;
 mod gpu_use;
@@ -657,6 +658,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, unused_sessions::commands()),
         entry(5002, local_folders::commands(&submit)),
         entry(5002, spares::commands()),
+        entry(5002, desks::commands(&submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -820,7 +822,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 29];
+    let mut seen = [false; 30];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -853,10 +855,11 @@ fn every_command_is_in_it() {
             Command::RecordGpuUse { .. } => 26,
             Command::ForgetGpuUse(_) => 27,
             Command::GoBack(_) => 28,
+            Command::SignIn(_) => 29,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 29]);
+    assert_eq!(seen, [true; 30]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

@@ -12,6 +12,7 @@ mod clock;
 mod control;
 mod cron;
 mod depend;
+mod desks;
 mod footprint;
 mod golden;
 mod gpu_history;

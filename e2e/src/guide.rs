@@ -14,6 +14,10 @@ use crate::{Cluster, Leftovers, Machine, Network};
 /// The top folder of the repository.
 pub const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
+/// Shows the node of a machine that has just joined where the doubles of its GPU driver are.
+pub const LOAD_DRIVER: &str =
+    "; cat driver >> /var/lib/gpunion/gpunion.toml; (gpun down --keep-jobs; gpun up) > /dev/null";
+
 struct Step<'a> {
     machine: &'a str,
     user: &'a str,
@@ -26,7 +30,7 @@ fn parse_prompt(line: &str) -> Option<Step<'_>> {
     let (prompt, line) = line.split_once(' ')?;
     let prompt = prompt.strip_suffix(['#', '$'])?;
     let (user, machine) = prompt.split_once('@').unwrap_or(("root", prompt));
-    ["head", "lab"].iter().any(|kind| machine.starts_with(kind)).then(|| Step {
+    ["head", "lab", "ws"].iter().any(|kind| machine.starts_with(kind)).then(|| Step {
         machine,
         user,
         line: line.to_owned(),
@@ -82,6 +86,8 @@ pub struct GuideMachines {
     after_join: &'static str,
     /// The command that the last `gpun invite` has printed.
     invitation: String,
+    /// The command that the last `gpun signin` has printed.
+    confirmation: String,
 }
 
 impl GuideMachines {
@@ -91,7 +97,14 @@ impl GuideMachines {
         let machines = names.iter().zip(1..).map(|(name, number)| (*name, network.plug(number))).collect();
         let folders = Cluster::empty();
         let mount = |name| OwnDisk::mount(&folders.work().join(name), FileSystem::Ext4).expect("root may mount");
-        Self { _disks: names.iter().map(mount).collect(), folders, machines, after_join, invitation: String::new() }
+        Self {
+            _disks: names.iter().map(mount).collect(),
+            folders,
+            machines,
+            after_join,
+            invitation: String::new(),
+            confirmation: String::new(),
+        }
     }
 
     fn command(&self, machine: &str, user: &str, line: &str) -> Command {
@@ -118,7 +131,9 @@ impl GuideMachines {
         let mut different = Vec::new();
         for Step { machine, user, mut line, output } in steps {
             if line.starts_with("gpun join ") {
-                line = format!("{}{}", self.invitation, if machine.starts_with("lab") { self.after_join } else { "" });
+                line = format!("{}{}", self.invitation, if machine.starts_with("head") { "" } else { self.after_join });
+            } else if line.starts_with("gpun signin ") && line.ends_with("...") {
+                line.clone_from(&self.confirmation);
             }
             let meant = match machine {
                 "heads" => self.machines.keys().copied().filter(|name| name.starts_with("head")).collect(),
@@ -126,8 +141,12 @@ impl GuideMachines {
             };
             for name in meant {
                 let printed = self.run(name, user, &line.replace("MACHINE", name));
-                if let Some(invitation) = printed.lines().find(|line| line.starts_with("  gpun join ")) {
-                    invitation.clone_into(&mut self.invitation);
+                for (start, last) in
+                    [("  gpun join ", &mut self.invitation), ("  gpun signin ", &mut self.confirmation)]
+                {
+                    if let Some(command) = printed.lines().find(|line| line.starts_with(start)) {
+                        command.clone_into(last);
+                    }
                 }
                 if output.as_ref().is_some_and(|shown| !matches(shown, &printed)) {
                     different.push(format!("{name}: {line}"));

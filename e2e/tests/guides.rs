@@ -1,16 +1,13 @@
-//! Follows three of the manual's guides on three machines. `cargo xtask survive notebook` follows the fourth.
+//! Follows three of the manual's guides on three machines. `desks.rs` and `cargo xtask survive notebook` follow the others.
 
 use std::{fs, path::Path};
 
 use gpun_e2e::{
     Cluster, User,
     gpus::{build_hardware, gpu},
-    guide::{CLONE, GuideMachines, matches},
+    guide::{CLONE, GuideMachines, LOAD_DRIVER, matches},
     program,
 };
-
-/// Shows the node of a machine that has just joined where the doubles of its GPU driver are.
-const LOAD_DRIVER: &str = "; cat driver >> /var/lib/gpunion/gpunion.toml; (gpun down --keep-jobs; gpun up) > /dev/null";
 
 /// The processors of the labs' machines in the pilot. Each has a capability that the other lacks.
 const UNLIKE_PROCESSORS: [(&str, &str); 2] = [

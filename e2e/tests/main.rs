@@ -5,6 +5,7 @@
 mod cluster;
 mod containers;
 mod depot;
+mod desks;
 mod guides;
 mod interactive;
 mod moves;

@@ -39,8 +39,9 @@ use gpun_proto::{
     DEPOT_SOCKET, MESSAGE_MAX_BYTES,
     meter::Metered,
     pb::{
-        controller_server::ControllerServer, lists_server::ListsServer, members_server::MembersServer,
-        node_link_server::NodeLinkServer, queue_server::QueueServer, web_server::WebServer,
+        controller_server::ControllerServer, desks_server::DesksServer, lists_server::ListsServer,
+        members_server::MembersServer, node_link_server::NodeLinkServer, queue_server::QueueServer,
+        web_server::WebServer,
     },
 };
 use gpun_raft_store::{Member, ProposeError, Role, Store};
@@ -220,12 +221,13 @@ impl Leadership {
             keys: keys.clone(),
             proposer,
             volatile: volatile.clone(),
-            users: Arc::new(UserDirectory::default()),
+            users: Arc::new(UserDirectory::with_people_in(store.clone())),
             listings: Listings::default(),
             advice_pause_end: tokio::sync::Mutex::default(),
             about: about.clone(),
             filter: FilterPool::new(about.cluster_dir.clone()),
             access: HttpAuth::new(config.clone()),
+            sign_in_codes: Default::default(),
             keep_alive: KeepAliveCalls::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),
         });
@@ -373,6 +375,7 @@ impl Term {
 /// Returns the gRPC services for users. They share one meter, which counts their calls in `volatile`.
 fn user_router(service: GrpcService, volatile: Arc<VolatileState>) -> Router {
     let web = WebServer::new(service.clone());
+    let desks = DesksServer::new(service.clone());
     let members = MembersServer::new(service.clone());
     let queue = QueueServer::new(service.clone());
     let lists = ListsServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES);
@@ -384,6 +387,7 @@ fn user_router(service: GrpcService, volatile: Arc<VolatileState>) -> Router {
         .add_service(controller.sharing_limit(lists))
         .add_service(controller.sharing_limit(members))
         .add_service(controller.sharing_limit(web))
+        .add_service(controller.sharing_limit(desks))
         .add_service(controller.sharing_limit(queue))
         .add_service(controller)
 }

@@ -30,7 +30,7 @@ pub fn may_need_corrections(state: &State, name: &str, uid: u32) -> bool {
 
 /// Asks the directory, without a cache, about the caller and about each name that the state has for her id.
 pub fn look_up_corrections(state: &State, who: &Identity) -> Corrections {
-    let users = UserDirectory::default();
+    let users = UserDirectory::with_people_of(state.clone());
     corrections(state, who, users.name_of(who.uid).as_deref(), |name| users.uid_of_user(name))
 }
 

@@ -100,7 +100,9 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     refuse_if_emptied(options, dir)?;
     let keys = Arc::new(Keys::open(cluster, number)?);
     let link_listener = ports::listen(cluster, number, config.link_address).await?;
-    let link_address = link_listener.local_addr()?.to_string();
+    let listening = link_listener.local_addr()?;
+    let link_address =
+        config.link_host.as_ref().map_or(listening.to_string(), |host| format!("{host}:{}", listening.port()));
     let store = open_store(options, app, dir, &config, &keys.tls, &link_address).await?;
     prepare_membership(options, &store, dir, &config, &link_address).await?;
     let config = LiveConfig::new(config, cluster, store.clone());

@@ -1,4 +1,4 @@
-//! Looks up users and groups in this machine's directory (NSS).
+//! Looks up users and groups in this machine's directory (NSS), and the people who have only signed in at desks.
 //!
 //! A lookup may ask a directory server. Only [`UserDirectory::cached_owner`] is sure not to block.
 
@@ -10,8 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{TimeMs, job::Owner};
+use gpun_core::{State, TimeMs, command::Identity, desks::OWN_USER_IDS, job::Owner};
+use gpun_raft_store::Store;
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
+
+use crate::log::app::StateMachine;
 
 /// How long a cached owner is used. The time is short, because a job keeps the name and the groups that it gets.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
@@ -23,6 +26,8 @@ const FALLBACK_HOME: &str = "/";
 pub struct UserDirectory {
     /// The key is a uid and a gid.
     cache: Mutex<HashMap<(u32, u32), CachedOwner>>,
+    /// Returns the state, which has the people without an account on this machine.
+    state: Option<Box<dyn Fn() -> State + Send + Sync>>,
 }
 
 struct CachedOwner {
@@ -37,6 +42,20 @@ impl CachedOwner {
 }
 
 impl UserDirectory {
+    pub fn with_people_in(store: Store<StateMachine>) -> Self {
+        Self { state: Some(Box::new(move || store.view().view.clone())), ..Self::default() }
+    }
+
+    pub fn with_people_of(state: State) -> Self {
+        Self { state: Some(Box::new(move || state.clone())), ..Self::default() }
+    }
+
+    /// Returns the name of a person who has no account on this machine.
+    fn own_name(&self, uid: u32) -> Option<String> {
+        let state = self.state.as_ref().filter(|_| OWN_USER_IDS.contains(&uid))?();
+        state.present_person(uid).map(|person| person.name.clone())
+    }
+
     /// Returns the owner if it is in the cache.
     pub fn cached_owner(&self, uid: u32, gid: u32) -> Option<Owner> {
         let cache = self.cache.lock().ok()?;
@@ -49,7 +68,13 @@ impl UserDirectory {
         if let Some(owner) = self.cached_owner(uid, gid) {
             return owner;
         }
-        let owner = look_up_owner(uid, gid);
+        let owner = match self.own_name(uid) {
+            Some(user) => {
+                Owner { uid, gid: uid, groups: vec![uid], home: FALLBACK_HOME.to_owned(), group: user.clone(), user }
+            }
+            None if (Identity { uid, gid }).is_at_desk() => look_up_owner(uid, self.primary_gid(uid).unwrap_or(uid)),
+            None => look_up_owner(uid, gid),
+        };
         if let Ok(mut cache) = self.cache.lock() {
             cache.retain(|_, cached| cached.is_fresh());
             cache.insert((uid, gid), CachedOwner { owner: owner.clone(), looked_up_at: Instant::now() });
@@ -65,12 +90,13 @@ impl UserDirectory {
     }
 
     pub fn name_of(&self, uid: u32) -> Option<String> {
-        User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name)
+        self.own_name(uid).or_else(|| User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name))
     }
 
     /// Returns the gid of a user's primary group.
     pub fn primary_gid(&self, uid: u32) -> Option<u32> {
-        User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.gid.as_raw())
+        let own = self.own_name(uid).map(|_| uid);
+        own.or_else(|| User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.gid.as_raw()))
     }
 
     /// Returns the gid of a group that is given by name or number.
@@ -81,7 +107,8 @@ impl UserDirectory {
 
     /// Returns the uid of the user with this name. A number is not accepted.
     pub fn uid_of_name(&self, name: &str) -> Option<u32> {
-        User::from_name(name).ok().flatten().map(|user| user.uid.as_raw())
+        let own = self.state.as_ref().and_then(|state| state().own_user_id(name));
+        own.or_else(|| User::from_name(name).ok().flatten().map(|user| user.uid.as_raw()))
     }
 
     /// Returns the uid of a user who is given by name or number.

@@ -4,6 +4,7 @@
 /** @import { Page } from "./parts.js" */
 import { events, follow, get, isLoggedIn, outage, pollInterval, sleep, Unreachable, watched } from "./api.js";
 import { campusPage } from "./campus.js";
+import { desksPage } from "./desks.js";
 import { fill, h } from "./dom.js";
 import { time } from "./format.js";
 import { healthPage } from "./health.js";
@@ -116,6 +117,7 @@ function route(me, path) {
   if (notebook && me.user !== null) return notebookPage(notebook[1]);
   if (path === "notebooks" && me.user !== null) return notebooksPage();
   if (path === "machine" && mayOwnMachine(me)) return machinePage(me);
+  if (path === "desks" && me.user !== null) return desksPage();
   if (path === "ssh" && me.uses_ssh_keys) return sshPage(me);
   if (path === "health" && me.is_operator) return healthPage();
   if (path.split("?")[0] === "jobs" && me.user !== null) return jobsPage(me);
@@ -163,6 +165,7 @@ async function navigate() {
     me.user !== null && me.has_presets && tab("notebooks", "Notebooks"),
     me.user !== null && tab("jobs", "My jobs"),
     me.user !== null && tab("usage", "Usage"),
+    me.user !== null && me.has_desks && tab("desks", "Desks"),
     me.uses_ssh_keys && tab("ssh", "SSH keys"),
     mayOwnMachine(me) && tab("machine", "My machine"),
     me.is_operator && tab("health", "Health"),

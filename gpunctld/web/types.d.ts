@@ -28,7 +28,11 @@ partitions: Array<string>,
 /**
  * The values of KIND in `--gres=gpu:KIND:1`.
  */
-gpu_kinds: Array<string>, are_all_gpus_apart: boolean, has_presets: boolean,
+gpu_kinds: Array<string>, are_all_gpus_apart: boolean,
+/**
+ * Whether the cluster has machines on which people can sign in.
+ */
+has_desks: boolean, has_presets: boolean,
 /**
  * Whether the caller's account lets her type commands.
  */
@@ -152,6 +156,11 @@ export type Campus = { nodes: Array<Node>,
  * Everybody's unfinished jobs. By default, those that run come first, and then those that wait, by priority.
  */
 queue: Jobs, };
+
+/**
+ * One element of each answer of this page.
+ */
+export type SignedIn = { machine: string, account: string, expires: number | null, };
 
 /**
  * The answer to `GET ssh-keys`.

@@ -19,7 +19,7 @@ use crate::config::MachineConfig;
 use crate::container::{device, embed};
 use crate::gpu::{NodeGpus, slice};
 use crate::launch::folder::STREAMS;
-use crate::launch::node_folders::NodeFolders;
+use crate::launch::node_folders::{FolderScope, NodeFolders};
 use crate::launch::project::Project;
 use crate::launch::spec::{
     CheckpointTools, CpuLimit, DepotImage, Hooks, ImageRoot, JobNode, LaunchSpec, Limits, Mount, MoveFacts, OpenMode,
@@ -71,7 +71,7 @@ pub struct NodeSettings {
     pub gres: Vec<GresInventory>,
     /// The GPUs in `gres` that the driver reported.
     pub gpus: Arc<NodeGpus>,
-    /// The node takes only sealed jobs.
+    /// The node takes only sealed jobs, and those of its own accounts.
     pub apart: bool,
     /// The limit for all unpacked images and cached data together, in bytes.
     pub image_cache: Option<u64>,
@@ -189,6 +189,16 @@ impl NodeSettings {
         let mut spec = self.in_slot(spec, slot);
         if let Some(sealed) = &mut spec.sealed {
             sealed.project = project;
+        }
+        Ok(spec)
+    }
+
+    /// Returns what the supervisor must start for a launch that the desk has admitted. Its user is one of the
+    /// machine's own, so she has all her folders unless the owner has chosen otherwise.
+    pub(crate) fn spec_at_desk(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
+        let mut spec = self.with_shared_devices(self.plain(launch)?);
+        if spec.folders.scope == FolderScope::Unchosen {
+            spec.folders.scope = FolderScope::All;
         }
         Ok(spec)
     }

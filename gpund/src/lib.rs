@@ -9,6 +9,7 @@
 //! | [`supervisor_link`], [`measure`], [`scratch`], [`outbox`] | the daemon's background work |
 //! | [`network`] | connections to controllers, users, `srun` and the owner |
 //! | [`output`], [`sync_agents`], `as_user` | children that work as a user |
+//! | `desk` | what the accounts of a machine that is apart have submitted |
 //! | [`shim`] | the supervisor of one job |
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
@@ -30,6 +31,7 @@ mod claims;
 pub mod config;
 pub mod container;
 pub mod daemon;
+mod desk;
 mod disk_use;
 pub mod doctor;
 pub mod event;

@@ -508,6 +508,7 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<DaemonEnd> {
         ControllerRoute { tls: setup.tls.clone(), controllers: setup.controllers.subscribe(), apart: machine.apart };
     users::serve_guests(&node_dir, &gate, &route, daemon.events())
         .context("cannot open the sockets for sealed jobs")?;
+    daemon.serve_desk(&gate).context("cannot open the socket for this machine's accounts")?;
     serve_users(cluster_dir, &gate, route)?;
     let mut steps_at = None;
     if let Some(listener) = sockets.network {

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gpun_core::job::Owner;
@@ -17,10 +18,11 @@ use nix::unistd::getppid;
 use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::sync::watch::Receiver;
-use tokio::task::{JoinHandle, spawn};
+use tokio::task::{JoinHandle, spawn, spawn_blocking};
 use tokio::time::sleep;
 
 use crate::as_user::{become_user, pass_user};
+use crate::desk::Desk;
 use crate::launch::shim_mode::ShimMode;
 
 #[doc(hidden)]
@@ -54,13 +56,18 @@ pub struct SyncAgents {
 
 impl SyncAgents {
     /// Keeps a sync agent running for each user in `wanted`. A sync agent that has no more work exits by itself.
-    pub async fn keep(self, mut wanted: Receiver<Vec<Owner>>) {
+    pub async fn keep(self, wanted: Receiver<Vec<Owner>>) {
+        self.keep_for(None, wanted).await;
+    }
+
+    /// Works like [`Self::keep`]. A desk takes only the ids of its accounts from `wanted`.
+    pub(crate) async fn keep_for(self, desk: Option<Arc<Desk>>, mut wanted: Receiver<Vec<Owner>>) {
         let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
         loop {
             running.retain(|_, task| !task.is_finished());
             let uids: Vec<u32> = wanted.borrow_and_update().iter().map(|owner| owner.uid).collect();
             for uid in uids {
-                running.entry(uid).or_insert_with(|| spawn(self.clone().keep_one(uid, wanted.clone())));
+                running.entry(uid).or_insert_with(|| spawn(self.clone().keep_one(uid, desk.clone(), wanted.clone())));
             }
             if wanted.changed().await.is_err() {
                 return;
@@ -69,13 +76,10 @@ impl SyncAgents {
     }
 
     /// Runs one user's sync agent again and again while it is wanted. A failure that repeats is logged only once.
-    async fn keep_one(self, uid: u32, wanted: Receiver<Vec<Owner>>) {
+    async fn keep_one(self, uid: u32, desk: Option<Arc<Desk>>, wanted: Receiver<Vec<Owner>>) {
         let mut last_error = Vec::new();
         while let Some(owner) = find_user(&wanted, uid) {
-            let mut command = Command::new(&self.shim);
-            command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node);
-            pass_user(&mut command, &owner);
-            let error = match command.stdin(Stdio::null()).output().await {
+            let error = match self.run_once(owner.clone(), desk.clone()).await {
                 Ok(output) if output.status.success() => continue,
                 Ok(output) if output.stderr.is_empty() => {
                     format!("the sync agent was ended, as when it loses the depot ({})", output.status).into_bytes()
@@ -91,6 +95,16 @@ impl SyncAgents {
             }
             sleep(RESTART_DELAY).await;
         }
+    }
+
+    async fn run_once(&self, mut owner: Owner, desk: Option<Arc<Desk>>) -> io::Result<Output> {
+        if let Some(desk) = desk {
+            owner = spawn_blocking(move || desk.sync_agent_user(owner.uid)).await??;
+        }
+        let mut command = Command::new(&self.shim);
+        command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node);
+        pass_user(&mut command, &owner);
+        command.stdin(Stdio::null()).output().await
     }
 }
 

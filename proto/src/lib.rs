@@ -17,6 +17,7 @@
 //! | [`resend`], [`encryption`], [`relay`] | resends those frames, encrypts them, and relays them through a controller |
 //! | [`x11`] | carries X11 connections in those frames |
 //! | [`http`], [`token`], [`gate`] | TLS for browsers, JSON Web Tokens, and the client of the web proxy |
+//! | [`desk`] | what the commands of a desk tell its daemon, which does not trust the controller |
 //! | [`log`] | the messages that control and read a daemon's log |
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
@@ -26,6 +27,7 @@ pub mod background;
 pub mod caller;
 mod certificate;
 pub mod client;
+pub mod desk;
 pub mod encryption;
 mod former;
 pub mod gate;

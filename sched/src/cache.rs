@@ -99,7 +99,7 @@ impl<'a> Planner<'a> {
         }
         request.prefer = preference.features;
         request.demand.need.gpus.memory_max = preference.gpu_memory_max;
-        request.demand.need.ground.only_apart = preference.only_apart;
+        request.demand.need.ground.only_apart |= preference.only_apart;
         // All of the job's nodes must have the same set, so this one replaces the alternatives.
         if let Some(set) = set {
             request.demand.need.feature_sets = set;

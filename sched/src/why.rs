@@ -328,8 +328,9 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         return Some(Shortage::OtherUser);
     }
     // A missing home is the cause only on a node that could run the job if it were sealed.
-    let lacks_home = inventory.apart && !request.demand.need.ground.is_sealed;
-    let ground = MachineRequirements { is_sealed: true, ..request.demand.need.ground };
+    let ground = request.demand.need.ground;
+    let lacks_home = !ground.is_sealed && inventory.apart != ground.only_apart;
+    let ground = MachineRequirements { is_sealed: true, only_apart: false, ..ground };
     let demand = NodeDemand { need: NodeRequirements { ground, ..request.demand.need }, ..request.demand };
     let lacks_folder = !request.has_folder_on(node);
     let request =

@@ -43,6 +43,8 @@ const AUDIENCES: [Audience; 3] = [
             "checkpoints",
             "restore",
             "workspace",
+            "signin",
+            "signout",
             "login",
             "web",
             "token",

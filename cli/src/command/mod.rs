@@ -25,8 +25,8 @@ pub use self::slurm::{
 use self::slurm::{scrontab, seff, sprio, sreport, sshare};
 pub use self::user::{checkpoint, why};
 use self::user::{
-    checkpoints, devices, extend, login, notebook, publish, rehearse, restore, session, ssh, ssh_config, token, top,
-    web, workspace,
+    checkpoints, devices, extend, login, notebook, publish, rehearse, restore, session, signin, ssh, ssh_config, token,
+    top, web, workspace,
 };
 use crate::{
     catalog::{Catalog, SlurmCommand},
@@ -98,6 +98,8 @@ enum OwnCommand {
     Extend(extend::Options),
     Web(web::Options),
     Token(token::Options),
+    Signin(signin::Options),
+    Signout(signin::SignOutOptions),
     Report(report::Options),
     Sim(sim::Options),
     Workspace(workspace::Options),
@@ -145,6 +147,8 @@ impl OwnCommand {
             Self::Publish(options) => publish::run(options, out),
             Self::Extend(options) => extend::run(options, out),
             Self::Web(options) => web::run(options, out),
+            Self::Signin(options) => signin::run(options, out),
+            Self::Signout(options) => signin::sign_out(options, out),
             Self::Token(options) => token::run(options, out),
             Self::Report(options) => report::run(options, out),
             Self::Sim(options) => sim::run(options, out),

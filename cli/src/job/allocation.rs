@@ -518,7 +518,7 @@ fn hold_call(job: u32, updates: &UpdateSender) {
                 if let Ok(view) = decode::<JobView>(&reply.job) {
                     updates.send(Update::Job {
                         view: Box::new(view),
-                        environment: reply.environment,
+                        environment: crate::desk::trusted_variables(reply.environment),
                         warning: reply.warning,
                     });
                 }

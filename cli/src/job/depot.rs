@@ -82,7 +82,7 @@ impl<'a> ProgressPrinter<'a> {
 }
 
 /// Returns the path of an image on this machine, or `None` for a name in a registry.
-fn local_image(image: &str) -> Option<PathBuf> {
+pub(super) fn local_image(image: &str) -> Option<PathBuf> {
     // No shell expands the tilde in `--container-image=~/x`, or in a directive.
     if let Some(below) = image.strip_prefix("~/") {
         return Some(std::env::home_dir()?.join(below));

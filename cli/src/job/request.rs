@@ -25,7 +25,7 @@ use nix::{
     sys::resource::{Resource, getrlimit},
 };
 
-use crate::{cluster, controller, slurm};
+use crate::{cluster, controller, desk, slurm};
 
 /// How long a submission waits for a controller that is restarting or electing a leader.
 pub(crate) const CONTROLLER_WAIT: Duration = Duration::from_secs(10);
@@ -65,6 +65,7 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, 
     spec.submit_sid = nix::unistd::getsid(None).ok().and_then(|sid| u32::try_from(sid.as_raw()).ok());
     spec.rlimits = own_limits().collect();
     spec.local_folder = local_folder(Path::new(&spec.work_dir)).map(Box::new);
+    spec.desk = desk::origin();
 }
 
 /// Returns where a folder is, unless it is shared. One that the caller cannot reach is not hers to compare with.
@@ -153,6 +154,7 @@ pub fn send(
     request: &pb::SubmitRequest,
     dir: &Path,
 ) -> Result<(BlockingClient, pb::SubmitReply), Failure> {
+    desk::register(request).map_err(|error| Failure::Text(format!("{program}: error: {error}")))?;
     let started = Instant::now();
     let mut may_exist = false;
     let needed = needed_version(request);

@@ -99,7 +99,12 @@ pub(crate) fn seal(
     // A sealed job runs on one node, so several tasks must not spread it over more.
     spec.nodes_max.get_or_insert(1);
     if spec.container_image.is_none() {
-        spec.container_image = Some(project.default_image(&terms.default_image, &terms.env_image).to_owned());
+        let image = project.default_image(&terms.default_image, &terms.env_image);
+        // The controller must not choose which of a desk's files are sent.
+        if spec.desk.is_some() && depot::local_image(image).is_some() {
+            bail!("the cluster's default image is the file {image:?}: name it, or another, with --container-image");
+        }
+        spec.container_image = Some(image.to_owned());
     }
     let mut workspace = Workspace {
         porter: delivering_node()?,

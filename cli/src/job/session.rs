@@ -67,8 +67,7 @@ pub fn fetch_live_job(id: u32) -> anyhow::Result<JobView> {
 /// Works like [`fetch_live_job`], and also fails with [`NoSuchJob`] unless the caller owns the job or is root.
 pub fn fetch_own_job(id: u32) -> anyhow::Result<JobView> {
     let view = fetch_live_job(id)?;
-    let uid = nix::unistd::getuid();
-    if !uid.is_root() && view.job.owner.uid != uid.as_raw() {
+    if ![0, view.job.owner.uid].contains(&crate::desk::own_uid()) {
         return Err(NoSuchJob(format!("job {id} belongs to another user")).into());
     }
     Ok(view)

@@ -12,6 +12,7 @@ pub(crate) mod handover;
 pub(crate) mod hostnames;
 pub(crate) mod imported_keys;
 pub(crate) mod lab;
+pub(crate) mod lab_cluster;
 pub mod links;
 pub mod membership;
 pub mod nodefile;

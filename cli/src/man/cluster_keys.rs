@@ -120,6 +120,14 @@ pub(super) const CLUSTER: &[Key] = &[
          anywhere, for machines with equal copies.",
     ),
     (
+        "open_sign_in",
+        "true or false",
+        "false; `gpun up --lab` writes true",
+        "For a lab's own cluster. Each account on a machine that has joined with apart@ may submit jobs, as a new person \
+         if its name is free. Sign-ins do not expire, and can be confirmed on those machines. `gpun invite` then means \
+         `gpun invite --apart`.",
+    ),
+    (
         "session_idle_s",
         "seconds",
         "7200",

@@ -19,7 +19,7 @@ const CONTROLLER: &[Key] = &[
         "ADDRESS:PORT",
         "127.0.0.1 and a free port",
         "The address that nodes connect to. For nodes on other machines, use this machine's address in their network, \
-         such as 10.0.0.5:6817. Further controllers on this machine use the following ports.",
+         such as 10.0.0.5:6817. With a host name, the controller listens on all IPv4 addresses. Further controllers on this machine use the following ports.",
     ),
     (
         "metrics_address",

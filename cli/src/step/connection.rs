@@ -57,7 +57,7 @@ pub fn connect_stdio(id: u32, node: Option<&str>) -> anyhow::Result<u8> {
         // Only a node that is too old for SSH runs this command. Newer nodes start the SSH server instead.
         argv: ["/bin/sh", "-c", "echo 'gpun ssh: the node has to be upgraded for this' >&2"].map(Vec::from).into(),
         tasks: vec![StepTask { input: true, ..StepTask::default() }],
-        environment: step.environment,
+        environment: crate::desk::trusted_variables(step.environment),
         ssh_key: step.ssh_key,
         ..StepLaunch::default()
     };

@@ -466,7 +466,7 @@ impl<'a> JobRow<'a> {
             array_job: job.array_id().map(|a| a.0),
             array_task: self.task.or_else(|| job.array_task()),
             name: job.name_in_paths(),
-            user: &job.owner.user,
+            user: job.login_name(),
             ..Values::default()
         };
         pattern::expand_shown(pattern, &values)

@@ -98,16 +98,27 @@ pub fn environment_on_node(facts: &AllocationFacts<'_>, position: usize, user: &
         typed.clone_into(value);
     }
 
-    let mut entries = Vec::new();
-    for entry in user.split(|byte| *byte == 0) {
-        let Some(name) = variable_name(entry) else { continue };
-        let is_replaced =
-            generated.iter().any(|(generated_name, _)| generated_name.as_bytes() == name) || describes_allocation(name);
-        if !is_replaced {
-            entries.push(add_commands_to_path(entry.to_vec(), facts.cluster_dir));
-        }
-    }
+    let mut entries = inherited_variables(user, facts.cluster_dir);
+    entries.retain(|entry| !generated.iter().any(|(name, _)| variable_name(entry) == Some(name.as_bytes())));
     entries.extend(generated.iter().map(|(name, value)| format!("{name}={value}").into_bytes()));
+    entries
+}
+
+/// Returns those of the submitter's entries that no allocation replaces, with the cluster's commands in `PATH`.
+fn inherited_variables(user: &[u8], cluster_dir: &str) -> Vec<Vec<u8>> {
+    let is_inherited = |entry: &&[u8]| variable_name(entry).is_some_and(|name| !describes_allocation(name));
+    let entries = user.split(|byte| *byte == 0).filter(is_inherited);
+    entries.map(|entry| add_commands_to_path(entry.to_vec(), cluster_dir)).collect()
+}
+
+/// Returns the part of a script's [`environment`] that is known at its submission. `known` has the values of those
+/// variables of each job that do not depend on its allocation.
+pub fn environment_before_placement(user: &[u8], known: &[(&str, &str)], cluster_dir: &str) -> Vec<Vec<u8>> {
+    let mut known = known.to_vec();
+    known.retain(|(name, _)| !(SUBMITTER_OVERRIDES.contains(name) && contains_variable(user, name)));
+    let mut entries = inherited_variables(user, cluster_dir);
+    entries.retain(|entry| !known.iter().any(|(name, _)| variable_name(entry) == Some(name.as_bytes())));
+    entries.extend(known.iter().map(|(name, value)| format!("{name}={value}").into_bytes()));
     entries
 }
 
@@ -270,8 +281,8 @@ fn basic_variables(facts: &AllocationFacts<'_>, position: usize) -> Vec<(&'stati
         ("ENVIRONMENT", "BATCH".into()),
         ("HOME", job.owner.home.clone()),
         ("HOSTNAME", own_node.into()),
-        ("LOGNAME", job.owner.user.clone()),
-        ("USER", job.owner.user.clone()),
+        ("LOGNAME", job.login_name().to_owned()),
+        ("USER", job.login_name().to_owned()),
         ("TMPDIR", "/tmp".into()),
         ("SLURMD_NODENAME", own_node.into()),
         ("SLURM_CLUSTER_NAME", settings.cluster_name.clone()),

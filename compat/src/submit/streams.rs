@@ -21,7 +21,7 @@ pub fn stream_paths(job: &Job, node: &Node) -> StreamPaths {
         array_job: job.array_id().map(|id| id.0),
         array_task: job.array_task(),
         name: job.name_in_paths(),
-        user: &job.owner.user,
+        user: job.login_name(),
         host: &node.name,
         node: 0,
         task: 0,

@@ -67,13 +67,28 @@ pub fn expand(pattern: &str, values: &Values<'_>) -> String {
     if pattern.contains('\\') {
         return unescape(pattern);
     }
-    replace_letters(pattern, |width, letter| match (values.number(letter), values.text(letter)) {
+    replace_letters(pattern, |width, letter| replacement(width, letter, values))
+}
+
+/// Works like [`expand`] before a submission: the numbers of the job and its task become `any_number`.
+pub fn expand_before_submission(pattern: &str, values: &Values<'_>, any_number: char) -> String {
+    if pattern.contains('\\') {
+        return unescape(pattern);
+    }
+    replace_letters(pattern, |width, letter| match letter {
+        'j' | 'J' | 'A' | 'a' | 'b' => Some(any_number.into()),
+        _ => replacement(width, letter, values),
+    })
+}
+
+fn replacement(width: &str, letter: char, values: &Values<'_>) -> Option<String> {
+    match (values.number(letter), values.text(letter)) {
         (Some(number), _) => Some(zero_pad(number, width)),
         (None, Some(text)) => Some(text),
         // Slurm drops the percent sign of an unknown letter when a width was given.
         (None, None) if !width.is_empty() => Some(format!("{width}{letter}")),
         (None, None) => None,
-    })
+    }
 }
 
 /// Returns the name as `scontrol show job` and `squeue` print it before the job runs. Only the values that are known at

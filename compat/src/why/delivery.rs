@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use gpun_core::{
     State,
+    desks::DeskAccount,
     handover::Absence,
     job::{Job, JobState},
 };
@@ -13,6 +14,9 @@ use crate::text::hostlist;
 
 /// Returns no sentences if that machine is present, or the job has nothing more to deliver.
 pub fn sentences(state: &State, job: &Job) -> Vec<String> {
+    if let Some(account) = job.desk().filter(|_| job.spec.is_sealed() && !job.is_settled()) {
+        return Vec::from_iter(sentence_for_desk(state, job, account));
+    }
     let absence = state.delivery_absence(job).filter(|_| !job.is_settled());
     let (Some(absence), Some(workspace)) = (absence, &job.spec.workspace) else { return Vec::new() };
     let machine = &workspace.porter;
@@ -53,6 +57,24 @@ pub fn sentences(state: &State, job: &Job) -> Vec<String> {
         )
     });
     lines
+}
+
+/// No other machine takes over from a desk.
+fn sentence_for_desk(state: &State, job: &Job, account: &DeskAccount) -> Option<String> {
+    let machine = &account.machine;
+    let is_signed_in = state.binding(account, state.now()).is_some_and(|binding| binding.uid == job.owner.uid);
+    match state.delivery_absence(job) {
+        Some(Absence::Removed) => Some(format!(
+            "{machine} was removed from the cluster. `gpun workspace pull {}` on a controller's machine or a login node \
+             writes the files into {} there.",
+            job.id, job.spec.work_dir
+        )),
+        _ if !is_signed_in => {
+            Some(format!("Its files wait in the depot until {account} signs in again: `gpun signin`."))
+        }
+        Some(_) => Some(format!("Its files wait in the depot until {machine} is back.")),
+        None => None,
+    }
 }
 
 /// Returns a line for each reason that machines have given.

@@ -272,8 +272,9 @@ fn admit_to_nodes(state: &State, spec: &JobSpec, partition: &Partition) -> Resul
     if folder.is_none() || !fits_when_idle(state, spec, partition, None) {
         return Err(Refusal::NodeConfigUnavailable);
     }
+    let other_copies = if spec.desk.is_some() { "" } else { "; or name nodes that have a copy with -w" };
     let why = format!(
-        "{}, which cannot run this job in partition {}: {}; or name nodes that have a copy with -w",
+        "{}, which cannot run this job in partition {}: {}{other_copies}",
         spec.whereabouts(),
         partition.name,
         spec.ways_to_other_machines()

@@ -217,7 +217,7 @@ fn admit_sealed_job(state: &State, spec: &JobSpec, partition: &Partition, submit
     if spec.image.is_none() {
         return refuse("a job with --workspace=sync needs an image");
     }
-    if !state.node_named(submit_node).is_some_and(|node| state.can_run_sync_agent(node)) {
+    if !state.node_named(submit_node).is_some_and(|node| spec.desk.is_some() || state.can_run_sync_agent(node)) {
         return refuse(format!("{submit_node} cannot bring results home: it is lent, or runs an earlier version"));
     }
     let mut candidates =
@@ -235,6 +235,9 @@ fn admit_plain_job(state: &State, spec: &JobSpec, partition: &Partition) -> Resu
     // The controller cannot seal the job itself: the client has to send the folder, and then submits again.
     if partition.seals && spec.client.is_none() && !spec.needs_home {
         return Err(Refusal::WorkspaceWanted);
+    }
+    if spec.desk.is_some() {
+        return Ok(());
     }
     let advice = way_to_seal(spec);
     if let Some(name) = unavoidable_apart_node(state, spec) {

@@ -31,6 +31,7 @@ mod deadline;
 mod departure;
 mod depend;
 mod depot;
+mod desks;
 mod dirty;
 mod gpu_use;
 mod gpu_wait;
@@ -179,6 +180,7 @@ impl Applier<'_> {
             Command::Place(placement) => self.place(placement).map(|()| done(1)),
             Command::PlaceTogether(placements) => self.place_together(placements).map(done),
             Command::Preempt(order) => self.preempt(&order).map(done),
+            Command::SignIn(change) => self.sign_in(*change).map(done),
             Command::GoBack(order) => self.go_back(order).map(done),
             Command::FetchImage { job, node } => self.order_fetch(job, node).map(done),
             Command::ExpectJobs { node, arrivals } => self.expect_jobs(node, arrivals).map(done),

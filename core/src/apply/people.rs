@@ -45,6 +45,7 @@ impl Applier<'_> {
         for person in people.filter(|person| person.name == name) {
             person.ssh_keys.clear();
         }
+        self.unbind_person(name);
         self.dirty.machines = true;
         Ok(1)
     }
@@ -88,7 +89,7 @@ impl Applier<'_> {
         self.state.jobs().filter(|job| self.state.is_job_of(uid, name, job)).map(|job| job.id).collect()
     }
 
-    fn identify(&mut self, uid: u32, name: &str) {
+    pub(super) fn identify(&mut self, uid: u32, name: &str) {
         for person in self.people_with(uid, name) {
             person.is_present = person.is_called(name);
         }
@@ -158,6 +159,7 @@ impl Applier<'_> {
         if !person.is_leaving || !self.jobs_of_person(uid, name).is_empty() {
             return Err(Refusal::RecordInUse { what: format!("user {name}") });
         }
+        self.unbind_person(name);
         if self.is_holder(uid, name) {
             self.user_id_record(uid).holder_removed = Some(self.now);
         }

@@ -28,7 +28,7 @@ pub enum Subject<'a> {
 /// The reason why a call is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
-    /// The machine that vouches for the caller has been removed from the cluster.
+    /// The machine that vouches for the caller has been removed from the cluster, or her sign-in there has ended.
     RemovedMachine,
     /// No caller of this kind may make the call.
     WrongKind,
@@ -51,16 +51,33 @@ pub const BARRED: &str = "an operator has barred you from this cluster";
 /// words.
 pub const ASK_ELSEWHERE: &str = "do that where you submit jobs";
 
+/// These take the place of [`ASK_ELSEWHERE`] at a desk.
+pub const ASK_ON_LOGIN_NODE: &str = "do that on a controller's machine or a login node";
+pub const SUBMIT_AGAIN: &str = "submit it again";
+
 impl Denial {
     /// Returns the message for the caller.
     pub fn explain(self, caller: &Caller, call: Call) -> String {
         let what = call.description();
         let machine = caller.machine().unwrap_or_default();
         match (self, caller) {
+            (Self::RemovedMachine, Caller::Desk { account, .. }) => {
+                format!("{account} is no longer signed in: run `gpun signin`, or {ASK_ELSEWHERE}")
+            }
             (Self::RemovedMachine, _) => format!("{machine} no longer belongs to the cluster"),
             (Self::Barred, _) => BARRED.to_owned(),
             (Self::NotRoot, _) => format!("only root may {what}"),
             (Self::NotOperator, _) => format!("only operators may {what}"),
+            (_, Caller::Desk { account, .. }) if caller.bound_account().is_none() => {
+                format!("{account} has not signed in, and may not {what}: run `gpun signin`, or {ASK_ELSEWHERE}")
+            }
+            (Self::WrongChange, Caller::Desk { .. }) => {
+                format!("{machine} uses only the folder and the files that a job was submitted with: {SUBMIT_AGAIN}")
+            }
+            (Self::WrongSubject, Caller::Desk { account, .. }) => {
+                format!("{account} reaches only the jobs that it has submitted: {ASK_ELSEWHERE}")
+            }
+            (_, Caller::Desk { .. }) => format!("on {machine} you may not {what}: {ASK_ON_LOGIN_NODE}"),
             (Self::WrongChange, _) => format!(
                 "on {machine} a job may get labels, lower limits, or more time by `gpun extend`, but not this change: {ASK_ELSEWHERE}"
             ),
@@ -97,8 +114,21 @@ pub fn authorize(state: &State, caller: &Caller, call: Call, subject: Subject<'_
     if state.is_barred(caller.uid()) && call != Call::HoldAllocation {
         return Err(Denial::Barred);
     }
-    let grant = call.rights().of(caller);
+    let grant = match caller.bound_account() {
+        None => call.rights().of(caller),
+        Some(account) if state.binding(account, state.now()).is_some_and(|binding| binding.uid == caller.uid()) => {
+            call.grant_at_desk()
+        }
+        Some(_) => return Err(Denial::RemovedMachine),
+    };
     match grant {
+        Grant::OwnLab if caller.bound_account().is_some() => {
+            if state.settings().open_sign_in {
+                Ok(())
+            } else {
+                Err(Denial::WrongKind)
+            }
+        }
         Grant::No => Err(Denial::WrongKind),
         Grant::Root | Grant::MachineRoot if caller.uid() != 0 => Err(Denial::NotRoot),
         Grant::Operator if !is_operator(state, caller.identity()) => Err(Denial::NotOperator),
@@ -129,13 +159,16 @@ pub fn authorize_act(state: &State, caller: &Caller, act: &Act) -> Result<(), De
         Some(reference) => state.jobs_meant(std::slice::from_ref(reference)),
         None => Vec::new(),
     };
+    let is_at_desk = caller.bound_account().is_some();
+    // The log then refuses the act in Slurm's words. A job that is submitted in between has a number above these.
+    let is_unknown = is_at_desk && act.jobs().is_some_and(|reference| reference.job < state.next_job());
     if jobs.is_empty() {
-        return authorize(state, caller, call, Subject::Other);
+        return authorize(state, caller, call, if is_unknown { Subject::Any } else { Subject::Other });
     }
     for job in jobs {
         authorize(state, caller, call, Subject::Job(job))?;
         if let Act::UpdateJob { change, .. } = act
-            && !is_change_for_own_node(state, job, change)
+            && (if is_at_desk { changes_paths(job, change) } else { !is_change_for_own_node(state, job, change) })
         {
             return Err(Denial::WrongChange);
         }
@@ -150,7 +183,9 @@ fn grant_covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'
         (Grant::Yes | Grant::Root | Grant::Operator | Grant::PlainJobHere | Grant::Ticket, _) | (_, Subject::Any) => {
             true
         }
-        (Grant::Own | Grant::OwnOrOperator, Subject::Job(job)) if state.owns(caller.uid(), job) => true,
+        (Grant::Own | Grant::OwnOrOperator, Subject::Job(job)) if state.owns(caller.uid(), job) => {
+            is_within_reach(caller, job)
+        }
         (Grant::Own, _) => is_root,
         (Grant::OwnOrOperator, _) => is_operator(state, caller.identity()),
         (Grant::OwnHere, Subject::Job(job)) => state.owns(caller.uid(), job) && runs_here(state, caller, job),
@@ -166,6 +201,19 @@ fn grant_covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'
         }
         _ => false,
     }
+}
+
+/// Returns false if the caller is at a desk, and her account there has not submitted the job.
+pub fn is_within_reach(caller: &Caller, job: &Job) -> bool {
+    caller.desk_account().is_none_or(|account| job.desk() == Some(account))
+}
+
+/// Returns whether a change would let a job use other files than those which its desk has recorded.
+fn changes_paths(job: &Job, change: &JobChange) -> bool {
+    let patterns = [&job.spec.std_in, &job.spec.std_out, &job.spec.std_err];
+    let has_name_in_path = patterns.into_iter().flatten().any(|pattern| pattern.contains("%x"));
+    [&change.work_dir, &change.std_in, &change.std_out, &change.std_err].into_iter().any(Option::is_some)
+        || (change.name.is_some() && has_name_in_path)
 }
 
 fn is_private(state: &State, caller: &Caller, subject: Subject<'_>) -> bool {

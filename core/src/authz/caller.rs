@@ -3,7 +3,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{JobId, command::Identity};
+use crate::{JobId, State, TimeMs, command::Identity, desks::DeskAccount};
 
 /// The user who makes a call, together with the source of that identity.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -59,9 +59,40 @@ pub enum Caller {
         #[n(1)]
         lent_machine: Option<String>,
     },
+    /// An account on a machine that is apart. Root there can name any account, but acts only as those who have signed
+    /// in there.
+    #[n(6)]
+    Desk {
+        /// The person to whom the account is bound, or else [`Identity::STRANGER`].
+        #[n(0)]
+        user: Identity,
+        #[n(1)]
+        account: DeskAccount,
+    },
 }
 
 impl Caller {
+    /// Returns the caller that an account of a desk is at the time `now`.
+    pub fn at_desk(state: &State, account: DeskAccount, now: TimeMs) -> Self {
+        let user = state.binding(&account, now).map_or(Identity::STRANGER, |binding| Identity::at_desk(binding.uid));
+        Self::Desk { user, account }
+    }
+
+    /// Returns the caller's account if that is on a desk, whether it has signed in or not.
+    pub fn desk_account(&self) -> Option<&DeskAccount> {
+        if let Self::Desk { account, .. } = self { Some(account) } else { None }
+    }
+
+    /// Returns the caller's account if that is on a desk, and has signed in.
+    pub fn bound_account(&self) -> Option<&DeskAccount> {
+        self.desk_account().filter(|_| self.identity().is_at_desk())
+    }
+
+    /// Returns whether the cluster itself knows who calls, which gives her the same view of it as any user has.
+    pub fn is_known_person(&self) -> bool {
+        self.confined_to().is_none() || self.bound_account().is_some()
+    }
+
     /// Returns the user as the log records it.
     pub fn identity(&self) -> &Identity {
         match self {
@@ -70,7 +101,8 @@ impl Caller {
             | Self::LoginNode { user, .. }
             | Self::LentMachine { user, .. }
             | Self::SealedJob { user, .. }
-            | Self::DashboardLogin { user, .. } => user,
+            | Self::DashboardLogin { user, .. }
+            | Self::Desk { user, .. } => user,
         }
     }
 
@@ -87,6 +119,7 @@ impl Caller {
                 Some(machine)
             }
             Self::DashboardLogin { lent_machine, .. } => lent_machine.as_deref(),
+            Self::Desk { account, .. } => Some(&account.machine),
         }
     }
 

@@ -10,7 +10,10 @@ mod private;
 mod table;
 
 pub use self::{
-    authorize::{ASK_ELSEWHERE, BARRED, Denial, Subject, authorize, authorize_act},
+    authorize::{
+        ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, BARRED, Denial, SUBMIT_AGAIN, Subject, authorize, authorize_act,
+        is_within_reach,
+    },
     caller::Caller,
     private::Viewer,
     table::{Call, Grant, Rights},
@@ -23,8 +26,12 @@ use crate::{
     spec::JobSpec,
 };
 
-/// Returns whether a user is root, a configured operator, or an operator or administrator in accounting.
+/// Returns whether a user is root, a configured operator, or an operator or administrator in accounting. Nobody is
+/// at a desk.
 pub fn is_operator(state: &State, who: &Identity) -> bool {
+    if who.is_at_desk() {
+        return false;
+    }
     who.uid == 0
         || state.settings().operators.contains(&who.uid)
         || state.book().admin_level(who.uid) >= AdminLevel::Operator
@@ -83,7 +90,8 @@ fn extends_time(state: &State, job: &Job, change: &JobChange) -> bool {
 /// `--deadline`, `--oversubscribe`, `--ntasks-per-node` and any time limit, although it lets only operators change
 /// these later. None of them brings a job forward.
 pub fn decide_submission(state: &State, submitter: u32, spec: &mut JobSpec) -> Result<(), Refusal> {
-    if std::mem::take(&mut spec.is_filtered) || is_operator(state, &Identity { uid: submitter, gid: 0 }) {
+    let who = if spec.desk.is_some() { Identity::at_desk(submitter) } else { Identity { uid: submitter, gid: 0 } };
+    if std::mem::take(&mut spec.is_filtered) || is_operator(state, &who) {
         return Ok(());
     }
     if spec.admin_comment.is_some() {

@@ -4,9 +4,9 @@
 //! This narrows what the table of rights allows. It concerns only what is read, so it never changes how an entry of the
 //! log is applied.
 
-use super::{Caller, is_operator};
+use super::{Caller, is_operator, is_within_reach};
 use crate::{
-    JobId, Shared, State,
+    Digest, JobId, Shared, State,
     accounting::{AdminLevel, Association, ROOT, UsageGroup, User, book::BookView},
     job::Job,
     reservation::Reservation,
@@ -99,11 +99,31 @@ impl<'a> Viewer<'a> {
         user.is_some_and(|user| self.is_named(user)) || self.coordinates(account)
     }
 
+    /// Removes the digests of a job's files for a desk that has not submitted it. With them, the desk's root could fetch
+    /// what a user who has signed in there has sent from elsewhere.
+    pub fn redact_job(&self, job: &mut Shared<Job>) {
+        if !job.spec.is_sealed() || is_within_reach(self.caller, job) {
+            return;
+        }
+        const HIDDEN: Digest = Digest([0; 32]);
+        let spec = job.make_mut().spec.make_mut();
+        if let Some(workspace) = &mut spec.workspace {
+            workspace.list = workspace.list.map(|_| HIDDEN);
+            workspace.folders.iter_mut().for_each(|folder| folder.list = HIDDEN);
+        }
+        if let Some(image) = spec.image.as_mut().filter(|image| image.is_sent) {
+            image.digest = HIDDEN;
+        }
+    }
+
     /// Removes from a node's view what it says about hidden jobs and reservations.
     pub fn redact_node(&self, view: &mut NodeView) {
-        if self.is_barred_from(PrivateData::Jobs) {
+        // These have digests. See [`Self::redact_job`].
+        if self.is_barred_from(PrivateData::Jobs) || self.caller.desk_account().is_some() {
             view.node.fetches.clear();
             view.node.cached.clear();
+        }
+        if self.is_barred_from(PrivateData::Jobs) {
             for reading in &mut view.readings {
                 // A lent machine can name any user, so it gets no job's figures.
                 reading.jobs.retain(|(id, _)| self.trusted_uid().is_some() && self.sees_job_with_id(*id));
@@ -117,6 +137,7 @@ impl<'a> Viewer<'a> {
 
     /// Removes hidden jobs from an explanation. It still says that they are in the way.
     pub fn redact_why(&self, view: &mut WhyView) {
+        self.redact_job(&mut view.job.job);
         if !self.is_barred_from(PrivateData::Jobs) {
             return;
         }
@@ -251,6 +272,6 @@ impl<'a> Viewer<'a> {
 
     /// Returns the viewer's uid, unless only a lent machine or a sealed job claims it.
     fn trusted_uid(&self) -> Option<u32> {
-        self.caller.confined_to().is_none().then(|| self.caller.uid())
+        self.caller.is_known_person().then(|| self.caller.uid())
     }
 }

@@ -20,7 +20,7 @@ pub enum Grant {
     Root,
     /// Root and operators.
     Operator,
-    /// The job's user, and root.
+    /// The job's user, and root. At a desk, only the account that has submitted the job.
     Own,
     /// The job's user, root and operators.
     OwnOrOperator,
@@ -32,7 +32,7 @@ pub enum Grant {
     Itself,
     /// Root of the caller's machine, about that machine.
     MachineRoot,
-    /// Anybody on the caller's machine, about the account of its lab.
+    /// Anybody on the caller's machine, about the account of its lab. At a desk, anybody in a lab's own cluster.
     OwnLab,
     /// A user who has a plain job on the caller's machine, and therefore a home there.
     PlainJobHere,
@@ -58,13 +58,14 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Returns the cell of the caller's column.
+    /// Returns the cell of the caller's column. An account of a desk has that of a lent machine until it signs in,
+    /// and then [`Call::grant_at_desk`].
     pub fn of(&self, caller: &Caller) -> Grant {
         match caller {
             Caller::User(_) | Caller::LoginNode { .. } => self.user,
             Caller::Token(_) => self.token,
             Caller::DashboardLogin { lent_machine: None, .. } => self.login,
-            Caller::LentMachine { .. } => self.lent_machine,
+            Caller::LentMachine { .. } | Caller::Desk { .. } => self.lent_machine,
             Caller::DashboardLogin { lent_machine: Some(_), .. } => self.lent_login,
             Caller::SealedJob { .. } => self.sealed_job,
         }
@@ -73,7 +74,7 @@ impl Rights {
 
 /// Declares [`Call`] from its rows, so that the list of calls, their descriptions and their rights cannot differ.
 macro_rules! rights_table {
-    ($($call:ident $user:ident $token:ident $login:ident $lent:ident $lent_login:ident $sealed:ident $what:literal)*) => {
+    ($($call:ident $user:ident $token:ident $login:ident $lent:ident $lent_login:ident $sealed:ident $desk:ident $what:literal)*) => {
         /// Something that a caller asks of the controller or the depot.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[non_exhaustive]
@@ -99,6 +100,13 @@ macro_rules! rights_table {
                 }
             }
 
+            /// Returns the row's cell for an account of a desk that has signed in.
+            pub fn grant_at_desk(self) -> Grant {
+                match self {
+                    $(Self::$call => Grant::$desk,)*
+                }
+            }
+
             /// Returns what the call does, in words that can follow "may".
             pub fn description(self) -> &'static str {
                 match self {
@@ -110,38 +118,41 @@ macro_rules! rights_table {
 }
 
 rights_table! {
-    // call         user          token         login         lent machine  its login  sealed job
-    ShowCluster     Yes           Yes           Yes           Yes           Yes        Yes     "see nodes, partitions, reservations and settings"
-    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  "see jobs in the queue, with their steps"
-    ShowRecords     Yes           Yes           Yes           No            No         No      "see past jobs, why jobs wait, accounts and statistics"
-    ListShares      Yes           Yes           No            OwnLab        No         No      "see fair shares"
-    Submit          Yes           Yes           Yes           No            No         No      "submit jobs"
-    ControlJob      OwnOrOperator OwnOrOperator OwnOrOperator OwnHere       No         Itself  "cancel, signal, hold, requeue, save, change or extend a job"
-    SuspendJob      Operator      Operator      No            No            No         No      "suspend or resume a job"
-    InspectJob      OwnOrOperator No            OwnOrOperator No            No         No      "read a job's script, environment or present use"
-    EnterJob        Own           No            No            OwnHere       No         Itself  "start or join a step, also for SSH"
-    HoldAllocation  Own           No            No            No            No         No      "keep the allocation of srun or salloc"
-    ReadOutput      No            No            Own           No            No         No      "read a job's output and files, or open its notebook, in the dashboard"
-    ChangeCluster   Operator      Operator      No            No            No         No      "change nodes, partitions or reservations"
-    ManageStats     Operator      Operator      No            No            No         No      "reset the statistics, or see those of accounting"
-    ChangeAccounts  Yes           Yes           No            No            No         No      "change accounts, as far as the user's role goes"
-    ActAsAnother    Root          Root          No            No            No         No      "act as another user"
-    ManageCluster   Root          No            No            No            No         No      "admit machines, or change controllers and settings"
-    RemoveMachine   Root          No            No            MachineRoot   No         No      "remove a machine"
-    ReadSecrets     Root          No            No            No            No         No      "copy the state, or read the key of tokens"
-    MakeToken       Yes           No            No            No            No         No      "make or revoke a token"
-    UseRest         Yes           Yes           No            No            No         No      "use the REST interface"
-    MakeLoginLink   Yes           No            No            Yes           No         No      "get a link to the dashboard"
-    UseDashboard    No            No            Yes           No            Yes        No      "see the campus in the dashboard"
-    OrderMachine    No            No            Ticket        No            Ticket     No      "take a machine back in the dashboard"
-    ReachDepot      Yes           No            No            Yes           No         No      "see the depot's limits"
-    UseOwnFiles     Yes           No            No            No            No         No      "send and fetch their own files, or log in to a registry"
-    PinImage        Yes           No            No            PlainJobHere  No         No      "have the depot fetch an image"
-    MoveJobFiles    Root          No            No            MachineRoot   No         No      "fetch and deposit the files of a node's jobs"
-    BarUsers        Operator      No            No            No            No         No      "list, bar or remove users, or revoke their tokens"
-    ReadLogs        Operator      No            No            No            No         No      "read the daemons' logs about a job"
-    ShowHealth      No            No            Operator      No            No         No      "see controllers, depot and disks in the dashboard"
-    UseSshKeys      Yes           No            Yes           No            No         No      "see their own SSH keys, or change them in the dashboard"
+    // call         user          token         login         lent machine  its login  sealed  desk
+    ShowCluster     Yes           Yes           Yes           Yes           Yes        Yes     Yes    "see nodes, partitions, reservations and settings"
+    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  Yes    "see jobs in the queue, with their steps"
+    ShowRecords     Yes           Yes           Yes           No            No         No      Yes    "see past jobs, why jobs wait, accounts and statistics"
+    ListShares      Yes           Yes           No            OwnLab        No         No      Yes    "see fair shares"
+    Submit          Yes           Yes           Yes           No            No         No      Yes    "submit jobs"
+    ControlJob      OwnOrOperator OwnOrOperator OwnOrOperator OwnHere       No         Itself  Own    "cancel, signal, hold, requeue, save, change or extend a job"
+    SuspendJob      Operator      Operator      No            No            No         No      No     "suspend or resume a job"
+    InspectJob      OwnOrOperator No            OwnOrOperator No            No         No      Own    "read a job's script, environment or present use"
+    EnterJob        Own           No            No            OwnHere       No         Itself  Own    "start or join a step, also for SSH"
+    HoldAllocation  Own           No            No            No            No         No      Own    "keep the allocation of srun or salloc"
+    ReadOutput      No            No            Own           No            No         No      No     "read a job's output and files, or open its notebook, in the dashboard"
+    ChangeCluster   Operator      Operator      No            No            No         No      No     "change nodes, partitions or reservations"
+    ManageStats     Operator      Operator      No            No            No         No      No     "reset the statistics, or see those of accounting"
+    ChangeAccounts  Yes           Yes           No            No            No         No      No     "change accounts, as far as the user's role goes"
+    ActAsAnother    Root          Root          No            No            No         No      No     "act as another user"
+    ManageCluster   Root          No            No            No            No         No      No     "admit machines, or change controllers and settings"
+    RemoveMachine   Root          No            No            MachineRoot   No         No      No     "remove a machine"
+    ReadSecrets     Root          No            No            No            No         No      No     "copy the state, or read the key of tokens"
+    MakeToken       Yes           No            No            No            No         No      No     "make or revoke a token"
+    UseRest         Yes           Yes           No            No            No         No      No     "use the REST interface"
+    MakeLoginLink   Yes           No            No            Yes           No         No      Yes    "get a link to the dashboard"
+    UseDashboard    No            No            Yes           No            Yes        No      No     "see the campus in the dashboard"
+    OrderMachine    No            No            Ticket        No            Ticket     No      No     "take a machine back in the dashboard"
+    ReachDepot      Yes           No            No            Yes           No         No      Yes    "see the depot's limits"
+    UseOwnFiles     Yes           No            No            No            No         No      Yes    "send and fetch their own files, or log in to a registry"
+    PinImage        Yes           No            No            PlainJobHere  No         No      Yes    "have the depot fetch an image"
+    MoveJobFiles    Root          No            No            MachineRoot   No         No      No     "fetch and deposit the files of a node's jobs"
+    BarUsers        Operator      No            No            No            No         No      No     "list, bar or remove users, or revoke their tokens"
+    ReadLogs        Operator      No            No            No            No         No      No     "read the daemons' logs about a job"
+    ShowHealth      No            No            Operator      No            No         No      No     "see controllers, depot and disks in the dashboard"
+    UseSshKeys      Yes           No            Yes           No            No         No      No     "see their own SSH keys, or change them in the dashboard"
+    UseCrontab      Yes           Yes           Yes           No            No         No      No     "see or change their recurring jobs"
+    SignIn          No            No            No            Yes           No         No      Yes    "sign in or out at a desk"
+    ManageSignIns   Yes           No            Yes           No            No         No      OwnLab "confirm a sign-in, or list and end their own"
 }
 
 impl Call {

@@ -29,8 +29,8 @@ pub enum Role {
     /// The machine is lent by another owner, and runs jobs.
     #[n(2)]
     Provider,
-    /// The machine is lent by another owner, and runs only sealed jobs. It has neither the cluster's users nor their
-    /// files.
+    /// The machine is lent by another owner, and has neither the cluster's users nor their files. It runs sealed jobs,
+    /// and those that its own accounts submit. See [`crate::desks`].
     #[n(3)]
     Apart,
 }
@@ -120,6 +120,9 @@ pub struct Machines {
     /// The key is a user's name.
     #[cbor(n(21), default, skip_if = "BTreeMap::is_empty")]
     pub(crate) tokens_revoked_until: BTreeMap<String, TimeMs>,
+    /// By the machine's name, and then by the account's id there.
+    #[cbor(n(22), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) bindings: BTreeMap<String, BTreeMap<u32, crate::desks::Binding>>,
 }
 
 impl Machines {

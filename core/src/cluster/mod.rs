@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub mod cpus;
 pub mod cuda;
 pub mod desired;
+pub mod desks;
 pub mod gpu;
 pub mod lending;
 pub mod logins;

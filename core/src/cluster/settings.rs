@@ -125,6 +125,9 @@ pub struct Settings {
     pub limit_gpu_memory: bool,
     #[cbor(n(100), default, skip_if = "LocalFolderRule::is_default")]
     pub local_folders: LocalFolderRule,
+    /// Whether each account of a desk is welcome as a new person, as in a lab's own cluster. See [`crate::desks`].
+    #[cbor(n(101), default, skip_if = "std::ops::Not::not")]
+    pub open_sign_in: bool,
 }
 
 /// A kind of data that a site can hide from its users. [`crate::authz::Viewer`] has the rules.
@@ -305,6 +308,7 @@ impl Default for Settings {
             memory_uncounted: false,
             limit_gpu_memory: false,
             local_folders: LocalFolderRule::Warn,
+            open_sign_in: false,
             requeue_exit: IndexSet::new(),
             requeue_exit_hold: IndexSet::new(),
             no_requeue: false,

@@ -72,6 +72,21 @@ impl Identity {
     pub const ROOT: Self = Self { uid: 0, gid: 0 };
     /// The user `nobody`, who has no privilege.
     pub const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
+    /// Stands for the accounts of a desk that have not signed in. Nobody has jobs under this uid.
+    pub const STRANGER: Self = Self { uid: u32::MAX - 1, gid: u32::MAX - 1 };
+
+    /// No group has this id.
+    const DESK_GID: u32 = u32::MAX - 2;
+
+    /// Returns a person who calls from a desk. The log knows no kinds of caller, so the gid tells it that she has no
+    /// operator's rights there.
+    pub fn at_desk(uid: u32) -> Self {
+        Self { uid, gid: Self::DESK_GID }
+    }
+
+    pub fn is_at_desk(&self) -> bool {
+        self.gid == Self::DESK_GID
+    }
 }
 
 /// [`Identity::NOBODY`], so that a forgotten field grants nothing.
@@ -843,6 +858,9 @@ pub enum Command {
     /// Ends a job's run, so that it continues from the checkpoint of an earlier one.
     #[n(102)]
     GoBack(#[n(0)] crate::spare::GoBack),
+    /// Binds an account of a desk to a person, or ends that.
+    #[n(103)]
+    SignIn(#[n(0)] Box<crate::desks::SignIn>),
     /// Orders a node to fetch the image of a waiting job. See [`crate::prefetch`].
     #[n(49)]
     FetchImage {

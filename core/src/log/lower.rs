@@ -139,7 +139,10 @@ impl Command {
 
     fn lower_below_local_folders(&mut self) -> Result<(), Refusal> {
         match self {
-            Self::Configure { settings, .. } if !settings.local_folders.is_default() => return Err(Refusal::Upgrading),
+            Self::Configure { settings, .. } if !settings.local_folders.is_default() || settings.open_sign_in => {
+                return Err(Refusal::Upgrading);
+            }
+            Self::Submit(submit) if submit.spec.desk.is_some() => return Err(Refusal::Upgrading),
             Self::RegisterNode { inventory, .. } => {
                 inventory.disks = None;
                 inventory.processor_name.clear();
@@ -150,7 +153,7 @@ impl Command {
                 }
             }
             Self::Place(placement) if placement.starts_over => return Err(Refusal::Upgrading),
-            Self::GoBack(_) => return Err(Refusal::Upgrading),
+            Self::GoBack(_) | Self::SignIn(_) => return Err(Refusal::Upgrading),
             Self::Submit(submit) => {
                 for spec in submit.components.iter_mut().chain([&mut submit.spec]) {
                     spec.local_folder = None;
@@ -500,7 +503,7 @@ impl Command {
             }
             Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
             Self::SetCrontab(_) | Self::RefreshCrontab { .. } => true,
-            Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_) | Self::GoBack(_) => true,
+            Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_) | Self::GoBack(_) | Self::SignIn(_) => true,
             Self::CompareReplicas | Self::HoldBrokenJob { .. } | Self::SetUserId { .. } | Self::RevokeToken { .. } => {
                 true
             }

@@ -99,6 +99,10 @@ impl FolderNeed<'_> {
 impl State {
     /// Returns what the job's nodes must have, or `None` if its folder does not restrict them.
     pub fn folder_need<'a>(&'a self, spec: &'a JobSpec) -> Option<FolderNeed<'a>> {
+        if let Some(origin) = spec.desk.as_deref().filter(|_| !spec.is_sealed()) {
+            let node = Some(origin.account.machine.as_str());
+            return Some(FolderNeed { node, mount: 0, namespace: None, host_name: None });
+        }
         self.folder_need_under(LocalFolderRule::Stay, spec)
     }
 
@@ -134,6 +138,9 @@ impl State {
 impl JobSpec {
     /// Says on which machine's disk a job with a [`LocalFolder`] has its folder.
     pub fn whereabouts(&self) -> String {
+        if let Some(origin) = &self.desk {
+            return format!("the job uses your account and files on {}", origin.account.machine);
+        }
         let node = self.local_folder.as_ref().and_then(|folder| folder.node.as_deref());
         let machine = node.or(self.submit_host.as_deref()).unwrap_or("the submitting machine");
         format!("the folder {} is on a local disk of {machine}", self.work_dir)
@@ -141,6 +148,10 @@ impl JobSpec {
 
     /// Says how a new job gets its folder to other machines.
     pub fn ways_to_other_machines(&self) -> String {
+        if self.desk.is_some() {
+            let nodes = if self.nodes_min() > 1 { "ask for one node, and " } else { "" };
+            return format!("{nodes}{}", way_to_seal(self));
+        }
         let shared = "submit from a shared folder";
         if self.nodes_min() > 1 || self.cron.is_some() {
             return shared.to_owned();

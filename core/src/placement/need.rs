@@ -97,7 +97,7 @@ pub struct NodeRequirements<'a> {
 pub struct MachineRequirements<'a> {
     /// A sealed job needs a node that can seal jobs. Any other job needs a node with its user's home.
     pub is_sealed: bool,
-    /// Restricts the job to machines that are apart.
+    /// Restricts the job to machines that are apart. For a plain job, that means its desk.
     pub only_apart: bool,
     /// The architectures of the job's image, if that is in the depot. Empty means any.
     pub architectures: Option<&'a [String]>,
@@ -122,7 +122,7 @@ impl<'a> MachineRequirements<'a> {
         let files = workspace.map(|workspace| workspace.bytes.saturating_add(data_bytes));
         Self {
             is_sealed: spec.is_sealed(),
-            only_apart: false,
+            only_apart: spec.desk.is_some() && !spec.is_sealed(),
             architectures: image.map(|image| image.architectures.as_slice()),
             disk_gib: files.map_or(0, |bytes| bytes.saturating_add(unpacked) >> 30),
             needs_projects: workspace.is_some_and(Workspace::needs_projects),
@@ -139,7 +139,7 @@ impl<'a> MachineRequirements<'a> {
 
     /// Returns true if `node` is such a machine.
     pub fn admits(&self, node: &Inventory) -> bool {
-        let runs_this_kind_of_job = if self.is_sealed { node.seals } else { !node.apart };
+        let runs_this_kind_of_job = if self.is_sealed { node.seals } else { node.apart == self.only_apart };
         runs_this_kind_of_job
             && (node.apart || !self.only_apart)
             && (node.runs_projects || !self.needs_projects)

@@ -53,7 +53,9 @@ impl State {
         if spec.is_sealed() || spec.needs_home || spec.client.is_some() || spec.nodes_min() > 1 {
             return None;
         }
-        let has_room = |node: &&Node| node.inventory.apart && node.takes_jobs() && node.cpus_free() > 0;
+        let lacks_home =
+            |node: &Node| spec.desk.as_ref().map_or(node.inventory.apart, |origin| origin.account.machine != node.name);
+        let has_room = |node: &&Node| lacks_home(node) && node.takes_jobs() && node.cpus_free() > 0;
         self.nodes_asked_for(spec).iter().any(has_room).then(|| self.as_sealed(spec))?
     }
 
@@ -75,7 +77,10 @@ impl State {
 
     /// Returns the request as a sealed batch job with an empty workspace, or `None` if no node could run a sync agent.
     fn as_sealed(&self, spec: &JobSpec) -> Option<JobSpec> {
-        let submit_node = self.nodes().find(|node| self.can_run_sync_agent(node))?;
+        let submit_node = match &spec.desk {
+            Some(origin) => self.node_named(&origin.account.machine)?,
+            None => self.nodes().find(|node| self.can_run_sync_agent(node))?,
+        };
         let any_image = PinnedImage {
             digest: Digest([0; 32]),
             bytes: 0,

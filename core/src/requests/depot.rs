@@ -203,6 +203,9 @@ impl State {
             return owners;
         }
         let Some(node) = self.node(node) else { return owners };
+        if self.machines.is_apart(&node.name) {
+            return self.sync_agents_at_desk(&node.name);
+        }
         // Each round seeks to the next user's first job, because one user may have very many.
         let mut uid = 0;
         while let Some((name, _, id)) = self.derived.ported.range((node.name.clone(), uid, JobId(0))..).next()

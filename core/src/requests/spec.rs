@@ -361,6 +361,9 @@ pub struct JobSpec {
     /// `None` if `work_dir` is shared, or the submitter has no such folder.
     #[n(170)]
     pub local_folder: Option<Box<crate::local_folder::LocalFolder>>,
+    /// A plain job with this runs only on that desk, and a sealed one delivers only there.
+    #[n(171)]
+    pub desk: Option<Box<crate::desks::DeskOrigin>>,
 }
 
 fn is_false(value: &bool) -> bool {

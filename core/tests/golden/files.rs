@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// All recorded logs, the newest last.
-pub const FILES: [&str; 44] = [
+pub const FILES: [&str; 45] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -48,6 +48,7 @@ pub const FILES: [&str; 44] = [
     "entries_v42",
     "entries_v43",
     "entries_v44",
+    "entries_v45",
 ];
 
 pub fn golden(name: &str) -> PathBuf {

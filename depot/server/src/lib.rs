@@ -40,6 +40,7 @@ use gpun_host::log::Discard as _;
 mod collector;
 mod copy;
 mod data;
+mod desks;
 mod disk;
 mod images;
 mod jobs;

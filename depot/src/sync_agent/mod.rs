@@ -10,9 +10,10 @@ use std::{
 };
 
 use gpun_core::job::Job;
+use gpun_proto::desk::DeskFolder;
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDiversion, DepotDone, DepotDue, DepotFiles, DepotJobStatus, DepotMerged, DepotPull,
-    DepotPullState, DepotTask, FileList, depot_ask::Ask, depot_task::What, file_entry::Kind,
+    DepotPullState, DepotTask, FileList, depot_ask::Ask, depot_task::What, file_entry::Kind, named_path,
 };
 use prost::Message;
 
@@ -76,6 +77,8 @@ pub struct SyncAgent {
     depot: SharedDepot,
     has_leases: bool,
     state_folder: Option<PathBuf>,
+    /// A desk does not trust the depot to name paths.
+    desk: Option<DeskFolder>,
     report: PullReport,
 }
 
@@ -89,6 +92,7 @@ impl SyncAgent {
             depot: SharedDepot::new(Depot::connect(socket)?),
             has_leases: false,
             state_folder,
+            desk: socket.parent().and_then(DeskFolder::find),
             report: PullReport::default(),
         })
     }
@@ -204,6 +208,10 @@ impl SyncAgent {
             Some(What::Output(piece)) => std::mem::take(&mut piece.bytes),
             _ => Vec::new(),
         };
+        if let Some(desk) = &self.desk {
+            let (kind, path) = path_used_by(task);
+            desk.require_named(nix::unistd::getuid().as_raw(), kind, path)?;
+        }
         match &task.what {
             Some(What::Output(piece)) => {
                 output::deliver(&self.depot, task, piece.clone(), &bytes, self.state_folder.as_deref())
@@ -319,6 +327,21 @@ impl SyncAgent {
             sent => sent?,
         };
         Ok(DepotDone { list: list.0.to_vec(), bytes: list::bytes(&found), notes, ..DepotDone::default() })
+    }
+}
+
+/// Returns the path that a task reads or writes, and as what a desk's user must have named it.
+fn path_used_by(task: &DepotTask) -> (named_path::Kind, &Path) {
+    let path = list::as_path(&task.path);
+    match &task.what {
+        Some(What::Output(_)) => (named_path::Kind::Output, path),
+        Some(What::Send(copy)) if !copy.data_folder.is_empty() => {
+            (named_path::Kind::Input, Path::new(&copy.data_folder))
+        }
+        Some(What::Send(copy)) if copy.is_image => (named_path::Kind::Input, path),
+        // No desk is asked whether it has another machine's folder, and nobody names an empty path.
+        Some(What::Verify(_)) | None => (named_path::Kind::Workspace, Path::new("")),
+        Some(What::Delivery(_) | What::Send(_) | What::Files(_) | What::Copy(_)) => (named_path::Kind::Workspace, path),
     }
 }
 

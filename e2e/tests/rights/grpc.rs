@@ -33,7 +33,10 @@ use super::{
 
 /// The methods that are not about a job, with their rows of the table. They are called with an empty request.
 const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
-    (Call::Submit, &["Controller/Submit", "Queue/ShowCrontab", "Queue/SetCrontab"]),
+    (Call::Submit, &["Controller/Submit"]),
+    (Call::UseCrontab, &["Queue/ShowCrontab", "Queue/SetCrontab"]),
+    (Call::SignIn, &["Desks/ShowSignIn", "Desks/BeginSignIn"]),
+    (Call::ManageSignIns, &["Desks/ConfirmSignIn", "Desks/ListSignIns", "Desks/EndSignIns"]),
     (Call::ShowCluster, &["Controller/ListNodes", "Controller/ListPartitions", "Controller/ListReservations"]),
     (Call::ShowCluster, &["Lists/ListNodes", "Lists/ListPartitions", "Lists/ListReservations"]),
     (Call::ShowCluster, &["Controller/ShowCluster", "Controller/ShowMembers", "Lists/ShowMembers"]),
@@ -85,6 +88,12 @@ pub fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     client.probe("Controller/ShowStats", Call::ManageStats, None, pb::ShowStatsRequest { reset: true }, any_reply);
     let token_of_another = pb::MakeTokenRequest { user: "daemon".to_owned(), ..Default::default() };
     client.probe("Web/MakeToken", Call::ActAsAnother, None, token_of_another, any_reply);
+    // The scene still needs its sign-ins.
+    if caller.is_signed_in() {
+        client.methods_called.insert("Desks/SignOut".to_owned());
+    } else {
+        client.probe("Desks/SignOut", Call::SignIn, None, (), any_reply);
+    }
     client.try_acts_on_cluster();
     for job in &scene.jobs {
         client.try_job(job);

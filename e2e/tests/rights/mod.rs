@@ -38,11 +38,20 @@ impl Findings {
 /// `authorize`, which is under test.
 fn table_allows(caller: &Caller, call: Call, job: Option<&Job>) -> bool {
     let rights = call.rights();
+    if caller.kind == CallerKind::Desk {
+        return match if caller.is_signed_in() { call.grant_at_desk() } else { rights.lent_machine } {
+            Grant::Yes => true,
+            Grant::Own => job.is_some_and(|job| job.uid == caller.uid && job.node == scene::DESK),
+            // The scene is a campus, and no lab's own cluster.
+            Grant::OwnLab => !caller.is_signed_in(),
+            _ => false,
+        };
+    }
     let grant = match caller.kind {
         CallerKind::User | CallerKind::LoginNode => rights.user,
         CallerKind::Token => rights.token,
         CallerKind::Login => rights.login,
-        CallerKind::LentMachine => rights.lent_machine,
+        CallerKind::LentMachine | CallerKind::Desk => rights.lent_machine,
         CallerKind::LentLogin => rights.lent_login,
         CallerKind::SealedJob(_) => rights.sealed_job,
     };
@@ -86,11 +95,14 @@ fn every_call_by_every_kind_of_caller_follows_the_table() {
 
 fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     match caller.kind {
-        CallerKind::User | CallerKind::LoginNode | CallerKind::LentMachine => {
+        CallerKind::User | CallerKind::LoginNode | CallerKind::LentMachine | CallerKind::Desk => {
             grpc::try_all(scene, caller, findings);
             sockets::try_depot(scene, caller, findings);
             sockets::try_relay(scene, caller, findings);
-            http::try_rest(scene, caller, findings);
+            // A desk has no socket for REST.
+            if caller.kind != CallerKind::Desk {
+                http::try_rest(scene, caller, findings);
+            }
         }
         CallerKind::SealedJob(_) => grpc::try_all(scene, caller, findings),
         CallerKind::Token => http::try_rest(scene, caller, findings),

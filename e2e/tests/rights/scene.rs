@@ -1,4 +1,4 @@
-//! Starts a controller's machine, a login node and a lent machine. Defines the jobs and the callers that the table of
+//! Starts a controller's machine, a login node, a lent machine and a desk. Defines the jobs and the callers that the table of
 //! rights distinguishes.
 
 use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
@@ -13,6 +13,10 @@ pub const OPERATOR: u32 = 61002;
 pub const HOME: &str = "m1";
 /// The node on the lent machine.
 pub const LAB: &str = "m3";
+/// The node on the machine that is apart.
+pub const DESK: &str = "m4";
+/// An account of the desk that does not sign in.
+pub const NOBODY: u32 = 65_534;
 pub const REST_ADDRESS: &str = "127.0.0.1:6820";
 
 /// A sealed job sleeps for this many seconds plus its id, so that its process can be found by its command line.
@@ -35,6 +39,8 @@ pub enum CallerKind {
     Login,
     /// A browser that has logged in with a link from the lent machine.
     LentLogin,
+    /// An account of the desk.
+    Desk,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -57,15 +63,22 @@ pub struct Job {
 /// The cluster on which all calls are made.
 pub struct Scene {
     campus: Campus,
-    /// Alice's plain jobs on [`HOME`] and on [`LAB`], root's on [`HOME`], and then a sealed job of each on [`LAB`].
+    /// Alice's plain jobs on [`HOME`] and on [`LAB`], root's on [`HOME`], a sealed job of each on [`LAB`], and
+    /// Alice's from [`DESK`].
     pub jobs: Vec<Job>,
+}
+
+impl Caller {
+    pub fn is_signed_in(&self) -> bool {
+        self.kind == CallerKind::Desk && self.uid != NOBODY && !self.has_reused_id
+    }
 }
 
 impl Scene {
     /// Starts the machines and the jobs, and waits until all jobs run.
     pub fn up() -> Self {
         let campus = Campus::empty();
-        let [home, login, lab, _] = &campus.0;
+        let [home, login, lab, desk] = &campus.0;
         home.begin_with(
             "[cluster]\nkill_wait_s = 2\ndef_mem_per_cpu = 200\n",
             &format!("rest_address = \"{REST_ADDRESS}\"\n"),
@@ -80,6 +93,11 @@ impl Scene {
             "sacctmgr -i add account staff; sacctmgr -i add user rights-operator account=staff adminlevel=operator",
         );
         small_image(home);
+        desk.join(home, "--apart");
+        for user in [ALICE, OPERATOR].map(User::Guest) {
+            home.sh(user, &desk.sh(user, "gpun signin | grep 'gpun signin'"));
+        }
+        let from_desk = desk.sbatch(User::Guest(ALICE), &["-t60", "-o", "/dev/null", "--wrap", "sleep 3000"]);
 
         let mut scene = Self { campus, jobs: Vec::new() };
         for (uid, node) in [(ALICE, HOME), (ALICE, LAB), (0, HOME)] {
@@ -92,6 +110,7 @@ impl Scene {
                 scene.submit_sealed(uid, "-o /dev/null", &format!("exec sleep $(({SEALED_SLEEP_S} + SLURM_JOB_ID))"));
             scene.jobs.push(Job { id, uid, node: LAB, is_sealed: true });
         }
+        scene.jobs.push(Job { id: from_desk, uid: ALICE, node: DESK, is_sealed: false });
         for job in &scene.jobs {
             scene.home().wait_state(job.id, "RUNNING");
         }
@@ -129,6 +148,11 @@ impl Scene {
                 callers.push(Caller { kind, uid, has_reused_id: false });
             }
         }
+        callers.extend([ALICE, OPERATOR, NOBODY].map(|uid| Caller {
+            kind: CallerKind::Desk,
+            uid,
+            has_reused_id: false,
+        }));
         for job in self.jobs.iter().filter(|job| job.is_sealed) {
             callers.push(Caller { kind: CallerKind::SealedJob(job.id), uid: job.uid, has_reused_id: false });
         }
@@ -150,6 +174,7 @@ impl Scene {
         match caller.kind {
             CallerKind::User | CallerKind::Token | CallerKind::Login => self.home(),
             CallerKind::LoginNode => &self.campus.0[1],
+            CallerKind::Desk => &self.campus.0[3],
             CallerKind::LentMachine | CallerKind::SealedJob(_) | CallerKind::LentLogin => self.lab(),
         }
     }

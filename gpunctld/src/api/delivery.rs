@@ -45,7 +45,9 @@ impl Service {
         let Some(answer) = answers.iter_mut().find(has_sync_agent) else { return };
         let node = state.node_named(machine_of(&answer.job.job)).filter(|node| node.liveness == Liveness::Up);
         let Some(node) = node else { return };
-        match self.ask_node(node, Ask::SyncAgentProblem(answer.job.job.owner.uid)).await {
+        let job = &answer.job.job;
+        match self.ask_node(node, Ask::SyncAgentProblem(job.desk().map_or(job.owner.uid, |account| account.uid))).await
+        {
             Ok(Answer::Output(problem)) if !problem.bytes.is_empty() => answer.delivery.push(format!(
                 "{} cannot bring its files home, and keeps trying: {:.500}. Tell an operator.",
                 node.name,

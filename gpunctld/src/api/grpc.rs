@@ -16,8 +16,8 @@ use gpun_proto::{
     log::{self, LevelError},
     meter::metered_response,
     pb::{
-        self, controller_server::Controller, create_step_reply, lists_server::Lists, members_server::Members,
-        queue_server::Queue, submit_reply, web_server::Web,
+        self, controller_server::Controller, create_step_reply, desks_server::Desks, lists_server::Lists,
+        members_server::Members, queue_server::Queue, submit_reply, web_server::Web,
     },
     pieces::cut_reply,
 };
@@ -353,12 +353,12 @@ impl Queue for GrpcService {
     }
 
     async fn show_crontab(&self, request: Request<pb::ShowCrontabRequest>) -> GrpcResult<pb::ShowCrontabReply> {
-        let (service, caller) = self.permit(&request, Call::Submit)?;
+        let (service, caller) = self.permit(&request, Call::UseCrontab)?;
         Ok(metered_response(pb::ShowCrontabReply { text: service.crontab(&caller, request.get_ref().user).await? }))
     }
 
     async fn set_crontab(&self, request: Request<pb::SetCrontabRequest>) -> GrpcResult<pb::SetCrontabReply> {
-        let (service, caller) = self.permit(&request, Call::Submit)?;
+        let (service, caller) = self.permit(&request, Call::UseCrontab)?;
         Ok(Response::new(service.set_crontab(&caller, request.into_inner()).await?))
     }
 
@@ -371,6 +371,40 @@ impl Queue for GrpcService {
             }
             Err(error) => pb::ExtendReply { refusal: encode_refusal(error)?, ..Default::default() },
         }))
+    }
+}
+
+#[tonic::async_trait]
+impl Desks for GrpcService {
+    async fn show_sign_in(&self, request: Request<pb::ShowSignInRequest>) -> GrpcResult<pb::SignInState> {
+        let (service, caller) = self.permit(&request, Call::SignIn)?;
+        Ok(Response::new(service.sign_in_state(&caller).await?))
+    }
+
+    async fn begin_sign_in(&self, request: Request<pb::BeginSignInRequest>) -> GrpcResult<pb::SignInState> {
+        let (service, caller) = self.permit(&request, Call::SignIn)?;
+        Ok(Response::new(service.begin_sign_in(&caller, &request.get_ref().new_name).await?))
+    }
+
+    async fn sign_out(&self, request: Request<pb::SignOutRequest>) -> GrpcResult<pb::SignIns> {
+        let (service, caller) = self.permit(&request, Call::SignIn)?;
+        Ok(Response::new(service.sign_out(&caller).await?))
+    }
+
+    async fn confirm_sign_in(&self, request: Request<pb::ConfirmSignInRequest>) -> GrpcResult<pb::SignIns> {
+        let (service, caller) = self.permit(&request, Call::ManageSignIns)?;
+        let pb::ConfirmSignInRequest { code, user } = request.into_inner();
+        Ok(Response::new(service.confirm_sign_in(&caller, &code, user).await?))
+    }
+
+    async fn list_sign_ins(&self, request: Request<pb::ListSignInsRequest>) -> GrpcResult<pb::SignIns> {
+        let (service, caller) = self.permit(&request, Call::ManageSignIns)?;
+        Ok(Response::new(service.sign_ins(&caller).await?))
+    }
+
+    async fn end_sign_ins(&self, request: Request<pb::EndSignInsRequest>) -> GrpcResult<pb::SignIns> {
+        let (service, caller) = self.permit(&request, Call::ManageSignIns)?;
+        Ok(Response::new(service.end_sign_ins(&caller, &request.get_ref().machine).await?))
     }
 }
 

@@ -7,6 +7,7 @@ use gpun_core::{
     Outcome, Refusal, State,
     authz::{Call, Caller, Denial, Subject, authorize},
     command::Act,
+    desks::DeskAccount,
 };
 
 use super::{Error, access::Authenticator, blocking, service::Service};
@@ -24,6 +25,11 @@ impl GuardedService {
     /// Brings the state's records about a caller up to date. This comes before her rights are checked.
     pub async fn identify(&self, caller: &Caller) -> Result<(), Error> {
         self.0.identify(caller).await
+    }
+
+    /// Returns as whom an account of a desk acts. A lab's own cluster signs a newcomer in.
+    pub async fn welcome(&self, account: DeskAccount) -> Caller {
+        self.0.welcome(account).await
     }
 
     /// Returns the service if the caller may make this call about at least some subjects. The service itself checks
@@ -53,7 +59,7 @@ impl Service {
         }
         let user = self.owner(who.clone()).await?;
         self.record_person(&user, caller.confined_to().is_none()).await?;
-        if matches!(caller, Caller::DashboardLogin { .. }) {
+        if matches!(caller, Caller::DashboardLogin { .. }) || caller.bound_account().is_some() {
             super::access::refuse_if_expired(user.user.clone()).await?;
         }
         if !person::is_special(&state, &who) && !person::may_need_corrections(&state, &user.user, who.uid) {

@@ -10,6 +10,7 @@ pub(crate) mod campus_check;
 mod campus_login;
 mod crontab;
 mod delivery;
+pub(crate) mod desks;
 mod filtering;
 mod folders;
 mod gpu_use;

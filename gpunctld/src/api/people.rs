@@ -27,6 +27,13 @@ impl Service {
         }
         // A name from the cache must not bring the former person back.
         let Some(name) = self.ask_users(move |users| users.name_of(uid)).await? else { return Ok(()) };
+        // Accounts, limits and bars go by the name.
+        if records_first_use && state.own_user_id(&name).is_some() {
+            return Err(Error::Invalid(format!(
+                "the name {name} belongs to somebody who has signed in at a desk: root can free it with `gpun people \
+                 rename {name} NEW`"
+            )));
+        }
         let holder = self.find_holder(uid, Some(name.clone())).await?;
         if state.people_of(uid).is_empty() && holder.as_ref().is_none_or(|holder| *holder == name) {
             if records_first_use && let Err(error) = self.propose_person(uid, &name).await {

@@ -136,7 +136,7 @@ fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
         authorize(state, caller, Call::ListShares, subject).is_ok()
     });
     // The table of rights has left a lent machine only the row of its own lab.
-    if caller.confined_to().is_none() {
+    if caller.is_known_person() {
         let viewer = Viewer::new(state, caller);
         shares.retain(|share| viewer.sees_share(share));
     }

@@ -27,6 +27,10 @@ impl Service {
             Ok::<_, Error>((source, variables))
         });
         let (source, variables) = found.await??;
+        // The new job would bring the other's saves and variables to this desk.
+        if job.spec.desk.as_ref().is_some_and(|origin| source.desk() != Some(&origin.account)) {
+            return Err(Refusal::Resume { why: format!("resume job {named} where you have submitted it") }.into());
+        }
         job.spec.take_over_training(&source)?;
         if let Some(variables) = variables {
             files.environment = with_request_variables(&variables, &files.environment);

@@ -68,6 +68,7 @@ pub struct Service {
     pub keep_alive: KeepAliveCalls,
     pub keys: Arc<Keys>,
     pub access: super::access::HttpAuth,
+    pub(crate) sign_in_codes: super::desks::SignInCodes,
     /// Sends events to the leader's loop.
     pub events: mpsc::Sender<LoopEvent>,
 }
@@ -87,7 +88,7 @@ pub fn may_see(state: &State, caller: &Caller, job: &Job) -> bool {
 /// Refuses a listing if the caller, a lent machine or a sealed job, may see none of the named jobs. An empty answer
 /// would wrongly suggest that they have ended.
 pub(super) fn require_a_visible_job(state: &State, caller: &Caller, named: &[Vec<u8>]) -> Result<(), Error> {
-    if caller.confined_to().is_none() || named.is_empty() {
+    if caller.is_known_person() || named.is_empty() {
         return Ok(());
     }
     let named: Vec<JobRef> =
@@ -306,7 +307,10 @@ impl Service {
         };
         let job = job.filter(|job| may_see(&state, caller, job));
         let job = job.ok_or_else(|| Error::NotFound(format!("no job {id}")))?;
-        if authorize(&state, caller, Call::InspectJob, Subject::Job(&job)).is_err() {
+        if let Err(denial) = authorize(&state, caller, Call::InspectJob, Subject::Job(&job)) {
+            if caller.desk_account().is_some() {
+                return Err(Error::Denied(denial.explain(caller, Call::InspectJob)));
+            }
             return Err(Error::Denied(format!("the script of job {id} belongs to {}", job.owner.user)));
         }
         let digest = match file {

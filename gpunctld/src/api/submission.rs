@@ -5,7 +5,7 @@ use std::time::Instant;
 use gpun_compat::rest;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
-    authz::{Call, Caller, Subject, authorize},
+    authz::{ASK_ON_LOGIN_NODE, Call, Caller, Subject, authorize},
     bounds::check_submission,
     command::{Blob, Identity, Submit},
     job::Owner,
@@ -14,7 +14,7 @@ use gpun_core::{
 use gpun_proto::{encode, pb};
 
 use super::{
-    Error, blocking,
+    Error, blocking, desks,
     read::estimate::{Estimate, JobRequest, advice_to_seal, estimate},
     service::Service,
 };
@@ -63,6 +63,9 @@ impl Service {
             return Ok(job);
         }
         let ValidSubmission { job, files } = &mut submission;
+        if let Some(origin) = &mut job.spec.desk {
+            origin.permit = Some(id);
+        }
         if let Err(error) = self.complete_submission(caller, job, files, messages).await {
             // An earlier try may have been applied meanwhile, and its user must not be told that there is no job.
             return self.fresh_view().await?.request(id).ok_or(error);
@@ -71,6 +74,7 @@ impl Service {
         match self.propose_submission(id, submission, messages).await? {
             Outcome::Submitted { job } => {
                 messages.extend(advice);
+                messages.extend(desks::expiry_warning(&self.view(), caller));
                 Ok(job)
             }
             Outcome::Refused(refusal) => Err(refusal.into()),
@@ -178,10 +182,17 @@ impl Service {
             spec.is_filtered = false;
             spec.cron = None;
             spec.default_checkpoint = None;
+            desks::record_desk(caller, spec);
+        }
+        if submission.spec.desk.is_some() && !submission.components.is_empty() {
+            return Err(Error::Invalid(format!("a desk cannot submit a heterogeneous job: {ASK_ON_LOGIN_NODE}")));
         }
         let specs = std::iter::once(&submission.spec).chain(&submission.components);
         check_submission(specs, &submission.script, &submission.environment)?;
-        let owner = self.run_as(caller, submission.user, submission.group).await?;
+        let mut owner = self.run_as(caller, submission.user, submission.group).await?;
+        if let Some(origin) = submission.spec.desk.as_mut().filter(|origin| origin.home.starts_with('/')) {
+            owner.home = std::mem::take(&mut origin.home);
+        }
         self.record_person(&owner, true).await?;
         // A request can name files in the depot without having sent them.
         if std::iter::once(&submission.spec).chain(&submission.components).any(|spec| spec.image.is_some()) {

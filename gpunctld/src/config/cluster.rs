@@ -48,6 +48,7 @@ pub(super) struct ClusterTable {
     append_output: bool,
     limit_gpu_memory: Option<bool>,
     local_folders: LocalFoldersValue,
+    open_sign_in: bool,
     session_idle_s: Option<u64>,
     session_yield_s: Option<u64>,
     operators: Vec<Spanned<String>>,
@@ -151,6 +152,7 @@ impl ClusterTable {
                 .unwrap_or_default(),
             append_output: self.append_output,
             limit_gpu_memory: self.limit_gpu_memory == Some(true),
+            open_sign_in: self.open_sign_in,
             local_folders: match self.local_folders {
                 LocalFoldersValue::Warn => LocalFolderRule::Warn,
                 LocalFoldersValue::Stay => LocalFolderRule::Stay,

@@ -74,7 +74,7 @@ struct ConfigFile {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct ControllerTable {
-    link_address: Option<Spanned<SocketAddr>>,
+    link_address: Option<Spanned<String>>,
     metrics_address: Option<SocketAddr>,
     rest_address: Option<SocketAddr>,
     rest_certificate: Option<PathBuf>,
@@ -89,10 +89,25 @@ struct ControllerTable {
 }
 
 impl ControllerTable {
-    /// Returns the address for nodes and other controllers. The default is the loopback address with any port.
-    fn link_address(&self, source: SourceText<'_>) -> anyhow::Result<SocketAddr> {
-        let Some(written) = &self.link_address else { return Ok(SocketAddr::from(([127, 0, 0, 1], 0))) };
-        let address = *written.get_ref();
+    /// Returns the address for nodes and other controllers, and the host name that they dial if it has one. The default
+    /// is the loopback address with any port.
+    fn link_address(&self, source: SourceText<'_>) -> anyhow::Result<(SocketAddr, Option<String>)> {
+        let Some(written) = &self.link_address else { return Ok((SocketAddr::from(([127, 0, 0, 1], 0)), None)) };
+        let text = written.get_ref();
+        let Ok(address) = text.parse::<SocketAddr>() else {
+            let is_host = |host: &str| gpun_core::machine::is_name(host) && host.contains(char::is_alphabetic);
+            let parts = text.split_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+            let Some((host, port)) = parts.filter(|(host, _)| is_host(host)) else {
+                bail!(
+                    "{}: controller.link_address {text:?} must be an address or a host name with a port, such as \
+                     10.0.0.5:6817",
+                    source.line_of(written)
+                );
+            };
+            // On Debian and Ubuntu a machine's own name leads to the loopback, whatever it means to others.
+            let ip = if host == "localhost" { [127, 0, 0, 1] } else { [0; 4] };
+            return Ok((SocketAddr::from((ip, port)), Some(host.to_owned())));
+        };
         if address.ip().is_unspecified() {
             bail!(
                 "{}: controller.link_address {address} cannot be reached from other machines: use this machine's \
@@ -100,7 +115,7 @@ impl ControllerTable {
                 source.line_of(written)
             );
         }
-        Ok(address)
+        Ok((address, None))
     }
 }
 
@@ -113,6 +128,8 @@ pub struct Config {
     pub partitions: Vec<Partition>,
     /// The address that nodes and other controllers dial. Port 0 lets the controller choose one.
     pub link_address: SocketAddr,
+    /// The name that others dial, if `link_address` has one.
+    pub link_host: Option<String>,
     /// The address at which Prometheus finds the metrics. `None` means that they are not served.
     pub metrics_address: Option<SocketAddr>,
     pub rest: rest::RestSettings,
@@ -203,7 +220,8 @@ impl Config {
         let partitions = partition::partitions(&file.partitions, source)?;
         settings.config_digest = Some(config_digest(text, &partitions));
         Ok(Self {
-            link_address: file.controller.link_address(source)?,
+            link_address: file.controller.link_address(source)?.0,
+            link_host: file.controller.link_address(source)?.1,
             table: text.parse()?,
             modified: None,
             unknown_operators,

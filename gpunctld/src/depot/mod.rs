@@ -36,7 +36,8 @@ pub fn create(
     settings: Settings,
     keep_free: u64,
 ) -> Arc<Depot> {
-    let link = RaftLink { store, cluster_folder: cluster.to_owned(), own, users: UserDirectory::default() };
+    let users = UserDirectory::with_people_in(store.clone());
+    let link = RaftLink { store, cluster_folder: cluster.to_owned(), own, users };
     Depot::new(Box::new(link), cluster, settings, keep_free)
 }
 

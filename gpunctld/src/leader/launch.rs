@@ -216,15 +216,18 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
     });
     let warn =
         spec.warn.map(|warn| pb::Warn { signal: warn.signal, before_s: warn.before_s, batch_only: warn.batch_only });
+    let origin = spec.desk.as_deref().filter(|_| !spec.is_sealed());
     let rlimits = spec.rlimits.iter().filter(|(resource, _)| spec.propagates(*resource));
     pb::Launch {
         job_id: job.id.0,
         attempt: job.attempt.0,
+        permit: origin.and_then(|origin| origin.permit).map(|id| id.0.to_vec()).unwrap_or_default(),
+        array_task: origin.and_then(|_| job.array_task()),
         user: Some(pb::User {
-            uid: job.owner.uid,
+            uid: origin.map_or(job.owner.uid, |origin| origin.account.uid),
             gid: job.owner.gid,
             groups: job.owner.groups.clone(),
-            name: job.owner.user.clone(),
+            name: job.login_name().to_owned(),
             home: job.owner.home.clone().into_bytes(),
         }),
         work_dir: spec.work_dir.clone().into_bytes(),

@@ -4,12 +4,15 @@ use gpun_core::{JobId, NodeId, State};
 use gpun_proto::pb::{self, to_node::Message};
 use gpun_proto::vault::{STORED_JOBS_MAX, public_name};
 
-/// Returns the answer to `asker`. A machine that is apart gets none, because it stores no plain jobs.
+/// Returns the answer to `asker`. A machine that is apart hears only of its own jobs, and of those that are over.
 pub(super) fn answer(state: &State, asker: NodeId, request: &pb::StoredJobs) -> Option<(NodeId, Message)> {
-    if state.node(asker)?.inventory.apart {
-        return None;
-    }
-    let jobs = request.job_ids.iter().take(STORED_JOBS_MAX).filter_map(|id| needed_lists(state, JobId(*id))).collect();
+    let node = state.node(asker)?;
+    let may_ask = |id: &JobId| {
+        let job = state.job(*id).filter(|job| node.inventory.apart && !job.is_over());
+        job.is_none_or(|job| job.desk().is_some_and(|account| account.machine == node.name))
+    };
+    let asked = request.job_ids.iter().take(STORED_JOBS_MAX).map(|id| JobId(*id));
+    let jobs = asked.filter(may_ask).filter_map(|id| needed_lists(state, id)).collect();
     Some((asker, Message::NeededLists(pb::NeededLists { as_of: state.count_of_time().0, jobs })))
 }
 

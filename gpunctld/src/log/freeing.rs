@@ -47,6 +47,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Announce(_)
             | Act::Invite { .. } | Act::InviteMany { .. } => false,
         },
+        Command::SignIn(change) => matches!(**change, gpun_core::desks::SignIn::End(_)),
         Command::SetCrontab(table) => table.text.is_empty() && table.entries.is_empty(),
         // A node that comes back has to register before it is told which jobs to end.
         Command::Report { .. }

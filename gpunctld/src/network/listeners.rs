@@ -59,7 +59,7 @@ use crate::{
     },
     config::live::LiveConfig,
     keys::Keys,
-    log::app::StateMachine,
+    log::{app::StateMachine, propose::clock_now},
 };
 
 /// The timeouts of a connection. Clients wait at most a minute for an answer, and nodes speak every few seconds.
@@ -344,7 +344,14 @@ impl Listeners {
         forwarded: Forwarded,
         key_outdated: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
-        let Forwarded { destination, local } = forwarded;
+        let Forwarded { mut destination, local } = forwarded;
+        if let Destination::Socket(_, caller) = &mut destination
+            && let Some(account) = local.as_ref().and_then(|local| local.desk_account(&machine.name))
+            && machine.role == Role::Apart
+            && self.store.view().view.entry_version() >= version::DESKS
+        {
+            *caller = Caller::at_desk(&self.store.view().view, account, clock_now());
+        }
         // A request on the REST socket could show a token or a login instead, so the caller is checked before any
         // request is read.
         if let Destination::Socket(UserSocket::Rest, caller) = &destination
@@ -523,7 +530,12 @@ impl Listeners {
 
 impl LeaderServices {
     /// Hands a connection to its server. Returns it in `Continue` if that has stopped, because the term has just ended.
-    async fn serve(&self, connection: UserConnection) -> ControlFlow<(), UserConnection> {
+    async fn serve(&self, mut connection: UserConnection) -> ControlFlow<(), UserConnection> {
+        if let Destination::Socket(UserSocket::Calls, caller) = &mut connection.destination
+            && let Some(account) = caller.desk_account()
+        {
+            *caller = self.service.welcome(account.clone()).await;
+        }
         if let Destination::Socket(UserSocket::Calls | UserSocket::Relay, caller) = &connection.destination
             && let Err(error) = self.service.identify(caller).await
         {

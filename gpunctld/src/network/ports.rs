@@ -50,7 +50,9 @@ pub async fn listen(cluster: &Path, number: u64, mut address: SocketAddr) -> any
 
 /// Returns the address on which one of this machine's controllers listened at its last start.
 fn last_address(cluster: &Path, number: u64) -> Option<SocketAddr> {
-    link_address(cluster, number)?.parse().ok()
+    let text = link_address(cluster, number)?;
+    // With a host name, it has listened on all addresses.
+    text.parse().ok().or_else(|| Some(SocketAddr::from(([0; 4], text.rsplit_once(':')?.1.parse().ok()?))))
 }
 
 /// Returns the lowest port above `first_port` that none of this machine's controllers has.

@@ -101,8 +101,17 @@ impl Daemon {
 
     /// Prepares an attempt's folder, and starts its supervisor in the background.
     fn launch(&mut self, key: Key, launch: &pb::Launch, record: &Record) -> Result<(), LaunchFailure> {
-        let mut spec =
-            self.site.spec(launch).map_err(|error| LaunchFailure { kind: error.kind(), reason: error.to_string() })?;
+        let spec = match &self.desk {
+            Some(desk) if !launch.sealed && !launch.permit.is_empty() => {
+                let admitted = desk.admit(launch, &self.site.cluster_dir, &self.site.node_dir).map_err(|error| {
+                    let kind = if is_shortage(&error) { ExitKind::Shortage } else { ExitKind::LaunchFailed };
+                    LaunchFailure { kind, reason: format!("{} does not start it: {error}", self.site.node_name) }
+                })?;
+                self.site.spec_at_desk(&admitted)
+            }
+            _ => self.site.spec(launch),
+        };
+        let mut spec = spec.map_err(|error| LaunchFailure { kind: error.kind(), reason: error.to_string() })?;
         spec.kill_wait_s = u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX);
         spec.moves.by_itself = record.wish.by_itself;
         if spec.hooks.prolog.is_some() || spec.hooks.epilog.is_some() {
@@ -290,6 +299,12 @@ impl Daemon {
         self.lender.dismiss(key);
         if let Some(held) = self.node.ledger.view.held.get(&key) {
             self.former_guests.record(&exit, &held.done);
+            if let Some(desk) = &self.desk
+                && let Ok(spec) = self.disk.job_dir(key).read_launch_outline()
+                && spec.sealed.is_none()
+            {
+                desk.note_end(&exit, held.done.cause, spec.resume.is_some()).warn_err("cannot record a job's end");
+            }
         }
         // A sealed job may have left files in the outbox.
         self.job_ended.notify_one();

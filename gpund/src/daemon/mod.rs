@@ -70,6 +70,7 @@ use crate::checkpoint::saving::waiting_save;
 use crate::checkpoint::vault::spool::SPOOLS_FOLDER;
 use crate::claims::ClaimStore;
 use crate::container::helpers::{self, HelperLimits};
+use crate::desk::Desk;
 use crate::disk_use::DiskUse;
 use crate::launch::attempts::AttemptStore;
 use crate::launcher::NodeSettings;
@@ -112,6 +113,8 @@ pub struct Daemon {
     /// The unit of a process's start time in `/proc`.
     clock_tick_ms: u64,
     steps: StepManager,
+    /// Only a machine that is apart has this.
+    desk: Option<Arc<Desk>>,
     sessions: Sessions,
     pytorch: pytorch::PyTorchWatch,
     measuring: Arc<measuring::MeasuringTurns>,
@@ -173,6 +176,8 @@ impl Daemon {
         let mut daemon = Self {
             lender: Lender::open(&site.node_dir, gpu_count(&site))?,
             claims: ClaimStore::open(&site.node_dir),
+            desk: site.apart.then(|| Arc::new(Desk::new(&site.cluster_dir, &site.node_dir))),
+            steps: if site.apart { StepManager::for_desk() } else { StepManager::default() },
             site,
             cgroups: Cgroups::detect(&Linux)?,
             shim,
@@ -182,7 +187,6 @@ impl Daemon {
             supervisors: BTreeMap::new(),
             last_pids: BTreeMap::new(),
             clock_tick_ms: clock_tick_ms(),
-            steps: StepManager::default(),
             sessions: Sessions::default(),
             pytorch: pytorch::PyTorchWatch::default(),
             measuring: Arc::default(),
@@ -281,13 +285,18 @@ impl Daemon {
         }
     }
 
-    fn spawn_background_tasks(&self) {
-        // A machine that is apart runs nothing as a user of the cluster, whatever a controller says.
-        if !self.site.apart {
-            let socket = self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET);
-            let sync_agents = SyncAgents { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
-            tokio::spawn(sync_agents.keep(self.sync_agents.subscribe()));
+    /// Opens the socket on which the accounts of a machine that is apart describe their jobs.
+    pub fn serve_desk(&self, gate: &gpun_proto::admission::ConnectionLimiter) -> io::Result<()> {
+        if let Some(desk) = &self.desk {
+            tokio::spawn(desk.clone().serve(desk.listen()?, gate.clone()));
         }
+        Ok(())
+    }
+
+    fn spawn_background_tasks(&self) {
+        let socket = self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET);
+        let sync_agents = SyncAgents { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
+        tokio::spawn(sync_agents.keep_for(self.desk.clone(), self.sync_agents.subscribe()));
         let limits = self.helper_limits.subscribe();
         let cpu_numbers = self.site.cpu_numbers.clone();
         tokio::spawn(helpers::keep_limited(self.cgroups.clone(), self.site.cgroup_parent(), cpu_numbers, limits));

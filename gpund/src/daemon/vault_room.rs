@@ -26,7 +26,9 @@ impl Daemon {
     /// Measures the vault's free space if the node saves jobs into a folder.
     pub(super) fn measure_vault(&mut self) {
         let folder = Path::new(&self.site.means.vault.at);
-        if !self.site.apart && self.site.means.criu.is_some() && folder.is_absolute() {
+        // Only the jobs of its own accounts use the vault of a machine that is apart.
+        let has_own_jobs = self.desk.as_ref().is_some_and(|desk| desk.has_permits());
+        if (!self.site.apart || has_own_jobs) && self.site.means.criu.is_some() && folder.is_absolute() {
             self.vault_room.refresh(folder, free_bytes, MEASUREMENT_WAIT);
         }
     }

@@ -72,11 +72,11 @@ impl Dashboard {
             Some(node_ask::Ask::JobLog(job)) => {
                 log::job_log(job, Some(self.node_dir.join(SUPERVISORS_LOG))).await.map(Answer::JobLog)
             }
-            Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
-            Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),
             Some(node_ask::Ask::SyncAgentProblem(uid)) => {
                 Ok(Answer::Output(OutputPart { from: 0, bytes: sync_agents::problem_of(uid) }))
             }
+            Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
+            Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),
             Some(node_ask::Ask::App(request)) => self.link_to_app(request).await,
             None => Err(io::Error::other("this version of gpund does not support the request")),
         };

@@ -53,9 +53,6 @@ pub struct ControllerRoute {
     pub apart: bool,
 }
 
-/// The identity under which the users of a machine that is apart are forwarded. Nobody has jobs under this uid.
-const STRANGER: Identity = Identity { uid: u32::MAX - 1, gid: u32::MAX - 1 };
-
 /// Describes how the connections on one socket are forwarded.
 #[derive(Clone, Copy)]
 pub(super) struct SocketRole {
@@ -111,7 +108,7 @@ pub fn serve(dir: &Path, gate: &ConnectionLimiter, route: &ControllerRoute) -> i
 
 fn identify_person(who: Identity, route: &ControllerRoute) -> io::Result<NodeUser> {
     if route.apart && who.uid != 0 {
-        return Ok(NodeUser { who: STRANGER, name: None });
+        return Ok(NodeUser::at_desk(who.uid, local_name(who.uid)?.as_deref()));
     }
     Ok(NodeUser { name: local_name(who.uid)?, who })
 }

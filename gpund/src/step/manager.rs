@@ -16,6 +16,7 @@ use gpun_host::log::Discard as _;
 use gpun_node::agent::Key;
 use gpun_node::told::{StepKey, Told};
 use gpun_proto::step::{BEING_SAVED, knows_secret};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
@@ -70,6 +71,8 @@ pub struct StepManager {
     told: Told,
     /// The steps whose process died before their tasks ended.
     broken: Vec<StepKey>,
+    /// The controller knows each step's secret, and a desk does not trust it.
+    is_desk: bool,
 }
 
 /// The facts about the node that a [`StepManager`] needs.
@@ -95,6 +98,11 @@ impl NodeContext<'_> {
 }
 
 impl StepManager {
+    /// Returns a manager that lets only a plain job's own account enter it, and only from this machine.
+    pub(crate) fn for_desk() -> Self {
+        Self { is_desk: true, ..Self::default() }
+    }
+
     /// Queues a request for the next [`StepManager::look`].
     pub fn ask(&mut self, request: StepRequest) {
         self.waiting.push(WaitingRequest { since: Instant::now(), request, process: None });
@@ -223,6 +231,10 @@ impl StepManager {
         context: &NodeContext<'_>,
         events: &UnboundedSender<Event>,
     ) {
+        if self.is_desk && !may_enter_at_desk(&(context.dir)(key), &request) {
+            return request
+                .refuse("only its own account on its own machine can enter a job that was submitted at a desk");
+        }
         let step_key = (key, step.step);
         let files = context.files(step_key);
         if files.is_begun() {
@@ -287,6 +299,13 @@ impl StepManager {
             Some(to_report(number, &end))
         })
     }
+}
+
+fn may_enter_at_desk(dir: &JobDir, request: &StepRequest) -> bool {
+    let Ok(spec) = dir.read_launch_outline() else { return false };
+    let is_local = request.nonce.is_none();
+    spec.sealed.is_some()
+        || (is_local && getsockopt(&request.stream, PeerCredentials).is_ok_and(|peer| peer.uid() == spec.identity.uid))
 }
 
 fn listed_steps(desired: Option<&Desired>) -> ListedSteps<'_> {

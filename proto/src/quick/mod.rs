@@ -485,6 +485,30 @@ impl BlockingClient {
         list_ssh_keys, "Web/ListSshKeys", ListSshKeysRequest, ListSshKeysReply
     );
     unary!(
+        /// Returns as whom the caller's account on a desk acts.
+        show_sign_in, "Desks/ShowSignIn", ShowSignInRequest, SignInState
+    );
+    unary!(
+        /// Returns a code for the caller's account, or signs it in under a new name.
+        begin_sign_in, "Desks/BeginSignIn", BeginSignInRequest, SignInState
+    );
+    unary!(
+        /// Ends the sign-in of the caller's account.
+        sign_out, "Desks/SignOut", SignOutRequest, SignIns
+    );
+    unary!(
+        /// Lets the account that has a code act as the caller.
+        confirm_sign_in, "Desks/ConfirmSignIn", ConfirmSignInRequest, SignIns
+    );
+    unary!(
+        /// Returns the caller's sign-ins, or all for an operator.
+        list_sign_ins, "Desks/ListSignIns", ListSignInsRequest, SignIns
+    );
+    unary!(
+        /// Ends the caller's sign-ins on a machine.
+        end_sign_ins, "Desks/EndSignIns", EndSignInsRequest, SignIns
+    );
+    unary!(
         /// Returns the key that signs tokens.
         show_token_key, "Web/ShowTokenKey", ShowTokenKeyRequest, ShowTokenKeyReply
     );

@@ -30,6 +30,7 @@ use gpun_core::{
     arrival::{Arrival, ExpectedMove},
     command::Identity,
     cron::{CronUser, ZoneOffsets},
+    desks::{Binding, DeskAccount, SignIn},
     gpu_use::{Day, GpuUse, GpuUseByDay},
     history::{RecordDeletion, RecordKey},
     job::{Job, Owner},
@@ -92,6 +93,7 @@ impl Draw<'_> {
             1 SkipJobNumbers => Command::SkipJobNumbers { count: self.below(9) },
             1 EndLogin => Command::EndLogin { owner: LoginOwner::User(self.uid()), login: self.login() },
             1 ExpectJobs => Command::ExpectJobs { node: self.node(), arrivals: self.arrival().into_iter().collect() },
+            1 SignIn => Command::SignIn(Box::new(self.sign_in())),
             1 GoBack => Command::GoBack(self.go_back()),
             1 FetchImage => Command::FetchImage { job: self.job_id(|job| job.spec.image.is_some()), node: self.node() },
             1 RecordGpuUse => Command::RecordGpuUse { node: self.node(), days: self.gpu_use() },
@@ -101,6 +103,15 @@ impl Draw<'_> {
             1 SetUserId => Command::SetUserId { name: self.user(), uid: self.maybe(70, || self.uid()) },
             1 RevokeToken => Command::RevokeToken { user: self.user(), token: self.login() },
         })
+    }
+
+    fn sign_in(&self) -> SignIn {
+        let account = DeskAccount::new(&self.name(NODES), self.below(3), "ubuntu");
+        match self.below(3) {
+            0 => SignIn::AsNewPerson(account, self.user()),
+            1 => SignIn::Bind(Binding::new(account, self.uid(), &self.user(), self.maybe(50, || self.moment()))),
+            _ => SignIn::End(account),
+        }
     }
 
     fn go_back(&self) -> gpun_core::spare::GoBack {

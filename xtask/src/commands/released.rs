@@ -52,6 +52,7 @@ const GROWN: &[Growth] = &[
     Growth::Fields("gpun_proto::pb::Launch"),
     Growth::Fields("gpun_proto::pb::OwnerAnswer"),
     Growth::Variants("gpun_core::Command"),
+    Growth::Variants("gpun_core::authz::Caller"),
     Growth::Variants("gpun_core::command::JobEvent"),
     Growth::Variants("gpun_node::shimlink::Event"),
     Growth::Variants("gpun_proto::pb::as_user::Task"),

@@ -3,7 +3,7 @@
 //! The invitation holds the controllers' addresses, the cluster's public key and a random secret. The controller stores
 //! only a digest of the secret.
 
-use std::{net::SocketAddr, num::NonZeroU32};
+use std::{net::SocketAddr, num::NonZeroU32, path::Path};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -19,7 +19,10 @@ use gpun_proto::{
 use crate::{
     catalog::examples,
     cluster, controller,
-    machine::membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
+    machine::{
+        lab_cluster,
+        membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
+    },
     out::{Out, complain},
     random,
 };
@@ -28,7 +31,8 @@ use crate::{
 ///
 /// The new machine is lent: it runs jobs, and its owner can take it back at any time with `gpun drain --now`. Its root
 /// can act only on the jobs that it runs. With --apart it needs neither the cluster's users nor their homes, and takes
-/// only jobs with --workspace=sync, which cannot reach anything in the lab. Without --apart, guests run there under
+/// only jobs with --workspace=sync, which cannot reach anything in the lab. Its own accounts can submit after `gpun
+/// signin`. That is the default in a cluster of `gpun up --lab`. Without --apart, guests run there under
 /// their own user ids, can read whatever those ids may read, and can reach the machine's services. With --submit its
 /// users work there as they do here: use that only for machines whose root you trust as much as your own. With
 /// --controller it also runs a controller, and gets the cluster's key.
@@ -68,12 +72,13 @@ pub struct Options {
 }
 
 impl Options {
-    fn role(&self) -> Role {
+    /// `is_lab` says that the cluster is a lab's own, whose machines share no users.
+    fn role(&self, is_lab: bool) -> Role {
         if self.controller {
             Role::Controller
         } else if self.submit {
             Role::Submit
-        } else if self.apart {
+        } else if self.apart || is_lab {
             Role::Apart
         } else {
             Role::Provider
@@ -89,6 +94,9 @@ impl Options {
 
 const DEFAULT_VALIDITY_S: u32 = 3600;
 
+const LAB_VALIDITY_S: u32 = 86_400;
+const LAB_MACHINES: u32 = 20;
+
 const USUAL_PORT: u16 = 6817;
 
 /// The first of the ports that Linux picks for a controller without `link_address`.
@@ -100,11 +108,7 @@ const PROVIDER_NOTE: &str = "That machine needs the cluster's users and homes, a
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let valid_s = args.validity_s().context("--for: expected a number followed by s, m, h or d, such as 2h")?;
-    let role = args.role();
-    let key_file = cluster::dir().join(CLUSTER_PUBLIC_FILE);
-    let cluster_key = PublicKey::read(&key_file).with_context(|| {
-        format!("cannot read {}: run `gpun invite` on a machine with a controller", key_file.display())
-    })?;
+    let cluster_key = read_cluster_key(&cluster::dir())?;
     if let Some(text) = &args.revoke {
         out.line(if revoke(text, cluster_key)? {
             "No more machines can join with that invitation. `gpun machines` lists those that have joined."
@@ -113,33 +117,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         });
         return Ok(0);
     }
-    let secret = random::bytes()?;
-
     let mut client = controller::connect()?;
+    let role = args.role(controller::show_cluster(&mut client)?.settings.open_sign_in);
     let mut lab_option = String::new();
     if let Some(lab) = &args.lab {
         let lab = lab.to_lowercase();
         check_lab_exists(&mut client, &lab)?;
         lab_option = format!(" --lab {lab}");
     }
-    let members = client.show_members(&pb::ShowMembersRequest {})?.members;
-    let controllers: Vec<String> = members.into_iter().map(|member| member.address).collect();
     let machines = args.machines.get();
-    let act = match machines {
-        1 => Act::Invite { secret: digest_of(&secret), role, valid_s },
-        _ => Act::InviteMany { secret: digest_of(&secret), role, valid_s, machines },
-    };
-    membership::change(&mut client, &act)?;
-
-    if are_all_loopback(&controllers) {
-        complain(&loopback_warning(&controllers));
-    }
-    let prefix = match role {
-        Role::Controller => FOR_CONTROLLER,
-        Role::Apart => FOR_APART,
-        Role::Provider | Role::Submit => "",
-    };
-    let invitation = format!("{prefix}{}", Invitation { controllers, cluster: cluster_key, secret }.to_text());
+    let (invitation, _) = create(&mut client, cluster_key, role, valid_s, machines)?;
     let command = format!("gpun join {invitation}{lab_option}");
     if args.json {
         let fields = serde_json::json!({
@@ -154,6 +141,56 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let place = if machines == 1 { "the new machine".to_owned() } else { format!("up to {machines} new machines") };
     out.line(&format!("Run this as root on {place} within {}:\n\n  {command}", format_duration(valid_s)));
     Ok(0)
+}
+
+/// Prints the command for the other machines of a lab's own cluster, which is in `dir`.
+pub(super) fn invite_lab(dir: &Path, out: &mut Out) -> anyhow::Result<()> {
+    let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
+    let (invitation, controllers) =
+        create(&mut client, read_cluster_key(dir)?, Role::Apart, LAB_VALIDITY_S, LAB_MACHINES)?;
+    out.line(&format!(
+        "\nRun this as root on each other machine of the lab within {} (`gpun invite` prints a new line):\n\n  gpun join {invitation}",
+        format_duration(LAB_VALIDITY_S)
+    ));
+    out.flush();
+    controllers.iter().take(1).for_each(|address| lab_cluster::warn_of_firewall(address));
+    Ok(())
+}
+
+fn read_cluster_key(dir: &Path) -> anyhow::Result<PublicKey> {
+    let key_file = dir.join(CLUSTER_PUBLIC_FILE);
+    PublicKey::read(&key_file).with_context(|| {
+        format!("cannot read {}: run `gpun invite` on a machine with a controller", key_file.display())
+    })
+}
+
+/// Makes an invitation. Returns its text, and the controllers' addresses in it.
+fn create(
+    client: &mut BlockingClient,
+    cluster: PublicKey,
+    role: Role,
+    valid_s: u32,
+    machines: u32,
+) -> anyhow::Result<(String, Vec<String>)> {
+    let secret = random::bytes()?;
+    let members = client.show_members(&pb::ShowMembersRequest {})?.members;
+    let controllers: Vec<String> = members.into_iter().map(|member| member.address).collect();
+    let act = match machines {
+        1 => Act::Invite { secret: digest_of(&secret), role, valid_s },
+        _ => Act::InviteMany { secret: digest_of(&secret), role, valid_s, machines },
+    };
+    membership::change(client, &act)?;
+
+    if are_all_loopback(&controllers) {
+        complain(&loopback_warning(&controllers));
+    }
+    let prefix = match role {
+        Role::Controller => FOR_CONTROLLER,
+        Role::Apart => FOR_APART,
+        Role::Provider | Role::Submit => "",
+    };
+    let invitation = Invitation { controllers, cluster, secret };
+    Ok((format!("{prefix}{}", invitation.to_text()), invitation.controllers))
 }
 
 fn digest_of(secret: &[u8]) -> Digest {
@@ -187,7 +224,7 @@ fn loopback_warning(addresses: &[String]) -> String {
     format!(
         "gpun invite: the controller accepts connections only from this machine. To admit others, set its network \
          address in gpunion.toml, such as\n\n  [controller]\n  link_address = \"10.0.0.5:{port}\"\n\nthen run \
-         `gpun down --keep-jobs` and `gpun up`, and invite again.{hint}"
+         `gpun down --keep-jobs` and `gpun up`, and invite again.{hint} For a lab's machines, `gpun up --lab NAME` does all that."
     )
 }
 

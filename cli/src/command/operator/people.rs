@@ -17,6 +17,8 @@ use gpun_proto::{
     pb::{self, ListedPerson, depot_ask::Ask},
 };
 
+use gpun_proto::core::{desks::OWN_USER_IDS, machine::is_name};
+
 use crate::{
     catalog::examples,
     controller,
@@ -168,9 +170,14 @@ fn note(person: &ListedPerson) -> String {
 
 fn rename(old: &str, new: &str, out: &mut Out) -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "only root can rename a person: use sudo");
-    let uid = crate::people::uid_of(new);
-    let uid = uid.with_context(|| format!("this machine has no user {new}: rename the account first"))?;
     let known = list(old)?.people;
+    // Somebody who has only signed in at desks has no account to rename.
+    let own_id = known.iter().map(|person| person.uid).find(|uid| OWN_USER_IDS.contains(uid));
+    if own_id.is_some() {
+        ensure!(is_name(new) && list(new)?.people.is_empty(), "{new} is taken or no valid name: choose another");
+    }
+    let uid = own_id.or_else(|| crate::people::uid_of(new));
+    let uid = uid.with_context(|| format!("this machine has no user {new}: rename the account first"))?;
     let former = known.iter().find(|person| person.name == old && person.uid == uid);
     ensure!(former.is_some() || known.is_empty(), "{old} never had the user id of {new}, {uid}: see `gpun people`");
     act(&Act::ChangePerson { uid, name: old.to_owned(), change: PersonChange::RenameTo(new.to_owned()) })?;
@@ -186,7 +193,9 @@ fn rename(old: &str, new: &str, out: &mut Out) -> anyhow::Result<()> {
         let accounts = printable(&former.accounts.join(",")).to_string();
         out.line(&format!("Associations belong to a name: run `sacctmgr add user {new} account={accounts}`."));
     }
-    print_missing_folders(uid, out)?;
+    if own_id.is_none() {
+        print_missing_folders(uid, out)?;
+    }
     print_operator_hint(&[old], out)
 }
 

@@ -5,9 +5,10 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path, thread, time::Duration};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_compat::slurmconf::Imported;
+use gpun_proto::core::machine::is_name;
 
 use crate::{
     catalog::examples,
@@ -17,10 +18,11 @@ use crate::{
         daemon::{self, Daemon},
         first_policy,
         folder::{self, Folder, write_programs},
-        imported_keys,
+        imported_keys, lab_cluster, membership,
         nodefile::{self, NodeSize, NodeTemplate, split_files},
-        service, slurmconf,
+        service, settings, slurmconf,
         start::{self, start_locked},
+        stop,
     },
     out::{Out, complain},
 };
@@ -35,6 +37,7 @@ pub use crate::former::command::up::*;
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun up", "this machine as a cluster of one node"),
+    ("gpun up --lab vision", "the first of a lab's machines; prints the command for the others"),
     ("gpun up --nodes 4 --cpus 64 --mem 64000 --gres gpu:a100:4", "four virtual nodes to try things on"),
     ("gpun up --gres gpu:a100:4:/dev/nvidia[0-3]", "this machine with these GPUs"),
     ("gpun up --dir /tmp/c --nodes 2", "a second cluster; GPUN_DIR=/tmp/c selects it"),
@@ -43,6 +46,13 @@ pub use crate::former::command::up::*;
 pub struct Options {
     #[command(flatten)]
     dir: Folder,
+    /// Start a lab's own cluster with this name. It listens on the network, and each account on the machines that join
+    /// it can submit jobs there
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["import", "stay", "json"])]
+    lab: Option<String>,
+    /// The name or address by which the lab's other machines reach this one (default: that of its default route)
+    #[arg(long, value_name = "HOST[:PORT]", requires = "lab")]
+    address: Option<String>,
     /// Start virtual nodes n1 to nN instead of one node for this machine
     #[arg(long, value_name = "N")]
     nodes: Option<String>,
@@ -78,7 +88,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         }
         import_config(Path::new(conf), &dir)?;
     }
+    if let Some(lab) = &args.lab {
+        ensure!(is_name(lab), "--lab: {lab:?} is not a valid name: use letters, digits, '-', '_' and '.'");
+        ensure!(membership::controllers(&dir)?.is_none(), "this machine has joined a cluster: run `gpun leave` first");
+    }
     prepare_folder(&dir, &template, &host)?;
+    if let Some(lab) = &args.lab {
+        prepare_lab(&dir, lab, args.address.as_deref(), &host)?;
+    }
 
     // Virtual nodes are only for experiments, so they get no policy, and the slow trial of a checkpoint is skipped.
     let has_real_node = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
@@ -95,10 +112,35 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     if args.stay {
         supervise(&dir, &host)?;
+    } else if service::exists(&dir) && args.lab.is_some() {
+        service::enable().context("the cluster is running, but will not restart after a reboot")?;
     } else if service::exists(&dir) {
         service::start_if_enabled()?;
     }
+    if args.lab.is_some() {
+        lab_cluster::install_commands(&dir, &crate::command::SLURM_NAMES);
+        super::invite::invite_lab(&dir, out)?;
+    }
     Ok(status)
+}
+
+/// Makes the configuration in `dir` that of a lab. Daemons that run with another one are stopped; their jobs continue.
+fn prepare_lab(dir: &Path, lab: &str, address: Option<&str>, host: &str) -> anyhow::Result<()> {
+    let config_file = dir.join(cluster::CONFIG_FILE);
+    let old = fs::read_to_string(&config_file).with_context(|| format!("cannot read {}", config_file.display()))?;
+    let mut new = lab_cluster::configure(&old, address, host)
+        .with_context(|| format!("cannot adapt {}", config_file.display()))?;
+    // A cluster that has run keeps its name.
+    if !dir.join("state").exists() {
+        new = new.replacen("name = \"gpunion\"", &format!("name = \"{}\"", lab.to_lowercase()), 1);
+    }
+    if new != old {
+        settings::check_text(&new)?;
+        let _lock = daemon::wait_for_lock(dir)?;
+        stop::stop(dir)?;
+        folder::write_whole(&config_file, &new).with_context(|| format!("cannot write {}", config_file.display()))?;
+    }
+    Ok(())
 }
 
 /// Returns whether a configuration preempts by quality of service, and does not enforce who may use which.

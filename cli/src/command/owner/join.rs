@@ -8,13 +8,13 @@
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{self, Read, Write},
     net::{SocketAddr, TcpListener},
     path::Path,
     time::Duration,
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use gpun_host::{
     file,
@@ -35,10 +35,10 @@ use crate::{
         checks, controllers, daemon, first_policy,
         folder::{self, Folder},
         imported_keys::{self, ImportedKey},
-        lab,
+        lab, lab_cluster,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, NodeSize, NodeTemplate, split_files},
-        service, settings, slurmconf, start, stop,
+        reach, service, settings, slurmconf, start, stop,
     },
     out::{Out, complain},
     people,
@@ -52,8 +52,8 @@ pub use crate::former::command::join::*;
 /// Jobs can start here at once. `gpun drain --now` takes the machine back at any time, and `gpun leave` removes it from
 /// the cluster. The service is enabled, so the node restarts after a reboot.
 ///
-/// With an invitation that begins with apart@, the machine takes only sealed jobs, which cannot reach its files, users
-/// or services. With any other invitation, guests run under their own user ids, and need the same home folders here as
+/// With an invitation that begins with apart@, guests' jobs are sealed, and cannot reach the machine's files, users
+/// or services. Its own accounts can submit jobs after `gpun signin`. With any other invitation, guests run under their own user ids, and need the same home folders here as
 /// on the machine where they submit.
 ///
 /// With an invitation from `gpun invite --controller`, the machine also runs a controller. If it is already a node, it
@@ -102,12 +102,15 @@ What this opens to the cluster:
 
 /// Replaces [`SHARED_MACHINE_NOTE`] on a machine that takes only sealed jobs.
 const APART_MACHINE_NOTE: &str = "
-This machine is apart: it takes only sealed jobs, regardless of the cluster's settings.
+This machine is apart: it takes only sealed jobs from elsewhere, regardless of the cluster's settings.
   Guests run under user ids that nobody has here, and cannot see this machine's files.
   They can reach the internet, but not this machine, its subnets or private addresses.
   They share its kernel and its GPU driver with you.
 `gpun policy edit` sets hours, caps and who may run jobs.
 ";
+
+const SIGN_IN_NOTE: &str = "To submit jobs from here, each user runs `gpun signin`.\n";
+const OPEN_SIGN_IN_NOTE: &str = "Each account here can now submit jobs, with sbatch or srun.\n";
 
 /// Warns that imported programs cannot use all commands that they could under Slurm.
 const LENT_HOOKS_NOTE: &str = "gpun join: this is a lent machine, so its health check, prolog and epilog \
@@ -177,13 +180,19 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     folder::write_programs(&dir, &name, &crate::command::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
-    if becomes_plain_node {
+    let is_lab_cluster = kind == InvitationKind::Apart && has_open_sign_in(&dir);
+    if is_lab_cluster {
+        lab_cluster::install_commands(&dir, &crate::command::SLURM_NAMES);
+    } else if becomes_plain_node {
         comment_on_lab(args, &dir, out);
     }
     if !args.json {
         match controller_number {
             Some(number) => controllers::say_added(&dir, number, out),
-            None if kind == InvitationKind::Apart => out.text(APART_MACHINE_NOTE),
+            None if kind == InvitationKind::Apart => {
+                out.text(APART_MACHINE_NOTE);
+                out.text(if is_lab_cluster { OPEN_SIGN_IN_NOTE } else { SIGN_IN_NOTE });
+            }
             None => out.text(SHARED_MACHINE_NOTE),
         }
     }
@@ -264,6 +273,11 @@ fn import_node<'a>(conf: &Path, name: &'a str) -> anyhow::Result<NewNode<'a>> {
     Ok(NewNode { name, table: imported.nodes_toml(), imported_keys: imported.machine })
 }
 
+fn has_open_sign_in(dir: &Path) -> bool {
+    let ask = |client: &mut _| crate::controller::show_cluster(client).is_ok_and(|view| view.settings.open_sign_in);
+    reach::ask_briefly(dir, ask).unwrap_or(false)
+}
+
 /// Warns of an unknown lab, or says what a machine without one forgoes.
 fn comment_on_lab(args: &Options, dir: &Path, out: &mut Out) {
     match &args.lab {
@@ -317,13 +331,15 @@ fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_
     let config_file = dir.join(cluster::CONFIG_FILE);
     folder::write_whole(&config_file, &config).with_context(|| format!("cannot write {}", config_file.display()))?;
     // This file comes last, because its presence means that the machine has joined.
-    folder::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?;
+    let other_addresses = invitation.controllers.iter().filter(|address| !joined.addresses.contains(address));
+    let addresses: Vec<&str> = joined.addresses.iter().chain(other_addresses).map(String::as_str).collect();
+    folder::write_whole(&dir.join(JOINED_FILE), &addresses.join("\n"))?;
     Ok(())
 }
 
 /// Records in `gpund.toml` that the machine is apart, if it is. Unless the file names owners already, the user who ran
 /// `sudo` becomes the owner.
-fn write_machine_settings(dir: &Path, kind: InvitationKind) -> std::io::Result<()> {
+fn write_machine_settings(dir: &Path, kind: InvitationKind) -> io::Result<()> {
     let new_owners = if folder::machine_key(dir, "owners").is_none() { sudo_users_group() } else { None };
     if kind == InvitationKind::Apart {
         folder::set_machine_key(dir, "apart", &true.into())?;
@@ -462,16 +478,29 @@ fn redeem(invitation: &Invitation, kind: InvitationKind, name: &str, key: Public
     }
 }
 
+fn explain_connection(error: &io::Error, address: &str) -> anyhow::Error {
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, TimedOut};
+    if !matches!(error.kind(), ConnectionRefused | HostUnreachable | TimedOut) {
+        return anyhow!("cannot connect: {error}");
+    }
+    let [ufw, firewalld] = lab_cluster::firewall_commands(address.rsplit(':').next().unwrap_or_default());
+    anyhow!(
+        "cannot connect: {error}. If that machine and its controller are running, a firewall is in the way. Open the \
+         port there, and run this command again:\n  with ufw:        {ufw}\n  with firewalld:  {firewalld}"
+    )
+}
+
 /// Sends the request to one controller, and returns its answer.
 fn send_request(invitation: &Invitation, address: &str, request: &pb::Join) -> anyhow::Result<pb::Joined> {
-    let mut connection = Err(std::io::Error::other("cannot resolve the host name"));
+    let mut connection =
+        Err(io::Error::other("cannot resolve the host name: replace it in the invitation by that machine's address"));
     for resolved in getent::addresses(address) {
         connection = dial_to_join(invitation.cluster, &resolved.to_string(), CONNECT_TIMEOUT);
         if connection.is_ok() {
             break;
         }
     }
-    let mut stream = connection.context("cannot connect")?;
+    let mut stream = connection.map_err(|error| explain_connection(&error, address))?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.write_all(&frame(request))?;
 

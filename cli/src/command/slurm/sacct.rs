@@ -244,10 +244,10 @@ fn selected_users(options: &Options) -> Vec<String> {
         return Vec::new();
     }
     if !options.users.is_empty() {
-        return options.users.clone();
+        return crate::desk::cluster_users(options.users.clone());
     }
-    let caller = nix::unistd::Uid::effective();
-    if options.jobs.is_some() || caller.is_root() { Vec::new() } else { vec![caller.to_string()] }
+    let caller = crate::desk::own_uid();
+    if options.jobs.is_some() || caller == 0 { Vec::new() } else { vec![caller.to_string()] }
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ pub fn run(args: &[String]) -> u8 {
         return slurm::print(&text_for_steps.unwrap_or_else(|| list(topic)));
     }
     // The controller filters by user, because only it can resolve their names.
-    let users = std::mem::take(&mut options.users);
+    let users = crate::desk::cluster_users(std::mem::take(&mut options.users));
     slurm::iterate(options.iterate_s, &zone, |out| print_once(&options, &users, &zone, out))
 }
 
@@ -94,7 +94,7 @@ fn print_steps(
         _ => selectors,
     };
     let mut records = steps::of_running(client, jobs, users)?;
-    let own_uid = nix::unistd::Uid::effective().as_raw();
+    let own_uid = crate::desk::own_uid();
     records.retain(|record| if record.view.job.owner.uid == own_uid { !options.not_me } else { !options.me });
     let cluster = controller::show_cluster(client)?;
     let display = Display::new(&cluster, slurm::now_ms(), zone);
@@ -128,7 +128,7 @@ fn print_jobs(
         && options.clusters.is_none()
         && options.document.is_none();
     let cluster = if has_default_columns { None } else { Some(controller::show_cluster(client)?) };
-    let caller = Caller { uid: nix::unistd::Uid::effective().as_raw(), users: &[] };
+    let caller = Caller { uid: crate::desk::own_uid(), users: &[] };
     let mut listing = Listing::new(options, caller);
     if options.by_partition {
         let (priorities, _weights) = controller::list_priorities(client)?;

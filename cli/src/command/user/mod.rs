@@ -10,6 +10,7 @@ pub(super) mod publish;
 pub(super) mod rehearse;
 pub(super) mod restore;
 pub(super) mod session;
+pub(super) mod signin;
 pub(super) mod ssh;
 pub(super) mod ssh_config;
 pub(super) mod token;

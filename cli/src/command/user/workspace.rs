@@ -128,7 +128,7 @@ impl Whose {
                 Some(uid.with_context(|| format!("--user: there is no user {user:?}"))?)
             }
             None if self.all => None,
-            None => Some(nix::unistd::geteuid().as_raw()),
+            None => Some(crate::desk::own_uid()),
         };
         match with_depot(|depot| Ok(request(depot, DepotUsers { uid })?)).map_err(DepotError::from) {
             Err(DepotError::Denied(_)) if self.all || self.user.is_some() => {

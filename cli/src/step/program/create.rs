@@ -76,7 +76,8 @@ impl ProgramPart {
         let mut waited = Duration::ZERO;
         loop {
             let refusal = match call_create_step(&mut client, &message)? {
-                create_step_reply::Result::Made(step) => {
+                create_step_reply::Result::Made(mut step) => {
+                    step.environment = crate::desk::trusted_variables(step.environment);
                     if waited > CREATED_NOTICE_DELAY && !options.job.quiet {
                         complain(&format!("srun: Step created for StepId={job}.{}", step.step));
                     }

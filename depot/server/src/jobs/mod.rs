@@ -203,6 +203,7 @@ impl JobFiles {
             umask: job.spec.umask.unwrap_or(0o022),
             label,
             appends: job.spec.open_mode == Some(OpenMode::Append),
+            desk: crate::desks::name(job.desk()),
         });
     }
 
@@ -235,6 +236,11 @@ impl JobFiles {
     /// Returns the job's id as `squeue` shows it. That is empty if the record knows nothing of the job.
     pub fn label(&self) -> &str {
         self.record.label()
+    }
+
+    /// See [`crate::desks::name`].
+    pub fn desk(&self) -> &str {
+        self.record.desk()
     }
 
     pub fn record_age(&self) -> Duration {

@@ -159,6 +159,9 @@ pub struct HomeRecord {
     /// The job has `--open-mode=append`.
     #[prost(bool, tag = "4")]
     pub appends: bool,
+    /// See [`crate::desks::name`].
+    #[prost(string, tag = "5")]
+    pub desk: String,
 }
 
 /// The progress of one stream on its way home.
@@ -304,6 +307,10 @@ impl JobRecord {
 
     pub fn label(&self) -> &str {
         self.home.as_ref().map_or("", |home| &home.label)
+    }
+
+    pub fn desk(&self) -> &str {
+        self.home.as_ref().map_or("", |home| &home.desk)
     }
 
     pub fn workspace(&self) -> &str {

@@ -271,12 +271,13 @@ impl JobFiles {
         has_gaps: bool,
     ) -> Result<(), DepotError> {
         let results = self.record.snapshot.as_ref().map_or(&self.record.base, |snapshot| &snapshot.results);
+        let folder = crate::desks::folder_key(self.desk(), Path::new(&job.spec.work_dir));
         let history = DeliveryHistory {
             record: &self.record,
             diversions: Diversions::new(&self.record.diversions),
             base: by_path(&*self.lists().get(&self.record.base)?),
             results: by_path(&*self.lists().get(results)?),
-            returned: by_path(&returned::paths_below(&self.store, self.key.uid, Path::new(&job.spec.work_dir))?),
+            returned: by_path(&returned::paths_below(&self.store, self.key.uid, &folder)?),
             has_gaps,
         };
         let paths: BTreeSet<Vec<u8>> = before.keys().chain(copy.keys()).cloned().collect();

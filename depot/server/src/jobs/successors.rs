@@ -49,7 +49,8 @@ impl JobFiles {
         let remaining = list::by_path(&after);
         let gone = before.entries.iter().filter(|entry| !remaining.contains_key(entry.path.as_slice()));
         let deleted: Vec<Vec<u8>> = gone.map(|entry| diversions.home_path(&entry.path)).collect();
-        Ok(returned::remember(&self.store, self.key.uid, Path::new(self.record.workspace()), &written, &deleted)?)
+        let folder = crate::desks::folder_key(self.desk(), Path::new(self.record.workspace()));
+        Ok(returned::remember(&self.store, self.key.uid, &folder, &written, &deleted)?)
     }
 
     /// Keeps the sync agent's lines on the files that a copy of the workspace lacks, for the job's last lines.

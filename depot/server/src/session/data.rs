@@ -30,7 +30,7 @@ impl Session<'_> {
     fn data_record(&mut self, folder: &DepotFolder) -> Result<DataRecord, DepotError> {
         let uid = self.caller.uid();
         self.begin_upload(uid);
-        let record = DataRecord::of(&self.depot.store, uid, &folder.path);
+        let record = DataRecord::of(&self.depot.store, uid, &self.folder_key(&folder.path));
         if !record.exists() {
             self.depot.charge(uid, 2 * BLOCK_BYTES, RECORD_OVERDRAFT_BYTES)?;
         }

@@ -4,10 +4,11 @@ use gpun_core::{
     State,
     authz::{Call, Denial, Grant, Subject, authorize},
 };
-use gpun_depot::error::DepotError;
+use gpun_depot::{error::DepotError, list};
 use gpun_proto::pb::depot_ask::Ask;
 
 use super::{Session, SessionScope, upload::Upload};
+use crate::{desks, jobs::JobFiles};
 
 /// Returns the row of the table that applies to a request.
 fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
@@ -93,6 +94,18 @@ impl Session<'_> {
             Err(denial @ Denial::RemovedMachine) => Err(DepotError::Unavailable(denial.explain(&self.caller, call))),
             Err(denial) => Err(DepotError::Denied(denial.explain(&self.caller, call))),
         }
+    }
+
+    /// Returns false if the caller is at a desk, and her account there has not submitted the job of these files.
+    pub(super) fn reaches(&self, files: &JobFiles) -> bool {
+        self.caller.desk_account().is_none() || files.desk() == desks::name(self.caller.desk_account())
+    }
+
+    /// Returns the key of the records about one of the caller's folders.
+    pub(super) fn folder_key(&self, folder: &[u8]) -> Vec<u8> {
+        desks::folder_key(&desks::name(self.caller.desk_account()), list::as_path(folder))
+            .into_os_string()
+            .into_encoded_bytes()
     }
 
     /// Returns whether the caller may fetch and deposit the files of that node's jobs.

@@ -2,11 +2,15 @@
 
 use std::{
     fs, io,
-    path::PathBuf,
     time::{Duration, Instant},
 };
 
-use gpun_core::{Digest, JobId, State, depot::DepotEvent, job::Job};
+use gpun_core::{
+    Digest, JobId, State,
+    authz::{ASK_ELSEWHERE, is_within_reach},
+    depot::DepotEvent,
+    job::Job,
+};
 use gpun_depot::{
     KEPT_DAYS,
     client::name,
@@ -27,6 +31,7 @@ use prost::Message;
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::{
+    desks,
     disk::account::Demand,
     images,
     jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
@@ -89,8 +94,9 @@ impl Session<'_> {
     pub(super) fn latest_list(&mut self, folder: &[u8]) -> Option<Digest> {
         let uid = self.caller.uid();
         self.begin_upload(uid);
-        self.folder = Some(list::as_path(folder).to_owned());
-        let latest = self.depot.store.latest(uid, folder);
+        let folder = self.folder_key(folder);
+        self.folder = Some(list::as_path(&folder).to_owned());
+        let latest = self.depot.store.latest(uid, &folder);
         // The client sends only what this list lacks. The new file time keeps the collector from removing the rest.
         touch(&latest).and_then(|()| name(&fs::read(latest)?)).ok()
     }
@@ -105,7 +111,7 @@ impl Session<'_> {
         let pin = store.pin(uid, list_name);
         in_folder(&pin, || file::replace_unsynced(&pin, b"", 0o600))?;
         store.check_contents(uid, &read_list(&store.file(uid, list_name))?)?;
-        let latest = store.latest(uid, &enter.folder);
+        let latest = store.latest(uid, &self.folder_key(&enter.folder));
         Ok(in_folder(&latest, || file::replace_unsynced(&latest, &enter.list, 0o600))?)
     }
 
@@ -113,12 +119,17 @@ impl Session<'_> {
     pub(super) fn own_job(&self, state: &State, job_id: u32) -> Result<JobKey, DepotError> {
         let uid = self.caller.uid();
         if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid == uid && job.spec.is_sealed()) {
+            if !is_within_reach(&self.caller, job) {
+                return Err(denied(&format!("job {job_id} was not submitted from this account: {ASK_ELSEWHERE}")));
+            }
             return Ok(JobKey::of(job));
         }
         let stored = self.depot.jobs.keys_of(uid)?.into_iter().rfind(|key| key.id.0 == job_id);
         match stored {
             // A record of version 20 does not say where the job's folder is.
-            Some(key) if self.depot.jobs.with(key, |files| Ok(!files.label().is_empty()))? => Ok(key),
+            Some(key) if self.depot.jobs.with(key, |files| Ok(!files.label().is_empty() && self.reaches(files)))? => {
+                Ok(key)
+            }
             _ => Err(no_such_job(&job_id.to_string())),
         }
     }
@@ -208,6 +219,9 @@ impl Session<'_> {
         let mut tasks = Vec::new();
         let mut bytes = 0;
         for job in state.ported(node, self.caller.uid()) {
+            if !is_within_reach(&self.caller, job) {
+                continue;
+            }
             let taken = if job.delivering_node() == Some(node) {
                 self.take_tasks(state, JobKey::of(job), claimant)
             } else {
@@ -268,7 +282,8 @@ impl Session<'_> {
             _ => {
                 let state = self.depot.cluster.state();
                 let key = self.own_job(&state, job_id)?;
-                state.job(key.id).filter(|job| JobKey::of(job) == key).map(|job| PathBuf::from(&job.spec.work_dir))
+                let job = state.job(key.id).filter(|job| JobKey::of(job) == key);
+                job.map(|job| desks::folder_key(&desks::name(job.desk()), job.spec.work_dir.as_ref()))
             }
         };
         let Some(folder) = folder else { return Ok(FileList::default()) };
@@ -341,8 +356,9 @@ impl Session<'_> {
         }
         let mut statuses = DepotJobStatuses::default();
         for key in keys {
-            let status =
-                self.with_job(&state, key, |files, context| status_if_selected(files, context, key, job_name))?;
+            let status = self.with_job(&state, key, |files, context| {
+                if self.reaches(files) { status_if_selected(files, context, key, job_name) } else { Ok(None) }
+            })?;
             let transfers = [self.depot.upload_queue.of_job(key), self.depot.download_queue.of_job(key)].concat();
             statuses.jobs.extend(status.map(|status| DepotJobStatus { transfers, ..status }));
         }

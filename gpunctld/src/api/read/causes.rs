@@ -74,6 +74,12 @@ fn local_folder(state: &State, job: &Job, why: &Why) -> Option<Cause> {
     if why.nodes_fitting >= why.nodes_needed || !lacks_folder(state, why) {
         return None;
     }
+    if job.desk().is_some() {
+        let spec = &job.spec;
+        let text =
+            format!("{}, so it stays there; to run elsewhere, {}", spec.whereabouts(), spec.ways_to_other_machines());
+        return Some(text_cause(text));
+    }
     Some(text_cause(format!(
         "{}, so it stays there; to run elsewhere, {}; if other nodes have an equal copy, name them: `scontrol update \
          job={} ReqNodeList=NODES`",

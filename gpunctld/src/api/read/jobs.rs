@@ -2,7 +2,11 @@
 
 use std::{sync::Arc, vec};
 
-use gpun_core::{Shared, State, TimeMs, authz::Caller, job::Job};
+use gpun_core::{
+    Shared, State, TimeMs,
+    authz::{Caller, Viewer},
+    job::Job,
+};
 use gpun_proto::{encode, pb};
 use gpun_raft_store::MirrorRead;
 use gpun_sched::Plan;
@@ -51,6 +55,9 @@ impl JobListing {
 
         let mut bytes = 0;
         for mut view in views {
+            if self.caller.desk_account().is_some() {
+                Viewer::new(&self.state, &self.caller).redact_job(&mut view.job);
+            }
             if self.request.long {
                 long_parts::restore_long_parts(&*self.mirror, &mut view.job)?;
             }
@@ -70,7 +77,7 @@ impl JobListing {
         let (filter, unknown_users) = JobFilter::new(request, caller.identity(), users, state)?;
         first_chunk.now_ms = self.now.0;
         first_chunk.unknown_users = unknown_users;
-        first_chunk.is_confined = caller.confined_to().is_some();
+        first_chunk.is_confined = !caller.is_known_person();
         if let Err(denial) = require_a_visible_job(state, caller, &request.jobs) {
             first_chunk.denial = denial.to_string();
         }

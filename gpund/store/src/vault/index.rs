@@ -92,6 +92,14 @@ impl JobIndex {
         indexes.iter().filter_map(|index| index.file_name()?.to_str()?.parse().ok()).collect()
     }
 
+    /// Returns the public names of the checkpoints that the node has stored for a job.
+    pub fn checkpoints(node_dir: &Path, job: u32) -> io::Result<Vec<[u8; 32]>> {
+        match fs::read(node_dir.join(FOLDER).join(job.to_string())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            bytes => Ok(IndexedNames::parse(&bytes?).lists.into_iter().map(Into::into).collect()),
+        }
+    }
+
     /// Returns the folder into which the node's jobs have stored. `None` means that none has, or that it is a bucket.
     pub(crate) fn vault_folder(node_dir: &Path) -> Option<PathBuf> {
         fs::read_link(node_dir.join(FOLDER).join(VAULT_LINK)).ok()

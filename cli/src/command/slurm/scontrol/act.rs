@@ -116,6 +116,12 @@ pub fn apply(action: JobAction, words: &[String]) -> u8 {
     }
     let mut last_error = None;
     for job in &jobs {
+        if matches!(action, JobAction::Requeue { .. })
+            && let Err(error) = crate::desk::allow_again(&mut client, &job.jobs)
+        {
+            complain(&format!("scontrol: error: cannot requeue job {}: {error:#}", job.text));
+            return 1;
+        }
         if let Err(reason) = change_job(&mut client, job, &action.act(job.jobs.clone()), action.doing()) {
             last_error = Some(reason);
         }
@@ -310,7 +316,7 @@ fn update_jobs(
 }
 
 fn caller_owns(client: &mut BlockingClient, jobs: &JobRef) -> bool {
-    let own_uid = nix::unistd::Uid::effective().as_raw();
+    let own_uid = crate::desk::own_uid();
     let listed = controller::list_jobs(client, &controller::request_jobs([jobs]));
     listed.is_ok_and(|listed| listed.jobs.iter().all(|view| view.job.owner.uid == own_uid))
 }

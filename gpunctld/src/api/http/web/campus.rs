@@ -59,6 +59,7 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         partitions: partitions.iter().map(|partition| &partition.name).collect(),
         gpu_kinds: gres.filter_map(|gres| gres.kind.as_ref()).collect(),
         are_all_gpus_apart: are_all_gpus_apart(&state),
+        has_desks: state.nodes().any(|node| node.inventory.apart && !node.dismissed),
         has_presets: !Preset::all(state.settings()).is_empty(),
         has_shell: !["nologin", "false", KEY_SHELL].into_iter().any(shell_is),
         uses_ssh_keys: shell_is(KEY_SHELL),

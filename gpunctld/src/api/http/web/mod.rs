@@ -6,6 +6,7 @@ mod assets;
 mod cache;
 mod campus;
 mod changes;
+mod desks;
 mod files;
 mod gpu_use;
 mod health;
@@ -85,6 +86,8 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/jobs/{id}/cancel", post(jobs::cancel))
         .route("/jobs/{id}/extend", post(jobs::extend))
         .route("/jobs/{id}/notebook", post(notebook_link::open))
+        .route("/sign-ins", get(desks::list).post(desks::confirm))
+        .route("/sign-ins/remove", post(desks::remove))
         .route("/ssh-keys", get(ssh_keys::list).post(ssh_keys::add))
         .route("/ssh-keys/remove", post(ssh_keys::remove))
         .route("/presets", get(notebook::presets))

@@ -31,6 +31,8 @@ pub struct Me<'a> {
     /// The values of KIND in `--gres=gpu:KIND:1`.
     pub gpu_kinds: BTreeSet<&'a String>,
     pub are_all_gpus_apart: bool,
+    /// Whether the cluster has machines on which people can sign in.
+    pub has_desks: bool,
     pub has_presets: bool,
     /// Whether the caller's account lets her type commands.
     pub has_shell: bool,
@@ -349,6 +351,7 @@ mod tests {
             declaration::<Gpu>(),
             declaration::<Node>(),
             declaration::<Campus>(),
+            declaration::<super::super::desks::SignedIn>(),
             declaration::<super::super::ssh_keys::SshKeys>(),
             declaration::<super::super::ssh_keys::ListedKey>(),
             declaration::<super::super::notices::Notices>(),

@@ -213,6 +213,13 @@ impl RecordListing {
         self.request.duplicates && job.earlier_energy_j.is_some()
     }
 
+    fn viewer_at_desk(&self) -> Option<Viewer<'_>> {
+        match &self.visibility {
+            Visibility::Of(caller) if caller.desk_account().is_some() => Some(Viewer::new(&self.state, caller)),
+            _ => None,
+        }
+    }
+
     /// Returns the record, without steps, of a job that has not ended.
     fn live_record(&self, job: &Shared<Job>) -> AttemptRecord {
         let view = job_view(&self.state, &self.plan, job);
@@ -228,7 +235,7 @@ impl RecordListing {
             }
             RecordLocation::Disk { key, has_more } => {
                 let Some(bytes) = history::read_record(&*self.mirror, key)? else { return Ok(None) };
-                if !has_more {
+                if !has_more && self.viewer_at_desk().is_none() {
                     return Ok(Some(bytes));
                 }
                 decode(&bytes).map_err(damaged_record)?
@@ -256,6 +263,9 @@ impl RecordListing {
         }
         if self.hides_earlier_energy(&record.view.job) {
             record.view.job.make_mut().earlier_energy_j = None;
+        }
+        if let Some(viewer) = self.viewer_at_desk() {
+            viewer.redact_job(&mut record.view.job);
         }
         if self.request.long {
             long_parts::restore_long_parts(&*self.mirror, &mut record.view.job)?;

@@ -1,0 +1,87 @@
+//! Makes and ends the bindings of [`crate::desks`].
+
+use super::Applier;
+use crate::{
+    Refusal,
+    desks::{BINDINGS_MAX, Binding, DeskAccount, OWN_USER_IDS, SignIn},
+    machine::is_name,
+};
+
+impl Applier<'_> {
+    pub(super) fn sign_in(&mut self, change: SignIn) -> Result<u32, Refusal> {
+        let binding = match change {
+            SignIn::AsNewPerson(account, name) => {
+                self.check_account(&account)?;
+                Binding::new(account, self.create_person(&name)?, &name, None)
+            }
+            SignIn::Bind(binding) => {
+                self.check_account(&binding.account)?;
+                if self.state.bound_person(&binding).is_none() || self.state.is_barred(binding.uid) {
+                    return Err(Refusal::UnknownRecord { what: format!("user {:.80}", binding.name) });
+                }
+                binding
+            }
+            SignIn::End(account) => match self.state.binding(&account, self.now) {
+                Some(binding) => Binding { expires: Some(self.now), ..binding.clone() },
+                None => return Ok(0),
+            },
+        };
+        let DeskAccount { machine, uid, .. } = binding.account.clone();
+        self.note_bindings_of(&machine);
+        self.state.machines.make_mut().bindings.entry(machine).or_default().insert(uid, binding);
+        Ok(1)
+    }
+
+    fn check_account(&self, account: &DeskAccount) -> Result<(), Refusal> {
+        let DeskAccount { machine, uid, name } = account;
+        if !self.state.machines.is_apart(machine) || *uid == 0 || name.len() > crate::bounds::NAME_MAX {
+            return Err(Refusal::Invalid { what: format!("a sign-in of {name:.80} on {machine:.80}") });
+        }
+        let bound = self.state.machines.bindings.get(machine);
+        if bound.is_some_and(|accounts| accounts.len() >= BINDINGS_MAX && !accounts.contains_key(uid)) {
+            return Err(Refusal::TooLong { what: format!("{BINDINGS_MAX} accounts have signed in on {machine}") });
+        }
+        Ok(())
+    }
+
+    /// Returns the new person's user id. An id's record outlasts its person, so no id is used twice.
+    fn create_person(&mut self, name: &str) -> Result<u32, Refusal> {
+        // Commands take a number for a user id.
+        if !is_name(name) || name.parse::<u32>().is_ok() {
+            return Err(Refusal::Invalid { what: format!("the user name \"{name:.80}\"") });
+        }
+        if self.state.is_name_taken(name) {
+            return Err(Refusal::RecordExists { what: format!("user {name}") });
+        }
+        let last = self.state.machines.user_ids.range(OWN_USER_IDS).next_back();
+        let uid = last.map_or(*OWN_USER_IDS.start(), |(uid, _)| uid + 1);
+        if !OWN_USER_IDS.contains(&uid) {
+            return Err(Refusal::TooLong { what: "the list of people".to_owned() });
+        }
+        self.identify(uid, name);
+        Ok(uid)
+    }
+
+    /// Removes the bindings of the person with this name. She has to confirm each of her accounts again.
+    pub(super) fn unbind_person(&mut self, name: &str) {
+        let is_hers = |binding: &&Binding| {
+            self.state.people_of(binding.uid).iter().any(|one| one.name == name && one.is_called(&binding.name))
+        };
+        let all = self.state.machines.bindings.values().flat_map(|accounts| accounts.values());
+        let accounts: Vec<DeskAccount> = all.filter(is_hers).map(|binding| binding.account.clone()).collect();
+        for DeskAccount { machine, uid, .. } in accounts {
+            self.note_bindings_of(&machine);
+            if let Some(accounts) = self.state.machines.make_mut().bindings.get_mut(&machine) {
+                accounts.remove(&uid);
+            }
+        }
+    }
+
+    /// Marks the node's record as changed too, because its desired document names the bound accounts.
+    fn note_bindings_of(&mut self, machine: &str) {
+        self.dirty.machines = true;
+        if let Some(&id) = self.state.derived.node_names.get(machine) {
+            self.change_node(id, |_| {});
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Binds the accounts of *desks*, which are the machines that are apart, to the cluster's people (ADR 0079).
+//!
+//! The machine's certificate and its kernel say which account calls, and a [`Binding`] says as whom that account may
+//! act. A person who has signed in at a desk needs no account on a controller's machine.
+
+use std::ops::RangeInclusive;
+
+use minicbor::{Decode, Encode};
+
+use crate::{
+    RequestId, State, TimeMs,
+    command::Identity,
+    job::{Job, Owner},
+    people::Person,
+};
+
+/// The user ids of the people who have no account on the controllers. They are above those that SSSD maps, and below
+/// those that systemd reserves.
+pub const OWN_USER_IDS: RangeInclusive<u32> = 2_100_000_000..=2_139_999_999;
+
+/// The most accounts of one machine that have a binding.
+pub(crate) const BINDINGS_MAX: usize = 1000;
+
+/// An account on a desk. Its id and its name mean nothing on any other machine.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[non_exhaustive]
+pub struct DeskAccount {
+    #[n(0)]
+    pub machine: String,
+    #[n(1)]
+    pub uid: u32,
+    #[n(2)]
+    pub name: String,
+}
+
+impl DeskAccount {
+    pub fn new(machine: &str, uid: u32, name: &str) -> Self {
+        Self { machine: machine.to_owned(), uid, name: name.to_owned() }
+    }
+}
+
+impl std::fmt::Display for DeskAccount {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(to, "{} on {}", self.name, self.machine)
+    }
+}
+
+/// Lets an account act as a person. It lapses when the account's id, or the person's, gets another name.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[non_exhaustive]
+pub struct Binding {
+    #[n(0)]
+    pub account: DeskAccount,
+    /// The person's user id in the cluster.
+    #[n(1)]
+    pub uid: u32,
+    /// The person's name at the sign-in.
+    #[n(2)]
+    pub name: String,
+    /// An expired binding is kept, so that its account is not taken for a newcomer's.
+    #[n(3)]
+    pub expires: Option<TimeMs>,
+}
+
+impl Binding {
+    pub fn new(account: DeskAccount, uid: u32, name: &str, expires: Option<TimeMs>) -> Self {
+        Self { account, uid, name: name.to_owned(), expires }
+    }
+}
+
+/// A change of the bindings, which the leader has authorised.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[non_exhaustive]
+pub enum SignIn {
+    /// Creates a person with this name and the next of [`OWN_USER_IDS`], and binds the account to her for good.
+    #[n(0)]
+    AsNewPerson(#[n(0)] DeskAccount, #[n(1)] String),
+    /// Replaces the binding of its account.
+    #[n(1)]
+    Bind(#[n(0)] Binding),
+    /// Lets the account's binding expire now.
+    #[n(2)]
+    End(#[n(0)] DeskAccount),
+}
+
+/// Where a job was submitted, if that was at a desk.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+#[non_exhaustive]
+pub struct DeskOrigin {
+    #[n(0)]
+    pub account: DeskAccount,
+    /// The account's home, which takes the place of the person's.
+    #[n(1)]
+    pub home: String,
+    /// Names the desk's own record of a plain job, without which it starts nothing.
+    #[n(2)]
+    pub permit: Option<RequestId>,
+}
+
+impl Job {
+    pub fn desk(&self) -> Option<&DeskAccount> {
+        self.spec.desk.as_ref().map(|origin| &origin.account)
+    }
+
+    /// Returns the name that the job's user has where she submitted it, which her scripts and paths use.
+    pub fn login_name(&self) -> &str {
+        self.desk().map_or(&self.owner.user, |account| &account.name)
+    }
+}
+
+impl State {
+    /// Returns the last binding of an account, even if that is no longer valid.
+    pub fn last_binding(&self, account: &DeskAccount) -> Option<&Binding> {
+        let binding = self.machines.bindings.get(&account.machine)?.get(&account.uid)?;
+        (binding.account == *account).then_some(binding)
+    }
+
+    /// Returns the binding by which an account may act at the time `now`.
+    pub fn binding(&self, account: &DeskAccount, now: TimeMs) -> Option<&Binding> {
+        self.last_binding(account).filter(|binding| self.is_valid(binding, now))
+    }
+
+    /// Returns all valid bindings, ordered by machine and account.
+    pub fn bindings(&self, now: TimeMs) -> impl Iterator<Item = &Binding> {
+        let all = self.machines.bindings.values().flat_map(|accounts| accounts.values());
+        all.filter(move |binding| self.is_valid(binding, now))
+    }
+
+    fn is_valid(&self, binding: &Binding, now: TimeMs) -> bool {
+        binding.expires.is_none_or(|expires| expires > now.max(self.now())) && self.bound_person(binding).is_some()
+    }
+
+    /// Returns the person of a binding, unless she has left or somebody else has her id.
+    pub fn bound_person(&self, binding: &Binding) -> Option<&Person> {
+        self.present_person(binding.uid).filter(|person| person.is_called(&binding.name) && !person.is_leaving)
+    }
+
+    /// Returns the user id of the person with this name who has no account on the controllers.
+    pub fn own_user_id(&self, name: &str) -> Option<u32> {
+        let mut records = self.machines.user_ids.range(OWN_USER_IDS);
+        records.find(|(_, record)| record.people.iter().any(|person| person.name == name)).map(|(uid, _)| *uid)
+    }
+
+    /// Returns whether the state has a person or a bar with this name.
+    pub fn is_name_taken(&self, name: &str) -> bool {
+        let mut people = self.machines.user_ids.values().flat_map(|record| &record.people);
+        self.machines.bars.contains_key(name) || people.any(|person| person.name == name)
+    }
+
+    /// Returns the accounts of a desk that have files to send or to receive, ordered by their ids there.
+    pub(crate) fn sync_agents_at_desk(&self, machine: &str) -> Vec<Owner> {
+        let bindings = self.machines.bindings.get(machine).into_iter().flat_map(|accounts| accounts.values());
+        let has_work = |binding: &&Binding| {
+            self.is_valid(binding, self.now())
+                && self.ported(machine, binding.uid).any(|job| job.desk() == Some(&binding.account))
+        };
+        let as_owner = |Binding { account, .. }: &Binding| Owner {
+            uid: account.uid,
+            user: account.name.clone(),
+            // The desk looks these up itself.
+            gid: Identity::NOBODY.gid,
+            groups: Vec::new(),
+            group: String::new(),
+            home: String::new(),
+        };
+        bindings.filter(has_work).map(as_owner).collect()
+    }
+}

@@ -1,0 +1,29 @@
+//! The commands and fields of version 34 for desks.
+
+use gpun_core::{
+    Command, Refusal, RequestId, TimeMs,
+    desks::{Binding, DeskAccount, DeskOrigin, SignIn},
+    settings::Settings,
+    spec::JobSpec,
+};
+
+use crate::build::tasks;
+
+pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+    let account = DeskAccount::new("desk", 1005, "ubuntu");
+    let mut origin = DeskOrigin::default();
+    (origin.account, origin.home, origin.permit) = (account.clone(), "/home/ubuntu".into(), Some(RequestId([7; 16])));
+    let sign_ins = [
+        SignIn::AsNewPerson(account.clone(), "anna".into()),
+        SignIn::Bind(Binding::new(account.clone(), 1004, "dora", Some(TimeMs(9)))),
+        SignIn::End(account),
+    ];
+    let settings = Box::new(Settings { open_sign_in: true, ..Settings::default() });
+    let mut commands = Vec::from(sign_ins.map(|change| Command::SignIn(Box::new(change))));
+    commands.push(submit(215, JobSpec { desk: Some(Box::new(origin)), ..tasks(1) }));
+    commands.push(Command::Configure { settings, partitions: Vec::new() });
+    for command in &commands {
+        assert_eq!([33, 34].map(|version| command.clone().lower_to(version)), [Err(Refusal::Upgrading), Ok(())]);
+    }
+    commands
+}

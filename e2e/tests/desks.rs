@@ -1,0 +1,193 @@
+//! Follows the guide for a lab on three machines with their own accounts, homes and addresses, and then tries what the
+//! guide leaves out. The checks share the cluster, and each leaves all machines running and lent.
+
+use std::fs;
+
+use gpun_e2e::{
+    COUNT, User, assert_counted,
+    gpus::{build_hardware, gpu},
+    guide::{CLONE, GuideMachines, LOAD_DRIVER},
+    program, small_image,
+};
+
+/// The default image needs the internet.
+const SEALED: &str = "--workspace=sync --container-image=/usr/share/doc/e.tar";
+
+struct Lab(GuideMachines);
+
+impl Lab {
+    /// Runs a line that must succeed. `who` is `USER@MACHINE`.
+    #[track_caller]
+    fn sh(&self, who: &str, line: &str) -> String {
+        let (user, machine) = who.split_once('@').unwrap();
+        self.0.run(machine, user, line)
+    }
+
+    #[track_caller]
+    fn refuses(&self, who: &str, line: &str, why: &str) {
+        let printed = self.sh(who, &format!("if {line}; then exit 1; fi"));
+        assert!(printed.contains(why), "{line}: {printed}");
+    }
+
+    fn sbatch(&self, who: &str, options: &str, script: &str) -> u32 {
+        let printed = self.sh(who, &format!("sbatch --parsable --mem=100M {options} --wrap '{script}'"));
+        printed.lines().last().unwrap().parse().unwrap()
+    }
+
+    fn wait(&self, who: &str, condition: &str) {
+        self.sh(who, &format!("until {condition}; do sleep 0.1; done"));
+    }
+
+    fn wait_state(&self, job: u32, state: &str) {
+        self.wait("root@ws1", &format!("squeue -h -t all -j {job} -o '%T %N' | grep -q '^{state}'"));
+    }
+}
+
+#[test]
+fn a_lab_starts_with_three_commands_and_its_people_work_at_their_desks() {
+    let names = ["ws1", "ws2", "ws3"];
+    let hardware = build_hardware(&[0, 1, 2].map(|index| (names[index], "", gpu("A100", 128, index as u32, 1))));
+    let mut machines = GuideMachines::new(&names, LOAD_DRIVER);
+    let folders = &machines.folders;
+    folders.sh(User::Root, &format!("'{CLONE}/e2e/guides/prepare-lab' {:?} {:?}", program("."), hardware.path()));
+    fs::copy(small_image(folders), folders.work().join("doc/e.tar")).unwrap();
+    let guide = fs::read_to_string(format!("{CLONE}/docs/guides/share-your-lab.md")).unwrap();
+    let different = machines.follow(
+        &guide
+            .replace("--wait --workspace=sync", &format!("--quiet --wait {SEALED}"))
+            .replace("Submitted batch job 3\n", ""),
+    );
+    assert!(different.is_empty(), "these commands print something else than the guide shows: {different:#?}");
+
+    let lab = Lab(machines);
+    a_job_in_place_is_what_it_is_elsewhere(&lab);
+    a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(&lab);
+    an_account_reaches_only_what_it_has_submitted(&lab);
+    results_reach_a_desk_that_was_off_while_its_job_moved(&lab);
+    a_controller_cannot_choose_files_or_enter_a_job(&lab);
+    a_sign_in_ends(&lab);
+}
+
+fn a_job_in_place_is_what_it_is_elsewhere(lab: &Lab) {
+    // The controller's own machine takes all variables from the controller.
+    let options = "-W -a 3 -J 'a b' -c 1 -t 5 --gres=gpu:1 -o %u-%x-%2a.out";
+    let [on_controller, at_desk] = ["ben@ws1", "ben@ws3"].map(|who| {
+        lab.sbatch(
+            who,
+            options,
+            "env | cut -d= -f1 | sort; srun printenv USER HOME SLURM_JOB_NAME; echo $SLURM_JOB_NAME",
+        );
+        let of_srun =
+            lab.sh(who, "srun --mem=100M env | cut -d= -f1 | sort; salloc -Q --mem=100M env | cut -d= -f1 | sort");
+        lab.sh(who, "cat 'ben-a b-03.out'") + &of_srun
+    });
+    assert_eq!(at_desk, on_controller);
+
+    let printed = lab.sh(
+        "ubuntu@ws3",
+        "gpun session start --mem=100M; gpun ssh $(squeue -h --me -o %i) id -un
+         squeue -h --me -o %u; squeue -h -u $USER -o %u; sacct -nXP -o user; scancel --me",
+    );
+    assert!(printed.ends_with("ubuntu\nanna\nanna\nanna\n"), "{printed}");
+    lab.refuses("frank@ws2", "sbatch -w ws3 --wrap true", "uses your account and files on ws2");
+}
+
+fn a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(lab: &Lab) {
+    let job = lab.sbatch("gita@ws3", "-o count", COUNT);
+    lab.wait("gita@ws3", "grep -sqx 3 count");
+    lab.sh("root@ws3", "gpun drain --now");
+    lab.wait_state(job, "PENDING");
+    lab.wait("gita@ws3", &format!("gpun why {job} | grep -q 'add --workspace=sync'"));
+    lab.sh("root@ws3", "gpun resume");
+    lab.wait_state(job, "RUNNING");
+    lab.sh("gita@ws3", "touch stop");
+    lab.wait_state(job, "COMPLETED");
+    assert_counted(&lab.sh("gita@ws3", "cat count"));
+
+    lab.sh("gita@ws3", &format!("rm count; scontrol requeue {job}; scontrol update job={job} starttime=now"));
+    lab.wait("gita@ws3", "grep -sqx 'last 0' count");
+    lab.wait_state(job, "COMPLETED");
+    lab.sh("root@ws1", &format!("scontrol requeue {job}; scontrol update job={job} starttime=now"));
+    lab.wait_state(job, "FAILED");
+    assert!(lab.sh("gita@ws3", &format!("gpun why {job}")).contains("already run to its end"));
+}
+
+fn an_account_reaches_only_what_it_has_submitted(lab: &Lab) {
+    let of_gita = lab.sbatch("gita@ws3", "-H", "true");
+    lab.sh("ben@ws1", "mkdir p; cd p; echo secret > file");
+    let of_ben = lab.sbatch("ben@ws1", &format!("-H {SEALED}"), "true");
+    for (who, job) in [("frank@ws2", of_gita), ("ben@ws3", of_ben)] {
+        for command in ["scancel", "scontrol release", "scontrol write batch_script"] {
+            lab.refuses(who, &format!("{command} {job}"), "only the jobs that it has submitted");
+        }
+    }
+    lab.refuses("ben@ws3", &format!("gpun workspace pull {of_ben}"), "not submitted from this account");
+    lab.refuses("ubuntu@ws2", "sbatch --wrap true", "run `gpun signin`");
+    lab.refuses("ubuntu@ws2", "gpun signin --as gita", "already has a user gita");
+    lab.sh("root@ws1", &format!("scancel {of_gita} {of_ben}"));
+}
+
+fn results_reach_a_desk_that_was_off_while_its_job_moved(lab: &Lab) {
+    lab.sh("root@ws1", "gpun drain");
+    let script = "echo begun; until [ -e /tmp/stop ]; do sleep 0.1; done; echo done > moved";
+    let job = lab.sbatch(
+        "frank@ws2",
+        &format!("-x ws2 -o moved.out {SEALED}"),
+        &format!("trap \"touch /tmp/stop\" USR1; {script}"),
+    );
+    lab.wait("frank@ws2", "grep -sq begun moved.out");
+    lab.sh("root@ws2", "gpun down");
+    lab.sh("root@ws1", "gpun resume");
+    lab.sh("root@ws3", "gpun drain --now");
+    lab.wait_state(job, "RUNNING ws1");
+    lab.wait("root@ws1", &format!("scancel -b -s USR1 {job}; ! squeue -h -j {job} -t running | grep -q ."));
+    lab.sh("root@ws2", "gpun up");
+    lab.sh("root@ws3", "gpun resume");
+    lab.wait("frank@ws2", "grep -sqx done moved");
+    assert_eq!(lab.sh("frank@ws2", "grep -c begun moved.out; stat -c %U moved"), "1\nfrank\n");
+}
+
+/// The controller's root stands in for a controller that lies. `gpund/src/desk/launch.rs` has the other lies.
+fn a_controller_cannot_choose_files_or_enter_a_job(lab: &Lab) {
+    lab.sh("frank@ws2", "mkdir ~/private; echo mine > ~/private/file");
+    for (options, change) in [
+        ("", "stdout=/home/frank/private/file"),
+        ("", "workdir=/home/frank/private"),
+        (SEALED, "stdout=/home/frank/private/file"),
+    ] {
+        let job = lab.sbatch("frank@ws2", &format!("-H {options}"), "echo theirs | tee file");
+        lab.refuses("frank@ws2", &format!("scontrol update job={job} {change}"), "submit it again");
+        lab.sh("root@ws1", &format!("scontrol update job={job} {change}; scontrol release {job}"));
+        lab.wait(
+            "frank@ws2",
+            &format!("gpun why {job} | grep -Eq 'not the one that it was submitted with|has not named'"),
+        );
+        assert_eq!(lab.sh("frank@ws2", "cat ~/private/*"), "mine\n");
+    }
+    let job = lab.sbatch("frank@ws2", "", "sleep 600");
+    lab.wait_state(job, "RUNNING");
+    for line in [format!("srun --overlap --jobid={job} true"), format!("gpun ssh {job} true")] {
+        lab.refuses("root@ws1", &line, "only its own account");
+    }
+    lab.sh("frank@ws2", &format!("scancel {job}"));
+}
+
+fn a_sign_in_ends(lab: &Lab) {
+    lab.sh("gita@ws3", "gpun signout");
+    lab.sh("root@ws1", "gpun people revoke anna; gpun bar ben; gpun bar --lift ben");
+    for who in ["gita@ws3", "ubuntu@ws3", "ben@ws3"] {
+        lab.refuses(who, "sbatch --wrap true", "has not signed in");
+    }
+    lab.sh("gita@ws3", "gpun signin --as gita");
+    lab.refuses("ubuntu@ws3", "gpun signin --as anna", "already has a user anna");
+    let code = lab.sh("ubuntu@ws3", "gpun signin | grep -o 'ws3-.*'");
+    lab.sh("root@ws1", &format!("gpun signin --as anna {code}"));
+
+    // A later account of that name on the controller's machine is somebody else.
+    lab.sh("root@ws1", "echo gita:x:1020:1020::/home:/bin/sh >> /etc/passwd");
+    lab.refuses("gita@ws1", "trap - EXIT; squeue", "gpun people rename gita");
+    lab.sh("root@ws1", "gpun people rename gita gita2; gpun machines remove ws2");
+    lab.sh("gita@ws1", "trap - EXIT; squeue");
+    let listed = lab.sh("root@ws1", "gpun signin --list");
+    assert_eq!(listed, "The account ubuntu on ws3 acts as anna.\nThe account gita on ws3 acts as gita2.\n");
+}
