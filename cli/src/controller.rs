@@ -12,7 +12,7 @@ use gpun_host::mountinfo;
 use gpun_proto::{
     core::{
         accounting::book::BookView,
-        authz::{ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, BARRED, SUBMIT_AGAIN},
+        authz::has_advice,
         command::{Act, JobRef},
         history::AttemptRecord,
         outcome::Outcome,
@@ -80,11 +80,7 @@ pub fn error_message(error: &CallError) -> String {
         CallError::Connect { .. } | CallError::Io(_) => UNREACHABLE.to_owned(),
         CallError::Status { message, .. } => match error.code() {
             // The caller may be allowed to do this on another machine, which Slurm's words alone would not say.
-            Some(Code::PermissionDenied)
-                if [ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, SUBMIT_AGAIN, BARRED]
-                    .iter()
-                    .any(|end| message.ends_with(end)) =>
-            {
+            Some(Code::PermissionDenied) if has_advice(message) => {
                 format!("Access/permission denied ({message})")
             }
             Some(Code::PermissionDenied) => "Access/permission denied".to_owned(),

@@ -16,7 +16,11 @@ use gpun_compat::{
 };
 use gpun_proto::{
     SEALED_DIR,
-    core::{command::JobRef, desks::DeskOrigin, spec::JobSpec},
+    core::{
+        command::{Identity, JobRef},
+        desks::DeskOrigin,
+        spec::JobSpec,
+    },
     decode,
     desk::{ANY_NODE, ANY_NUMBER, DeskFolder, is_allocation_variable, without_links},
     encode,
@@ -39,68 +43,78 @@ fn account() -> Option<Person> {
     People::default().find(geteuid().as_raw()).cloned()
 }
 
-/// Returns the caller's user id in the cluster. In a lab's own cluster, this also signs a newcomer in.
-pub(crate) fn own_uid() -> u32 {
-    static UID: OnceLock<u32> = OnceLock::new();
-    *UID.get_or_init(|| {
-        if find().is_none() {
-            return geteuid().as_raw();
-        }
+/// Returns as whom the caller acts, if she is at a desk. In a lab's own cluster, this also signs a newcomer in.
+fn signed_in() -> Option<&'static pb::SignedIn> {
+    static SIGNED_IN: OnceLock<Option<pb::SignedIn>> = OnceLock::new();
+    let ask = || {
+        find()?;
         // The command's own call meets the same failure, and reports it.
-        let state = controller::connect().and_then(|mut client| client.show_sign_in(&pb::ShowSignInRequest {}));
-        let signed_in = state.ok().and_then(|state| state.signed_in);
-        signed_in.map_or(gpun_proto::core::command::Identity::STRANGER.uid, |signed_in| signed_in.uid)
-    })
+        controller::connect().and_then(|mut client| client.show_sign_in(&pb::ShowSignInRequest {})).ok()?.signed_in
+    };
+    SIGNED_IN.get_or_init(ask).as_ref()
 }
 
-/// Replaces the name of the caller's account, as in `-u $USER`, by her id in the cluster, where she may have another name.
-pub(crate) fn cluster_users(mut users: Vec<String>) -> Vec<String> {
-    if let Some(account) = find().filter(|_| !users.is_empty()).and_then(|_| account()) {
-        users.iter_mut().filter(|user| **user == account.name).for_each(|user| *user = own_uid().to_string());
+/// Returns the caller's user id in the cluster.
+pub(crate) fn own_uid() -> u32 {
+    match find() {
+        Some(_) => signed_in().map_or(Identity::STRANGER.uid, |signed_in| signed_in.uid),
+        None => geteuid().as_raw(),
     }
-    users
+}
+
+/// Replaces the name of the caller's account, as in `-u $USER`, by the one that she has in the cluster.
+pub(crate) fn use_cluster_name(users: &mut [String]) {
+    for user in users {
+        if let Some(signed_in) = signed_in().filter(|signed_in| signed_in.account == *user) {
+            user.clone_from(&signed_in.user);
+        }
+    }
 }
 
 /// Returns what a request says about its desk. The controller adds the rest.
 pub(crate) fn origin() -> Option<Box<DeskOrigin>> {
-    find()?;
     // The depot, which a submission may call first, signs nobody in.
-    own_uid();
+    signed_in();
+    find()?;
     let mut origin = DeskOrigin::default();
     origin.home = account()?.home;
     Some(Box::new(origin))
 }
 
+/// Returns the variables of each job that describe its account and its machine.
+fn local_variables(account: &Person, cluster_dir: &str) -> Vec<(&'static str, String)> {
+    vec![
+        ("HOME", account.home.clone()),
+        ("LOGNAME", account.name.clone()),
+        ("USER", account.name.clone()),
+        ("TMPDIR", "/tmp".to_owned()),
+        ("SLURM_CONF", format!("{cluster_dir}/slurm.conf")),
+        ("SLURM_JOB_GID", getegid().to_string()),
+        ("SLURM_JOB_UID", geteuid().to_string()),
+        ("SLURM_JOB_USER", account.name.clone()),
+    ]
+}
+
 /// Returns those of the controller's variables for a job that a step or a shell may get.
 pub(crate) fn trusted_variables(mut variables: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    if find().is_none() {
-        return variables;
-    }
-    let of_sealed_job = format!("SLURM_CONF={SEALED_DIR}/slurm.conf").into_bytes();
-    let mut own = Vec::new();
-    if variables.contains(&of_sealed_job) {
-        own.push(of_sealed_job);
-    } else {
-        own.push(format!("SLURM_CONF={}/slurm.conf", cluster::dir().display()).into_bytes());
-        own.push(format!("SLURM_JOB_UID={}", geteuid()).into_bytes());
-        own.push(format!("SLURM_JOB_GID={}", getegid()).into_bytes());
-    }
+    let Some(account) = find().filter(|_| !variables.is_empty()).and_then(|_| account()) else { return variables };
+    let is_sealed = variables.contains(&format!("SLURM_CONF={SEALED_DIR}/slurm.conf").into_bytes());
+    let cluster_dir = if is_sealed { SEALED_DIR.into() } else { cluster::dir() };
+    let local = local_variables(&account, &cluster_dir.to_string_lossy());
     let here = std::env::current_dir().map(|dir| format!("SLURM_SUBMIT_DIR={}", dir.display())).unwrap_or_default();
     variables.retain(|entry| {
-        let is_id = entry.starts_with(b"SLURM_JOB_UID=") || entry.starts_with(b"SLURM_JOB_GID=");
-        (is_allocation_variable(entry) && !is_id) || *entry == here.as_bytes()
+        let is_local = local.iter().any(|(name, _)| entry.starts_with(format!("{name}=").as_bytes()));
+        (is_allocation_variable(entry) && !is_local) || *entry == here.as_bytes()
     });
-    variables.extend(own);
+    variables.extend(local.iter().map(|(name, value)| format!("{name}={value}").into_bytes()));
     variables
 }
 
 /// Tells the desk's daemon what the job of a request may use. Does nothing elsewhere.
 pub(crate) fn register(request: &pb::SubmitRequest) -> io::Result<()> {
     let Some(desk) = find().filter(|_| !request.test_only) else { return Ok(()) };
-    // The controller refuses these submissions, and says why.
-    let Some(account) = account().filter(|_| own_uid() != gpun_proto::core::command::Identity::STRANGER.uid) else {
-        return Ok(());
-    };
+    // The controller refuses an account without a name, and says why.
+    let Some(account) = account() else { return Ok(()) };
     let spec: JobSpec = decode(&request.spec).map_err(io::Error::other)?;
     if spec.is_sealed() {
         desk.ask(Ask::NamePaths(pb::NamedPaths { paths: named_paths(&spec, &account)?, account: String::new() }))
@@ -158,18 +172,8 @@ fn permit(request: &pb::SubmitRequest, spec: &JobSpec, account: &Person, cluster
         if hold { [NULL_DEVICE; 3].map(str::to_owned) } else { stream_patterns(spec, &account.name, &any_node) }
             .map(String::into_bytes);
     let cluster_dir = cluster_dir.to_string_lossy();
-    let known = [
-        ("HOME", account.home.as_str()),
-        ("LOGNAME", &account.name),
-        ("USER", &account.name),
-        ("TMPDIR", "/tmp"),
-        ("SLURM_CONF", &format!("{cluster_dir}/slurm.conf")),
-        ("SLURM_JOB_GID", &getegid().to_string()),
-        ("SLURM_JOB_NAME", &spec.name),
-        ("SLURM_JOB_UID", &geteuid().to_string()),
-        ("SLURM_JOB_USER", &account.name),
-        ("SLURM_SUBMIT_DIR", &spec.work_dir),
-    ];
+    let mut known = local_variables(account, &cluster_dir);
+    known.extend([("SLURM_JOB_NAME", spec.name.clone()), ("SLURM_SUBMIT_DIR", spec.work_dir.clone())]);
     let mount = |text: &String| {
         let Mount { source, target, read_only } = Mount::parse(text);
         pb::Mount { source: source.into(), target: target.into(), read_only, ..Default::default() }
@@ -178,7 +182,7 @@ fn permit(request: &pb::SubmitRequest, spec: &JobSpec, account: &Person, cluster
         id: request.request_id.clone(),
         script_digest: blake3::hash(&request.script).as_bytes().to_vec(),
         args: spec.args.iter().map(|arg| arg.clone().into_bytes()).collect(),
-        environment: environment_before_placement(&request.environment, &known, &cluster_dir),
+        environment: environment_before_placement(&request.environment, known, &cluster_dir),
         work_dir: spec.work_dir.clone().into_bytes(),
         std_in,
         std_out,

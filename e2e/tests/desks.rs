@@ -86,7 +86,8 @@ fn a_job_in_place_is_what_it_is_elsewhere(lab: &Lab) {
     let printed = lab.sh(
         "ubuntu@ws3",
         "gpun session start --mem=100M; gpun ssh $(squeue -h --me -o %i) id -un
-         squeue -h --me -o %u; squeue -h -u $USER -o %u; sacct -nXP -o user; scancel --me",
+         squeue -h --me -o %u; squeue -h -u $USER -o %u; sacct -nXP -o user; scancel -u $USER
+         until [ -z \"$(squeue -h --me)\" ]; do sleep 0.1; done",
     );
     assert!(printed.ends_with("ubuntu\nanna\nanna\nanna\n"), "{printed}");
     lab.refuses("frank@ws2", "sbatch -w ws3 --wrap true", "uses your account and files on ws2");
@@ -122,6 +123,8 @@ fn an_account_reaches_only_what_it_has_submitted(lab: &Lab) {
         }
     }
     lab.refuses("ben@ws3", &format!("gpun workspace pull {of_ben}"), "not submitted from this account");
+    lab.refuses("gita@ws3", "gpun signin --as other", &format!("has submitted job {of_gita} as gita"));
+    assert!(lab.sh("ubuntu@ws2", "squeue").contains("gpun signin"));
     lab.refuses("ubuntu@ws2", "sbatch --wrap true", "run `gpun signin`");
     lab.refuses("ubuntu@ws2", "gpun signin --as gita", "already has a user gita");
     lab.sh("root@ws1", &format!("scancel {of_gita} {of_ben}"));
@@ -186,7 +189,9 @@ fn a_sign_in_ends(lab: &Lab) {
     // A later account of that name on the controller's machine is somebody else.
     lab.sh("root@ws1", "echo gita:x:1020:1020::/home:/bin/sh >> /etc/passwd");
     lab.refuses("gita@ws1", "trap - EXIT; squeue", "gpun people rename gita");
+    let of_frank = lab.sbatch("frank@ws2", "-H", "true");
     lab.sh("root@ws1", "gpun people rename gita gita2; gpun machines remove ws2");
+    lab.wait_state(of_frank, "CANCELLED");
     lab.sh("gita@ws1", "trap - EXIT; squeue");
     let listed = lab.sh("root@ws1", "gpun signin --list");
     assert_eq!(listed, "The account ubuntu on ws3 acts as anna.\nThe account gita on ws3 acts as gita2.\n");

@@ -24,6 +24,8 @@ pub(crate) struct Preference<'a> {
     pub gpu_memory_max: Option<MemoryMib>,
     /// Use only machines that run nothing but sealed jobs.
     pub only_apart: bool,
+    /// Use only the node of this name.
+    pub node: Option<&'a String>,
     /// Use only nodes that can restore the checkpoint of a job that may also resume its training elsewhere.
     pub restores: bool,
     /// Use only a node that can save this much memory within its owner's grace.
@@ -96,6 +98,9 @@ impl<'a> Planner<'a> {
             request.to_save = to_save;
             // A job that is spread over several nodes cannot be saved at all.
             request.nodes_max = request.nodes_max.min(1);
+        }
+        if let Some(name) = preference.node {
+            request.node_list = std::slice::from_ref(name);
         }
         request.prefer = preference.features;
         request.demand.need.gpus.memory_max = preference.gpu_memory_max;

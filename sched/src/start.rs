@@ -1,6 +1,6 @@
 //! Starts a job now: tries its partitions and preferences in order, and records the placement.
 
-use gpun_core::{MemoryMib, TimeLimit, TimeMs, command::Placement, job::Job, prefetch::FetchNeed};
+use gpun_core::{MemoryMib, TimeLimit, TimeMs, command::Placement, desks::DeskAccount, job::Job, prefetch::FetchNeed};
 
 use crate::{
     cache::Preference,
@@ -151,6 +151,16 @@ impl<'a> Planner<'a> {
 
     /// Picks nodes that meet `base`, of the kind and with the GPUs that other jobs miss least.
     fn pick_machine(&mut self, job: &'a Job, part: usize, until: TimeMs, base: Preference<'a>) -> Option<Fit> {
+        // A sealed job leaves other labs' machines alone while its own desk has room.
+        if let Some(DeskAccount { machine, .. }) = job.desk()
+            && job.spec.is_sealed()
+            && base.node.is_none()
+            && job.spec.node_list.is_empty()
+            && !job.spec.exclude.contains(machine)
+            && let Some(fit) = self.pick_machine(job, part, until, Preference { node: Some(machine), ..base })
+        {
+            return Some(fit);
+        }
         // A sealed job leaves the shared machines to the jobs that need them.
         let apart_choices: &[bool] = if job.spec.is_sealed() { &[true, false] } else { &[false] };
         let gpu_memory_caps = self.gpu_memory_caps(job);
@@ -160,7 +170,7 @@ impl<'a> Planner<'a> {
                     let preference = Preference { gpu_memory_max, only_apart, ..base };
                     let shape = self.shape_with(job, part, preference, set);
                     if let Some(fit) = self.pick_for_shape(part, shape, until) {
-                        return Some(self.move_to_data(job, part, fit, until));
+                        return Some(if base.node.is_some() { fit } else { self.move_to_data(job, part, fit, until) });
                     }
                 }
             }

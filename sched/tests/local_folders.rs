@@ -2,8 +2,10 @@
 
 use crate::build::*;
 use gpun_core::{
-    Command, Outcome, Refusal,
-    command::{Act, JobChange},
+    Command, Digest, Outcome, Refusal,
+    command::{Act, JobChange, NodeChange},
+    depot::{PinnedImage, Workspace},
+    desks::{DeskAccount, DeskOrigin},
     local_folder::{
         LocalDisks, LocalFolder,
         LocalFolderRule::{self, Ignore, Stay, Warn},
@@ -29,6 +31,45 @@ fn two_machines(rule: LocalFolderRule) -> Cluster {
 fn from(node: Option<&str>, mount: u64, spec: JobSpec) -> JobSpec {
     let local_folder = Some(Box::new(LocalFolder::new(node.map(str::to_owned), mount)));
     JobSpec { work_dir: "/thesis".to_owned(), local_folder, ..spec }
+}
+
+#[test]
+fn a_desks_plain_job_runs_only_there_and_its_sealed_one_prefers_it() {
+    let at_desk = |spec| {
+        let mut origin = DeskOrigin::default();
+        origin.account = DeskAccount::new("n3", 1000, "ben");
+        JobSpec { desk: Some(Box::new(origin)), ..spec }
+    };
+    let plain = || at_desk(node_job(1, 1, 60));
+    let sealed = || {
+        let workspace = Workspace { porter: "n3".into(), list: Some(Digest([1; 32])), ..Workspace::default() };
+        let (digest, architectures) = (Digest([2; 32]), Vec::new());
+        let image = PinnedImage { digest, bytes: 0, architectures, is_sent: false, is_there: true, cuda: None };
+        JobSpec { workspace: Some(Box::new(workspace)), image: Some(Box::new(image)), nodes_max: Some(1), ..plain() }
+    };
+    // The job, and whether its desk is drained → its node, or `None` if it is refused.
+    let rows = [
+        (plain(), false, Some("n3")),
+        (plain(), true, Some("")),
+        (on_nodes(plain(), &["n1"]), false, None),
+        (on_nodes(plain(), &["n2"]), false, None),
+        (sealed(), false, Some("n3")),
+        (sealed(), true, Some("n2")),
+        (on_nodes(sealed(), &["n1"]), false, Some("n1")),
+        (JobSpec { exclude: vec!["n3".into()], ..sealed() }, false, Some("n2")),
+    ];
+    for (row, (spec, is_drained, expected)) in rows.into_iter().enumerate() {
+        let node = |apart| Inventory { apart, seals: true, has_depot: true, ..cpu_node(2) };
+        let mut cluster = Cluster::with_nodes(vec![("n1", node(false)), ("n2", node(true)), ("n3", node(true))]);
+        if is_drained {
+            cluster.update_node("n3", NodeChange::Drain { reason: "its owner".to_owned() });
+        }
+        let is_accepted = matches!(cluster.try_submit(spec), Outcome::Submitted { .. });
+        let plan = cluster.run_plan();
+        let allocs = plan.placements.iter().flat_map(|placement| &placement.allocs);
+        let nodes: String = allocs.map(|alloc| cluster.state.node(alloc.node).unwrap().name.as_str()).collect();
+        assert_eq!(is_accepted.then_some(nodes.as_str()), expected, "{row}");
+    }
 }
 
 #[test]

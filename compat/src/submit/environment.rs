@@ -113,8 +113,7 @@ fn inherited_variables(user: &[u8], cluster_dir: &str) -> Vec<Vec<u8>> {
 
 /// Returns the part of a script's [`environment`] that is known at its submission. `known` has the values of those
 /// variables of each job that do not depend on its allocation.
-pub fn environment_before_placement(user: &[u8], known: &[(&str, &str)], cluster_dir: &str) -> Vec<Vec<u8>> {
-    let mut known = known.to_vec();
+pub fn environment_before_placement(user: &[u8], mut known: Vec<(&str, String)>, cluster_dir: &str) -> Vec<Vec<u8>> {
     known.retain(|(name, _)| !(SUBMITTER_OVERRIDES.contains(name) && contains_variable(user, name)));
     let mut entries = inherited_variables(user, cluster_dir);
     entries.retain(|entry| !known.iter().any(|(name, _)| variable_name(entry) == Some(name.as_bytes())));

@@ -2,8 +2,10 @@
 
 use super::Applier;
 use crate::{
-    Refusal,
+    JobId, Refusal,
+    command::Identity,
     desks::{BINDINGS_MAX, Binding, DeskAccount, OWN_USER_IDS, SignIn},
+    job::Job,
     machine::is_name,
 };
 
@@ -75,6 +77,18 @@ impl Applier<'_> {
                 accounts.remove(&uid);
             }
         }
+    }
+
+    /// Removes the bindings of a machine that leaves, and cancels the plain jobs that could run only there.
+    pub(super) fn close_desk(&mut self, machine: &str) -> Result<(), Refusal> {
+        self.state.machines.make_mut().bindings.remove(machine);
+        let is_stuck = |job: &Job| {
+            !job.state.is_final()
+                && !job.spec.is_sealed()
+                && job.desk().is_some_and(|account| account.machine == machine)
+        };
+        let stuck: Vec<JobId> = self.state.jobs().filter(|job| is_stuck(job)).map(|job| job.id).collect();
+        stuck.into_iter().try_for_each(|id| self.cancel(&Identity::ROOT, id).map(drop))
     }
 
     /// Marks the node's record as changed too, because its desired document names the bound accounts.

@@ -66,7 +66,7 @@ impl Applier<'_> {
         if let Some(&id) = self.state.derived.node_names.get(name) {
             self.change_node(id, |node| node.dismissed = true);
         }
-        self.state.machines.make_mut().bindings.remove(name);
+        self.close_desk(name)?;
         self.end_deliveries_of(name);
         Ok(())
     }

@@ -51,9 +51,16 @@ pub const BARRED: &str = "an operator has barred you from this cluster";
 /// words.
 pub const ASK_ELSEWHERE: &str = "do that where you submit jobs";
 
-/// These take the place of [`ASK_ELSEWHERE`] at a desk.
-pub const ASK_ON_LOGIN_NODE: &str = "do that on a controller's machine or a login node";
-pub const SUBMIT_AGAIN: &str = "submit it again";
+const ASK_ON_LOGIN_NODE: &str = "do that on a controller's machine or a login node";
+const ASK_WHERE_SUBMITTED: &str = "do that where the job was submitted";
+const SIGN_IN: &str = "run `gpun signin` first";
+const SUBMIT_AGAIN: &str = "submit it again";
+
+/// Returns whether the message of a denial says what to do, so that commands must show it beside Slurm's words.
+pub fn has_advice(message: &str) -> bool {
+    let advice = [ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, ASK_WHERE_SUBMITTED, BARRED, SIGN_IN, SUBMIT_AGAIN];
+    advice.iter().any(|end| message.ends_with(end))
+}
 
 impl Denial {
     /// Returns the message for the caller.
@@ -62,20 +69,20 @@ impl Denial {
         let machine = caller.machine().unwrap_or_default();
         match (self, caller) {
             (Self::RemovedMachine, Caller::Desk { account, .. }) => {
-                format!("{account} is no longer signed in: run `gpun signin`, or {ASK_ELSEWHERE}")
+                format!("{account} is no longer signed in: {SIGN_IN}")
             }
             (Self::RemovedMachine, _) => format!("{machine} no longer belongs to the cluster"),
             (Self::Barred, _) => BARRED.to_owned(),
             (Self::NotRoot, _) => format!("only root may {what}"),
             (Self::NotOperator, _) => format!("only operators may {what}"),
             (_, Caller::Desk { account, .. }) if caller.bound_account().is_none() => {
-                format!("{account} has not signed in, and may not {what}: run `gpun signin`, or {ASK_ELSEWHERE}")
+                format!("{account} has not signed in, and may not {what}: {SIGN_IN}")
             }
             (Self::WrongChange, Caller::Desk { .. }) => {
                 format!("{machine} uses only the folder and the files that a job was submitted with: {SUBMIT_AGAIN}")
             }
             (Self::WrongSubject, Caller::Desk { account, .. }) => {
-                format!("{account} reaches only the jobs that it has submitted: {ASK_ELSEWHERE}")
+                format!("{account} reaches only the jobs that it has submitted: {ASK_WHERE_SUBMITTED}")
             }
             (_, Caller::Desk { .. }) => format!("on {machine} you may not {what}: {ASK_ON_LOGIN_NODE}"),
             (Self::WrongChange, _) => format!(

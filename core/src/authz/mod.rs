@@ -10,10 +10,7 @@ mod private;
 mod table;
 
 pub use self::{
-    authorize::{
-        ASK_ELSEWHERE, ASK_ON_LOGIN_NODE, BARRED, Denial, SUBMIT_AGAIN, Subject, authorize, authorize_act,
-        is_within_reach,
-    },
+    authorize::{ASK_ELSEWHERE, BARRED, Denial, Subject, authorize, authorize_act, has_advice, is_within_reach},
     caller::Caller,
     private::Viewer,
     table::{Call, Grant, Rights},

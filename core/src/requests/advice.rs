@@ -50,7 +50,9 @@ impl State {
     /// is apart has free processors.
     #[doc(hidden)]
     pub fn sealed_alternative(&self, spec: &JobSpec) -> Option<JobSpec> {
-        if spec.is_sealed() || spec.needs_home || spec.client.is_some() || spec.nodes_min() > 1 {
+        let is_bound = spec.needs_home || spec.client.is_some() || spec.nodes_min() > 1;
+        // A job that waits for others would wait as long if it were sealed.
+        if spec.is_sealed() || is_bound || spec.dependency.is_some() {
             return None;
         }
         let lacks_home =

@@ -227,6 +227,7 @@ impl SyncAgent {
     }
 
     fn deliver(&mut self, task: &DepotTask, delivery: &DepotDelivery) -> Result<DepotDone, DepotError> {
+        check_names(delivery)?;
         let workspace = list::as_path(&task.path);
         if !delivery.is_merged {
             let mut source = Depot::for_job(&self.socket, task.job_id, 0)?;
@@ -330,6 +331,15 @@ impl SyncAgent {
     }
 }
 
+/// Refuses a delivery whose names would lead out of the workspace.
+fn check_names(delivery: &DepotDelivery) -> Result<(), DepotError> {
+    let is_name = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/');
+    if delivery.label.contains('/') || !delivery.diversions.iter().all(|diversion| is_name(&diversion.name)) {
+        return Err(DepotError::Invalid("the depot has sent a path in place of a file's name".to_owned()));
+    }
+    Ok(())
+}
+
 /// Returns the path that a task reads or writes, and as what a desk's user must have named it.
 fn path_used_by(task: &DepotTask) -> (named_path::Kind, &Path) {
     let path = list::as_path(&task.path);
@@ -380,4 +390,20 @@ fn truncate_diversions(diversions: &mut Vec<DepotDiversion>) -> bool {
         diversions.truncate(count);
     }
     first_beyond.is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_in_a_delivery_leads_out_of_the_workspace() {
+        let rows =
+            [("7_1", "out.job-7_1", true), ("7/../../x", "a", false), ("7", "..", false), ("7", "../.bashrc", false)];
+        for (label, name, is_valid) in rows {
+            let diversions = vec![DepotDiversion { path: "out".into(), name: name.into() }];
+            let delivery = DepotDelivery { label: label.to_owned(), diversions, ..DepotDelivery::default() };
+            assert_eq!(check_names(&delivery).is_ok(), is_valid, "{label} {name}");
+        }
+    }
 }

@@ -10,6 +10,7 @@ use gpun_core::{
     authz::{Call, Caller, Subject, is_operator},
     command::Identity,
     desks::{Binding, DeskAccount, SignIn},
+    job::Job,
     spec::JobSpec,
 };
 use gpun_proto::pb;
@@ -70,6 +71,19 @@ fn account_of(caller: &Caller) -> Result<&DeskAccount, Error> {
     caller.desk_account().ok_or_else(|| Error::Invalid(why.to_owned()))
 }
 
+/// Refuses to bind an account to another person than before, while the jobs that it has submitted still need it.
+fn check_may_change_person(state: &State, account: &DeskAccount, new_uid: Option<u32>) -> Result<(), Error> {
+    let Some(last) = state.last_binding(account).filter(|last| Some(last.uid) != new_uid) else { return Ok(()) };
+    let needs_account = |job: &Job| job.desk() == Some(account) && job.owner.uid == last.uid && !job.is_over();
+    match state.jobs().find(|job| needs_account(job)) {
+        Some(job) => Err(Error::Invalid(format!(
+            "{account} has submitted job {} as {}: let its jobs end or cancel them, and then sign in again",
+            job.id, job.owner.user
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Replaces what a request says about its desk by what the controller knows. Only the home is the client's to say.
 pub(super) fn record_desk(caller: &Caller, spec: &mut JobSpec) {
     let stated = spec.desk.take();
@@ -124,6 +138,7 @@ impl Service {
                  choose another name"
             )));
         }
+        check_may_change_person(&state, account, None)?;
         self.change_binding(SignIn::AsNewPerson(account.clone(), name.to_owned())).await
     }
 
@@ -185,6 +200,7 @@ impl Service {
             )
         })?;
         let state = self.view();
+        check_may_change_person(&state, &account, Some(owner.uid))?;
         let expires = (!state.settings().open_sign_in).then(|| now.plus_s(BINDING_DAYS * 86_400));
         let binding = Binding::new(account, owner.uid, name, expires);
         self.change_binding(SignIn::Bind(binding.clone())).await?;

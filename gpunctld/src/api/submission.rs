@@ -5,7 +5,7 @@ use std::time::Instant;
 use gpun_compat::rest;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
-    authz::{ASK_ON_LOGIN_NODE, Call, Caller, Subject, authorize},
+    authz::{Call, Caller, Subject, authorize},
     bounds::check_submission,
     command::{Blob, Identity, Submit},
     job::Owner,
@@ -185,7 +185,7 @@ impl Service {
             desks::record_desk(caller, spec);
         }
         if submission.spec.desk.is_some() && !submission.components.is_empty() {
-            return Err(Error::Invalid(format!("a desk cannot submit a heterogeneous job: {ASK_ON_LOGIN_NODE}")));
+            return Err(Error::Invalid("a heterogeneous job must be submitted on a login node".to_owned()));
         }
         let specs = std::iter::once(&submission.spec).chain(&submission.components);
         check_submission(specs, &submission.script, &submission.environment)?;

@@ -8,7 +8,7 @@ use gpun_core::IndexSet;
 use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord};
 use gpun_proto::desk::{is_allocation_variable, matches_pattern};
-use gpun_proto::pb::{JobPermit, Launch, Mount};
+use gpun_proto::pb::{JobNode, JobPermit, Launch, Mount};
 
 use super::Desk;
 use crate::checkpoint::vault::index::JobIndex;
@@ -98,7 +98,7 @@ fn permitted(permit: JobPermit, launch: &Launch, cluster_dir: &Path) -> Launch {
         array_task: launch.array_task,
         // These would bring in other machines.
         hosts: Vec::new(),
-        job_nodes: launch.job_nodes.into_iter().take(1).collect(),
+        job_nodes: launch.job_nodes.into_iter().take(1).map(|node| JobNode { aliases: Vec::new(), ..node }).collect(),
         nodes: 1,
         first_node: String::new(),
         resume_before: Vec::new(),

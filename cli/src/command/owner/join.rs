@@ -226,8 +226,10 @@ fn parse_invitation(text: &str) -> anyhow::Result<(InvitationKind, Invitation)> 
 fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
     if dir.join(CLUSTER_KEY_FILE).exists() || dir.join(cluster::CONFIG_FILE).exists() {
         bail!(
-            "{} already holds a cluster, and only one can offer this machine's GPUs: stop it with `gpun down`, and choose another folder with --dir. If that cluster was restored elsewhere, run `gpun up` here first",
-            dir.display()
+            "{dir} already holds a cluster, and only one can offer this machine's GPUs. To join instead, run `gpun down` \
+             and `mv {dir} {dir}.old`, and then this command again. If that cluster was restored elsewhere, run `gpun up` \
+             here first",
+            dir = dir.display()
         );
     }
     if folder::is_apart(dir) && kind != InvitationKind::Apart {
@@ -486,7 +488,8 @@ fn explain_connection(error: &io::Error, address: &str) -> anyhow::Error {
     let [ufw, firewalld] = lab_cluster::firewall_commands(address.rsplit(':').next().unwrap_or_default());
     anyhow!(
         "cannot connect: {error}. If that machine and its controller are running, a firewall is in the way. Open the \
-         port there, and run this command again:\n  with ufw:        {ufw}\n  with firewalld:  {firewalld}"
+         port there, and run this command again:\n  with ufw:        {ufw}\n  with firewalld:  {firewalld}\n  \
+         otherwise:       let its firewall accept that TCP port"
     )
 }
 

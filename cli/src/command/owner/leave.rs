@@ -14,14 +14,15 @@ use crate::{
         daemon::{self, Daemon},
         eviction, membership,
         nodefile::{self, Node},
-        outbox, service, stop,
+        outbox, reach, service, stop,
     },
     out::{Out, complain},
 };
 
 /// Take this machine out of the cluster that it has joined.
 ///
-/// Running jobs are saved first and continue elsewhere. Then the cluster's files are removed from this machine.
+/// Running jobs are saved first and continue elsewhere. Those that its own accounts run in place are cancelled. Then the
+/// cluster's files are removed from this machine.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun leave", "return the machine to its lab"),
@@ -49,6 +50,9 @@ impl Options {
 
 /// How long `--force` waits for the jobs: the grace period, and half a minute to store their checkpoints.
 const FORCED_TIMEOUT: Duration = Duration::from_secs(eviction::GRACE_S + 30);
+
+/// How long a machine that an operator has removed waits for its jobs. The cluster takes none of their checkpoints.
+const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
@@ -98,7 +102,14 @@ fn check_may_leave(dir: &Path) -> anyhow::Result<()> {
 /// Saves the running jobs so that they continue elsewhere, and checks that no job's results remain unsent.
 fn send_jobs_away(args: &Options, dir: &Path, nodes: &[Node], out: &mut Out) -> anyhow::Result<()> {
     if nodes.iter().any(|node| Daemon::node(dir, &node.name).pid().is_some()) {
-        let timeout = if args.force { FORCED_TIMEOUT } else { eviction::STORE_TIMEOUT };
+        let is_removed = reach::ask_briefly(dir, |client| {
+            controller::show_cluster(client).is_err_and(|error| membership::is_removed(&error))
+        });
+        let timeout = match is_removed {
+            Some(true) => REMOVED_TIMEOUT,
+            _ if args.force => FORCED_TIMEOUT,
+            _ => eviction::STORE_TIMEOUT,
+        };
         let result = eviction::send_all_away_within("the machine is leaving the cluster", timeout, out);
         args.unless_forced("cannot move the jobs to other nodes", result)?;
     }

@@ -244,7 +244,9 @@ fn selected_users(options: &Options) -> Vec<String> {
         return Vec::new();
     }
     if !options.users.is_empty() {
-        return crate::desk::cluster_users(options.users.clone());
+        let mut users = options.users.clone();
+        crate::desk::use_cluster_name(&mut users);
+        return users;
     }
     let caller = crate::desk::own_uid();
     if options.jobs.is_some() || caller == 0 { Vec::new() } else { vec![caller.to_string()] }

@@ -35,13 +35,14 @@ const TRY_AGAIN: &str = "Job can not be altered now, try again later";
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
-    let options = match scancel::parse(args, &slurm::variable, &slurm::context(&utc)) {
+    let mut options = match scancel::parse(args, &slurm::variable, &slurm::context(&utc)) {
         Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
     if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...] [JOB_ID[_TASK]...]", "[job_id[_array_id][.step_id]]");
     }
+    crate::desk::use_cluster_name(options.user.as_mut_slice());
     // The parser drops numbers that no job can have. If it has dropped all, the filters must not select other jobs.
     let has_operands = COMMAND.split(args).is_ok_and(|line| !line.operands.is_empty());
     if has_operands && options.jobs.is_empty() {

@@ -15,7 +15,7 @@ use crate::{
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
-    let options = match parse(args, &slurm::variable, &slurm::context(&TimeZone::UTC)) {
+    let mut options = match parse(args, &slurm::variable, &slurm::context(&TimeZone::UTC)) {
         Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
@@ -25,6 +25,7 @@ pub fn run(args: &[String]) -> u8 {
     if options.list {
         return slurm::print(&report::letters());
     }
+    crate::desk::use_cluster_name(&mut options.users);
     slurm::ask("sprio", options.clusters.as_deref(), |client, out| print_priorities(client, &options, out))
 }
 

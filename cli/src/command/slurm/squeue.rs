@@ -12,6 +12,7 @@ use gpun_compat::{
     },
     text::jobid::Selector,
 };
+use gpun_proto::core::command::Identity;
 use gpun_proto::{
     core::{job::JobState, view::ClusterView},
     pb,
@@ -52,7 +53,8 @@ pub fn run(args: &[String]) -> u8 {
         return slurm::print(&text_for_steps.unwrap_or_else(|| list(topic)));
     }
     // The controller filters by user, because only it can resolve their names.
-    let users = crate::desk::cluster_users(std::mem::take(&mut options.users));
+    let mut users = std::mem::take(&mut options.users);
+    crate::desk::use_cluster_name(&mut users);
     slurm::iterate(options.iterate_s, &zone, |out| print_once(&options, &users, &zone, out))
 }
 
@@ -65,6 +67,9 @@ fn print_once(options: &Options, users: &[String], zone: &TimeZone, out: &mut Ou
     if let Err(text) = slurm::check_clusters(&mut client, COMMAND.program, options.clusters.as_deref()) {
         complain(&text);
         return 1;
+    }
+    if crate::desk::own_uid() == Identity::STRANGER.uid && controller::show_cluster(&mut client).is_ok() {
+        complain("squeue: warning: this account sees no jobs until it has run `gpun signin`");
     }
     if let Some(selectors) = &options.steps {
         return match print_steps(&mut client, options, selectors, users, zone, out) {

@@ -18,10 +18,11 @@ use crate::{
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
-    let options = match parse(args, &slurm::context(&TimeZone::UTC)) {
+    let mut options = match parse(args, &slurm::context(&TimeZone::UTC)) {
         Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
+    crate::desk::use_cluster_name(&mut options.users);
     match options.show {
         Some(show) => slurm::show(show, &COMMAND, "[OPTIONS...]", ""),
         None if options.list => slurm::print(&report::fields()),

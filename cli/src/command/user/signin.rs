@@ -3,9 +3,16 @@
 use anyhow::{anyhow, ensure};
 use clap::Args;
 use gpun_compat::text::{moment, printable::printable};
-use gpun_proto::{pb, quick::CallError};
+use gpun_proto::{
+    pb,
+    quick::{CallError, Code},
+};
 
-use crate::{catalog::examples, controller, desk, out::Out};
+use crate::{
+    catalog::examples,
+    controller, desk,
+    out::{Out, complain},
+};
 
 /// Submit jobs from your account on a lab's machine.
 ///
@@ -72,7 +79,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().map_err(explain)?;
     let name = args.name.clone().unwrap_or_default();
     if args.list {
-        let sign_ins = client.list_sign_ins(&pb::ListSignInsRequest {}).map_err(explain)?.sign_ins;
+        let sign_ins = match client.list_sign_ins(&pb::ListSignInsRequest {}) {
+            // A desk of a campus learns only of its own.
+            Err(error) if error.code() == Some(Code::PermissionDenied) && desk::find().is_some() => {
+                Vec::from_iter(client.show_sign_in(&pb::ShowSignInRequest {}).map_err(explain)?.signed_in)
+            }
+            listed => listed.map_err(explain)?.sign_ins,
+        };
+        if sign_ins.is_empty() {
+            complain("No account is signed in as you.");
+        }
         sign_ins.iter().for_each(|signed_in| out.line(&describe(signed_in)));
         return Ok(0);
     }

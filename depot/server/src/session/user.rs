@@ -5,12 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{
-    Digest, JobId, State,
-    authz::{ASK_ELSEWHERE, is_within_reach},
-    depot::DepotEvent,
-    job::Job,
-};
+use gpun_core::{Digest, JobId, State, authz::is_within_reach, depot::DepotEvent, job::Job};
 use gpun_depot::{
     KEPT_DAYS,
     client::name,
@@ -120,7 +115,7 @@ impl Session<'_> {
         let uid = self.caller.uid();
         if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid == uid && job.spec.is_sealed()) {
             if !is_within_reach(&self.caller, job) {
-                return Err(denied(&format!("job {job_id} was not submitted from this account: {ASK_ELSEWHERE}")));
+                return Err(denied(&format!("job {job_id} was not submitted from this account: do that where it was")));
             }
             return Ok(JobKey::of(job));
         }
