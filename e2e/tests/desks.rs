@@ -94,9 +94,10 @@ fn a_job_in_place_is_what_it_is_elsewhere(lab: &Lab) {
 }
 
 fn a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(lab: &Lab) {
-    let job = lab.sbatch("gita@ws3", "-o count", COUNT);
+    let job = lab.sbatch("gita@ws3", "-o count", &format!("echo >> starts; {COUNT}"));
     lab.wait("gita@ws3", "grep -sqx 3 count");
-    lab.sh("root@ws3", "gpun drain --now");
+    lab.refuses("root@ws3", "gpun leave", "can run only on this machine");
+    assert!(lab.sh("root@ws3", "gpun drain --now").contains("continues here"));
     lab.wait_state(job, "PENDING");
     lab.wait("gita@ws3", &format!("gpun why {job} | grep -q 'add --workspace=sync'"));
     lab.sh("root@ws3", "gpun resume");
@@ -104,11 +105,12 @@ fn a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(lab: &Lab) {
     lab.sh("gita@ws3", "touch stop");
     lab.wait_state(job, "COMPLETED");
     assert_counted(&lab.sh("gita@ws3", "cat count"));
+    assert_eq!(lab.sh("gita@ws3", "wc -l < starts"), "1\n");
 
-    lab.sh("gita@ws3", &format!("rm count; scontrol requeue {job}; scontrol update job={job} starttime=now"));
+    lab.sh("gita@ws3", &format!("rm count; scontrol requeue {job}"));
     lab.wait("gita@ws3", "grep -sqx 'last 0' count");
     lab.wait_state(job, "COMPLETED");
-    lab.sh("root@ws1", &format!("scontrol requeue {job}; scontrol update job={job} starttime=now"));
+    lab.sh("root@ws1", &format!("scontrol requeue {job}"));
     lab.wait_state(job, "FAILED");
     assert!(lab.sh("gita@ws3", &format!("gpun why {job}")).contains("already run to its end"));
 }
@@ -144,6 +146,8 @@ fn results_reach_a_desk_that_was_off_while_its_job_moved(lab: &Lab) {
     lab.sh("root@ws3", "gpun drain --now");
     lab.wait_state(job, "RUNNING ws1");
     lab.wait("root@ws1", &format!("scancel -b -s USR1 {job}; ! squeue -h -j {job} -t running | grep -q ."));
+    // Results that wait for their desk do not keep the cluster from stopping.
+    lab.sh("root@ws1", "gpun down; gpun up");
     lab.sh("root@ws2", "gpun up");
     lab.sh("root@ws3", "gpun resume");
     lab.wait("frank@ws2", "grep -sqx done moved");
@@ -177,7 +181,9 @@ fn a_controller_cannot_choose_files_or_enter_a_job(lab: &Lab) {
 
 fn a_sign_in_ends(lab: &Lab) {
     lab.sh("gita@ws3", "gpun signout");
-    lab.sh("root@ws1", "gpun people revoke anna; gpun bar ben; gpun bar --lift ben");
+    lab.sh("root@ws1", "gpun people revoke anna; gpun bar ben");
+    lab.refuses("ben@ws3", "gpun signin --as ben2", "has barred you");
+    lab.sh("root@ws1", "gpun bar --lift ben");
     for who in ["gita@ws3", "ubuntu@ws3", "ben@ws3"] {
         lab.refuses(who, "sbatch --wrap true", "has not signed in");
     }

@@ -52,8 +52,19 @@ fn dependent_jobs(
 ) -> anyhow::Result<Vec<JobView>> {
     let (nodes, _) = controller::list_nodes(client, vec![name.to_owned()])?;
     let mut jobs = controller::list_jobs(client, &pb::ListJobsRequest::default())?.jobs;
+    // A job in place waits for this machine in any case.
+    jobs.retain(|view| !view.job.is_in_place());
     jobs.retain(|view| !view.job.state.is_final() && nodes.iter().any(|own| depends(&view.job, own.node.id, awaited)));
     Ok(jobs)
+}
+
+/// Fails if jobs in place run or are saved on this machine. A controller that does not answer is no obstacle here.
+pub(crate) fn check_no_jobs_in_place(dir: &Path) -> anyhow::Result<()> {
+    let listed = ask_briefly(dir, |client| controller::list_jobs(client, &pb::ListJobsRequest::default()));
+    let mut jobs = listed.and_then(Result::ok).map(|listed| listed.jobs).unwrap_or_default();
+    jobs.retain(|view| view.job.is_in_place() && !view.job.state.is_final());
+    ensure!(jobs.is_empty(), "job {} can run only on this machine", id_list(&jobs));
+    Ok(())
 }
 
 fn awaited_copies(dir: &Path, name: &str) -> AwaitedCopies {

@@ -20,7 +20,7 @@ impl Applier<'_> {
         let bar = self.state.machines.make_mut().bars.entry(name.to_owned()).or_default();
         bar.uid = uid.or(bar.uid);
         bar.suspended.extend(&running);
-        self.unbind_person(name);
+        self.expire_bindings_of(name);
         self.dirty.machines = true;
         Ok(running.len() as u32)
     }

@@ -1,5 +1,7 @@
 //! Makes and ends the bindings of [`crate::desks`].
 
+use std::collections::BTreeMap;
+
 use super::Applier;
 use crate::{
     JobId, Refusal,
@@ -28,9 +30,7 @@ impl Applier<'_> {
                 None => return Ok(0),
             },
         };
-        let DeskAccount { machine, uid, .. } = binding.account.clone();
-        self.note_bindings_of(&machine);
-        self.state.machines.make_mut().bindings.entry(machine).or_default().insert(uid, binding);
+        self.store_binding(binding);
         Ok(1)
     }
 
@@ -64,38 +64,48 @@ impl Applier<'_> {
         Ok(uid)
     }
 
+    /// Ends the bindings of the person with this name. They are kept, so that her accounts cannot evade a bar.
+    pub(super) fn expire_bindings_of(&mut self, name: &str) {
+        for binding in self.bindings_of(name) {
+            let expires = Some(binding.expires.map_or(self.now, |expires| expires.min(self.now)));
+            self.store_binding(Binding { expires, ..binding });
+        }
+    }
+
     /// Removes the bindings of the person with this name. She has to confirm each of her accounts again.
-    pub(super) fn unbind_person(&mut self, name: &str) {
+    pub(super) fn remove_bindings_of(&mut self, name: &str) {
+        for Binding { account, .. } in self.bindings_of(name) {
+            self.accounts_of(&account.machine).remove(&account.uid);
+        }
+    }
+
+    fn bindings_of(&self, name: &str) -> Vec<Binding> {
         let is_hers = |binding: &&Binding| {
             self.state.people_of(binding.uid).iter().any(|one| one.name == name && one.is_called(&binding.name))
         };
-        let all = self.state.machines.bindings.values().flat_map(|accounts| accounts.values());
-        let accounts: Vec<DeskAccount> = all.filter(is_hers).map(|binding| binding.account.clone()).collect();
-        for DeskAccount { machine, uid, .. } in accounts {
-            self.note_bindings_of(&machine);
-            if let Some(accounts) = self.state.machines.make_mut().bindings.get_mut(&machine) {
-                accounts.remove(&uid);
-            }
-        }
+        self.state.machines.bindings.values().flat_map(BTreeMap::values).filter(is_hers).cloned().collect()
+    }
+
+    fn store_binding(&mut self, binding: Binding) {
+        self.accounts_of(&binding.account.machine).insert(binding.account.uid, binding);
     }
 
     /// Removes the bindings of a machine that leaves, and cancels the plain jobs that could run only there.
     pub(super) fn close_desk(&mut self, machine: &str) -> Result<(), Refusal> {
         self.state.machines.make_mut().bindings.remove(machine);
         let is_stuck = |job: &Job| {
-            !job.state.is_final()
-                && !job.spec.is_sealed()
-                && job.desk().is_some_and(|account| account.machine == machine)
+            !job.state.is_final() && job.is_in_place() && job.desk().is_some_and(|account| account.machine == machine)
         };
         let stuck: Vec<JobId> = self.state.jobs().filter(|job| is_stuck(job)).map(|job| job.id).collect();
         stuck.into_iter().try_for_each(|id| self.cancel(&Identity::ROOT, id).map(drop))
     }
 
-    /// Marks the node's record as changed too, because its desired document names the bound accounts.
-    fn note_bindings_of(&mut self, machine: &str) {
+    /// Returns a machine's bindings for a change. Its node counts as changed too, because the desired document names them.
+    fn accounts_of(&mut self, machine: &str) -> &mut BTreeMap<u32, Binding> {
         self.dirty.machines = true;
         if let Some(&id) = self.state.derived.node_names.get(machine) {
             self.change_node(id, |_| {});
         }
+        self.state.machines.make_mut().bindings.entry(machine.to_owned()).or_default()
     }
 }

@@ -45,7 +45,7 @@ impl Applier<'_> {
         for person in people.filter(|person| person.name == name) {
             person.ssh_keys.clear();
         }
-        self.unbind_person(name);
+        self.remove_bindings_of(name);
         self.dirty.machines = true;
         Ok(1)
     }
@@ -159,7 +159,7 @@ impl Applier<'_> {
         if !person.is_leaving || !self.jobs_of_person(uid, name).is_empty() {
             return Err(Refusal::RecordInUse { what: format!("user {name}") });
         }
-        self.unbind_person(name);
+        self.remove_bindings_of(name);
         if self.is_holder(uid, name) {
             self.user_id_record(uid).holder_removed = Some(self.now);
         }

@@ -150,9 +150,9 @@ rights_table! {
     ReadLogs        Operator      No            No            No            No         No      No     "read the daemons' logs about a job"
     ShowHealth      No            No            Operator      No            No         No      No     "see controllers, depot and disks in the dashboard"
     UseSshKeys      Yes           No            Yes           No            No         No      No     "see their own SSH keys, or change them in the dashboard"
-    UseCrontab      Yes           Yes           Yes           No            No         No      No     "see or change their recurring jobs"
+    UseCrontab      Yes           Yes           Yes           No            No         No      No     "see or change recurring jobs"
     SignIn          No            No            No            Yes           No         No      Yes    "sign in or out at a desk"
-    ManageSignIns   Yes           No            Yes           No            No         No      OwnLab "confirm a sign-in, or list and end their own"
+    ManageSignIns   Yes           No            Yes           No            No         No      OwnLab "confirm a sign-in, or list and end those elsewhere"
 }
 
 impl Call {

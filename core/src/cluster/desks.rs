@@ -104,6 +104,11 @@ impl Job {
         self.spec.desk.as_ref().map(|origin| &origin.account)
     }
 
+    /// Returns whether this is a plain job of a desk, which runs on no other machine.
+    pub fn is_in_place(&self) -> bool {
+        self.spec.desk.is_some() && !self.spec.is_sealed()
+    }
+
     /// Returns the name that the job's user has where she submitted it, which her scripts and paths use.
     pub fn login_name(&self) -> &str {
         self.desk().map_or(&self.owner.user, |account| &account.name)

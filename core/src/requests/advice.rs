@@ -51,8 +51,8 @@ impl State {
     #[doc(hidden)]
     pub fn sealed_alternative(&self, spec: &JobSpec) -> Option<JobSpec> {
         let is_bound = spec.needs_home || spec.client.is_some() || spec.nodes_min() > 1;
-        // A job that waits for others would wait as long if it were sealed.
-        if spec.is_sealed() || is_bound || spec.dependency.is_some() {
+        // A job that is held or waits for others would wait as long if it were sealed.
+        if spec.is_sealed() || is_bound || spec.dependency.is_some() || spec.hold {
             return None;
         }
         let lacks_home =

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use gpun_core::{
     Command, Outcome, Refusal, State, TimeMs,
-    authz::{Call, Caller, Subject, is_operator},
+    authz::{BARRED, Call, Caller, Subject, is_operator},
     command::Identity,
     desks::{Binding, DeskAccount, SignIn},
     job::Job,
@@ -163,6 +163,10 @@ impl Service {
 
     pub(super) async fn begin_sign_in(&self, caller: &Caller, new_name: &str) -> Result<pb::SignInState, Error> {
         let account = account_of(caller)?;
+        let state = self.view();
+        if state.last_binding(account).is_some_and(|last| state.is_barred(last.uid)) {
+            return Err(Error::Denied(BARRED.to_owned()));
+        }
         if !new_name.is_empty() {
             self.sign_in_as_new(account, new_name).await?;
             return self.sign_in_state(caller).await;

@@ -101,7 +101,9 @@ impl Admission {
 fn check_apart(invited_as: Role, request: &pb::Join) -> Result<(), String> {
     let is_invited_apart = invited_as == Role::Apart;
     if is_invited_apart && !request.apart {
-        return Err("this invitation needs a newer version of gpunion, and must begin with apart@".to_owned());
+        return Err(
+            "this invitation must begin with apart@: copy the whole line; if that fails, upgrade gpunion".to_owned()
+        );
     }
     if !is_invited_apart && request.apart {
         return Err("this invitation was not made with `gpun invite --apart`".to_owned());

@@ -53,7 +53,7 @@ use super::{
 };
 use crate::{
     api::{
-        campus_check,
+        Error as ApiError, campus_check,
         guard::GuardedService,
         http::{self, HttpConnection},
     },
@@ -539,7 +539,12 @@ impl LeaderServices {
         if let Destination::Socket(UserSocket::Calls | UserSocket::Relay, caller) = &connection.destination
             && let Err(error) = self.service.identify(caller).await
         {
-            refuse(connection.stream, &connection.destination, &error.to_string()).await;
+            // A client tries again after a refusal, but not after a denial.
+            if matches!(error, ApiError::Invalid(_)) && connection.destination.protocol() == UserSocket::Calls {
+                connection.stream.write_all(&quick::denial(&error.to_string())).await.log_err();
+            } else {
+                refuse(connection.stream, &connection.destination, &error.to_string()).await;
+            }
             return ControlFlow::Break(());
         }
         match &connection.destination {

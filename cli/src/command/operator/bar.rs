@@ -14,8 +14,8 @@ use crate::{catalog::examples, controller, out::Out};
 ///
 /// A barred user's commands, tokens, notebooks, dashboard and the SSH keys that she has added there stop working at
 /// once. Her running jobs are suspended, and her waiting ones do not start. Nothing is deleted: `--lift` resumes the
-/// jobs, and makes her tokens, keys and logins valid again. Only operators can do this. A shell account on the machines
-/// themselves is not affected.
+/// jobs, and makes her tokens, keys and logins valid again. At a desk she has to run `gpun signin` again. Only operators
+/// can do this. A shell account on the machines themselves is not affected.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun bar alice", "her password has leaked"),

@@ -212,7 +212,7 @@ fn wait_until_empty(client: &mut BlockingClient, nodes: &StoppingNodes) -> anyho
         }
         if started.elapsed() > JOB_END_TIMEOUT {
             let ids: Vec<String> = remaining.iter().map(|view| view.job.id.to_string()).collect();
-            bail!("jobs {} did not end in time", ids.join(", "));
+            bail!("jobs {} did not end in time; the nodes stay drained until `gpun up`", ids.join(", "));
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -228,12 +228,13 @@ fn is_running(view: &JobView) -> bool {
     matches!(view.job.state, JobState::Running | JobState::Suspended)
 }
 
-/// Lists the jobs that hold resources on any of `nodes`, including those that are completing.
+/// Lists the jobs that hold resources on any of `nodes`, including those that are still ending there.
 fn list_jobs_on(client: &mut BlockingClient, nodes: &StoppingNodes) -> anyhow::Result<Vec<JobView>> {
     let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
     let request = pb::ListJobsRequest { states, completing: true, ..Default::default() };
     let mut jobs = controller::list_jobs(client, &request)?.jobs;
-    jobs.retain(|view| view.nodes.iter().any(|name| nodes.contains(name)));
+    // A job whose results only wait for their way home loses nothing, because the depot has them.
+    jobs.retain(|view| view.job.holds_resources() && view.nodes.iter().any(|name| nodes.contains(name)));
     Ok(jobs)
 }
 

@@ -12,7 +12,7 @@ use crate::{
     cluster, controller,
     machine::{
         daemon::{self, Daemon},
-        eviction, membership,
+        eviction, handover, membership,
         nodefile::{self, Node},
         outbox, reach, service, stop,
     },
@@ -21,14 +21,13 @@ use crate::{
 
 /// Take this machine out of the cluster that it has joined.
 ///
-/// Running jobs are saved first and continue elsewhere. Those that its own accounts run in place are cancelled. Then the
-/// cluster's files are removed from this machine.
+/// Running jobs are saved first and continue elsewhere. Then the cluster's files are removed from this machine.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun leave", "return the machine to its lab"),
 ]))]
 pub struct Options {
-    /// Leave even if jobs cannot be saved, their results are not sent, or no controller answers
+    /// Leave even if jobs run in place or cannot be saved, their results are not sent, or no controller answers
     #[arg(long)]
     force: bool,
 }
@@ -59,6 +58,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     check_may_leave(&dir)?;
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
+    args.unless_forced("leaving cancels the jobs that run in place", handover::check_no_jobs_in_place(&dir))?;
     // The jobs leave first: once the node is dismissed, the cluster refuses its messages.
     send_jobs_away(args, &dir, &nodes, out)?;
     for node in &nodes {

@@ -195,6 +195,10 @@ fn fate_in_cluster(
         (JobState::Running, None) if has_restarted(job, guest) => format!("starts again on {nodes}"),
         (JobState::Running, None) => format!("continues on {nodes}"),
         (JobState::Suspended, _) => return None,
+        (JobState::Pending, _) if job.is_in_place() => {
+            let course = setback.map_or("continues here".to_owned(), |moved| moved.outcome(" here"));
+            format!("runs in place, and {course} when the machine is lent again")
+        }
         (JobState::Pending, _) => {
             let since = pending_since.entry(guest.job_id).or_insert_with(Instant::now);
             // The planner has not considered the job yet, or may still place it in its next round.

@@ -358,6 +358,10 @@ impl Session<'_> {
             statuses.jobs.extend(status.map(|status| DepotJobStatus { transfers, ..status }));
         }
         if statuses.jobs.is_empty() && !job_name.is_empty() {
+            // For a desk, this says if the job was submitted elsewhere.
+            if let (Some(_), Ok(job_id)) = (self.caller.desk_account(), job_name.parse()) {
+                self.own_job(&state, job_id)?;
+            }
             return Err(no_such_job(job_name));
         }
         Ok(statuses)

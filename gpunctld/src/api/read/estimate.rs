@@ -106,7 +106,7 @@ pub(crate) fn advice_to_seal(
         _ => "much".to_owned(),
     };
     Some(format!(
-        "the job waits for a machine that has your home, and another lab's could start it {how_much} sooner: cancel it, \
+        "the job waits for a machine that has your home, and another could start it {how_much} sooner: cancel it, \
          and submit it with --workspace=sync"
     ))
 }
