@@ -107,7 +107,13 @@ fn a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(lab: &Lab) {
     assert_counted(&lab.sh("gita@ws3", "cat count"));
     assert_eq!(lab.sh("gita@ws3", "wc -l < starts"), "1\n");
 
-    lab.sh("gita@ws3", &format!("rm count; scontrol requeue {job}"));
+    // A checkpoint that the node's index lacks is not restored.
+    let lost = lab.sbatch("gita@ws3", "", "echo >> lost; sleep 600");
+    lab.wait("gita@ws3", "[ -s lost ]");
+    lab.sh("root@ws3", &format!("gpun drain --now; rm /var/lib/gpunion/nodes/ws3/stored/{lost}; gpun resume"));
+    lab.wait("gita@ws3", "[ $(wc -l < lost) = 2 ]");
+
+    lab.sh("gita@ws3", &format!("scancel {lost}; rm count; scontrol requeue {job}"));
     lab.wait("gita@ws3", "grep -sqx 'last 0' count");
     lab.wait_state(job, "COMPLETED");
     lab.sh("root@ws1", &format!("scontrol requeue {job}"));

@@ -13,6 +13,9 @@ use gpun_proto::pb::{JobNode, JobPermit, Launch, Mount};
 use super::Desk;
 use crate::checkpoint::vault::index::JobIndex;
 
+/// No vault has a checkpoint of this name.
+const NO_CHECKPOINT: [u8; 32] = [0; 32];
+
 impl Desk {
     /// Returns the launch with which a plain job starts, and records that start.
     pub(crate) fn admit(&self, launch: &Launch, cluster_dir: &Path, node_dir: &Path) -> io::Result<Launch> {
@@ -28,11 +31,12 @@ impl Desk {
             <&[u8; 32]>::try_from(manifest)
                 .is_ok_and(|manifest| stored.contains(&gpun_proto::vault::public_name(manifest)))
         };
-        if !launch.resume.is_empty() && !is_stored(&launch.resume) {
-            return Err(io::Error::other("this machine has not saved the checkpoint from which it should continue"));
-        }
-        let resume_before = if is_stored(&launch.resume_before) { launch.resume_before.clone() } else { Vec::new() };
-        Ok(Launch { resume_before, ..permitted(permit, launch, cluster_dir) })
+        // A power cut can take a name out of the index, so any other checkpoint counts as lost, and the job starts again.
+        let own_or_lost = |manifest: &[u8]| {
+            if manifest.is_empty() || is_stored(manifest) { manifest.to_vec() } else { NO_CHECKPOINT.to_vec() }
+        };
+        let (resume, resume_before) = (own_or_lost(&launch.resume), own_or_lost(&launch.resume_before));
+        Ok(Launch { resume, resume_before, ..permitted(permit, launch, cluster_dir) })
     }
 
     /// Records the end of an attempt, unless the controller may have a reason to start the job again.
@@ -88,19 +92,19 @@ fn permitted(permit: JobPermit, launch: &Launch, cluster_dir: &Path) -> Launch {
         image: permit.image,
         mounts: [cluster_mount].into_iter().chain(permit.mounts).collect(),
         hold: permit.hold,
-        // `difference` and `admit` have checked these.
+        // `admit` has checked these.
         script: launch.script,
         std_in: launch.std_in,
         std_out: launch.std_out,
         std_err: launch.std_err,
-        resume: launch.resume,
         permit: launch.permit,
         array_task: launch.array_task,
-        // These would bring in other machines.
+        // These would bring in other machines or other checkpoints.
         hosts: Vec::new(),
         job_nodes: launch.job_nodes.into_iter().take(1).map(|node| JobNode { aliases: Vec::new(), ..node }).collect(),
         nodes: 1,
         first_node: String::new(),
+        resume: Vec::new(),
         resume_before: Vec::new(),
         resume_at: String::new(),
         source_wait_s: 0,
@@ -197,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_launch_that_nobody_has_asked_for_is_refused() {
-        let rows: [(Lie, &str); 12] = [
+        let rows: [(Lie, &str); 11] = [
             (|launch| launch.user.as_mut().unwrap().uid = 1002, "no record"),
             (|launch| launch.user = None, "no record"),
             (|launch| launch.permit = vec![3; 16], "no record"),
@@ -209,7 +213,6 @@ mod tests {
             (|launch| launch.std_err = "/home/ben/.bashrc".into(), "its file for errors"),
             (|launch| launch.array_task = Some(3), "its task"),
             (|launch| launch.array_task = None, "its task"),
-            (|launch| launch.resume = vec![9; 32], "has not saved the checkpoint"),
         ];
         for (lie, why) in rows {
             let mut launch = honest();
@@ -221,7 +224,7 @@ mod tests {
 
     #[test]
     fn other_lies_change_nothing() {
-        let rows: [Lie; 9] = [
+        let rows: [Lie; 8] = [
             |launch| launch.user = Some(User { uid: BEN, gid: 0, groups: vec![0], ..User::default() }),
             |launch| launch.args = vec!["--evil".into()],
             |launch| launch.environment.extend(["BASH_ENV=/tmp/x", "LR=9", "SLURM_JOB_NAME=c"].map(Vec::from)),
@@ -230,7 +233,6 @@ mod tests {
                 launch.mounts = vec![Mount { source: "/tmp".into(), target: "/usr/bin".into(), ..Mount::default() }]
             },
             |launch| launch.umask = 0o777,
-            |launch| launch.resume_before = vec![9; 32],
             |launch| launch.spare = vec![9; 32],
             |launch| launch.resume_at = "10.0.0.9:1".to_owned(),
         ];
@@ -242,6 +244,13 @@ mod tests {
             lie(&mut launch);
             assert_eq!(Scene::new().admit(&launch).unwrap(), wanted);
         }
+    }
+
+    #[test]
+    fn a_checkpoint_that_this_machine_has_not_stored_for_the_job_is_not_restored() {
+        let admitted =
+            Scene::new().admit(&Launch { resume: vec![9; 32], resume_before: vec![8; 32], ..honest() }).unwrap();
+        assert_eq!([admitted.resume, admitted.resume_before], [NO_CHECKPOINT; 2]);
     }
 
     #[test]
