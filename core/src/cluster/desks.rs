@@ -15,8 +15,8 @@ use crate::{
 };
 
 /// The user ids of the people who have no account on the controllers. They are above those that SSSD maps, and below
-/// those that systemd reserves.
-pub const OWN_USER_IDS: RangeInclusive<u32> = 2_100_000_000..=2_139_999_999;
+/// those of sealed jobs.
+pub const OWN_USER_IDS: RangeInclusive<u32> = 2_001_000_000..=2_012_999_999;
 
 /// The most accounts of one machine that have a binding.
 pub(crate) const BINDINGS_MAX: usize = 1000;
