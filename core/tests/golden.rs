@@ -20,6 +20,7 @@ mod local_folders;
 mod projects;
 mod recurring;
 mod resuming;
+mod sessions;
 mod shares;
 mod shortages;
 mod sites;
@@ -634,7 +635,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, vec![Command::UseControllerNumber { number: 4 }, Command::SkipJobNumbers { count: 1000 }]),
         entry(5002, sealing(inventory.clone(), &act, &submit)),
         entry(5002, shares::commands(inventory.clone(), &act, &submit)),
-        entry(5002, sessions(&submit)),
+        entry(5002, sessions::commands(&submit)),
         entry(5002, departures::commands()),
         entry(5002, logouts()),
         entry(5002, [1, 1, 2].map(configure_revision).into()),
@@ -672,17 +673,6 @@ fn logouts() -> Vec<Command> {
     let login = LoginId { expires: START.plus_s(9000), number: 77 };
     let owners = [LoginOwner::User(1000), LoginOwner::LentMachine("lab-1".into())];
     owners.map(|owner| Command::EndLogin { owner, login }).into()
-}
-
-/// Returns commands that use the fields and variants for sessions.
-fn sessions(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
-    let settings = Box::new(Settings { session_idle_s: Some(60), ..Settings::default() });
-    let reports = vec![JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Idle }];
-    vec![
-        Command::Configure { settings, partitions: Vec::new() },
-        submit(250, JobSpec { session: true, ..tasks(1) }),
-        Command::Report { node: NodeId(1), reports },
-    ]
 }
 
 /// Returns commands that use the fields and variants for machines that are apart and run sealed jobs.

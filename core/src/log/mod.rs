@@ -2,6 +2,7 @@
 
 pub(crate) mod change;
 pub mod command;
+mod identity;
 pub(crate) mod lower;
 pub mod mirror;
 pub mod outcome;

@@ -21,7 +21,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::launch::folder::{read_json, write_json};
-use crate::sys::{ignore_not_found, text::to_hex};
+use crate::sys::{ignore_not_found, text::to_hex, tree};
 
 const PERMIT_FILE: &str = "permit";
 const JOBS_FOLDER: &str = "jobs";
@@ -182,7 +182,7 @@ impl Permits {
             for folder in entries(&account)? {
                 let age = now.duration_since(folder.metadata()?.modified()?).unwrap_or_default();
                 if age > KEPT_FOR || (age > KEPT_AFTER_END && has_ended_for_good(&folder)) {
-                    fs::remove_dir_all(folder)?;
+                    tree::remove(&folder)?;
                 } else {
                     bytes += folder.join(PERMIT_FILE).metadata().map_or(0, |file| file.len()) + OVERHEAD_BYTES;
                 }
