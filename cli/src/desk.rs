@@ -17,6 +17,7 @@ use gpun_compat::{
 use gpun_proto::{
     SEALED_DIR,
     core::{
+        Digest,
         command::{Identity, JobRef},
         desks::DeskOrigin,
         spec::JobSpec,
@@ -117,7 +118,7 @@ pub(crate) fn register(request: &pb::SubmitRequest) -> io::Result<()> {
     let Some(account) = account() else { return Ok(()) };
     let spec: JobSpec = decode(&request.spec).map_err(io::Error::other)?;
     if spec.is_sealed() {
-        desk.ask(Ask::NamePaths(pb::NamedPaths { paths: named_paths(&spec, &account)?, account: String::new() }))
+        desk.ask(Ask::NamePaths(pb::NamedPaths { paths: named_paths(&spec, &account)?, ..Default::default() }))
     } else {
         desk.ask(Ask::Permit(permit(request, &spec, &account, &cluster::dir())))
     }
@@ -146,20 +147,23 @@ fn stream_patterns(spec: &JobSpec, user: &str, node: &str) -> [String; 3] {
 }
 
 fn named_paths(spec: &JobSpec, account: &Person) -> io::Result<Vec<pb::NamedPath>> {
-    let named = |kind: Kind, path: &str| {
+    let named = |kind: Kind, path: &str, list: Option<Digest>| {
         let path = without_links(Path::new(path))?.into_os_string().into_vec();
-        Ok::<_, io::Error>(pb::NamedPath { kind: kind.into(), path, ..Default::default() })
+        let list = list.map(|list| list.0.to_vec()).unwrap_or_default();
+        Ok::<_, io::Error>(pb::NamedPath { kind: kind.into(), path, list, ..Default::default() })
     };
     let folder = Path::new(&spec.work_dir).metadata()?;
-    let mut paths =
-        vec![pb::NamedPath { device: folder.dev(), inode: folder.ino(), ..named(Kind::Workspace, &spec.work_dir)? }];
+    let workspace =
+        named(Kind::Workspace, &spec.work_dir, spec.workspace.as_ref().and_then(|workspace| workspace.list))?;
+    let mut paths = vec![pb::NamedPath { device: folder.dev(), inode: folder.ino(), ..workspace }];
     let [_, output, errors] = stream_patterns(spec, &account.name, &char::from(ANY_NODE).to_string());
     for pattern in [output, errors] {
-        paths.push(named(Kind::Output, &pattern)?);
+        paths.push(named(Kind::Output, &pattern, None)?);
     }
     let image = spec.container_image.iter().filter(|_| spec.image.as_ref().is_some_and(|image| image.is_sent));
-    for input in spec.data_folders().iter().map(|folder| &folder.path).chain(image) {
-        paths.push(named(Kind::Input, input)?);
+    let folders = spec.data_folders().iter().map(|folder| (&folder.path, Some(folder.list)));
+    for (input, list) in folders.chain(image.map(|image| (image, None))) {
+        paths.push(named(Kind::Input, input, list)?);
     }
     paths.dedup();
     Ok(paths)

@@ -22,6 +22,7 @@ mod het;
 mod history;
 mod hooks;
 mod index_set;
+mod labs;
 mod life;
 mod machines;
 mod mail;

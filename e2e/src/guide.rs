@@ -131,7 +131,9 @@ impl GuideMachines {
         let mut different = Vec::new();
         for Step { machine, user, mut line, output } in steps {
             if line.starts_with("gpun join ") {
-                line = format!("{}{}", self.invitation, if machine.starts_with("head") { "" } else { self.after_join });
+                // A machine that comes with its lab keeps its settings.
+                let is_new = !machine.starts_with("head") && !line.contains(" lab:");
+                line = format!("{}{}", self.invitation, if is_new { self.after_join } else { "" });
             } else if line.starts_with("gpun signin ") && line.ends_with("...") {
                 line.clone_from(&self.confirmation);
             }

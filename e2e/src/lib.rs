@@ -23,6 +23,7 @@ pub mod guide;
 mod history;
 pub mod http;
 mod image;
+pub mod lab;
 mod laptop;
 mod leftovers;
 pub mod linear;

@@ -1,71 +1,74 @@
-//! Follows the guide for a lab on three machines with their own accounts, homes and addresses, and then tries what the
-//! guide leaves out. The checks share the cluster, and each leaves all machines running and lent.
-
-use std::fs;
+//! Follows the guides for a lab on machines with their own accounts, homes and addresses, and tries what the guides
+//! leave out. The checks share the cluster, and each leaves all machines running and lent.
 
 use gpun_e2e::{
-    COUNT, User, assert_counted,
-    gpus::{build_hardware, gpu},
-    guide::{CLONE, GuideMachines, LOAD_DRIVER},
-    program, small_image,
+    COUNT, assert_counted,
+    lab::{Lab, SEALED, guide},
 };
-
-/// The default image needs the internet.
-const SEALED: &str = "--workspace=sync --container-image=/usr/share/doc/e.tar";
-
-struct Lab(GuideMachines);
-
-impl Lab {
-    /// Runs a line that must succeed. `who` is `USER@MACHINE`.
-    #[track_caller]
-    fn sh(&self, who: &str, line: &str) -> String {
-        let (user, machine) = who.split_once('@').unwrap();
-        self.0.run(machine, user, line)
-    }
-
-    #[track_caller]
-    fn refuses(&self, who: &str, line: &str, why: &str) {
-        let printed = self.sh(who, &format!("if {line}; then exit 1; fi"));
-        assert!(printed.contains(why), "{line}: {printed}");
-    }
-
-    fn sbatch(&self, who: &str, options: &str, script: &str) -> u32 {
-        let printed = self.sh(who, &format!("sbatch --parsable --mem=100M {options} --wrap '{script}'"));
-        printed.lines().last().unwrap().parse().unwrap()
-    }
-
-    fn wait(&self, who: &str, condition: &str) {
-        self.sh(who, &format!("until {condition}; do sleep 0.1; done"));
-    }
-
-    fn wait_state(&self, job: u32, state: &str) {
-        self.wait("root@ws1", &format!("squeue -h -t all -j {job} -o '%T %N' | grep -q '^{state}'"));
-    }
-}
 
 #[test]
 fn a_lab_starts_with_three_commands_and_its_people_work_at_their_desks() {
-    let names = ["ws1", "ws2", "ws3"];
-    let hardware = build_hardware(&[0, 1, 2].map(|index| (names[index], "", gpu("A100", 128, index as u32, 1))));
-    let mut machines = GuideMachines::new(&names, LOAD_DRIVER);
-    let folders = &machines.folders;
-    folders.sh(User::Root, &format!("'{CLONE}/e2e/guides/prepare-lab' {:?} {:?}", program("."), hardware.path()));
-    fs::copy(small_image(folders), folders.work().join("doc/e.tar")).unwrap();
-    let guide = fs::read_to_string(format!("{CLONE}/docs/guides/share-your-lab.md")).unwrap();
-    let different = machines.follow(
-        &guide
-            .replace("--wait --workspace=sync", &format!("--quiet --wait {SEALED}"))
-            .replace("Submitted batch job 3\n", ""),
-    );
-    assert!(different.is_empty(), "these commands print something else than the guide shows: {different:#?}");
-
-    let lab = Lab(machines);
+    let mut lab = Lab::installed();
+    lab.follow(&guide("share-your-lab"));
     a_job_in_place_is_what_it_is_elsewhere(&lab);
     a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(&lab);
     an_account_reaches_only_what_it_has_submitted(&lab);
     results_reach_a_desk_that_was_off_while_its_job_moved(&lab);
+
+    lab.start_campus();
+    a_machine_stays_while_its_lab_needs_it(&lab);
+    let guide = guide("join-a-campus");
+    let (joining, leaving) = guide.split_once("## 4. Leave").unwrap();
+    let last_job = |lab: &Lab| lab.sbatch("frank@ws2", "--wait", "true");
+    let before = last_job(&lab);
+    lab.follow(joining);
+    lab.operator = "root@head";
+    let on_campus = last_job(&lab);
+    a_lab_keeps_its_people_its_priority_and_its_say(&lab);
+    lab.follow(leaving);
+    lab.operator = "root@ws1";
+    assert!(before < on_campus && on_campus < last_job(&lab), "a job would overwrite another's output");
+
     a_controller_cannot_choose_files_or_enter_a_job(&lab);
     a_sign_in_ends(&lab);
+}
+
+fn a_machine_stays_while_its_lab_needs_it(lab: &Lab) {
+    let invite = |options: &str| lab.sh("root@head", &format!("gpun invite {options} | tail -n 1")).trim().to_owned();
+    let (plain, join) = (invite("--apart"), invite("--lab vision --coordinator prof"));
+    for who in ["root@ws1", "root@ws2"] {
+        lab.refuses(who, &plain, "--coordinator");
+    }
+    lab.refuses("root@ws1", &join, "first run this command on ws2, ws3");
+    for other in [join.replace("lab:vision", "lab:physics"), plain.replace("apart@", "lab:vision@")] {
+        lab.refuses("root@ws2", &other, "invitation");
+    }
+    let job = lab.sbatch("frank@ws2", "-H", "true");
+    lab.refuses("root@ws2", &join, &format!("job {job} has not ended"));
+    lab.sh("frank@ws2", &format!("scancel {job}"));
+    lab.sh("root@head", &join.replace("join", "invite --revoke"));
+    lab.refuses("root@ws2", &join, "invitation");
+}
+
+fn a_lab_keeps_its_people_its_priority_and_its_say(lab: &Lab) {
+    let listed = lab.sh("root@head", "sacctmgr -nP show assoc account=vision format=user | sort | xargs");
+    assert_eq!(listed, "anna@vision ben@vision fmiller frank@vision gita@vision prof\n");
+    lab.sh("frank@head", "mkdir p; cd p");
+    lab.sh("gita@ws3", "mkdir p; cd p");
+    lab.refuses("frank@head", &format!("sbatch -A vision {SEALED} --wrap true"), "Invalid account");
+
+    let waiting = lab.sbatch("gita@ws3", &format!("-x ws[1-3] {SEALED}"), "true");
+    lab.wait("gita@ws3", &format!("gpun why {waiting} | grep -q 'may use only the machines of vision'"));
+    lab.refuses("frank@head", &format!("scontrol hold {waiting}"), "Invalid user id");
+    lab.refuses("prof@head", &format!("scontrol update job={waiting} stdout=/tmp/x"), "Invalid user id");
+    lab.sh("prof@head", &format!("scontrol hold {waiting}; scontrol update job={waiting} nice=5; scancel {waiting}"));
+    lab.wait_state(waiting, "CANCELLED");
+
+    let guest = lab.sbatch("frank@head", &format!("-w ws3 --gres=gpu:1 {SEALED}"), "sleep 600");
+    lab.wait_state(guest, "RUNNING");
+    lab.refuses("prof@head", &format!("scontrol hold {guest}"), "Invalid user id");
+    lab.sbatch("gita@ws3", "--wait --gres=gpu:1", "true");
+    lab.sh("frank@head", &format!("scancel {guest}"));
 }
 
 fn a_job_in_place_is_what_it_is_elsewhere(lab: &Lab) {
@@ -96,7 +99,7 @@ fn a_job_in_place_is_what_it_is_elsewhere(lab: &Lab) {
 fn a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(lab: &Lab) {
     let job = lab.sbatch("gita@ws3", "-o count", &format!("echo >> starts; {COUNT}"));
     lab.wait("gita@ws3", "grep -sqx 3 count");
-    lab.refuses("root@ws3", "gpun leave", "can run only on this machine");
+    lab.refuses("root@ws3", "gpun leave", &format!("job {job} has not ended"));
     assert!(lab.sh("root@ws3", "gpun drain --now").contains("continues here"));
     lab.wait_state(job, "PENDING");
     lab.wait("gita@ws3", &format!("gpun why {job} | grep -q 'add --workspace=sync'"));
@@ -171,10 +174,8 @@ fn a_controller_cannot_choose_files_or_enter_a_job(lab: &Lab) {
         let job = lab.sbatch("frank@ws2", &format!("-H {options}"), "echo theirs | tee file");
         lab.refuses("frank@ws2", &format!("scontrol update job={job} {change}"), "submit it again");
         lab.sh("root@ws1", &format!("scontrol update job={job} {change}; scontrol release {job}"));
-        lab.wait(
-            "frank@ws2",
-            &format!("gpun why {job} | grep -Eq 'not the one that it was submitted with|has not named'"),
-        );
+        let why = format!("gpun why {job} | grep -Eq 'not the one that it was submitted with|has not named'");
+        lab.wait("frank@ws2", &why);
         assert_eq!(lab.sh("frank@ws2", "cat ~/private/*"), "mine\n");
     }
     let job = lab.sbatch("frank@ws2", "", "sleep 600");

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use gpun_core::{command::Identity, desks::DeskAccount};
+use gpun_core::{Digest, command::Identity, desks::DeskAccount};
 use prost::Message;
 
 use crate::{
@@ -27,6 +27,13 @@ pub const ANY_NUMBER: u8 = 0;
 pub const ANY_NODE: u8 = 1;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the name under which the state keeps an invitation. Unless `lab` is empty, the secret is valid only with it.
+pub fn invitation_digest(secret: &[u8], lab: &str) -> Digest {
+    let key = blake3::hash(lab.as_bytes());
+    let hash = if lab.is_empty() { blake3::hash(secret) } else { blake3::keyed_hash(key.as_bytes(), secret) };
+    Digest(*hash.as_bytes())
+}
 
 /// With this, a [`crate::caller::Opening`] fits the byte that states its length.
 const ACCOUNT_NAME_MAX: usize = 64;
@@ -99,6 +106,12 @@ impl DeskFolder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(NamedPaths::default()),
             bytes => Ok(NamedPaths::decode(bytes?.as_slice())?),
         }
+    }
+
+    /// Returns the ids of the accounts that have named paths.
+    pub fn accounts(&self) -> io::Result<Vec<u32>> {
+        let uid = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_suffix(".paths")?.parse().ok();
+        Ok(fs::read_dir(&self.0)?.flatten().filter_map(uid).collect())
     }
 
     /// Fails unless the account has named `path` in this way. A link that a job has delivered leads nowhere else.
@@ -244,7 +257,7 @@ mod tests {
             named(Kind::Output, "thesis/\0.out"),
             named(Kind::Input, "thesis/data"),
         ];
-        fs::write(desk.paths_file(7), NamedPaths { paths, account: String::new() }.encode_to_vec()).unwrap();
+        fs::write(desk.paths_file(7), NamedPaths { paths, ..NamedPaths::default() }.encode_to_vec()).unwrap();
         for (link, target) in [("thesis/data", "../secret"), ("thesis/2.out", "../new"), ("alias", "thesis")] {
             symlink(target, top.join(link)).unwrap();
         }

@@ -21,6 +21,8 @@ pub(crate) struct NodeRestrictions<'a> {
     all: Vec<(&'a Reservation, Vec<u32>)>,
     /// The nodes that have terms, with their slots.
     on_terms: Vec<(&'a Node, Vec<u32>)>,
+    /// The lab of each slot's node.
+    labs: Vec<Option<&'a str>>,
     barred: RefCell<RestrictionCache>,
 }
 
@@ -40,6 +42,8 @@ pub(crate) struct ReservationAccess {
 struct GuestKey {
     user: String,
     account: Option<String>,
+    is_member: bool,
+    is_confined: bool,
     time_limit: TimeLimit,
     is_savable_somewhere: bool,
     is_training: bool,
@@ -55,6 +59,8 @@ impl GuestKey {
         Self {
             user: job.owner.user.clone(),
             account: spec.account.clone(),
+            is_member: job.association().is_some(),
+            is_confined: job.confining_lab().is_some(),
             time_limit: job.time_limit,
             is_savable_somewhere: state.why_unsavable(job, &Inventory::default()).is_none(),
             is_training: job.is_training(),
@@ -97,7 +103,7 @@ impl RestrictionCache {
 }
 
 impl<'a> NodeRestrictions<'a> {
-    pub fn new(state: &'a State, table: &NodeTable<'_>) -> Self {
+    pub fn new(state: &'a State, table: &NodeTable<'a>) -> Self {
         let mut all: Vec<&Reservation> = state.reservations().collect();
         all.sort_by_key(|reservation| reservation.start);
         all.truncate(RESERVATIONS_MAX);
@@ -105,12 +111,13 @@ impl<'a> NodeRestrictions<'a> {
             all.into_iter().map(|reservation| (reservation, table.slots_named(state, &reservation.nodes))).collect();
         let on_terms = state.nodes().filter(|node| node.inventory.terms.is_some());
         let on_terms = on_terms.map(|node| (&**node, table.slots_named(state, std::slice::from_ref(&node.name))));
-        Self { all, on_terms: on_terms.collect(), barred: RefCell::default() }
+        let labs = table.slots.iter().map(|slot| slot.node.inventory.lab.as_deref()).collect();
+        Self { all, on_terms: on_terms.collect(), labs, barred: RefCell::default() }
     }
 
     /// Returns the index of the restrictions that owners place on a job that starts now, or `None` if there are none.
     pub fn barred(&self, state: &State, job: &Job, now: TimeMs) -> Option<usize> {
-        if self.on_terms.is_empty() {
+        if self.on_terms.is_empty() && job.confining_lab().is_none() {
             return None;
         }
         let mut cache = self.barred.borrow_mut();
@@ -134,6 +141,13 @@ impl<'a> NodeRestrictions<'a> {
             } else if is_unsavable_if_spread && closes.is_some_and(|closes| end.is_none_or(|end| end > closes)) {
                 restrictions.only_alone.extend(slots);
             }
+        }
+        if let Some(lab) = job.confining_lab() {
+            restrictions
+                .closed
+                .extend((0..).zip(&self.labs).filter(|(_, own)| **own != Some(lab)).map(|(slot, _)| slot));
+            restrictions.closed.sort_unstable();
+            restrictions.closed.dedup();
         }
         restrictions.only_alone.sort_unstable();
         restrictions

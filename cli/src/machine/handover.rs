@@ -58,12 +58,14 @@ fn dependent_jobs(
     Ok(jobs)
 }
 
-/// Fails if jobs in place run or are saved on this machine. A controller that does not answer is no obstacle here.
-pub(crate) fn check_no_jobs_in_place(dir: &Path) -> anyhow::Result<()> {
-    let listed = ask_briefly(dir, |client| controller::list_jobs(client, &pb::ListJobsRequest::default()));
-    let mut jobs = listed.and_then(Result::ok).map(|listed| listed.jobs).unwrap_or_default();
-    jobs.retain(|view| view.job.is_in_place() && !view.job.state.is_final());
-    ensure!(jobs.is_empty(), "job {} can run only on this machine", id_list(&jobs));
+/// Fails if jobs that were submitted on this machine still need it.
+pub(crate) fn check_no_open_jobs(desk: &pb::DeskState) -> anyhow::Result<()> {
+    let ids: Vec<String> = desk.open_jobs.iter().map(u32::to_string).collect();
+    ensure!(
+        ids.is_empty(),
+        "job {} has not ended, or its results are not home yet; `gpun why JOB` tells its user what it waits for",
+        ids.join(", ")
+    );
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use gpun_depot::sandbox::{SYSTEM_PATH, find_program};
 use gpun_proto::client::own_address;
 
@@ -20,22 +20,26 @@ const LINKS_FOLDER: &str = "/usr/local/bin";
 
 /// Returns a configuration with what a lab needs. It keeps the values that `config` has, and its comments.
 pub(crate) fn configure(config: &str, address: Option<&str>, host: &str) -> anyhow::Result<String> {
-    let tables: toml::Table = config.parse()?;
-    let present = |table: &str, key: &str| tables.get(table).and_then(|table| table.get(key));
-    let mut text = config.to_owned();
-    match present("cluster", "open_sign_in") {
+    let text = match present(config, "cluster", "open_sign_in")? {
         None => {
-            text = with_line(
-                &text,
-                "cluster",
-                "# Each account on the lab's machines may submit jobs.\nopen_sign_in = true",
-            )
+            with_line(config, "cluster", "# Each account on the lab's machines may submit jobs.\nopen_sign_in = true")
         }
-        Some(value) => ensure!(value.as_bool() == Some(true), "it has `open_sign_in = {value}`: remove that line"),
-    }
+        Some(value) if value.as_bool() == Some(true) => config.to_owned(),
+        Some(value) => bail!("it has `open_sign_in = {value}`: remove that line"),
+    };
+    with_address(&text, address, host)
+}
+
+fn present(config: &str, table: &str, key: &str) -> anyhow::Result<Option<toml::Value>> {
+    Ok(config.parse::<toml::Table>()?.get(table).and_then(|table| table.get(key)).cloned())
+}
+
+/// Returns a configuration whose controller listens on the network.
+pub(crate) fn with_address(config: &str, address: Option<&str>, host: &str) -> anyhow::Result<String> {
+    let mut text = config.to_owned();
     let address =
         address.map(|address| if address.contains(':') { address.to_owned() } else { format!("{address}:{PORT}") });
-    match (present("controller", "link_address"), address) {
+    match (present(config, "controller", "link_address")?, address) {
         (Some(written), Some(address)) => {
             ensure!(
                 written.as_str() == Some(&address),
@@ -49,6 +53,13 @@ pub(crate) fn configure(config: &str, address: Option<&str>, host: &str) -> anyh
         }
     }
     Ok(text)
+}
+
+/// Returns a configuration whose job ids begin at `first` or later.
+pub(crate) fn with_first_job_id(config: &str, first: u32) -> anyhow::Result<String> {
+    let written = present(config, "cluster", "first_job_id")?.and_then(|value| value.as_integer());
+    let others: String = config.split_inclusive('\n').filter(|line| !line.trim().starts_with("first_job_id")).collect();
+    Ok(with_line(&others, "cluster", &format!("first_job_id = {}", written.unwrap_or(0).max(first.into()))))
 }
 
 /// Adds a line at the beginning of a table, and the table if there is none.

@@ -76,6 +76,18 @@ pub(crate) const FOR_CONTROLLER: &str = "controller@";
 /// The prefix of an invitation for a machine that will run sealed jobs only.
 pub(crate) const FOR_APART: &str = "apart@";
 
+/// Begins the prefix `lab:NAME@` of an invitation with which a lab's machines join apart, and bring its people.
+const FOR_LAB: &str = "lab:";
+
+pub(crate) fn lab_prefix(lab: &str) -> String {
+    format!("{FOR_LAB}{lab}@")
+}
+
+/// Splits an invitation for a lab into the lab's name and the rest.
+pub(crate) fn split_lab(text: &str) -> Option<(&str, &str)> {
+    text.trim().strip_prefix(FOR_LAB)?.split_once('@')
+}
+
 /// Returns the controllers' addresses for the cluster that this machine has joined, or `None` if the machine has a
 /// controller of its own.
 pub fn controllers(dir: &Path) -> anyhow::Result<Option<Vec<String>>> {

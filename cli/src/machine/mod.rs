@@ -17,6 +17,7 @@ pub mod links;
 pub mod membership;
 pub mod nodefile;
 pub(crate) mod outbox;
+pub(crate) mod own_cluster;
 pub(crate) mod policy_names;
 pub mod progress;
 pub(crate) mod reach;

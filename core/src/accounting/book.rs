@@ -431,7 +431,7 @@ impl Book {
     }
 
     /// Returns whether a user has an association with an account, for any partition.
-    pub(super) fn is_member(&self, user: &str, account: &str) -> bool {
+    pub(crate) fn is_member(&self, user: &str, account: &str) -> bool {
         self.associations_of(user).any(|association| association.account == account)
     }
 

@@ -411,16 +411,25 @@ impl State {
     /// Returns whom a submission would be charged to, or `None` if there are no accounts at all.
     ///
     /// An unknown quality of service is always refused. An account or a quality of service that is not the user's is
-    /// refused if the settings enforce that.
+    /// refused if the settings enforce that, and the account of a lab with machines always. At a lab's desk, its members
+    /// have that account as their default.
     pub fn charged(&self, owner: &Owner, spec: &JobSpec) -> Result<Option<ResolvedCharge>, Refusal> {
         if !self.book.is_founded() {
             return Ok(None);
         }
         let user = self.book.user(&owner.user.to_lowercase());
-        let account = match &spec.account {
-            Some(name) if !name.is_empty() => Some(name.to_lowercase()),
+        let is_member = |account: &str| user.is_some_and(|user| self.book.is_member(&user.name, account));
+        let account = match (&spec.account, self.lab_of_desk(spec)) {
+            (Some(name), _) if !name.is_empty() => Some(name.to_lowercase()),
+            (_, Some(lab)) if is_member(lab) => Some(lab.to_owned()),
             _ => user.and_then(|user| user.default_account.clone()),
         };
+        let is_lab = |account: &&str| self.derived.labs.contains_key(*account) && self.book.account(account).is_some();
+        if self.entry_version() >= version::DESKS
+            && account.as_deref().filter(is_lab).is_some_and(|lab| !is_member(lab))
+        {
+            return Err(Refusal::Account);
+        }
         // Some letters take more bytes in lower case.
         if self.entry_version() >= crate::version::SOUND_REPLICAS {
             crate::bounds::check_texts(crate::bounds::NAME_MAX, &[("the account", account.as_ref())])?;

@@ -6,7 +6,7 @@ use super::Applier;
 use crate::{JobId, Refusal, State, version};
 
 impl State {
-    fn next_job_id(&self) -> u32 {
+    pub(super) fn next_job_id(&self) -> u32 {
         self.meta.next_job.0.max(self.settings.first_job_id).max(1)
     }
 

@@ -146,11 +146,12 @@ impl Applier<'_> {
     /// Treats a node as lost, and returns how many jobs it had. They return to the queue if they may, and fail
     /// otherwise.
     ///
-    /// `mark` is an operator's reason. `None` means that the node has fallen silent.
+    /// `mark` is an operator's reason. `None` means that the node has fallen silent, which its jobs in place outlast.
     pub(super) fn lose_node(&mut self, id: NodeId, mut mark: Option<NodeMark>) -> Result<u32, Refusal> {
         let now = self.now;
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode)?.make_mut();
-        if mark.is_none() {
+        let is_silent = mark.is_none();
+        if is_silent {
             node.silent = true;
             // A node that was drained or set down does not leave without notice.
             if self.version >= version::SHARES && node.takes_jobs() {
@@ -164,7 +165,8 @@ impl Applier<'_> {
         node.liveness = Liveness::Down;
         node.since = now;
         node.down = Some(mark.unwrap_or_else(|| NodeMark { reason: NOT_RESPONDING.to_owned(), uid: 0, since: now }));
-        let jobs = node.taken.jobs.clone();
+        let mut jobs = node.taken.jobs.clone();
+        jobs.retain(|job| !(is_silent && self.state.outlasts_silence(*job)));
         self.dirty.nodes.insert(id);
         for &job in &jobs {
             if self.is_script_node(job, id) || (self.nodes_report_parts() && self.state.attempt_on(job, id).is_some()) {

@@ -67,7 +67,7 @@ impl Applier<'_> {
         Ok(1)
     }
 
-    fn user_id_record(&mut self, uid: u32) -> &mut UserIdRecord {
+    pub(super) fn user_id_record(&mut self, uid: u32) -> &mut UserIdRecord {
         self.dirty.machines = true;
         self.state.machines.make_mut().user_ids.entry(uid).or_default()
     }

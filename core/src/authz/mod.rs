@@ -38,7 +38,9 @@ pub fn is_operator(state: &State, who: &Identity) -> bool {
 ///
 /// The refusal is [`Refusal::JobHeld`] for a priority that would end a hold, and [`Refusal::AccessDenied`] otherwise.
 pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Result<(), Refusal> {
-    let subject = job.map_or(Subject::Other, Subject::Job);
+    // A coordinator needs only the right to make such calls at all.
+    let is_coordinated = job.is_some_and(|job| is_coordinators_act(act) && coordinates(state, who, job));
+    let subject = if is_coordinated { Subject::Any } else { job.map_or(Subject::Other, Subject::Job) };
     authorize(state, &Caller::User(who.clone()), Call::of_act(act), subject).map_err(|_| Refusal::AccessDenied)?;
     match (act, job) {
         (Act::UpdateJob { change, .. }, Some(job)) if !is_operator(state, who) => decide_own_change(state, job, change),
@@ -46,7 +48,26 @@ pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Re
     }
 }
 
-/// Decides whether a user who is not an operator may make this change to their own job.
+/// Returns whether `who` coordinates the account that a job is charged to. Nobody does at a desk.
+pub fn coordinates(state: &State, who: &Identity, job: &Job) -> bool {
+    let association = job.association().and_then(|id| state.book().association(id));
+    state.entry_version() >= crate::version::DESKS
+        && !who.is_at_desk()
+        && association.is_some_and(|association| state.book().coordinates(who.uid, &association.account))
+}
+
+/// Returns whether an act only stops or delays a job. A coordinator must not decide what runs as another user.
+fn is_coordinators_act(act: &Act) -> bool {
+    match act {
+        Act::Cancel(_) | Act::Signal { .. } | Act::Hold { .. } | Act::Release(_) => true,
+        Act::UpdateJob { change, .. } => {
+            **change == JobChange { nice: change.nice, priority: change.priority, ..JobChange::default() }
+        }
+        _ => false,
+    }
+}
+
+/// Decides whether a user who is not an operator may make this change to a job.
 fn decide_own_change(state: &State, job: &Job, change: &JobChange) -> Result<(), Refusal> {
     if would_end_hold(job, change) {
         return Err(Refusal::JobHeld);

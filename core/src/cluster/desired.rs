@@ -96,6 +96,9 @@ pub struct DesiredJob {
     /// The lines for the standard error of the job's script. The node writes each number once.
     #[cbor(n(30), default, skip_if = "Vec::is_empty")]
     pub messages: Vec<crate::message::JobMessage>,
+    /// Whether the job can run on no other node, and therefore goes on without a controller.
+    #[cbor(n(50), default, skip_if = "is_false")]
+    pub is_in_place: bool,
 }
 
 /// A step that the job's owner may start on a node.
@@ -248,6 +251,7 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         leaves_s,
         is_preempted: preemption.is_some() && end.is_some(),
         is_over_budget: job.is_stopped_for_budget(),
+        is_in_place: job.is_in_place(),
         is_past_deadline: job.state == JobState::Deadline,
         returns: job.returns || may_stay || job.sleep == Some(Sleep::Falling),
         idle_s: state.idle_s(job),

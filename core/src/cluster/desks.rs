@@ -2,13 +2,15 @@
 //!
 //! The machine's certificate and its kernel say which account calls, and a [`Binding`] says as whom that account may
 //! act. A person who has signed in at a desk needs no account on a controller's machine.
+//!
+//! The people whom a lab brings from its own cluster are called `NAME@LAB`, and use only that lab's machines (ADR 0080).
 
 use std::ops::RangeInclusive;
 
 use minicbor::{Decode, Encode};
 
 use crate::{
-    RequestId, State, TimeMs,
+    Digest, JobId, RequestId, State, TimeMs,
     command::Identity,
     job::{Job, Owner},
     people::Person,
@@ -20,6 +22,9 @@ pub const OWN_USER_IDS: RangeInclusive<u32> = 2_001_000_000..=2_012_999_999;
 
 /// The most accounts of one machine that have a binding.
 pub(crate) const BINDINGS_MAX: usize = 1000;
+
+/// The most accounts that one machine brings from its lab's own cluster.
+pub const BROUGHT_ACCOUNTS_MAX: usize = 200;
 
 /// An account on a desk. Its id and its name mean nothing on any other machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
@@ -82,6 +87,49 @@ pub enum SignIn {
     /// Lets the account's binding expire now.
     #[n(2)]
     End(#[n(0)] DeskAccount),
+    /// Admits a machine as [`crate::Command::Join`] does, and binds its accounts to the people of its lab.
+    #[n(3)]
+    WithLab(#[n(0)] LabJoin),
+}
+
+/// A machine that comes from its lab's own cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[non_exhaustive]
+pub struct LabJoin {
+    /// Names the invitation, which the leader has found to be for `lab`.
+    #[n(0)]
+    pub secret: Digest,
+    #[n(1)]
+    pub machine: String,
+    #[n(2)]
+    pub key: Digest,
+    #[n(3)]
+    pub lab: String,
+    /// The key of the lab's own cluster. Only within that cluster do equal names mean one person.
+    #[n(4)]
+    pub origin: Digest,
+    /// The id and the name of each account, and the name of its person in that cluster.
+    #[n(5)]
+    pub accounts: Vec<(u32, String, String)>,
+    /// The next job id of that cluster. Lower ones are skipped, so that no job overwrites an earlier one's output.
+    #[n(6)]
+    pub next_job: u32,
+}
+
+impl LabJoin {
+    /// Returns a request without accounts.
+    pub fn new(secret: Digest, machine: &str, key: Digest, lab: &str, origin: Digest) -> Self {
+        Self {
+            secret,
+            machine: machine.to_owned(),
+            key,
+            lab: lab.to_owned(),
+            origin,
+            accounts: Vec::new(),
+            next_job: 0,
+        }
+    }
 }
 
 /// Where a job was submitted, if that was at a desk.
@@ -99,7 +147,17 @@ pub struct DeskOrigin {
     pub permit: Option<RequestId>,
 }
 
+/// Returns the lab to whose machines a user is confined, because only that lab knows her.
+pub fn confining_lab(uid: u32, name: &str) -> Option<&str> {
+    OWN_USER_IDS.contains(&uid).then(|| Some(name.split_once('@')?.1))?
+}
+
 impl Job {
+    /// See [`confining_lab`].
+    pub fn confining_lab(&self) -> Option<&str> {
+        confining_lab(self.owner.uid, &self.owner.user)
+    }
+
     pub fn desk(&self) -> Option<&DeskAccount> {
         self.spec.desk.as_ref().map(|origin| &origin.account)
     }
@@ -152,6 +210,16 @@ impl State {
     pub fn is_name_taken(&self, name: &str) -> bool {
         let mut people = self.machines.user_ids.values().flat_map(|record| &record.people);
         self.machines.bars.contains_key(name) || people.any(|person| person.name == name)
+    }
+
+    /// Returns whether a job goes on while its node is silent. No other node could take it, so it needs no lease.
+    pub(crate) fn outlasts_silence(&self, job: JobId) -> bool {
+        self.job(job).is_some_and(|job| job.is_in_place() && job.end_order.is_none() && !job.state.is_final())
+    }
+
+    /// Returns the lab that owns the desk of a request.
+    pub(crate) fn lab_of_desk(&self, spec: &crate::spec::JobSpec) -> Option<&str> {
+        self.node_named(&spec.desk.as_ref()?.account.machine)?.inventory.lab.as_deref()
     }
 
     /// Returns the accounts of a desk that have files to send or to receive, ordered by their ids there.

@@ -60,7 +60,7 @@ impl LendingRoom {
 /// The reason why an owner's terms exclude a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TermsViolation {
-    /// The job's user or account is not allowed.
+    /// The job's user or account is not allowed, or the user is confined to another lab's machines.
     Who,
     /// The job's time limit is too long.
     Time,
@@ -91,6 +91,9 @@ fn may_run_past(job: &Job, start: TimeMs, time: TimeMs) -> bool {
 impl State {
     /// Returns the reason why the terms of `node` exclude a job that starts at `now`, or `None` if they allow it.
     pub fn bar(&self, node: &Inventory, job: &Job, now: TimeMs) -> Option<TermsViolation> {
+        if job.confining_lab().is_some_and(|lab| node.lab.as_deref() != Some(lab)) {
+            return Some(TermsViolation::Who);
+        }
         let terms = node.terms.as_deref()?;
         if !terms.takes(&job.owner.user, self.has_allowed_account(job, terms)) {
             return Some(TermsViolation::Who);
@@ -104,9 +107,16 @@ impl State {
         None
     }
 
-    /// Returns true if the terms name the job's account or one above it.
+    /// Returns true if the terms name the job's account or one above it. If accounting has the account, the job's user
+    /// must be a member.
     fn has_allowed_account(&self, job: &Job, terms: &LendingTerms) -> bool {
         let Some(account) = job.spec.account.as_deref() else { return false };
+        if self.entry_version() >= version::DESKS
+            && job.association().is_none()
+            && self.book().account(account).is_some()
+        {
+            return false;
+        }
         terms.names_account(account) || self.book().line(account).any(|above| terms.names_account(&above.name))
     }
 

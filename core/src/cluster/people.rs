@@ -68,6 +68,9 @@ pub struct Person {
     pub(crate) is_present: bool,
     #[cbor(n(4), default, skip_if = "Vec::is_empty")]
     pub(crate) ssh_keys: Vec<SshKey>,
+    /// See [`crate::desks::LabJoin::origin`].
+    #[n(5)]
+    pub(crate) origin: Option<crate::Digest>,
 }
 
 impl Person {

@@ -293,11 +293,12 @@ impl State {
     ///
     /// The leader measures silence itself, with a clock that never jumps.
     pub fn nodes_to_hear(&self) -> impl Iterator<Item = &Shared<Node>> {
-        self.nodes.values().filter(|node| node.liveness == Liveness::Up || self.has_containers_on(node))
+        self.nodes.values().filter(|node| node.liveness == Liveness::Up || self.has_containers_to_lose(node))
     }
 
-    fn has_containers_on(&self, node: &Node) -> bool {
-        node.taken.jobs.iter().any(|job| self.attempt_on(*job, node.id).is_some())
+    fn has_containers_to_lose(&self, node: &Node) -> bool {
+        let mut with_containers = node.taken.jobs.iter().filter(|job| self.attempt_on(**job, node.id).is_some());
+        with_containers.any(|job| !(node.silent && self.outlasts_silence(*job)))
     }
 
     /// Returns the memory that a job is allocated on a node where it has `cpus` CPUs and `gpus` GPUs.

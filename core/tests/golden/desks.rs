@@ -1,8 +1,8 @@
 //! The commands and fields of version 34 for desks.
 
 use gpun_core::{
-    Command, Refusal, RequestId, TimeMs,
-    desks::{Binding, DeskAccount, DeskOrigin, SignIn},
+    Command, Digest, Refusal, RequestId, TimeMs,
+    desks::{Binding, DeskAccount, DeskOrigin, LabJoin, SignIn},
     settings::Settings,
     spec::JobSpec,
 };
@@ -13,7 +13,10 @@ pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let account = DeskAccount::new("desk", 1005, "ubuntu");
     let mut origin = DeskOrigin::default();
     (origin.account, origin.home, origin.permit) = (account.clone(), "/home/ubuntu".into(), Some(RequestId([7; 16])));
+    let mut join = LabJoin::new(Digest([1; 32]), "ws2", Digest([2; 32]), "vision", Digest([3; 32]));
+    join.accounts.push((1000, "ubuntu".into(), "anna".into()));
     let sign_ins = [
+        SignIn::WithLab(join),
         SignIn::AsNewPerson(account.clone(), "anna".into()),
         SignIn::Bind(Binding::new(account.clone(), 1004, "dora", Some(TimeMs(9)))),
         SignIn::End(account),

@@ -94,6 +94,8 @@ pub fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     } else {
         client.probe("Desks/SignOut", Call::SignIn, None, (), any_reply);
     }
+    let own_machine = pb::ShowDeskRequest { machine: LAB.to_owned() };
+    client.probe("Desks/ShowDesk", Call::RemoveMachine, None, own_machine, any_reply);
     client.try_acts_on_cluster();
     for job in &scene.jobs {
         client.try_job(job);

@@ -9,7 +9,7 @@ use gpun_core::{
     Command, Outcome, Refusal, State, TimeMs,
     authz::{BARRED, Call, Caller, Subject, is_operator},
     command::Identity,
-    desks::{Binding, DeskAccount, SignIn},
+    desks::{Binding, DeskAccount, OWN_USER_IDS, SignIn},
     job::Job,
     spec::JobSpec,
 };
@@ -30,6 +30,9 @@ const CODES_MAX: usize = 100;
 /// A desk cannot renew a binding on a campus, so somebody who has left keeps access for at most this long.
 const BINDING_DAYS: u64 = 90;
 const WARNING_DAYS: u64 = 14;
+
+/// Enough for a message.
+const OPEN_JOBS_MAX: usize = 20;
 
 /// The codes that wait for their confirmation.
 #[derive(Default)]
@@ -64,6 +67,24 @@ fn describe(state: &State, binding: &Binding) -> pb::SignedIn {
         uid: binding.uid,
         expires_ms: binding.expires.map(|expires| expires.0),
     }
+}
+
+fn accounts_of_desk(state: &State, machine: &str) -> Vec<pb::BoundAccount> {
+    let bindings = state.bindings(clock_now()).filter(|binding| binding.account.machine == machine);
+    let with_id = |binding: &Binding| {
+        let pb::SignedIn { account, user, .. } = describe(state, binding);
+        pb::BoundAccount { uid: binding.account.uid, name: account, user }
+    };
+    bindings.map(with_id).collect()
+}
+
+fn accounts_of_controller(state: &State) -> Vec<pb::BoundAccount> {
+    let uids = state.recorded_user_ids().filter(|uid| !OWN_USER_IDS.contains(uid) && !state.is_barred(*uid));
+    let account = |uid| {
+        let person = state.present_person(uid).filter(|person| !person.is_leaving)?;
+        Some(pb::BoundAccount { uid, name: person.name.clone(), user: person.name.clone() })
+    };
+    uids.filter_map(account).collect()
 }
 
 fn account_of(caller: &Caller) -> Result<&DeskAccount, Error> {
@@ -226,6 +247,17 @@ impl Service {
 
     pub(super) async fn end_sign_ins(&self, caller: &Caller, machine: &str) -> Result<pb::SignIns, Error> {
         self.end_bindings(|binding| binding.uid == caller.uid() && binding.account.machine == machine).await
+    }
+
+    pub(super) async fn desk_state(&self, caller: &Caller, machine: &str) -> Result<pb::DeskState, Error> {
+        let state = self.fresh_view().await?;
+        require(&state, caller, Call::RemoveMachine, Subject::Machine(machine))?;
+        let is_desk = !machine.is_empty();
+        let mut open = state.jobs().filter(|job| !job.is_settled()).collect::<Vec<_>>();
+        open.retain(|job| !is_desk || job.desk().is_some_and(|account| account.machine == machine));
+        let open_jobs = open.iter().map(|job| job.id.0).take(OPEN_JOBS_MAX).collect();
+        let accounts = if is_desk { accounts_of_desk(&state, machine) } else { accounts_of_controller(&state) };
+        Ok(pb::DeskState { accounts, open_jobs })
     }
 
     /// Ends the selected bindings, and returns them.

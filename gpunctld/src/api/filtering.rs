@@ -126,7 +126,8 @@ impl Service {
         let user = self.owner(caller.identity().clone()).await?;
         let mut agreed: Option<JobChange> = None;
         for job in state.jobs_meant(std::slice::from_ref(jobs)) {
-            if authorize(&state, caller, Call::ControlJob, Subject::Job(job)).is_err() {
+            let may_control = authorize(&state, caller, Call::ControlJob, Subject::Job(job)).is_ok();
+            if !may_control && !gpun_core::authz::coordinates(&state, caller.identity(), job) {
                 return Err(Refusal::AccessDenied.into());
             }
             let request = Datum::record(&update::fields(&state, &user, asked));

@@ -406,6 +406,11 @@ impl Desks for GrpcService {
         let (service, caller) = self.permit(&request, Call::ManageSignIns)?;
         Ok(Response::new(service.end_sign_ins(&caller, &request.get_ref().machine).await?))
     }
+
+    async fn show_desk(&self, request: Request<pb::ShowDeskRequest>) -> GrpcResult<pb::DeskState> {
+        let (service, caller) = self.permit(&request, Call::RemoveMachine)?;
+        Ok(Response::new(service.desk_state(&caller, &request.get_ref().machine).await?))
+    }
 }
 
 #[tonic::async_trait]

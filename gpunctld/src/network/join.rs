@@ -5,8 +5,13 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use gpun_core::{Command, Digest, Outcome, Refusal, machine::Role};
+use gpun_core::{
+    Command, Digest, Outcome, Refusal,
+    desks::{LabJoin, SignIn},
+    machine::Role,
+};
 use gpun_proto::{
+    desk::invitation_digest,
     pb,
     step::{first_frame, frame},
     trust::{Authority, MachineIdentity, PublicKey, RemoteStream},
@@ -23,7 +28,8 @@ use crate::{
 
 /// How long a machine may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const REQUEST_MAX_BYTES: usize = 1024;
+/// Enough for [`gpun_core::desks::BROUGHT_ACCOUNTS_MAX`] accounts.
+const REQUEST_MAX_BYTES: usize = 32 << 10;
 
 /// The leader's service for machines that join.
 pub struct Admission {
@@ -52,15 +58,22 @@ impl Admission {
     /// Admits a machine. The error is the refusal that its user is shown.
     async fn join(&self, request: pb::Join) -> Result<pb::Joined, String> {
         let key = parse_public_key(&request.key)?;
-        let secret = Digest(*blake3::hash(&request.secret).as_bytes());
+        let secret = invitation_digest(&request.secret, &request.lab);
         // This is `None` for a repeated request, because the first one has used the invitation up.
         let invited_as = self.store.view().view.machines().invited.get(&secret).map(|invitation| invitation.role);
         if let Some(role) = invited_as {
             check_apart(role, &request)?;
         }
-        let command = Command::Join { secret, name: request.name.clone(), key: Digest(key.0) };
+        let command = join_command(&request, secret, key)?;
         let role = match self.proposer.propose(command).await {
             Ok(Outcome::Joined { role }) => role,
+            Ok(Outcome::Done { .. }) => Role::Apart,
+            Ok(Outcome::Refused(Refusal::RecordExists { what })) if what.starts_with("user ") => {
+                return Err(format!(
+                    "the cluster has a {what} who did not come from your lab's cluster: have an operator remove her \
+                     with `gpun people remove`, or invite your lab under another name"
+                ));
+            }
             Ok(Outcome::Refused(refusal @ Refusal::RecordExists { .. })) => {
                 return Err(format!(
                     "{refusal}: choose another with --name, or, if this machine replaces it, have an operator run \
@@ -92,6 +105,18 @@ impl Admission {
         let settings = self.config.file().for_new_controller(&self.store.view().view);
         Ok(pb::Joined { number, keys: authority.to_text(), settings, ..joined })
     }
+}
+
+/// `secret` has been derived from the request's lab, so only an invitation for that lab lets a machine bring people.
+fn join_command(request: &pb::Join, secret: Digest, key: PublicKey) -> Result<Command, String> {
+    if request.lab.is_empty() || request.accounts.is_empty() {
+        return Ok(Command::Join { secret, name: request.name.clone(), key: Digest(key.0) });
+    }
+    let origin = Digest(parse_public_key(&request.origin)?.0);
+    let mut join = LabJoin::new(secret, &request.name, Digest(key.0), &request.lab, origin);
+    join.next_job = request.next_job;
+    join.accounts = request.accounts.iter().map(|one| (one.uid, one.name.clone(), one.user.clone())).collect();
+    Ok(Command::SignIn(Box::new(SignIn::WithLab(join))))
 }
 
 /// Checks that the machine and its invitation agree on whether it joins as one that is apart.

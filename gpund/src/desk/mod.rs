@@ -116,8 +116,9 @@ impl Desk {
         let now_s = probe::now().as_s();
         let mut named = self.folder.named_paths(user.uid)?;
         if named.account != user.name {
-            named = NamedPaths { paths: Vec::new(), account: user.name.clone() };
+            named = NamedPaths { account: user.name.clone(), ..NamedPaths::default() };
         }
+        (named.gid, named.groups) = (user.gid, user.groups.clone());
         named.paths.retain(|old| {
             old.named_s + NAMED_FOR_S > now_s
                 && !new.iter().any(|path| (path.kind, &path.path) == (old.kind, &old.path))

@@ -509,6 +509,10 @@ impl BlockingClient {
         end_sign_ins, "Desks/EndSignIns", EndSignInsRequest, SignIns
     );
     unary!(
+        /// Returns the accounts and the open jobs of a machine, for its root.
+        show_desk, "Desks/ShowDesk", ShowDeskRequest, DeskState
+    );
+    unary!(
         /// Returns the key that signs tokens.
         show_token_key, "Web/ShowTokenKey", ShowTokenKeyRequest, ShowTokenKeyReply
     );

@@ -30,7 +30,7 @@ use gpun_core::{
     arrival::{Arrival, ExpectedMove},
     command::Identity,
     cron::{CronUser, ZoneOffsets},
-    desks::{Binding, DeskAccount, SignIn},
+    desks::{Binding, DeskAccount, LabJoin, SignIn},
     gpu_use::{Day, GpuUse, GpuUseByDay},
     history::{RecordDeletion, RecordKey},
     job::{Job, Owner},
@@ -107,9 +107,15 @@ impl Draw<'_> {
 
     fn sign_in(&self) -> SignIn {
         let account = DeskAccount::new(&self.name(NODES), self.below(3), "ubuntu");
-        match self.below(3) {
+        match self.below(4) {
             0 => SignIn::AsNewPerson(account, self.user()),
             1 => SignIn::Bind(Binding::new(account, self.uid(), &self.user(), self.maybe(50, || self.moment()))),
+            2 => {
+                let lab = self.name(ACCOUNTS);
+                let mut join = LabJoin::new(self.digest(), &account.machine, self.digest(), &lab, self.digest());
+                join.accounts = vec![(account.uid, account.name, self.user())];
+                SignIn::WithLab(join)
+            }
             _ => SignIn::End(account),
         }
     }

@@ -4,6 +4,7 @@
 //! stages. Each stage builds on the users, jobs and settings that the earlier ones left, so their order matters. This
 //! file has the stages of the campus, whose file server is `n1`.
 
+mod lab;
 mod mixed;
 
 use std::fs;
@@ -33,6 +34,8 @@ enum Scenario {
     Mixed,
     /// Two Debian 13 machines share users and a file server
     Campus,
+    /// Two Debian 13 machines with their own accounts start a cluster, and join another
+    Lab,
 }
 
 /// Sets a machine up as on a campus. The user alice comes from a database that jobs cannot read, as users from LDAP do.
@@ -82,14 +85,18 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     }
     // The disks come first, so that a missing tool is reported before the long build.
     let debian_13 = disk::prepare(context, disk::DEBIAN_13)?;
-    let runs_mixed = options.only != Some(Scenario::Campus);
-    let debian_12 = runs_mixed.then(|| disk::prepare(context, disk::DEBIAN_12)).transpose()?;
+    let runs = |scenario| options.only.is_none_or(|only| only == scenario);
+    let debian_12 = runs(Scenario::Mixed).then(|| disk::prepare(context, disk::DEBIAN_12)).transpose()?;
     let packages = package::build(context, &options.profile)?;
     if let Some(debian_12) = &debian_12 {
         let [n1, n2] = boot(context, &debian_13, debian_12)?;
         mixed::run(&n1, &n2, &packages)?;
     }
-    if options.only != Some(Scenario::Mixed) {
+    if runs(Scenario::Lab) {
+        let [n1, n2] = boot(context, &debian_13, &debian_13)?;
+        lab::run(&n1, &n2, &packages.debian)?;
+    }
+    if runs(Scenario::Campus) {
         let [n1, n2] = boot(context, &debian_13, &debian_13)?;
         run_campus(&n1, &n2, &packages.debian, &context.root.join("e2e/programs"))?;
     }
@@ -181,11 +188,7 @@ fn install_package(machine: &Machine, package: &Path) -> Result<()> {
 
 /// Starts a cluster on `n1` that other machines can join.
 fn start_controller(n1: &Machine) -> Result<()> {
-    n1.run("gpun up\nsystemctl enable --now gpunion")?;
-    n1.run(
-        "printf '[controller]\\nlink_address = \"10.77.0.1:6817\"\\n' >> /var/lib/gpunion/gpunion.toml\n\
-         gpun down --keep-jobs\ngpun up",
-    )?;
+    n1.run("gpun up --address 10.77.0.1:6817\nsystemctl enable --now gpunion")?;
     Ok(())
 }
 

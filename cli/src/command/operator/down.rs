@@ -39,6 +39,7 @@ pub use crate::former::command::down::*;
 /// Stop the cluster on this machine; no accepted job is lost.
 ///
 /// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled.
+/// Jobs in place on other machines go on.
 /// With --keep-jobs they keep running without their daemons, and `gpun up` finds them again. If other machines have
 /// controllers too, the cluster keeps working, and only this machine's jobs are requeued. A machine without a
 /// controller requeues no job, so run `gpun drain --now` there first. It then waits until other nodes have those jobs.
@@ -235,6 +236,8 @@ fn list_jobs_on(client: &mut BlockingClient, nodes: &StoppingNodes) -> anyhow::R
     let mut jobs = controller::list_jobs(client, &request)?.jobs;
     // A job whose results only wait for their way home loses nothing, because the depot has them.
     jobs.retain(|view| view.job.holds_resources() && view.nodes.iter().any(|name| nodes.contains(name)));
+    // A job in place is on a desk, and goes on without a controller.
+    jobs.retain(|view| !view.job.is_in_place());
     Ok(jobs)
 }
 

@@ -10,7 +10,12 @@ use clap::Args;
 use gpun_compat::text::time;
 use gpun_host::folders::CLUSTER_PUBLIC_FILE;
 use gpun_proto::{
-    core::{Digest, command::Act, machine::Role},
+    core::{
+        accounting::{Book, Change, ROOT, change::AssociationKey},
+        command::Act,
+        machine::{Role, is_name},
+    },
+    desk::invitation_digest,
     pb,
     quick::BlockingClient,
     trust::PublicKey,
@@ -24,7 +29,7 @@ use crate::{
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
     },
     out::{Out, complain},
-    random,
+    people, random,
 };
 
 /// Print a command with which another machine joins this cluster.
@@ -36,9 +41,14 @@ use crate::{
 /// their own user ids, can read whatever those ids may read, and can reach the machine's services. With --submit its
 /// users work there as they do here: use that only for machines whose root you trust as much as your own. With
 /// --controller it also runs a controller, and gets the cluster's key.
+///
+/// With --lab and --coordinator, the invitation is for all machines of a lab, which join apart. If they have a cluster
+/// of their own, its people come along as members of the lab's account. They see the queue and use the depot, but run
+/// jobs only on their lab's machines until they sign in as users of this cluster.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun invite --apart --lab physics", "for the machine of a lab"),
+    ("gpun invite --lab vision --coordinator prof", "for a whole lab, with its people"),
     ("gpun invite", "for a machine that has the cluster's users and homes"),
     ("gpun invite --submit --for 1d", "for a login node"),
     ("gpun invite --apart --machines 40 --json", "one invitation for a classroom, for a tool such as Ansible"),
@@ -57,12 +67,15 @@ pub struct Options {
     /// The account of the lab that owns that machine; lending raises the priority of that lab's jobs
     #[arg(long, value_name = "ACCOUNT", conflicts_with = "controller")]
     lab: Option<String>,
-    /// How long the invitation is valid, such as 2d (default 1h)
+    /// Invite the whole lab. Its account is created, and this user may then change its members and cancel its jobs
+    #[arg(long, value_name = "USER", requires = "lab", conflicts_with = "submit")]
+    coordinator: Option<String>,
+    /// How long the invitation is valid, such as 2d (default 1h, and 7d for a whole lab)
     #[arg(long = "for", value_name = "TIME")]
     span: Option<String>,
-    /// How many machines can join with the invitation
-    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "controller")]
-    machines: NonZeroU32,
+    /// How many machines can join with the invitation (default 1, and 20 for a whole lab)
+    #[arg(long, value_name = "N", conflicts_with = "controller")]
+    machines: Option<NonZeroU32>,
     /// End this invitation before its time; machines that have joined with it stay
     #[arg(long, value_name = "INVITATION", exclusive = true)]
     revoke: Option<String>,
@@ -78,7 +91,7 @@ impl Options {
             Role::Controller
         } else if self.submit {
             Role::Submit
-        } else if self.apart || is_lab {
+        } else if self.apart || self.coordinator.is_some() || is_lab {
             Role::Apart
         } else {
             Role::Provider
@@ -87,7 +100,8 @@ impl Options {
 
     /// Returns how long the invitation is valid, or `None` if `--for` is malformed, zero or too large.
     fn validity_s(&self) -> Option<u32> {
-        let Some(text) = &self.span else { return Some(DEFAULT_VALIDITY_S) };
+        let default_s = if self.coordinator.is_some() { 7 * LAB_VALIDITY_S } else { DEFAULT_VALIDITY_S };
+        let Some(text) = &self.span else { return Some(default_s) };
         u32::try_from(time::span(text)?).ok().filter(|seconds| *seconds > 0)
     }
 }
@@ -97,10 +111,8 @@ const DEFAULT_VALIDITY_S: u32 = 3600;
 const LAB_VALIDITY_S: u32 = 86_400;
 const LAB_MACHINES: u32 = 20;
 
-const USUAL_PORT: u16 = 6817;
-
-/// The first of the ports that Linux picks for a controller without `link_address`.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+const LOOPBACK_WARNING: &str = "gpun invite: the controller accepts connections only from this machine. To admit others, \
+    run `gpun up --address HOST` with this machine's name or address, and invite again.";
 
 const PROVIDER_NOTE: &str = "That machine needs the cluster's users and homes, and guests can reach its files and \
     services. For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n";
@@ -119,14 +131,20 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let mut client = controller::connect()?;
     let role = args.role(controller::show_cluster(&mut client)?.settings.open_sign_in);
-    let mut lab_option = String::new();
-    if let Some(lab) = &args.lab {
-        let lab = lab.to_lowercase();
-        check_lab_exists(&mut client, &lab)?;
-        lab_option = format!(" --lab {lab}");
+    let (mut lab_option, mut whole_lab) = (String::new(), String::new());
+    match (args.lab.as_deref().map(str::to_lowercase), &args.coordinator) {
+        (Some(lab), Some(coordinator)) => {
+            add_lab(&mut client, &lab, coordinator)?;
+            whole_lab = lab;
+        }
+        (Some(lab), None) => {
+            check_lab_exists(&mut client, &lab)?;
+            lab_option = format!(" --lab {lab}");
+        }
+        (None, _) => {}
     }
-    let machines = args.machines.get();
-    let (invitation, _) = create(&mut client, cluster_key, role, valid_s, machines)?;
+    let machines = args.machines.map_or(if whole_lab.is_empty() { 1 } else { LAB_MACHINES }, NonZeroU32::get);
+    let (invitation, _) = create(&mut client, cluster_key, role, &whole_lab, valid_s, machines)?;
     let command = format!("gpun join {invitation}{lab_option}");
     if args.json {
         let fields = serde_json::json!({
@@ -138,7 +156,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if role == Role::Provider {
         out.line(PROVIDER_NOTE);
     }
-    let place = if machines == 1 { "the new machine".to_owned() } else { format!("up to {machines} new machines") };
+    let place = match machines {
+        1 => "the new machine".to_owned(),
+        _ if whole_lab.is_empty() => format!("up to {machines} new machines"),
+        _ => "each machine of the lab, and last on the one that keeps its queue,".to_owned(),
+    };
     out.line(&format!("Run this as root on {place} within {}:\n\n  {command}", format_duration(valid_s)));
     Ok(0)
 }
@@ -147,7 +169,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 pub(super) fn invite_lab(dir: &Path, out: &mut Out) -> anyhow::Result<()> {
     let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
     let (invitation, controllers) =
-        create(&mut client, read_cluster_key(dir)?, Role::Apart, LAB_VALIDITY_S, LAB_MACHINES)?;
+        create(&mut client, read_cluster_key(dir)?, Role::Apart, "", LAB_VALIDITY_S, LAB_MACHINES)?;
     out.line(&format!(
         "\nRun this as root on each other machine of the lab within {} (`gpun invite` prints a new line):\n\n  gpun join {invitation}",
         format_duration(LAB_VALIDITY_S)
@@ -164,11 +186,12 @@ fn read_cluster_key(dir: &Path) -> anyhow::Result<PublicKey> {
     })
 }
 
-/// Makes an invitation. Returns its text, and the controllers' addresses in it.
+/// Makes an invitation, which is for a whole lab unless `lab` is empty. Returns its text, and the controllers' addresses.
 fn create(
     client: &mut BlockingClient,
     cluster: PublicKey,
     role: Role,
+    lab: &str,
     valid_s: u32,
     machines: u32,
 ) -> anyhow::Result<(String, Vec<String>)> {
@@ -176,15 +199,16 @@ fn create(
     let members = client.show_members(&pb::ShowMembersRequest {})?.members;
     let controllers: Vec<String> = members.into_iter().map(|member| member.address).collect();
     let act = match machines {
-        1 => Act::Invite { secret: digest_of(&secret), role, valid_s },
-        _ => Act::InviteMany { secret: digest_of(&secret), role, valid_s, machines },
+        1 => Act::Invite { secret: invitation_digest(&secret, lab), role, valid_s },
+        _ => Act::InviteMany { secret: invitation_digest(&secret, lab), role, valid_s, machines },
     };
     membership::change(client, &act)?;
 
     if are_all_loopback(&controllers) {
-        complain(&loopback_warning(&controllers));
+        complain(LOOPBACK_WARNING);
     }
     let prefix = match role {
+        _ if !lab.is_empty() => &membership::lab_prefix(lab),
         Role::Controller => FOR_CONTROLLER,
         Role::Apart => FOR_APART,
         Role::Provider | Role::Submit => "",
@@ -193,17 +217,14 @@ fn create(
     Ok((format!("{prefix}{}", invitation.to_text()), invitation.controllers))
 }
 
-fn digest_of(secret: &[u8]) -> Digest {
-    Digest(*blake3::hash(secret).as_bytes())
-}
-
 /// Ends an invitation, and returns whether it was open.
 fn revoke(text: &str, cluster_key: PublicKey) -> anyhow::Result<bool> {
     let without_prefix = text.split_once('@').map_or(text, |(_, rest)| rest);
     let invitation = Invitation::parse(without_prefix)
         .context("--revoke: that is not an invitation: give the word that follows `gpun join`")?;
     ensure!(invitation.cluster == cluster_key, "--revoke: that invitation was not made with this cluster's key");
-    let expired = Act::Invite { secret: digest_of(&invitation.secret), role: Role::Provider, valid_s: 0 };
+    let secret = invitation_digest(&invitation.secret, membership::split_lab(text).map_or("", |(lab, _)| lab));
+    let expired = Act::Invite { secret, role: Role::Provider, valid_s: 0 };
     Ok(membership::count_changes(&mut controller::connect()?, &expired)? > 0)
 }
 
@@ -211,21 +232,30 @@ fn check_lab_exists(client: &mut BlockingClient, lab: &str) -> anyhow::Result<()
     let accounts = controller::show_accounting(client)?.accounts;
     ensure!(
         accounts.iter().any(|account| account.name == lab),
-        "--lab: there is no account {lab}; create it with `sacctmgr add account {lab}`"
+        "--lab: there is no account {lab}; create it with `sacctmgr add account {lab}`, or add --coordinator USER"
     );
     Ok(())
 }
 
-/// Returns advice for controllers on the loopback. It keeps a port that the operator has chosen.
-fn loopback_warning(addresses: &[String]) -> String {
-    let present = addresses.first().and_then(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
-    let port = present.filter(|port| *port < FIRST_EPHEMERAL_PORT).unwrap_or(USUAL_PORT);
-    let hint = if port == USUAL_PORT { " Choose another port if Slurm runs on this machine." } else { "" };
-    format!(
-        "gpun invite: the controller accepts connections only from this machine. To admit others, set its network \
-         address in gpunion.toml, such as\n\n  [controller]\n  link_address = \"10.0.0.5:{port}\"\n\nthen run \
-         `gpun down --keep-jobs` and `gpun up`, and invite again.{hint} For a lab's machines, `gpun up --lab NAME` does all that."
-    )
+/// Creates a lab's account unless it exists, and makes a user its member and coordinator.
+fn add_lab(client: &mut BlockingClient, lab: &str, coordinator: &str) -> anyhow::Result<()> {
+    ensure!(is_name(lab) && lab != ROOT, "--lab: {lab:?} is not a valid name: use letters, digits, '-', '_' and '.'");
+    ensure!(people::uid_of(coordinator).is_some(), "--coordinator: this machine has no user {coordinator}");
+    let book = Book::from_view(&controller::show_accounting(client)?);
+    let (account, user) = (lab.to_owned(), coordinator.to_lowercase());
+    let place = AssociationKey { account: account.clone(), user: Some(user.clone()), partition: None };
+    let (description, organization) = (account.clone(), account.clone());
+    let wanted = [
+        (
+            book.account(lab).is_none(),
+            Change::AddAccount { name: account.clone(), description, organization, parent: None },
+        ),
+        (book.user(&user).is_none(), Change::AddUser { name: user.clone(), uid: None }),
+        (book.at(&place).is_none(), Change::AddAssociation { place }),
+        (true, Change::AddCoordinator { account, user }),
+    ];
+    let changes = wanted.into_iter().filter_map(|(is_missing, change)| is_missing.then_some(change));
+    membership::change(client, &Act::Account(changes.collect()))
 }
 
 fn are_all_loopback(addresses: &[String]) -> bool {
@@ -259,13 +289,6 @@ mod tests {
         let rows = [(3600, "one hour"), (172_800, "2 days"), (90, "90 seconds"), (120, "2 minutes")];
         for (seconds, text) in rows {
             assert_eq!(format_duration(seconds), text);
-        }
-    }
-
-    #[test]
-    fn the_advice_keeps_a_chosen_port() {
-        for (address, advised) in [("127.0.0.1:7866", "10.0.0.5:7866"), ("[::1]:41234", "10.0.0.5:6817")] {
-            assert!(loopback_warning(&[address.to_owned()]).contains(advised), "{address}");
         }
     }
 

@@ -189,7 +189,9 @@ fn print_lab_standings(client: &mut BlockingClient, out: &mut Out) {
             if let Some(standing) = LabStanding::ask(client, lab) {
                 out.line(&standing.sentence(lab));
             }
-        } else if !policy.text.is_empty() {
+        } else if !policy.text.is_empty()
+            && !controller::show_cluster(client).is_ok_and(|view| view.settings.open_sign_in)
+        {
             out.line(NO_LAB);
         }
     }

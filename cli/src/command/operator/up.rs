@@ -38,6 +38,7 @@ pub use crate::former::command::up::*;
 #[command(after_help = examples(&[
     ("gpun up", "this machine as a cluster of one node"),
     ("gpun up --lab vision", "the first of a lab's machines; prints the command for the others"),
+    ("gpun up --address head.example.edu", "a campus's controller, which `gpun invite` can admit machines to"),
     ("gpun up --nodes 4 --cpus 64 --mem 64000 --gres gpu:a100:4", "four virtual nodes to try things on"),
     ("gpun up --gres gpu:a100:4:/dev/nvidia[0-3]", "this machine with these GPUs"),
     ("gpun up --dir /tmp/c --nodes 2", "a second cluster; GPUN_DIR=/tmp/c selects it"),
@@ -50,8 +51,9 @@ pub struct Options {
     /// it can submit jobs there
     #[arg(long, value_name = "NAME", conflicts_with_all = ["import", "stay", "json"])]
     lab: Option<String>,
-    /// The name or address by which the lab's other machines reach this one (default: that of its default route)
-    #[arg(long, value_name = "HOST[:PORT]", requires = "lab")]
+    /// Listen on the network, at the name or address by which other machines reach this one (the port's default is
+    /// 7817; with --lab, the address's is that of the default route)
+    #[arg(long, value_name = "HOST[:PORT]")]
     address: Option<String>,
     /// Start virtual nodes n1 to nN instead of one node for this machine
     #[arg(long, value_name = "N")]
@@ -90,11 +92,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     if let Some(lab) = &args.lab {
         ensure!(is_name(lab), "--lab: {lab:?} is not a valid name: use letters, digits, '-', '_' and '.'");
-        ensure!(membership::controllers(&dir)?.is_none(), "this machine has joined a cluster: run `gpun leave` first");
     }
+    let listens = args.lab.is_some() || args.address.is_some();
+    ensure!(
+        !listens || membership::controllers(&dir)?.is_none(),
+        "this machine has joined a cluster: run `gpun leave` first"
+    );
     prepare_folder(&dir, &template, &host)?;
-    if let Some(lab) = &args.lab {
-        prepare_lab(&dir, lab, args.address.as_deref(), &host)?;
+    if listens {
+        prepare_network(&dir, args, &host)?;
     }
 
     // Virtual nodes are only for experiments, so they get no policy, and the slow trial of a checkpoint is skipped.
@@ -124,14 +130,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(status)
 }
 
-/// Makes the configuration in `dir` that of a lab. Daemons that run with another one are stopped; their jobs continue.
-fn prepare_lab(dir: &Path, lab: &str, address: Option<&str>, host: &str) -> anyhow::Result<()> {
+/// Applies `--lab` and `--address` to the configuration in `dir`. Daemons that run with another one are stopped; their
+/// jobs continue.
+fn prepare_network(dir: &Path, args: &Options, host: &str) -> anyhow::Result<()> {
     let config_file = dir.join(cluster::CONFIG_FILE);
     let old = fs::read_to_string(&config_file).with_context(|| format!("cannot read {}", config_file.display()))?;
-    let mut new = lab_cluster::configure(&old, address, host)
+    let adapt = if args.lab.is_some() { lab_cluster::configure } else { lab_cluster::with_address };
+    let mut new = adapt(&old, args.address.as_deref(), host)
         .with_context(|| format!("cannot adapt {}", config_file.display()))?;
     // A cluster that has run keeps its name.
-    if !dir.join("state").exists() {
+    if let Some(lab) = args.lab.as_ref().filter(|_| !dir.join("state").exists()) {
         new = new.replacen("name = \"gpunion\"", &format!("name = \"{}\"", lab.to_lowercase()), 1);
     }
     if new != old {

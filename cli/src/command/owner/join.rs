@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
+use gpun_compat::text::printable::printable;
 use gpun_host::{
     file,
     folders::{self, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, CREDENTIAL_FILE, JOINED_FILE},
@@ -38,6 +39,7 @@ use crate::{
         lab, lab_cluster,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, NodeSize, NodeTemplate, split_files},
+        own_cluster::OwnCluster,
         reach, service, settings, slurmconf, start, stop,
     },
     out::{Out, complain},
@@ -55,6 +57,10 @@ pub use crate::former::command::join::*;
 /// With an invitation that begins with apart@, guests' jobs are sealed, and cannot reach the machine's files, users
 /// or services. Its own accounts can submit jobs after `gpun signin`. With any other invitation, guests run under their own user ids, and need the same home folders here as
 /// on the machine where they submit.
+///
+/// With an invitation that begins with lab:, the machine joins apart and for that lab. If it is in the lab's own
+/// cluster, it brings its people and its settings, and `gpun leave` returns it there. Run the same command on each of
+/// the lab's machines, and last on the one where you ran `gpun up`.
 ///
 /// With an invitation from `gpun invite --controller`, the machine also runs a controller. If it is already a node, it
 /// keeps its jobs and its sizes.
@@ -119,6 +125,9 @@ const LENT_HOOKS_NOTE: &str = "gpun join: this is a lent machine, so its health 
 const LENT_REBOOT_NOTE: &str = "gpun join: ignoring RebootProgram, because this is a lent machine: \
     set reboot_program in gpund.toml if the cluster's operators may reboot it";
 
+const BRING_ADVICE: &str =
+    "To bring a lab's people along, ask for an invitation from `gpun invite --lab NAME --coordinator USER`";
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -142,18 +151,47 @@ struct NewNode<'a> {
     imported_keys: Vec<ImportedKey>,
 }
 
+/// The lab that an invitation names, and that lab's own cluster if the machine comes from there.
+#[derive(Default)]
+struct InvitedLab<'a> {
+    name: Option<&'a str>,
+    cluster: Option<OwnCluster>,
+}
+
+impl InvitedLab<'_> {
+    fn request(&self, invitation: &Invitation, kind: InvitationKind, name: &str, key: PublicKey) -> pb::Join {
+        pb::Join {
+            secret: invitation.secret.to_vec(),
+            name: name.to_owned(),
+            key: key.0.to_vec(),
+            apart: kind == InvitationKind::Apart,
+            lab: self.name.unwrap_or_default().to_owned(),
+            origin: self.cluster.as_ref().map(|own| own.key.0.to_vec()).unwrap_or_default(),
+            accounts: self.cluster.as_ref().map(|own| own.accounts.clone()).unwrap_or_default(),
+            next_job: self.cluster.as_ref().map_or(0, |own| own.next_job),
+        }
+    }
+}
+
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let template = args.size.wish(None)?;
     let (kind, invitation) = parse_invitation(&args.invitation)?;
     ensure!(kind == InvitationKind::Controller || args.address.is_none(), "--address needs `gpun invite --controller`");
     let dir = args.dir.path()?;
-    let name = args.name.clone().unwrap_or_else(gpun_proto::host_name);
+    ensure!(nix::unistd::geteuid().is_root(), "only root can start a node: run the same command with `sudo`");
+    let mut lab = InvitedLab { name: membership::split_lab(&args.invitation).map(|(lab, _)| lab), cluster: None };
+    if let Some(name) = lab.name {
+        ensure!(args.lab.as_ref().is_none_or(|lab| lab == name), "this invitation is for {name}: leave --lab out");
+        lab.cluster = OwnCluster::find(&dir, invitation.cluster)?;
+    }
+    let own = lab.cluster.as_ref();
+    let name = args.name.clone().or_else(|| Some(own?.node.clone())).unwrap_or_else(gpun_proto::host_name);
     ensure!(is_name(&name), "{name} is not a valid name for a node: use letters, digits, '-', '_' and '.'");
-    let has_joined = membership::controllers(&dir)?.is_some();
+    let has_joined = own.is_none() && membership::controllers(&dir)?.is_some();
     if has_joined {
-        check_repeated_join(&dir, kind)?;
-    } else {
+        check_repeated_join(&dir, kind, &invitation)?;
+    } else if own.is_none() {
         check_first_join(&dir, kind)?;
     }
     // A repeated join keeps the owner's policy.
@@ -162,15 +200,17 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         args.lab.is_none() || becomes_plain_node,
         "--lab is for a machine that joins as a node: set `lab` with `gpun policy edit` instead"
     );
-    ensure!(nix::unistd::geteuid().is_root(), "only root can start a node: run the same command with `sudo`");
-    let policy = first_policy::with_lab(args.lab.as_deref())?;
-    let new_node = if has_joined { None } else { Some(describe_node(args, template, &name)?) };
+    let policy = match own {
+        Some(own) => first_policy::from_text(&own.policy.text, lab.name)?,
+        None => first_policy::with_lab(lab.name.or(args.lab.as_deref()))?,
+    };
+    let new_node = if has_joined { None } else { Some(describe_node(args, template, &name, own.map(|_| &*dir))?) };
 
     let mut controller_number = None;
     if kind == InvitationKind::Controller {
         controller_number = Some(join_as_controller(&invitation, args.address, new_node.as_ref(), &dir)?);
     } else if let Some(node) = &new_node {
-        join_as_node(&invitation, kind, node, &dir)?;
+        join_as_node(&invitation, kind, node, &lab, &dir)?;
     } else {
         complain(&format!("gpun join: this machine has already joined (in {}); starting its node", dir.display()));
     }
@@ -181,7 +221,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     folder::write_programs(&dir, &name, &crate::command::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
     let is_lab_cluster = kind == InvitationKind::Apart && has_open_sign_in(&dir);
-    if is_lab_cluster {
+    if is_lab_cluster || lab.name.is_some() {
         lab_cluster::install_commands(&dir, &crate::command::SLURM_NAMES);
     } else if becomes_plain_node {
         comment_on_lab(args, &dir, out);
@@ -191,7 +231,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             Some(number) => controllers::say_added(&dir, number, out),
             None if kind == InvitationKind::Apart => {
                 out.text(APART_MACHINE_NOTE);
-                out.text(if is_lab_cluster { OPEN_SIGN_IN_NOTE } else { SIGN_IN_NOTE });
+                match lab.name.zip(own) {
+                    Some((lab, own)) => say_what_was_brought(lab, own, out),
+                    None => out.text(if is_lab_cluster { OPEN_SIGN_IN_NOTE } else { SIGN_IN_NOTE }),
+                }
             }
             None => out.text(SHARED_MACHINE_NOTE),
         }
@@ -214,6 +257,8 @@ fn parse_invitation(text: &str) -> anyhow::Result<(InvitationKind, Invitation)> 
         (InvitationKind::Controller, rest)
     } else if let Some(rest) = text.trim().strip_prefix(FOR_APART) {
         (InvitationKind::Apart, rest)
+    } else if let Some((_, rest)) = membership::split_lab(text) {
+        (InvitationKind::Apart, rest)
     } else {
         (InvitationKind::Node, text)
     };
@@ -226,9 +271,9 @@ fn parse_invitation(text: &str) -> anyhow::Result<(InvitationKind, Invitation)> 
 fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
     if dir.join(CLUSTER_KEY_FILE).exists() || dir.join(cluster::CONFIG_FILE).exists() {
         bail!(
-            "{dir} already holds a cluster, and only one can offer this machine's GPUs. To join instead, run `gpun down` \
-             and `mv {dir} {dir}.old`, and then this command again. If that cluster was restored elsewhere, run `gpun up` \
-             here first",
+            "{dir} already holds a cluster, and only one can offer this machine's GPUs. {BRING_ADVICE}. To join without \
+             them, run `gpun down` and `mv {dir} {dir}.old`, and then this command again. If that cluster was restored \
+             elsewhere, run `gpun up` here first",
             dir = dir.display()
         );
     }
@@ -239,8 +284,13 @@ fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
 }
 
 /// Checks that the invitation would not change whether a machine that has already joined is apart.
-fn check_repeated_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
+fn check_repeated_join(dir: &Path, kind: InvitationKind, invitation: &Invitation) -> anyhow::Result<()> {
     let is_apart = folder::is_apart(dir);
+    let is_for_another = PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE)).is_ok_and(|key| key != invitation.cluster);
+    ensure!(
+        !(is_for_another && has_open_sign_in(dir)),
+        "this machine is in a lab's own cluster. {BRING_ADVICE}. To join without them, run `gpun leave` first"
+    );
     ensure!(
         is_apart == (kind == InvitationKind::Apart),
         "this machine has already joined, and is {}: run `gpun leave` first",
@@ -249,10 +299,23 @@ fn check_repeated_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Describes this machine's node, from `--import` or else from the options that state its size.
-fn describe_node<'a>(args: &Options, template: NodeTemplate, name: &'a str) -> anyhow::Result<NewNode<'a>> {
+/// Describes this machine's node, from `--import`, from the options that state its size, or as the folder `former` does.
+fn describe_node<'a>(
+    args: &Options,
+    template: NodeTemplate,
+    name: &'a str,
+    former: Option<&Path>,
+) -> anyhow::Result<NewNode<'a>> {
     if let Some(conf) = &args.import {
         return import_node(Path::new(conf), name);
+    }
+    if let Some(dir) = former.filter(|_| !template.says_something()) {
+        let mut tables = node_tables(dir)?;
+        let node = tables.get_mut("node").and_then(|nodes| nodes.get_mut(0)?.as_table_mut());
+        if let Some(node) = node {
+            node.insert("name".to_owned(), name.into());
+            return Ok(NewNode { name, table: tables.to_string(), imported_keys: Vec::new() });
+        }
     }
     // `nodes: None` means one node that is called `name`, instead of virtual nodes n1, n2 and so on.
     let table = NodeTemplate { nodes: None, ..template }.nodes_toml(name);
@@ -280,6 +343,18 @@ fn has_open_sign_in(dir: &Path) -> bool {
     reach::ask_briefly(dir, ask).unwrap_or(false)
 }
 
+fn say_what_was_brought(lab: &str, own: &OwnCluster, out: &mut Out) {
+    out.line("\nThe lab's own cluster has been set aside here, and `gpun leave` returns to it.");
+    for pb::BoundAccount { name, user, .. } in &own.accounts {
+        out.line(&printable(&format!("  The account {name} acts as {user}@{lab}, on the lab's machines.")));
+    }
+    out.line("Whoever wants to borrow from other labs, or is new here, runs `gpun signin`.");
+    let terms = &own.policy.terms;
+    if !(terms.users.is_empty() && terms.accounts.is_empty() && terms.not_users.is_empty()) {
+        complain("gpun join: the policy's users and accounts now mean those of this cluster: check `gpun policy edit`");
+    }
+}
+
 /// Warns of an unknown lab, or says what a machine without one forgoes.
 fn comment_on_lab(args: &Options, dir: &Path, out: &mut Out) {
     match &args.lab {
@@ -302,13 +377,25 @@ fn enable_service(dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Redeems the invitation, and writes the node's certificate and configuration into `dir`.
-fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_>, dir: &Path) -> anyhow::Result<()> {
+fn join_as_node(
+    invitation: &Invitation,
+    kind: InvitationKind,
+    node: &NewNode<'_>,
+    lab: &InvitedLab<'_>,
+    dir: &Path,
+) -> anyhow::Result<()> {
     let key = MachineKey::new().context("cannot get random numbers for the node's key")?;
-    let joined = redeem(invitation, kind, node.name, key.public()?)?;
+    let joined = redeem(invitation, &lab.request(invitation, kind, node.name, key.public()?))?;
     ensure!(
         !joined.certificate.is_empty(),
         "this invitation is for a controller, and must begin with {FOR_CONTROLLER}"
     );
+    if let Some(own) = &lab.cluster {
+        own.set_aside(dir, node.name).with_context(|| {
+            let name = node.name;
+            format!("cannot set the lab's cluster aside; before you retry, have an operator run `gpun machines remove {name}`")
+        })?;
+    }
     let node_dir = dir.join("nodes").join(node.name);
     fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
     write_machine_settings(dir, kind).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
@@ -393,7 +480,8 @@ fn join_as_controller(
         None => ("", existing_node_tables(invitation, dir)?),
     };
     // Every request must carry a key. This one is not kept, because a controller receives the cluster's key.
-    let joined = redeem(invitation, InvitationKind::Controller, name, MachineKey::new()?.public()?)?;
+    let key = MachineKey::new()?.public()?;
+    let joined = redeem(invitation, &InvitedLab::default().request(invitation, InvitationKind::Controller, name, key))?;
     let authority = Authority::parse(&joined.keys).context("this invitation is not for a controller")?;
 
     let config = controller_file(&joined.settings, address, &node_tables)?;
@@ -440,9 +528,13 @@ fn controller_file(settings: &str, address: SocketAddr, node_tables: &str) -> an
 fn existing_node_tables(invitation: &Invitation, dir: &Path) -> anyhow::Result<String> {
     let cluster_key = PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE))?;
     ensure!(cluster_key == invitation.cluster, "this machine has joined another cluster: run `gpun leave` first");
+    Ok(node_tables(dir)?.to_string())
+}
+
+fn node_tables(dir: &Path) -> anyhow::Result<toml::Table> {
     let mut config: toml::Table = fs::read_to_string(dir.join(cluster::CONFIG_FILE))?.parse()?;
     config.retain(|key, _| key == "node");
-    Ok(config.to_string())
+    Ok(config)
 }
 
 /// Returns the address from which this machine reaches the other controllers, with the port on which they listen.
@@ -458,16 +550,10 @@ fn default_listen_address(invitation: &Invitation) -> anyhow::Result<SocketAddr>
 }
 
 /// Presents the invitation to each controller in turn, and returns the answer of the one that leads.
-fn redeem(invitation: &Invitation, kind: InvitationKind, name: &str, key: PublicKey) -> anyhow::Result<pb::Joined> {
-    let request = pb::Join {
-        secret: invitation.secret.to_vec(),
-        name: name.to_owned(),
-        key: key.0.to_vec(),
-        apart: kind == InvitationKind::Apart,
-    };
+fn redeem(invitation: &Invitation, request: &pb::Join) -> anyhow::Result<pb::Joined> {
     let mut last_error = None;
     for address in &invitation.controllers {
-        match send_request(invitation, address, &request) {
+        match send_request(invitation, address, request) {
             Ok(joined) if joined.elsewhere => {}
             Ok(joined) if !joined.refusal.is_empty() => bail!("{}", joined.refusal),
             Ok(joined) => return Ok(joined),

@@ -4,8 +4,8 @@ use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use gpun_host::{folders, mountinfo};
-use gpun_proto::core::command::Act;
+use gpun_host::folders;
+use gpun_proto::{core::command::Act, pb};
 
 use crate::{
     catalog::examples,
@@ -14,20 +14,21 @@ use crate::{
         daemon::{self, Daemon},
         eviction, handover, membership,
         nodefile::{self, Node},
-        outbox, reach, service, stop,
+        outbox, own_cluster, reach, service, stop,
     },
     out::{Out, complain},
 };
 
 /// Take this machine out of the cluster that it has joined.
 ///
-/// Running jobs are saved first and continue elsewhere. Then the cluster's files are removed from this machine.
+/// Running jobs are saved first and continue elsewhere. Then the cluster's files are removed from this machine. A
+/// machine that came with its lab returns to the lab's own cluster.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun leave", "return the machine to its lab"),
 ]))]
 pub struct Options {
-    /// Leave even if jobs run in place or cannot be saved, their results are not sent, or no controller answers
+    /// Leave even if jobs were submitted here or cannot be saved, their results are not sent, or no controller answers
     #[arg(long)]
     force: bool,
 }
@@ -58,7 +59,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     check_may_leave(&dir)?;
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
-    args.unless_forced("leaving cancels the jobs that run in place", handover::check_no_jobs_in_place(&dir))?;
+    for node in &nodes {
+        args.unless_forced(
+            "the jobs that were submitted here need this machine",
+            check_no_open_jobs(&dir, &node.name),
+        )?;
+    }
+    let next_job = reach::ask_briefly(&dir, |client| Some(controller::show_cluster(client).ok()?.next_job)).flatten();
     // The jobs leave first: once the node is dismissed, the cluster refuses its messages.
     send_jobs_away(args, &dir, &nodes, out)?;
     for node in &nodes {
@@ -79,9 +86,25 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     for node in &nodes {
         daemon::chore("clean", &dir, Some(&node.name))?;
     }
-    remove_folder(&dir)?;
-    out.line("This machine has left the cluster, and the cluster's files have been removed.");
+    // `remove_dir_all` would descend into a mount, and delete files that are not the cluster's.
+    if let Some(inside) = own_cluster::mounts_below(&dir).first() {
+        bail!("{} is still mounted: stop whatever is using it, then run `gpun leave --force`", inside.display());
+    }
+    if own_cluster::is_aside(&dir) {
+        out.line("This machine has left the cluster.");
+        own_cluster::restore(&dir, next_job, out)?;
+    } else {
+        remove_folder(&dir)?;
+        out.line("This machine has left the cluster, and the cluster's files have been removed.");
+    }
     Ok(0)
+}
+
+/// A controller that does not answer is no obstacle here.
+fn check_no_open_jobs(dir: &Path, name: &str) -> anyhow::Result<()> {
+    let request = pb::ShowDeskRequest { machine: name.to_owned() };
+    let desk = reach::ask_briefly(dir, move |client| client.show_desk(&request));
+    handover::check_no_open_jobs(&desk.and_then(Result::ok).unwrap_or_default())
 }
 
 fn check_may_leave(dir: &Path) -> anyhow::Result<()> {
@@ -126,15 +149,8 @@ fn dismiss_node(dir: &Path, name: &str) -> anyhow::Result<()> {
     membership::change(&mut client, &Act::Dismiss { name: name.to_owned() })
 }
 
-/// Removes `dir`, unless something is mounted below it. If `dir` is a mount point itself, it is only emptied.
-///
-/// `remove_dir_all` would descend into a mount, and delete files that are not the cluster's.
+/// Removes `dir`. If that is a mount point, it is only emptied.
 fn remove_folder(dir: &Path) -> anyhow::Result<()> {
-    let table = fs::read_to_string(mountinfo::PATH).unwrap_or_default();
-    let mut mount_points = mountinfo::parse(&table).map(|mount| mount.point());
-    if let Some(inside) = mount_points.find(|path| path.as_path() != dir && path.starts_with(dir)) {
-        bail!("{} is still mounted: stop whatever is using it, then remove {}", inside.display(), dir.display());
-    }
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty_folder(dir) => Ok(()),
         result => result.with_context(|| format!("cannot remove {}", dir.display())),

@@ -119,6 +119,7 @@ fn next_step(state: &pb::SignInState) -> String {
     let purpose = match &state.signed_in {
         None => "To sign in",
         Some(signed_in) if signed_in.expires_ms.is_some() => "To renew that",
+        Some(_) if !state.is_open => "To use other labs' machines too",
         Some(_) => "If the cluster also knows you by another name, and you want that one here",
     };
     let (place, other_way) = if state.is_open {

@@ -125,7 +125,13 @@ fn start_daemon(dir: &Path, node: &str) -> anyhow::Result<()> {
 }
 
 /// Has `gpund claim` answer in the daemon's place. With `clears`, it removes the jobs that are in the claim's way.
-fn ask_offline(dir: &Path, node: &str, request: &Ask, name: &str, clears: bool) -> anyhow::Result<OwnerAnswer> {
+pub(crate) fn ask_offline(
+    dir: &Path,
+    node: &str,
+    request: &Ask,
+    name: &str,
+    clears: bool,
+) -> anyhow::Result<OwnerAnswer> {
     let mut command = daemon::chore_command("claim", dir)?;
     command.arg(node).args(clears.then(|| format!("--clear={name}")));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

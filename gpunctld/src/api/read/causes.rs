@@ -369,13 +369,19 @@ fn checkpoint_source(state: &State, job: &Job) -> Option<Cause> {
 
 /// Names the nodes that could run a waiting job if their owners' terms allowed it.
 fn barred_by_terms(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
-    let nodes = nodes_short_of(state, why, &Shortage::Terms);
+    let mut nodes = nodes_short_of(state, why, &Shortage::Terms);
+    let mut causes = Vec::new();
+    if let Some(lab) = job.confining_lab()
+        && nodes.extract_if(.., |node| node.inventory.lab.as_deref() != Some(lab)).count() > 0
+    {
+        let user = &job.owner.user;
+        causes.push(text_cause(format!("{user} may use only the machines of {lab}: to borrow, run `gpun signin`")));
+    }
     let bars = [
         (TermsViolation::Who, "jobs of other users or accounts"),
         (TermsViolation::Time, "jobs with a shorter --time"),
         (TermsViolation::Hours, "jobs that can be saved, or whose --time ends within its hours"),
     ];
-    let mut causes = Vec::new();
     for (bar, what) in bars {
         let barred =
             nodes.iter().filter(|node| !node.is_gone() && state.bar(&node.inventory, job, state.now()) == Some(bar));

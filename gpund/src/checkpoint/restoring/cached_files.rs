@@ -50,7 +50,8 @@ impl Source for JobContents<'_> {
 
 impl ContentCache for JobContents<'_> {
     fn list(&self, name: Digest) -> Option<FileList> {
-        Cache::of_job(self.spec).fetch_list(name, &|| self.spec.open_depot()).ok()
+        let cache = Cache::of_job(self.spec);
+        cache.fetch_list(name, &|| self.spec.open_depot()).ok().inspect(|files| drop(cache.copy_originals(name, files)))
     }
 
     fn fetch(&self, contents: &[(Digest, u64)]) -> io::Result<Option<CachedPaths>> {

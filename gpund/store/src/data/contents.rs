@@ -184,6 +184,12 @@ impl Cache {
         Ok((pin, download.room))
     }
 
+    /// Works like [`Cache::fetch_for_tree`] with another source, for a part of a folder's contents.
+    pub(super) fn fetch_for_tree_from(&self, contents: &[Content], source: &mut dyn Source) -> io::Result<CachePin> {
+        let (pin, mut download) = self.begin_download(contents, Purpose::DataFolder)?;
+        download.run(&mut Origin::Other(source)).map(|()| pin)
+    }
+
     /// Returns the size of those of the contents that the cache lacks.
     pub fn lacking_bytes(&self, contents: &[Content]) -> u64 {
         remaining_bytes(&self.user(), contents)

@@ -20,6 +20,7 @@
 //! | `used` | at least the space that the store takes, so that few fetches have to measure it |
 
 mod contents;
+mod originals;
 mod room;
 mod states;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use gpun_depot::client::Depot;
+use gpun_proto::desk::DeskFolder;
 use gpund_launch::entry::JobEntry;
 use gpund_launch::spec::LaunchSpec;
 
@@ -62,6 +64,8 @@ pub struct Cache {
     cap: Option<u64>,
     /// The share of the disk's free space that a data folder may take.
     percent: u32,
+    /// Set if the machine is a desk.
+    desk: Option<DeskFolder>,
 }
 
 impl Cache {
@@ -71,6 +75,7 @@ impl Cache {
             uid: spec.user().0,
             cap: spec.limits.image_cache,
             percent: spec.limits.image_percent.unwrap_or(IMAGE_PERCENT),
+            desk: desk_of(&spec.share),
         }
     }
 
@@ -80,6 +85,7 @@ impl Cache {
             uid: order.uid,
             cap: order.image_cache,
             percent: order.image_percent.unwrap_or(IMAGE_PERCENT),
+            desk: desk_of(&order.share),
         }
     }
 
@@ -93,6 +99,11 @@ impl Cache {
         create_private_folders(&trees_folder(&self.store))?;
         self.user().create()
     }
+}
+
+/// `share` is `nodes/NAME/share` in the cluster's folder.
+fn desk_of(share: &Path) -> Option<DeskFolder> {
+    DeskFolder::find(share.ancestors().nth(3)?)
 }
 
 fn cache_folder(store: &Path) -> PathBuf {

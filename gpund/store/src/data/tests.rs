@@ -99,7 +99,7 @@ impl World {
     }
 
     fn cache(&self, uid: u32, cap: Option<usize>) -> Cache {
-        let cache = Cache { store: self.store(), uid, cap: cap.map(|cap| cap as u64), percent: 100 };
+        let cache = Cache { store: self.store(), uid, cap: cap.map(|cap| cap as u64), percent: 100, desk: None };
         cache.create().unwrap();
         cache
     }
@@ -403,5 +403,37 @@ fn a_state_is_fetched_as_far_as_the_cache_lacks_it_and_has_room_and_expires_like
         world.collect_after(31);
         assert_eq!(measure(&world.store()), 0);
         assert!(!world.cache(1, None).chunks_of(7).path().exists());
+    }
+}
+
+#[test]
+fn a_desk_fetches_only_the_files_that_it_no_longer_has() {
+    // The name, what the folder has under it now, its time in nanoseconds, and whether the depot must send it.
+    let same = [("kept", Some("kept"), 1, false), ("edited", Some("EDITED"), 2, true), ("gone", None, 1, true)];
+    let disguised = [("kept", Some("KEPT"), 1, true)];
+    for rows in [&same[..], &disguised] {
+        let world = World::new();
+        let (folder, desk) = (world.temp.path().join("data"), gpun_proto::desk::DeskFolder::new(world.temp.path()));
+        [&folder, desk.path()].into_iter().try_for_each(fs::create_dir).unwrap();
+        let mut entries: Vec<FileEntry> = rows.iter().map(|(name, ..)| world.file(name, name.as_bytes())).collect();
+        entries.sort_by(|one, other| one.path.cmp(&other.path));
+        let list = world.put_list(entries);
+        for (name, text, modified_ns, _) in rows {
+            let Some(text) = text else { continue };
+            fs::write(folder.join(name), text).unwrap();
+            let time = SystemTime::UNIX_EPOCH + Duration::from_nanos(*modified_ns);
+            File::open(folder.join(name)).unwrap().set_modified(time).unwrap();
+        }
+        let path = folder.into_os_string().into_encoded_bytes();
+        let paths = vec![gpun_proto::pb::NamedPath { path, list: list.0.into(), ..Default::default() }];
+        fs::write(desk.paths_file(0), &frame(&gpun_proto::pb::NamedPaths { paths, ..Default::default() })[4..])
+            .unwrap();
+
+        let (root, _held) = world.start_job(&Cache { desk: Some(desk), ..world.cache(7, None) }, list).unwrap();
+        for (name, _, _, is_fetched) in rows {
+            assert_eq!(fs::read_to_string(root.join(name)).unwrap(), *name);
+            let request = (world.put(name.as_bytes()).name, 0);
+            assert_eq!(world.served.lock().requests.contains(&request), *is_fetched, "{name}");
+        }
     }
 }

@@ -150,6 +150,7 @@ impl Cache {
             );
             return Err(Shortage(why).into());
         }
+        let _originals = self.copy_originals(name, &files);
         let (_hold, room) = self.fetch_for_tree(&Content::of_list(&files), open_depot, patience)?;
 
         let unfinished = trees_folder(&self.store).join(format!(".{}.new", self.tree_name(name)));

@@ -48,6 +48,8 @@ use xtask::commands::{build, setup};
 use xtask::context::Context;
 use xtask::rocksdb::Archive;
 
+const LAB_JOURNEY: &str = "a lab starts with three commands, joins a campus, and borrows from its desks";
+
 #[derive(Args)]
 pub struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
@@ -59,6 +61,7 @@ pub struct Options {
     /// `front end` for SkyPilot, dstack and TorchX, `model server` for a language model that is called with a key,
     /// `own disks` for GROMACS, OpenMM and a training through a drain and a power cut,
     /// `students' scripts` for batch scripts that use conda, pixi, uv, Poetry and Lmod,
+    /// `three commands` for a lab that starts alone and joins a campus,
     /// `as the owner` for a machine that lends what its own Slurm leaves idle,
     /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
@@ -227,7 +230,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_unlike = unlike::DESCRIPTION.contains(filter);
     let has_scripts = students_scripts::DESCRIPTION.contains(filter);
     let has_slurm = slurm_owner::DESCRIPTION.contains(filter);
+    let has_journey = LAB_JOURNEY.contains(filter);
     let has_scenario = has_slurm
+        || has_journey
         || has_scripts
         || has_unlike
         || has_science
@@ -321,10 +326,16 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if has_science {
         result = result.and(science::run(&site.cluster.gpun, &programs, &science_rows, &conda, &dir.join("science")));
     }
+    if (has_notebook || has_journey) && options.programs.is_none() {
+        build::everything(context, &options.profile)?;
+    }
+    if has_journey {
+        println!("\n==> {LAB_JOURNEY}");
+        let journey = site.cluster.gpun.with_file_name("gpun-lab-journey");
+        result = result
+            .and(shell::run(Command::new(context.root.join("e2e/sandbox")).current_dir(&context.root).arg(journey)));
+    }
     if has_notebook {
-        if options.programs.is_none() {
-            build::everything(context, &options.profile)?;
-        }
         result = result.and(notebook::run(context, &site.cluster.gpun, &notebook_rows));
     }
     result
