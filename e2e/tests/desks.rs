@@ -174,8 +174,9 @@ fn a_controller_cannot_choose_files_or_enter_a_job(lab: &Lab) {
         let job = lab.sbatch("frank@ws2", &format!("-H {options}"), "echo theirs | tee file");
         lab.refuses("frank@ws2", &format!("scontrol update job={job} {change}"), "submit it again");
         lab.sh("root@ws1", &format!("scontrol update job={job} {change}; scontrol release {job}"));
+        // A delivery is tried for a minute before its failure is reported.
         let why = format!("gpun why {job} | grep -Eq 'not the one that it was submitted with|has not named'");
-        lab.wait("frank@ws2", &why);
+        lab.sh("frank@ws2", &format!("until {why}; do sleep 1; done"));
         assert_eq!(lab.sh("frank@ws2", "cat ~/private/*"), "mine\n");
     }
     let job = lab.sbatch("frank@ws2", "", "sleep 600");

@@ -179,7 +179,10 @@ fn a_lab_displaces_guests_from_its_own_machines_unless_there_is_room_elsewhere()
     start_job(&mut cluster, 1, task_job(1, 1000));
     assert_eq!(cluster.job(guest).preempted, None);
 
-    cluster.submit_as(3, JobSpec { account: Some("lab".into()), ..task_job(1, 1000) });
+    let naming = |account: &str| JobSpec { account: Some(account.into()), ..task_job(1, 1000) };
+    cluster.uid = 3;
+    assert_eq!(cluster.try_submit(naming("lab")), gpun_core::Outcome::Refused(gpun_core::Refusal::Account));
+    cluster.submit_as(3, naming("group"));
     assert_eq!(plan_victims(&mut cluster), [], "a user who only names the account is not a member of the lab");
 
     let own = cluster.submit_as(1, JobSpec { nice: 50_000, ..task_job(1, 1000) });

@@ -63,7 +63,7 @@ pub(crate) fn check_no_open_jobs(desk: &pb::DeskState) -> anyhow::Result<()> {
     let ids: Vec<String> = desk.open_jobs.iter().map(u32::to_string).collect();
     ensure!(
         ids.is_empty(),
-        "job {} has not ended, or its results are not home yet; `gpun why JOB` tells its user what it waits for",
+        "job {} has not ended, or its results are not home yet; its user can ask `gpun why JOB`",
         ids.join(", ")
     );
     Ok(())
