@@ -63,6 +63,12 @@ pub(crate) fn own_uid() -> u32 {
     }
 }
 
+/// Returns the name of the cluster's user with this id. A desk's own accounts have nothing to do with it.
+pub(crate) fn user_name(uid: u32) -> String {
+    let own = signed_in().filter(|signed_in| signed_in.uid == uid);
+    own.map_or_else(|| People::default().name(uid), |signed_in| signed_in.user.clone())
+}
+
 /// Replaces the name of the caller's account, as in `-u $USER`, by the one that she has in the cluster.
 pub(crate) fn use_cluster_name(users: &mut [String]) {
     for user in users {

@@ -13,7 +13,7 @@ use gpun_core::{
     spec::JobSpec,
 };
 
-use crate::build::{ALICE, BOB, EXIT_OK, OPERATOR, ROOT, World, cpus, digest, one, submitted, tasks, update};
+use crate::build::{ALICE, BOB, EXIT_OK, OPERATOR, ROOT, World, cpus, digest, one, tasks, update};
 
 const PROF: Identity = Identity { uid: 1003, gid: 1003 };
 
@@ -58,13 +58,17 @@ fn desk() -> DeskAccount {
 
 /// Submits a job in place as the person to whom the desk's account is bound.
 fn submit_at_desk(world: &mut World) -> JobId {
+    try_at_desk(world).unwrap()
+}
+
+fn try_at_desk(world: &mut World) -> Result<JobId, Refusal> {
     let Binding { uid, name, .. } = world.state.binding(&desk(), world.now).unwrap().clone();
     let mut origin = DeskOrigin::default();
     origin.account = desk();
     let mut submit =
         world.submission(&Identity { uid, gid: uid }, JobSpec { desk: Some(Box::new(origin)), ..tasks(1) });
     submit.owner.user = name;
-    submitted(world.apply(Command::Submit(Box::new(submit)))).unwrap()
+    world.send(submit)
 }
 
 #[test]
@@ -105,6 +109,13 @@ fn a_person_of_the_lab_borrows_only_after_a_sign_in_which_keeps_her_a_member() {
         assert_eq!(world.state.is_of_lab(world.job(job), "vision"), is_of_lab, "{job}");
         assert_eq!([of_lab("vision"), of_lab("physics"), cpus(4)].map(may_use), [true, may_borrow, may_borrow]);
     }
+}
+
+#[test]
+fn a_person_whom_the_lab_has_removed_submits_nothing() {
+    let mut world = campus();
+    world.act(&PROF, Act::Account(vec![Change::RemoveUser { name: "anna@vision".into() }])).unwrap();
+    assert_eq!(try_at_desk(&mut world), Err(Refusal::Account));
 }
 
 #[test]

@@ -44,8 +44,11 @@ fn a_machine_stays_while_its_lab_needs_it(lab: &Lab) {
         lab.refuses("root@ws2", &other, "invitation");
     }
     let job = lab.sbatch("frank@ws2", "-H", "true");
-    lab.refuses("root@ws2", &join, &format!("job {job} has not ended"));
+    lab.refuses("root@ws2", &join, &format!("on their way: job {job}."));
     lab.sh("frank@ws2", &format!("scancel {job}"));
+    let job = lab.sbatch("frank@ws2", &format!("--wait {SEALED}"), "echo kept > ~/outside");
+    lab.refuses("root@ws2", &join, "jobs of frank have files that did not come home");
+    lab.sh("frank@ws2", &format!("gpun workspace usage | grep 'User frank holds'; gpun workspace discard {job}"));
     lab.sh("root@head", &join.replace("join", "invite --revoke"));
     lab.refuses("root@ws2", &join, "invitation");
 }
@@ -99,7 +102,7 @@ fn a_job_in_place_is_what_it_is_elsewhere(lab: &Lab) {
 fn a_job_in_place_outlasts_a_drain_and_runs_again_only_if_requeued(lab: &Lab) {
     let job = lab.sbatch("gita@ws3", "-o count", &format!("echo >> starts; {COUNT}"));
     lab.wait("gita@ws3", "grep -sqx 3 count");
-    lab.refuses("root@ws3", "gpun leave", &format!("job {job} has not ended"));
+    lab.refuses("root@ws3", "gpun leave", &format!("on their way: job {job}."));
     assert!(lab.sh("root@ws3", "gpun drain --now").contains("continues here"));
     lab.wait_state(job, "PENDING");
     lab.wait("gita@ws3", &format!("gpun why {job} | grep -q 'add --workspace=sync'"));

@@ -121,7 +121,10 @@ impl DeskFolder {
         if named.any(|named| matches_pattern(&named.path, real.as_os_str().as_bytes())) {
             return Ok(());
         }
-        let why = format!("this account has not named {real:?} for a job, so this machine does not use it");
+        let why = format!(
+            "this account has not named {real:?} for a job, so this machine does not use it; if it is yours, submit any \
+             job there with --workspace=sync, and pull again"
+        );
         Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 

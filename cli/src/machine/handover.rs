@@ -6,7 +6,9 @@
 //! the job has a newer checkpoint.
 
 use std::{
+    os::unix::process::CommandExt,
     path::Path,
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -14,13 +16,16 @@ use std::{
 use anyhow::ensure;
 use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_proto::{
-    core::{NodeId, job::Job, run::PartState, view::JobView},
+    core::{NodeId, command::Identity, job::Job, run::PartState, view::JobView},
     pb,
     quick::BlockingClient,
 };
 
 use super::{eviction, reach::ask_briefly};
-use crate::{controller, out::Out};
+use crate::{
+    controller,
+    out::{Out, complain},
+};
 
 /// How long other nodes may take to fetch the checkpoints.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
@@ -58,15 +63,36 @@ fn dependent_jobs(
     Ok(jobs)
 }
 
-/// Fails if jobs that were submitted on this machine still need it.
-pub(crate) fn check_no_open_jobs(desk: &pb::DeskState) -> anyhow::Result<()> {
+/// Fails if jobs that were submitted on this machine still need it, or have left files that only it can fetch.
+pub(crate) fn check_desk_is_done(dir: &Path, desk: &pb::DeskState) -> anyhow::Result<()> {
     let ids: Vec<String> = desk.open_jobs.iter().map(u32::to_string).collect();
     ensure!(
         ids.is_empty(),
-        "job {} has not ended, or its results are not home yet; its user can ask `gpun why JOB`",
+        "not ended, or with results on their way: job {}. Its user can cancel a job, or ask `gpun why JOB`",
         ids.join(", ")
     );
+    let names: Vec<&str> =
+        desk.accounts.iter().filter(|one| has_files_left(dir, one.uid)).map(|one| &*one.name).collect();
+    ensure!(
+        names.is_empty(),
+        "ended jobs of {} have files that did not come home. Their user sees them with `gpun workspace list`, and pulls \
+         or discards them",
+        names.join(", ")
+    );
     Ok(())
+}
+
+/// The depot tells that only to the account itself.
+fn has_files_left(dir: &Path, uid: u32) -> bool {
+    let listed = std::env::current_exe().and_then(|gpun| {
+        let mut list = Command::new(gpun);
+        list.args(["workspace", "list"]).env_clear().env("GPUN_DIR", dir).current_dir("/");
+        list.uid(uid).gid(Identity::NOBODY.gid).stdin(Stdio::null()).output()
+    });
+    if let Err(error) = &listed {
+        complain(&format!("gpun: cannot look for files that the user id {uid} has in the depot: {error}"));
+    }
+    listed.is_ok_and(|listed| listed.stdout.starts_with(b"JOB"))
 }
 
 fn awaited_copies(dir: &Path, name: &str) -> AwaitedCopies {

@@ -424,6 +424,10 @@ impl State {
             (_, Some(lab)) if is_member(lab) => Some(lab.to_owned()),
             _ => user.and_then(|user| user.default_account.clone()),
         };
+        // Only her lab vouches for such a user.
+        if crate::desks::confining_lab(owner.uid, &owner.user).is_some_and(|lab| !is_member(lab)) {
+            return Err(Refusal::Account);
+        }
         let is_lab = |account: &&str| self.derived.labs.contains_key(*account) && self.book.account(account).is_some();
         if self.entry_version() >= version::DESKS
             && account.as_deref().filter(is_lab).is_some_and(|lab| !is_member(lab))

@@ -52,7 +52,7 @@ pub const BARRED: &str = "an operator has barred you from this cluster";
 pub const ASK_ELSEWHERE: &str = "do that where you submit jobs";
 
 const ASK_ON_LOGIN_NODE: &str = "do that on a controller's machine or a login node";
-const ASK_WHERE_SUBMITTED: &str = "do that where the job was submitted";
+const ASK_WHERE_SUBMITTED: &str = "do that where the job was submitted, or on a login node";
 const SIGN_IN: &str = "run `gpun signin` first";
 const SUBMIT_AGAIN: &str = "submit it again";
 

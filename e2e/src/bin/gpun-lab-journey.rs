@@ -26,6 +26,7 @@ fn main() {
     lab.operator = "root@head";
     each_student_gets_results(&lab, "campus");
     a_job_in_place_outlasts_the_campus(&lab);
+    a_machine_leaves_alone_and_comes_back(&lab);
     lab.follow(leaving);
     each_student_gets_results(&lab, "again");
 
@@ -80,4 +81,11 @@ fn a_job_in_place_outlasts_the_campus(lab: &Lab) {
     desk.mend();
     lab.wait_state(job, "COMPLETED");
     assert_counted(&lab.sh("gita@ws3", "cat cut-off"));
+}
+
+fn a_machine_leaves_alone_and_comes_back(lab: &Lab) {
+    lab.sh("root@ws3", "gpun leave");
+    lab.sh("root@ws3", &lab.sh("root@head", "gpun invite --lab vision --coordinator prof | tail -n 1"));
+    let job = lab.sbatch("ubuntu@ws3", "--wait --gres=gpu:1", "true");
+    assert_eq!(lab.sh("root@head", &format!("sacct -nXP -j {job} -o user")), "anna@vision\n");
 }

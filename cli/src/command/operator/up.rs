@@ -20,7 +20,7 @@ use crate::{
         folder::{self, Folder, write_programs},
         imported_keys, lab_cluster, membership,
         nodefile::{self, NodeSize, NodeTemplate, split_files},
-        service, settings, slurmconf,
+        own_cluster, service, settings, slurmconf,
         start::{self, start_locked},
         stop,
     },
@@ -84,6 +84,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let template = args.size.wish(args.nodes.as_deref())?;
     let dir = args.dir.path()?;
     let host = gpun_proto::host_name();
+    own_cluster::finish_move(&dir)?;
     if let Some(conf) = &args.import {
         if template.says_something() {
             bail!("--import defines the nodes, so it cannot be used with --nodes, --cpus, --mem or --gres");

@@ -39,7 +39,7 @@ use crate::{
         lab, lab_cluster,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, NodeSize, NodeTemplate, split_files},
-        own_cluster::OwnCluster,
+        own_cluster::{self, OwnCluster},
         reach, service, settings, slurmconf, start, stop,
     },
     out::{Out, complain},
@@ -180,6 +180,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     ensure!(kind == InvitationKind::Controller || args.address.is_none(), "--address needs `gpun invite --controller`");
     let dir = args.dir.path()?;
     ensure!(nix::unistd::geteuid().is_root(), "only root can start a node: run the same command with `sudo`");
+    own_cluster::finish_move(&dir)?;
     let mut lab = InvitedLab { name: membership::split_lab(&args.invitation).map(|(lab, _)| lab), cluster: None };
     if let Some(name) = lab.name {
         ensure!(args.lab.as_ref().is_none_or(|lab| lab == name), "this invitation is for {name}: leave --lab out");
@@ -286,11 +287,13 @@ fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
 /// Checks that the invitation would not change whether a machine that has already joined is apart.
 fn check_repeated_join(dir: &Path, kind: InvitationKind, invitation: &Invitation) -> anyhow::Result<()> {
     let is_apart = folder::is_apart(dir);
-    let is_for_another = PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE)).is_ok_and(|key| key != invitation.cluster);
-    ensure!(
-        !(is_for_another && has_open_sign_in(dir)),
-        "this machine is in a lab's own cluster. {BRING_ADVICE}. To join without them, run `gpun leave` first"
-    );
+    if PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE)).is_ok_and(|key| key != invitation.cluster) {
+        let name = nodefile::cluster_name(dir).unwrap_or_default();
+        let advice = if has_open_sign_in(dir) { format!(". {BRING_ADVICE}") } else { String::new() };
+        bail!(
+            "this machine has joined {name}, and the invitation is for another cluster: run `gpun leave` first{advice}"
+        );
+    }
     ensure!(
         is_apart == (kind == InvitationKind::Apart),
         "this machine has already joined, and is {}: run `gpun leave` first",

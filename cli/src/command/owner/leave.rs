@@ -57,17 +57,14 @@ const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
+    if own_cluster::finish_move(&dir)? {
+        return own_cluster::start_again(&dir, out).map(|()| 0);
+    }
     check_may_leave(&dir)?;
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
-    for node in &nodes {
-        args.unless_forced(
-            "the jobs that were submitted here need this machine",
-            check_no_open_jobs(&dir, &node.name),
-        )?;
-    }
-    let next_job = reach::ask_briefly(&dir, |client| Some(controller::show_cluster(client).ok()?.next_job)).flatten();
+    let next_job = check_cluster_lets_go(args, &dir, &nodes)?;
     // The jobs leave first: once the node is dismissed, the cluster refuses its messages.
-    send_jobs_away(args, &dir, &nodes, out)?;
+    send_jobs_away(args, &dir, &nodes, out).context("the machine takes no jobs until `gpun resume`")?;
     for node in &nodes {
         let failure = if args.force {
             format!("cannot notify the controller, so an operator must run `gpun machines remove {}`", node.name)
@@ -92,7 +89,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     if own_cluster::is_aside(&dir) {
         out.line("This machine has left the cluster.");
-        own_cluster::restore(&dir, next_job, out)?;
+        own_cluster::restore(&dir, next_job)?;
+        own_cluster::start_again(&dir, out)?;
     } else {
         remove_folder(&dir)?;
         out.line("This machine has left the cluster, and the cluster's files have been removed.");
@@ -100,11 +98,25 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// A controller that does not answer is no obstacle here.
-fn check_no_open_jobs(dir: &Path, name: &str) -> anyhow::Result<()> {
-    let request = pb::ShowDeskRequest { machine: name.to_owned() };
-    let desk = reach::ask_briefly(dir, move |client| client.show_desk(&request));
-    handover::check_no_open_jobs(&desk.and_then(Result::ok).unwrap_or_default())
+/// Finds the reasons for a refusal that are known before any job is disturbed. Returns the cluster's next job id.
+fn check_cluster_lets_go(args: &Options, dir: &Path, nodes: &[Node]) -> anyhow::Result<Option<u32>> {
+    let patience = if args.force { Duration::ZERO } else { controller::QUERY_PATIENCE };
+    let answered = controller::connect_to(dir, patience).and_then(|mut client| {
+        let next_job = controller::show_cluster(&mut client)?.next_job;
+        Ok((client, next_job))
+    });
+    let (mut client, next_job) = match answered {
+        Ok(answered) => answered,
+        Err(error) => return args.unless_forced("cannot ask the controller", Err(error.into())).map(|()| None),
+    };
+    for node in nodes {
+        // A controller of an earlier version has no desks.
+        let desk = client.show_desk(&pb::ShowDeskRequest { machine: node.name.clone() }).unwrap_or_default();
+        let failure =
+            "leaving cancels the jobs in place, and cuts the others that were submitted here off from their folders";
+        args.unless_forced(failure, handover::check_desk_is_done(dir, &desk))?;
+    }
+    Ok(Some(next_job))
 }
 
 fn check_may_leave(dir: &Path) -> anyhow::Result<()> {

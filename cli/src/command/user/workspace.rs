@@ -440,7 +440,7 @@ fn print_users(usage: &DepotUsage, out: &mut Out) {
 }
 
 fn print_jobs_of(user: &DepotUserUsage, quota: u64, out: &mut Out) {
-    let name = People::default().name(user.uid);
+    let name = crate::desk::user_name(user.uid);
     out.line(&printable(&format!("User {name} holds {} of a quota of {}.", size(user.bytes), size(quota))));
     if user.jobs.is_empty() {
         return;

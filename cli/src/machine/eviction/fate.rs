@@ -153,7 +153,7 @@ fn fate_on_node(guest: &Guest, node_state: &OwnerAnswer) -> Option<String> {
 /// A node knows only of the saves that it has made itself, and not whether the cluster runs the job again.
 fn fate_of_former(former: &FormerGuest) -> String {
     if former.is_saved {
-        return "was saved. It can continue on a machine of the same kind, or start again on another".to_owned();
+        return "was saved. It can continue on a machine of the same kind, or start again on another, unless it runs in place".to_owned();
     }
     let (fate, start) = match former.training_step {
         Some(step) if former.is_training_complete => {
@@ -278,7 +278,7 @@ mod tests {
             ),
             (
                 FormerGuest { is_saved: true, ..saved.clone() },
-                "was saved. It can continue on a machine of the same kind, or start again on another",
+                "was saved. It can continue on a machine of the same kind, or start again on another, unless it runs in place",
             ),
             (saved, "can start again elsewhere, and its training was saved at step 12"),
             (

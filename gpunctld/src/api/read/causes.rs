@@ -375,7 +375,9 @@ fn barred_by_terms(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
         && nodes.extract_if(.., |node| node.inventory.lab.as_deref() != Some(lab)).count() > 0
     {
         let user = &job.owner.user;
-        causes.push(text_cause(format!("{user} may use only the machines of {lab}: to borrow, run `gpun signin`")));
+        causes.push(text_cause(format!(
+            "as {user} you may use only the machines of {lab}: to borrow, cancel your jobs, run `gpun signin`, and submit again"
+        )));
     }
     let bars = [
         (TermsViolation::Who, "jobs of other users or accounts"),
