@@ -5,15 +5,26 @@
         for x, y in run.batches(loader):
             ...
 
-These lines do nothing outside a job with `--checkpoint=best` or `--checkpoint=training`.
+Inference and evaluation keep their finished results:
+
+    for prompt, answer in gpunion.map(generate, prompts, batch=8):
+        ...
+
+These lines save nothing outside a job with `--checkpoint=best` or `--checkpoint=training`.
 """
 
 # Every Python process of a job imports this module, so it imports the rest of the package only when that is used.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from typing import Any, TypeVar
+
     from ._plain import Run as Run
 
+    T = TypeVar("T")
+
 __version__ = "0.6.0"
+# `from gpunion import *` must not replace the built-in `map`.
 __all__ = ["Run", "resume"]
 
 
@@ -25,6 +36,20 @@ def resume(*objects: object) -> "Run":
     from ._plain import Run
 
     return Run(*objects)
+
+
+def map(
+    function: "Callable[[Any], Any]", items: "Iterable[T]", *, batch: "int | None" = None
+) -> "Iterator[tuple[T, Any]]":
+    """Yields each item with its result. When the job starts again, finished results are yielded without a call.
+
+    With `batch`, the function gets a list of up to that many items, and returns as many results.
+    """
+    if batch is not None and (not isinstance(batch, int) or batch < 1):
+        raise ValueError(f"batch must be a positive whole number, not {batch!r}")
+    from ._map import pairs
+
+    return pairs(function, items, batch)
 
 
 def __getattr__(name: str) -> object:

@@ -30,18 +30,18 @@ _WAIT_POLL_S = 0.05
 Capture = Callable[[], State]
 
 # A process has one report, so it has at most one live fit.
-_live: list[Fit] = []
+live: list[object] = []
 
 
-def decline(kind: str, reason: str) -> None:
+def decline(kind: str, reason: str, what: str = "training") -> None:
     """Tells the user and the node that a training is not saved. This needs no other rank."""
     if not _job.active():
         return
     _unattached.settle()
     rank, size = _ranks.world()
     if rank == 0:
-        say_once(f"this training is not saved: {reason}")
-    if not _live:
+        say_once(f"this {what} is not saved: {reason}")
+    if not live:
         Door(kind, rank, size).report(state="declined", reason=reason)
 
 
@@ -56,7 +56,7 @@ def begin(
     """
     if not _job.active():
         return None
-    if _live:
+    if live:
         say_once("a training that runs during another in the same process is not saved by itself")
         return None
     ranks = Ranks()
@@ -68,7 +68,7 @@ def begin(
         ranks.leave()
         decline(kind, explain(error))
         return None
-    _live.append(fit)
+    live.append(fit)
     _logs.watch()
     if fit.rank == 0:
         with guard("check the job's settings"):
@@ -214,8 +214,8 @@ class Fit:
             self.live = False
             self._saves.close()
             self.until_end.close()
-            if self in _live:
-                _live.remove(self)
+            if self in live:
+                live.remove(self)
             self._door.report(**report)
             self._ranks.leave()
 

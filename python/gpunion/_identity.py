@@ -102,7 +102,7 @@ def _merge_fingerprints(name: str, shares: Sequence[_RankDescription]) -> list[F
     return of_ranks[:1] if all(map(of_ranks[0].matches, of_ranks)) else of_ranks
 
 
-def difference(identity: Identity, manifests: list[dict[str, Any]]) -> str:
+def difference(identity: Identity, manifests: list[dict[str, Any]], what: str = "training") -> str:
     """Says how the most similar fit that an earlier attempt left unfinished differs. Returns "" if there is none."""
     candidates = []
     for manifest in manifests:
@@ -120,7 +120,7 @@ def difference(identity: Identity, manifests: list[dict[str, Any]]) -> str:
     closest = min((names for names in candidates if names), key=len, default=[])
     if not closest:
         return ""
-    return f"the saved training differs in {', '.join(closest[:_NAMED_DIFFERENCES_MAX])}"
+    return f"the saved {what} differs in {', '.join(closest[:_NAMED_DIFFERENCES_MAX])}"
 
 
 def _describe_program() -> dict[str, str]:

@@ -124,7 +124,7 @@ class Marker:
                     count = max(elements_left // 2, _ITEMS_MAX)
                     elements_left -= min(count, math.prod(value.shape))
                     checksum = zlib.crc32(_sample(value, count), checksum)
-                elif hasattr(kind, "__next__") or _is_opaque(kind):
+                elif hasattr(kind, "__next__") or is_opaque(kind):
                     return None
                 else:
                     with contextlib.suppress(Exception):
@@ -157,8 +157,8 @@ class Marker:
         if type(value).__module__.startswith("pandas."):
             # Reading a table rearranges its private parts.
             return [getattr(value, "shape", None)]
-        attributes = [item for name, item in _attributes(value) if "cache" not in name]
-        return [type(value).__name__, *attributes, *_class_attributes(type(value))]
+        items = [item for name, item in attributes(value) if "cache" not in name]
+        return [type(value).__name__, *items, *_class_attributes(type(value))]
 
 
 def saved_objects(objects: Sequence[Any]) -> list[Any]:
@@ -199,18 +199,18 @@ def _is_bystander_class(kind: type) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _is_opaque(kind: type) -> bool:
+def is_opaque(kind: type) -> bool:
     """Returns whether the class keeps its state in a C extension, where a change cannot be seen."""
     if any(_STEADY_LIBRARIES.fullmatch(_package_of(base)) for base in kind.__mro__):
         return False
     for base in kind.__mro__:
         is_native = not base.__flags__ & _HEAP_TYPE or isinstance(vars(base).get("__new__"), BuiltinFunctionType)
-        if base is ctypes.CDLL or base.__name__ == "SwigPyObject" or (is_native and not _is_of_python(base)):
+        if base is ctypes.CDLL or base.__name__ == "SwigPyObject" or (is_native and not is_of_python(base)):
             return True
     return False
 
 
-def _is_of_python(kind: type) -> bool:
+def is_of_python(kind: type) -> bool:
     return _package_of(kind) in sys.builtin_module_names or _stack.is_of_python(_file_of(_package_of(kind)))
 
 
@@ -219,7 +219,7 @@ def _package_of(kind: type) -> str:
 
 
 @functools.lru_cache(maxsize=1024)
-def _is_of_program(kind: type) -> bool:
+def is_of_program(kind: type) -> bool:
     file = _file_of(kind.__module__)
     return kind.__module__ == "__main__" or (bool(file) and _stack.is_of_program(file))
 
@@ -232,7 +232,7 @@ def _class_attributes(kind: type) -> list[Any]:
     """Returns the values that the program's own classes among the bases hold, without their methods."""
     return [
         item
-        for base in filter(_is_of_program, kind.__mro__)
+        for base in filter(is_of_program, kind.__mro__)
         for name, item in vars(base).items()
         if not (name.startswith(("__", "_abc_")) or "cache" in name or hasattr(type(item), "__get__"))
     ]
@@ -286,7 +286,7 @@ def _has_only_atoms(container: Collection[Any]) -> bool:
     return ATOMS.issuperset(map(type, _items(container, _ATOMS_MAX)))
 
 
-def _attributes(value: Any) -> list[tuple[str, Any]]:
+def attributes(value: Any) -> list[tuple[str, Any]]:
     found = []
     with contextlib.suppress(AttributeError):
         found = list(object.__getattribute__(value, "__dict__").items())

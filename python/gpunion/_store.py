@@ -116,6 +116,8 @@ class Store:
         self._remove_unneeded_weights()
 
     def _remove_unneeded_weights(self) -> None:
+        if not (self.folder / FROZEN).exists():
+            return
         # While a manifest cannot be read, it is not known which weights are needed.
         with contextlib.suppress(OSError, TrainingError):
             needed = {name for number in self.numbers() for name in read_manifest(self.committed(number))["files"]}

@@ -44,7 +44,7 @@ class Node:
         (self.door / "request").unlink()
 
     def report(self):
-        (path,) = (self.door / "reports").iterdir()
+        (path,) = (self.door / "reports").glob("*.json")
         return json.loads(path.read_text())
 
     def variables(self):
@@ -66,7 +66,7 @@ class Node:
         _program._first_start.cache_clear()
         _program._description.cache_clear()
         _messages._said.clear()
-        _fit._live.clear()
+        _fit.live.clear()
         _logs._appended.clear()
         random.seed(0)
         # The calling code is part of a fit's identity, up to the main module.

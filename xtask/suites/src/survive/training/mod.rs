@@ -119,6 +119,7 @@ fn all_rows() -> Vec<TrainingRow> {
         ("a loop's variables", "variable_cases.py"),
         ("sharded models", "sharded_cases.py"),
         ("large models", "large_cases.py"),
+        ("`gpunion.map`", "map_cases.py"),
     ] {
         let cases = CasesProgram { file, names: &[], variables: &[] };
         add(&format!("cases of {what} without a cluster"), TrainingTest::Cases(cases));
