@@ -5,6 +5,7 @@ A thread answers the node, so that a long batch, or a rank that waits for anothe
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import threading
@@ -54,6 +55,8 @@ class Journal:
             say(f"the map is computed from item {self.step} on: {reason}")
         self._report_start(reason)
         _fit.live.append(self)
+        # Later, Python may have stopped the thread while that holds the lock.
+        atexit.register(self.close, finished=False)
         threading.Thread(target=self._keep_answering, name="gpunion-map", daemon=True).start()
 
     def records(self) -> Iterator[bytes]:
@@ -87,11 +90,10 @@ class Journal:
     def close(self, *, finished: bool, reason: str = "") -> None:
         """Saves what was added. With a reason, the map goes on without a journal. It may be called again."""
         # A forked worker that drops the map must not write.
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid or not self.is_live:
             return
+        atexit.unregister(self.close)
         with self._lock:
-            if not self.is_live:
-                return
             self.is_live = False
             self._closed.set()
             _fit.live.remove(self)
