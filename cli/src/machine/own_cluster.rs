@@ -29,6 +29,7 @@ use super::{
     service, settings, start, stop,
 };
 use crate::{
+    catalog::Catalog,
     cluster::CONFIG_FILE,
     controller,
     out::{Out, complain},
@@ -234,11 +235,11 @@ pub(crate) fn finish_move(dir: &Path) -> anyhow::Result<bool> {
 }
 
 /// Starts a cluster that is back in `dir`.
-pub(crate) fn start_again(dir: &Path, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) fn start_again(dir: &Path, catalog: &Catalog, out: &mut Out) -> anyhow::Result<()> {
     out.line("It has the settings and the terms again that it had in its lab's own cluster.");
     let host = gpun_proto::host_name();
     // The package may have been upgraded meanwhile.
-    folder::write_programs(dir, &host, &crate::command::catalog())?;
+    folder::write_programs(dir, &host, catalog)?;
     if membership::controllers(dir)?.is_some() {
         for node in nodefile::read(dir, &host)? {
             start::start_node(dir, &node.name)?;

@@ -58,7 +58,7 @@ const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     if own_cluster::finish_move(&dir)? {
-        return own_cluster::start_again(&dir, out).map(|()| 0);
+        return own_cluster::start_again(&dir, &crate::command::catalog(), out).map(|()| 0);
     }
     check_may_leave(&dir)?;
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
@@ -90,7 +90,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if own_cluster::is_aside(&dir) {
         out.line("This machine has left the cluster.");
         own_cluster::restore(&dir, next_job)?;
-        own_cluster::start_again(&dir, out)?;
+        own_cluster::start_again(&dir, &crate::command::catalog(), out)?;
     } else {
         remove_folder(&dir)?;
         out.line("This machine has left the cluster, and the cluster's files have been removed.");
