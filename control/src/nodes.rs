@@ -144,6 +144,7 @@ fn has_same_content(a: &Desired, b: &Desired) -> bool {
         is_full,
         exits,
         reboot,
+        jobs_in_place,
     } = a;
     *jobs == b.jobs
         && *arrivals == b.arrivals
@@ -155,6 +156,7 @@ fn has_same_content(a: &Desired, b: &Desired) -> bool {
         && *is_full == b.is_full
         && *exits == b.exits
         && *reboot == b.reboot
+        && *jobs_in_place == b.jobs_in_place
 }
 
 #[cfg(test)]

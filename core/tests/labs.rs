@@ -170,7 +170,7 @@ fn a_job_in_place_outlasts_its_nodes_silence_until_it_is_ended() {
         let job = submit_at_desk(&mut world);
         world.place(job, &["ws1"]);
         world.launch("ws1", job, 1);
-        assert!(gpun_core::desired::desired(&world.state, world.node_id("ws1")).jobs[0].is_in_place);
+        assert_eq!(gpun_core::desired::desired(&world.state, world.node_id("ws1")).jobs_in_place, [job]);
         world.lose_node("ws1");
         assert_eq!((world.job_state(job), is_awaited(&world)), (JobState::Running, false));
 

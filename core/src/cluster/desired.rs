@@ -96,9 +96,6 @@ pub struct DesiredJob {
     /// The lines for the standard error of the job's script. The node writes each number once.
     #[cbor(n(30), default, skip_if = "Vec::is_empty")]
     pub messages: Vec<crate::message::JobMessage>,
-    /// Whether the job can run on no other node, and therefore goes on without a controller.
-    #[cbor(n(50), default, skip_if = "is_false")]
-    pub is_in_place: bool,
 }
 
 /// A step that the job's owner may start on a node.
@@ -166,6 +163,9 @@ pub struct Desired {
     /// The moving jobs whose checkpoints the node fetches before they are placed.
     #[cbor(n(40), default, skip_if = "Vec::is_empty")]
     pub arrivals: Vec<Arrival>,
+    /// The jobs that can run on no other node, and therefore go on without a controller.
+    #[cbor(n(50), default, skip_if = "Vec::is_empty")]
+    pub jobs_in_place: Vec<JobId>,
 }
 
 /// The results of a job so far.
@@ -186,7 +186,7 @@ pub struct JobExits {
 /// A job's first node runs the batch script and enforces the time limit. The others hold a container until the job's
 /// end is ordered.
 pub fn desired(state: &State, node: NodeId) -> Desired {
-    let jobs = match state.node(node) {
+    let jobs: Vec<DesiredJob> = match state.node(node) {
         Some(node) => node.taken.jobs.iter().filter_map(|id| desired_job(state, *id, node)).collect(),
         None => Vec::new(),
     };
@@ -195,6 +195,11 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
     Desired {
         as_of: state.count_of_time(),
         kill_wait_s: settings.kill_wait_s,
+        jobs_in_place: jobs
+            .iter()
+            .map(|job| job.job)
+            .filter(|id| state.job(*id).is_some_and(|job| job.is_in_place()))
+            .collect(),
         jobs,
         node_down_s: settings.node_down_s,
         porters: state.sync_agents(node),
@@ -251,7 +256,6 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         leaves_s,
         is_preempted: preemption.is_some() && end.is_some(),
         is_over_budget: job.is_stopped_for_budget(),
-        is_in_place: job.is_in_place(),
         is_past_deadline: job.state == JobState::Deadline,
         returns: job.returns || may_stay || job.sleep == Some(Sleep::Falling),
         idle_s: state.idle_s(job),

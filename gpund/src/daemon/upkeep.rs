@@ -172,7 +172,6 @@ mod tests {
             is_preempted: false,
             is_over_budget: false,
             is_past_deadline: false,
-            is_in_place: false,
             training: None,
             idle_s: None,
             yield_s: None,

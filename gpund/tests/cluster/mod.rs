@@ -483,7 +483,6 @@ impl TestNode {
             is_preempted: false,
             is_over_budget: false,
             is_past_deadline: false,
-            is_in_place: false,
             training: None,
             leaves_s: None,
             idle_s: None,

@@ -221,7 +221,7 @@ impl Instructions {
             end: job.end.map(|order| order.cause.into()),
             kill_wait_s: desired.kill_wait_s,
             suspended: job.suspended,
-            node_down_s: if job.is_in_place { 0 } else { desired.node_down_s },
+            node_down_s: if desired.jobs_in_place.contains(&job.job) { 0 } else { desired.node_down_s },
             save_every_s: job.checkpoint.every_s,
             saves: job.saves,
             by_itself: job.checkpoint.by_itself,

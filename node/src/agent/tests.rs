@@ -24,7 +24,6 @@ pub(crate) fn job(key: Key) -> DesiredJob {
         is_preempted: false,
         is_over_budget: false,
         is_past_deadline: false,
-        is_in_place: false,
         training: None,
         leaves_s: None,
         idle_s: None,
@@ -739,8 +738,8 @@ fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
         let step = step(Some(&document(vec![limited])), &view, NOW_MS);
         assert_eq!((step.acts.as_slice(), step.wake_ms), (acts, wake_ms), "{what}");
     }
-    let in_place = DesiredJob { is_in_place: true, ..job(KEY) };
-    assert_eq!(step(Some(&document(vec![in_place])), &with(40_000, |_| ()), NOW_MS).acts, [], "it needs no lease");
+    let in_place = Desired { jobs_in_place: vec![KEY.job], ..document(vec![job(KEY)]) };
+    assert_eq!(step(Some(&in_place), &with(40_000, |_| ()), NOW_MS).acts, [], "it needs no lease");
     let mut held = with(99_000, frozen).held[&KEY].clone();
     held.record(&freeze(false), NOW_MS);
     assert_eq!((held.done.cut_off_ms, held.done.was_cut_off_ms), (None, 4_000));

@@ -37,7 +37,6 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         is_preempted: false,
         is_over_budget: false,
         is_past_deadline: false,
-        is_in_place: false,
         training: None,
         leaves_s: None,
         idle_s: None,
