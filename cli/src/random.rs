@@ -2,11 +2,11 @@
 
 use std::io;
 
-use rand::{TryRngCore, rngs::OsRng};
+use rand::{TryRng, rngs::SysRng};
 
 /// Returns bytes from the kernel's random number generator.
 pub fn bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).map_err(|error| io::Error::other(format!("cannot get random bytes: {error}")))?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(|error| io::Error::other(format!("cannot get random bytes: {error}")))?;
     Ok(bytes)
 }

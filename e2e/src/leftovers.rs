@@ -59,7 +59,7 @@ impl Leftovers {
 ///
 /// It must agree with `cgroup_parent` in `gpund`, on which this crate may not depend.
 fn cgroup_prefix(dir: &Path) -> String {
-    let digest = format!("{:x}", Sha256::digest(dir.as_os_str().as_encoded_bytes()));
+    let digest = hex::encode(Sha256::digest(dir.as_os_str().as_encoded_bytes()));
     format!("{CGROUP_START}{}_", &digest[..8])
 }
 

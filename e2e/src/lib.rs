@@ -55,12 +55,10 @@ pub use terminal::Terminal;
 
 /// Returns the path of one of our programs in this test's target folder. Panics if it has not been built.
 pub fn program(name: &str) -> PathBuf {
-    let mut dir = std::env::current_exe().expect("this test has a path");
-    dir.pop();
-    // Cargo puts test programs into `deps`, one level below the others.
-    if dir.ends_with("deps") {
-        dir.pop();
-    }
+    let own = std::env::current_exe().expect("this test has a path");
+    // Cargo puts test programs into `build/PACKAGE/HASH/out`, below the others.
+    let levels = if own.with_file_name("").ends_with("out") { 5 } else { 1 };
+    let dir = own.ancestors().nth(levels).expect("the target folder");
     let path = dir.join(name);
     assert!(
         path.exists(),

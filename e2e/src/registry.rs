@@ -63,7 +63,7 @@ impl Registry {
 
     /// Stores a blob or a manifest in a repository, and returns its OCI descriptor.
     fn put_bytes(&self, repository: &str, media_type: &str, bytes: &[u8]) -> Value {
-        let hex = format!("{:x}", Sha256::digest(bytes));
+        let hex = hex::encode(Sha256::digest(bytes));
         let digest = format!("sha256:{hex}");
         self.set_blob(&digest, bytes);
         let list = if [MANIFEST_TYPE, INDEX_TYPE].contains(&media_type) { "_manifests/revisions" } else { "_layers" };

@@ -281,7 +281,8 @@ impl Tunnels {
         let (stdout, stdin) = carrier.stdout.take().zip(carrier.stdin.take()).ok_or(TunnelError::Unreachable)?;
         let away = watch_carrier(carrier.stderr.take().ok_or(TunnelError::Unreachable)?);
         let flow = FlowControl::default();
-        let config = client::Config { window_size: flow::WINDOW_BYTES, ..Default::default() };
+        let mut config = client::Config::default();
+        config.window_size = flow::WINDOW_BYTES;
         let handshake = async {
             let stream = tokio::io::join(flow::read_ahead(stdout), stdin);
             let mut ssh = client::connect_stream(config.into(), stream, SshHandler(flow.clone())).await?;

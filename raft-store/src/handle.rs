@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
-use openraft::{ReadPolicy, ServerState};
+use openraft::{ConfigError, ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -181,8 +181,8 @@ impl<A: Apply> Store<A> {
             contact: contact.clone(),
         };
         let raft =
-            start_raft(config.node_id, raft_config, network, log, machine).await.map_err(|fatal| match fatal {
-                Fatal::StorageError(error) => damaged(&path, error),
+            start_raft(config.node_id, raft_config, network, log, machine).await.map_err(|error| match error {
+                RaftError::Fatal(Fatal::StorageError(error)) => damaged(&path, error),
                 other => OpenError::Raft(other.to_string()),
             })?;
 
@@ -460,7 +460,7 @@ fn start_raft(
     network: Network,
     log: LogStore,
     machine: StateMachine,
-) -> BoxFuture<'static, Result<Raft, Fatal<TypeConfig>>> {
+) -> BoxFuture<'static, Result<Raft, RaftError<TypeConfig, ConfigError>>> {
     Raft::new(node_id, config, network, log, machine).boxed()
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
@@ -163,6 +163,9 @@ pub(crate) struct VoteMessage {
     /// Marks a request that only asks whether the vote would be granted.
     #[prost(bool, tag = "5")]
     pub pre_vote: bool,
+    /// The vote of the leader that has asked for a transfer. Members of version 0.5 and older do not send it.
+    #[prost(message, optional, tag = "6")]
+    pub transfer_from: Option<codec::Vote>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -235,28 +238,31 @@ impl TryFrom<AppendRequest> for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl From<&AppendEntriesResponse<TypeConfig>> for AppendResponse {
-    fn from(response: &AppendEntriesResponse<TypeConfig>) -> Self {
-        let (outcome, partial, higher) = match response {
-            AppendEntriesResponse::Success => (SUCCESS, None, None),
-            AppendEntriesResponse::PartialSuccess(id) => (PARTIAL, id.as_ref().map(Into::into), None),
-            AppendEntriesResponse::Conflict => (CONFLICT, None, None),
-            AppendEntriesResponse::HigherVote(vote) => (HIGHER_VOTE, None, Some(vote.into())),
-        };
-        Self { outcome, partial, higher, version: 0 }
-    }
+/// Returns the id of the last entry among the first `count` of a request, or else of the one before them.
+pub(crate) fn last_log_id(request: &AppendEntriesRequest<TypeConfig>, count: usize) -> Option<LogId> {
+    request.entries[..count].last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
-impl TryFrom<&AppendResponse> for AppendEntriesResponse<TypeConfig> {
-    type Error = io::Error;
+impl AppendResponse {
+    /// Encodes the result of a request that ended with the entry `last`.
+    pub(crate) fn new(result: &AppendResult<TypeConfig>, last: Option<LogId>, version: u32) -> Self {
+        let (outcome, partial, higher) = match result {
+            Ok(accepted) if *accepted == last => (SUCCESS, None, None),
+            Ok(accepted) => (PARTIAL, accepted.as_ref().map(Into::into), None),
+            Err(AppendError::Conflict { .. }) => (CONFLICT, None, None),
+            Err(AppendError::HigherVote(vote)) => (HIGHER_VOTE, None, Some(vote.into())),
+        };
+        Self { outcome, partial, higher, version }
+    }
 
-    fn try_from(message: &AppendResponse) -> io::Result<Self> {
-        match message.outcome {
-            SUCCESS => Ok(Self::Success),
-            PARTIAL => Ok(Self::PartialSuccess(optional_log_id(&message.partial))),
-            CONFLICT => Ok(Self::Conflict),
-            HIGHER_VOTE => Ok(Self::HigherVote(required_vote(&message.higher)?)),
-            other => Err(invalid_data(format!("outcome {other} of an append is unknown"))),
+    /// Decodes the result of a request with the entries after `prev`, up to `last`.
+    fn result(&self, prev: Option<LogId>, last: Option<LogId>) -> io::Result<AppendResult<TypeConfig>> {
+        match (self.outcome, prev) {
+            (SUCCESS, _) => Ok(Ok(last)),
+            (PARTIAL, _) => Ok(Ok(optional_log_id(&self.partial))),
+            (CONFLICT, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (HIGHER_VOTE, _) => Ok(Err(AppendError::HigherVote(required_vote(&self.higher)?))),
+            (other, _) => Err(invalid_data(format!("outcome {other} does not fit this append"))),
         }
     }
 }
@@ -348,7 +354,8 @@ impl Connection {
             envelope: Some(self.envelope.clone()),
             vote: Some((&rpc.vote).into()),
             last_log_id: rpc.last_log_id.as_ref().map(Into::into),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(Into::into),
             pre_vote,
         };
         let request = codec::encode(Kind::VoteRequest, &message);
@@ -372,7 +379,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let total = rpc.entries.len();
         let mut message = AppendRequest {
             envelope: Some(self.envelope.clone()),
@@ -394,18 +401,13 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             }
             message.entries.push(entry);
         }
-        let sent = message.entries.len();
+        let last_sent = last_log_id(&rpc, message.entries.len());
         let request = codec::encode(Kind::AppendRequest, &message);
         let answer = self.call(self.lane, RPCTypes::AppendEntries, request.into(), &option).await?;
         let answer: AppendResponse = codec::decode(Kind::AppendResponse, answer).map_err(unreadable)?;
         let response = PeerResponse { received: Instant::now(), version: answer.version };
         self.contact.heard().responses.insert(self.peer.node_id, response);
-        let answer = AppendEntriesResponse::try_from(&answer).map_err(unreadable)?;
-        if matches!(answer, AppendEntriesResponse::Success) && sent < total {
-            let last_sent = rpc.entries[..sent].last().map(|entry| entry.log_id);
-            return Ok(AppendEntriesResponse::PartialSuccess(last_sent.or(rpc.prev_log_id)));
-        }
-        Ok(answer)
+        answer.result(rpc.prev_log_id, last_sent).map_err(unreadable)
     }
 
     async fn vote(

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
-use openraft::raft::WriteResponse;
+use openraft::raft::{WriteOption, WriteResponse};
 use tokio::time::Instant;
 
 use crate::apply::Apply;
@@ -95,7 +95,12 @@ impl<A: Apply> Store<A> {
     async fn write_many(&self, payloads: &[Payload]) -> Result<Vec<ProposeResult<A>>, ProposeError> {
         let lease = LeaseWait::new(&self.inner.config);
         loop {
-            let results = self.inner.raft.client_write_many(payloads.to_vec()).await.map_err(fatal_error)?;
+            let results = self
+                .inner
+                .raft
+                .client_write_many(payloads.to_vec(), WriteOption::default())
+                .await
+                .map_err(fatal_error)?;
             let results: Vec<_> = results.collect().await;
             // Without a lease all entries are refused before any is in the log, so the first result tells for all.
             if let Some(Ok(Err(error))) = results.first()

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use openraft::alias::SnapshotOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::time::Instant;
 
 use crate::apply::Apply;
@@ -19,7 +19,7 @@ use crate::error::ServeError;
 use crate::handle::Store;
 use crate::network::{
     AppendRequest, AppendResponse, Envelope, SnapshotAnswer, SnapshotMessage, TransferAnswer, TransferMessage,
-    VoteAnswer, VoteMessage, optional_log_id, required_vote,
+    VoteAnswer, VoteMessage, last_log_id, optional_log_id, required_vote,
 };
 use crate::snapshot::{SnapshotData, SnapshotStream};
 use crate::types::{TypeConfig, Vote};
@@ -78,6 +78,7 @@ impl<A: Apply> Store<A> {
         let is_heartbeat = message.heartbeat && message.entries.is_empty();
         let request = AppendEntriesRequest::<TypeConfig>::try_from(message).map_err(misdirected)?;
         let vote = request.vote;
+        let last = last_log_id(&request, request.entries.len());
         // A message from a deposed leader must not postpone an election.
         if vote >= self.vote() {
             inner.contact.heard().leader = Some(Instant::now());
@@ -92,9 +93,9 @@ impl<A: Apply> Store<A> {
         let answer = tokio::select! {
             biased;
             answer = &mut appended => answer.map_err(raft_fatal)?,
-            Ok(true) = follows_sender, if is_heartbeat => AppendEntriesResponse::Success,
+            Ok(true) = follows_sender, if is_heartbeat => Ok(last),
         };
-        let answer = AppendResponse { version: inner.version, ..AppendResponse::from(&answer) };
+        let answer = AppendResponse::new(&answer, last, inner.version);
         Ok(codec::encode(Kind::AppendResponse, &answer).into())
     }
 
@@ -110,11 +111,12 @@ impl<A: Apply> Store<A> {
             required_vote(&message.vote).map_err(misdirected)?,
             optional_log_id(&message.last_log_id),
         );
-        request.leadership_transfer = message.leadership_transfer;
         let raft = &self.inner.raft;
         let vote = self.vote();
-        // In a transfer the leader itself has asked for the election, so its lease is no reason to refuse.
-        if !request.leadership_transfer {
+        request.leadership_transfer_from =
+            message.leadership_transfer.then(|| message.transfer_from.as_ref().map_or(vote, Vote::from));
+        // If this member's own leader has asked for the election, its lease is no reason to refuse.
+        if request.leadership_transfer_from != Some(vote) {
             // The short lease of `election` applies here, instead of openraft's long one.
             if self.leader_silence().is_some_and(|silence| silence < self.inner.config.election_max) {
                 let refusal = VoteAnswer { vote: Some((&vote).into()), granted: false, last_log_id: None };

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use common::{HANG_TIMEOUT, KeyValueApp, mirror_records, open_alone, test_config};
 use gpun_raft_store::{Config, Store};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 
 const ROUNDS: u32 = 12;
@@ -50,7 +50,7 @@ async fn propose_forever(dir: &Path, round: &str) {
         let store = store.clone();
         let round = round.to_string();
         tasks.push(tokio::spawn(async move {
-            for n in 0_u64.. {
+            for n in 0..u64::MAX {
                 let key = format!("{round}.{task}.{n}");
                 let (index, _) = store.propose(format!("{key}={}", "v".repeat(200))).await.unwrap();
                 let mut out = std::io::stdout().lock();

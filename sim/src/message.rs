@@ -54,6 +54,7 @@ pub enum FromNode {
 
 /// A message from the controller to a node.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "the variants are public, and few messages are in flight")]
 pub enum ToNode {
     /// The stream is open.
     Welcome,

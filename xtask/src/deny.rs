@@ -9,7 +9,7 @@ use gpun_testkit::shell;
 use crate::context::Context;
 use crate::tool;
 
-const VERSION: &str = "0.20.2";
+const VERSION: &str = "0.22.3";
 
 /// Checks licences, bans and sources. Also checks advisories if their database can be fetched, and prints a prominent
 /// notice otherwise.

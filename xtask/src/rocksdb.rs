@@ -144,7 +144,7 @@ fn compile(context: &Context, key: &CacheKey, source: &Path, work: &Path) -> Res
     eprintln!("rocksdb: building {} once into {}, {} on 2 cores", key.version, context.cache.display(), estimate);
     fs::create_dir_all(work.join("src")).with_context(|| format!("cannot make {}", work.display()))?;
     fs::write(work.join("Cargo.toml"), key.manifest())?;
-    fs::write(work.join("src/lib.rs"), "//! Pulls in librocksdb-sys, so that its archive is built.\n")?;
+    fs::write(work.join("src/lib.rs"), "use librocksdb_sys as _;\n")?;
     // With the workspace's lock file, the archive is built from the versions that the workspace resolves to.
     fs::copy(context.root.join("Cargo.lock"), work.join("Cargo.lock")).context("cannot copy Cargo.lock")?;
     let copy = work.join(PACKAGE);
@@ -214,10 +214,8 @@ fn install(archive: &Path, folder: &Path) -> Result<()> {
 
 /// Returns the `OUT_DIR` of each build of `librocksdb-sys` below `target`.
 fn output_dirs(target: &Path) -> impl Iterator<Item = PathBuf> {
-    let builds = fs::read_dir(target.join("release/build")).into_iter().flatten().flatten();
-    builds
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(PACKAGE))
-        .map(|entry| entry.path().join("out"))
+    let builds = fs::read_dir(target.join("release/build").join(PACKAGE)).into_iter().flatten().flatten();
+    builds.map(|entry| entry.path().join("out"))
 }
 
 fn find_output(target: &Path, name: &str) -> Option<PathBuf> {
@@ -284,7 +282,7 @@ mod tests {
         let scratch = tempfile::tempdir().expect("a temporary folder");
         let target = scratch.path().join("target");
         assert_eq!(find_output(&target, ARCHIVE), None);
-        let out = target.join("release/build/librocksdb-sys-0f/out");
+        let out = target.join("release/build/librocksdb-sys/0f/out");
         fs::create_dir_all(&out).expect("a folder");
         fs::write(out.join("a.o"), "object").expect("a file");
         fs::write(out.join("b.o"), "").expect("a file that the compiler is not done with");

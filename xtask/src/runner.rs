@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::parts::{Parts, seconds};
 
 /// The version that is installed if the machine has none that `.config/nextest.toml` accepts.
-const NEXTEST_VERSION: &str = "0.9.143";
+const NEXTEST_VERSION: &str = "0.9.155";
 const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 /// The seed of property tests, unless the environment sets [`SEED_VARIABLE`].
 const DEFAULT_SEED: &str = "1";

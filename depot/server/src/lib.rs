@@ -274,7 +274,7 @@ impl Depot {
 
     /// Reports on the jobs that wait for the depot, and removes unused files at intervals, for ever.
     pub async fn run(self: Arc<Self>) {
-        for check in 1.. {
+        for check in 1..u64::MAX {
             #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
             let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
             if self.primary_elsewhere().is_some() || self.check_open().is_err() {

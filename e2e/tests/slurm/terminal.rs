@@ -79,7 +79,7 @@ fn a_shell_on_a_node_is_a_shell() {
     let pasted = line.repeat(1024);
     terminal.press(&pasted);
     terminal.press("\x04");
-    terminal.until(&format!("{:x}  -", Sha256::digest(&pasted)));
+    terminal.until(&format!("{}  -", hex::encode(Sha256::digest(&pasted))));
     terminal.press("stty echo; exit 7\n");
     assert_eq!(terminal.wait(), 7);
     cluster.wait_clean();

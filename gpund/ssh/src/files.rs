@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::Path;
 
 use russh_sftp::protocol::{
-    self, Attrs, Data, FileAttributes, Handle, Name, OpenFlags, Packet, Status, StatusCode, Version,
+    self, Attrs, Data, FileAttributes, Handle, Name, OpenFlags, Packet, SftpHandle, Status, StatusCode, Version,
 };
 use russh_sftp::server::{Handler, StatusReply};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
@@ -49,7 +49,7 @@ enum OpenEntry {
 
 struct SftpHandler {
     /// The open files and folders, by their handles.
-    open: HashMap<String, OpenEntry>,
+    open: HashMap<SftpHandle, OpenEntry>,
     /// The number of handles given out so far.
     handle_count: u64,
     /// Dropping this tells [`serve`] that the library is done with the handler.
@@ -135,11 +135,12 @@ fn parse_strings(mut data: &[u8]) -> Vec<String> {
 impl SftpHandler {
     fn add_handle(&mut self, id: u32, open: OpenEntry) -> Handle {
         self.handle_count += 1;
-        self.open.insert(self.handle_count.to_string(), open);
-        Handle { id, handle: self.handle_count.to_string() }
+        let handle = SftpHandle::from(self.handle_count.to_string());
+        self.open.insert(handle.clone(), open);
+        Handle { id, handle }
     }
 
-    fn file(&self, handle: &str) -> io::Result<&File> {
+    fn file(&self, handle: &SftpHandle) -> io::Result<&File> {
         match self.open.get(handle) {
             Some(OpenEntry::File(file)) => Ok(file),
             _ => Err(io::Error::other("no such file is open")),
@@ -164,7 +165,7 @@ impl Handler for SftpHandler {
         Ok(self.add_handle(id, OpenEntry::File(OpenOptions::from(flags).mode(mode).open(path)?)))
     }
 
-    async fn close(&mut self, id: u32, handle: String) -> SftpResult<Status> {
+    async fn close(&mut self, id: u32, handle: SftpHandle) -> SftpResult<Status> {
         let closed = match self.open.remove(&handle) {
             // NFS may report a full disk or quota only now.
             Some(OpenEntry::File(file)) => nix::unistd::close(file).map_err(io::Error::from),
@@ -174,7 +175,7 @@ impl Handler for SftpHandler {
         status_reply(id, closed)
     }
 
-    async fn read(&mut self, id: u32, handle: String, offset: u64, length: u32) -> SftpResult<Data> {
+    async fn read(&mut self, id: u32, handle: SftpHandle, offset: u64, length: u32) -> SftpResult<Data> {
         let mut data = vec![0; length.min(READ_MAX) as usize];
         match self.file(&handle)?.read_at(&mut data, offset)? {
             0 => return Err(SftpError::end_of_file()),
@@ -183,7 +184,7 @@ impl Handler for SftpHandler {
         Ok(Data { id, data })
     }
 
-    async fn write(&mut self, id: u32, handle: String, offset: u64, data: Vec<u8>) -> SftpResult<Status> {
+    async fn write(&mut self, id: u32, handle: SftpHandle, offset: u64, data: Vec<u8>) -> SftpResult<Status> {
         status_reply(id, self.file(&handle)?.write_all_at(&data, offset))
     }
 
@@ -195,7 +196,7 @@ impl Handler for SftpHandler {
         Ok(Attrs { id, attrs: to_attributes(&fs::symlink_metadata(path)?) })
     }
 
-    async fn fstat(&mut self, id: u32, handle: String) -> SftpResult<Attrs> {
+    async fn fstat(&mut self, id: u32, handle: SftpHandle) -> SftpResult<Attrs> {
         Ok(Attrs { id, attrs: to_attributes(&self.file(&handle)?.metadata()?) })
     }
 
@@ -203,7 +204,7 @@ impl Handler for SftpHandler {
         status_reply(id, set_attributes(&path, &attrs))
     }
 
-    async fn fsetstat(&mut self, id: u32, handle: String, mut attrs: FileAttributes) -> SftpResult<Status> {
+    async fn fsetstat(&mut self, id: u32, handle: SftpHandle, mut attrs: FileAttributes) -> SftpResult<Status> {
         let file = self.file(&handle)?;
         // The size is set through the descriptor, because the file may be open for writing although its mode forbids
         // that.
@@ -217,7 +218,7 @@ impl Handler for SftpHandler {
         Ok(self.add_handle(id, OpenEntry::Folder(fs::read_dir(path)?)))
     }
 
-    async fn readdir(&mut self, id: u32, handle: String) -> SftpResult<Name> {
+    async fn readdir(&mut self, id: u32, handle: SftpHandle) -> SftpResult<Name> {
         let Some(OpenEntry::Folder(entries)) = self.open.get_mut(&handle) else {
             return Err(io::Error::other("no such folder is open").into());
         };
@@ -272,7 +273,7 @@ impl Handler for SftpHandler {
         let result = match (request.as_str(), parse_strings(&data).as_slice()) {
             (POSIX_RENAME, [from, to]) => fs::rename(from, to),
             (HARDLINK, [from, to]) => fs::hard_link(from, to),
-            (FSYNC, [handle]) => self.file(handle)?.sync_all(),
+            (FSYNC, [handle]) => self.file(&handle.into())?.sync_all(),
             _ => return Err(self.unimplemented()),
         };
         status_reply(id, result).map(Packet::Status)

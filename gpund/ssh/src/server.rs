@@ -50,14 +50,13 @@ pub async fn serve() -> io::Result<Vec<Arc<OwnedFd>>> {
     let listener = std::os::unix::net::UnixListener::from(rustix::io::fcntl_dupfd_cloexec(io::stdin(), 0)?);
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
-    let config = Arc::new(Config {
-        keys: vec![host_key().ok_or_else(|| io::Error::other("it was given no host key"))?],
-        // By default russh closes a connection after ten quiet minutes.
-        inactivity_timeout: None,
-        window_size: flow::WINDOW_BYTES,
-        auth_rejection_time: Duration::ZERO,
-        ..Config::default()
-    });
+    let mut config = Config::default();
+    config.keys = vec![host_key().ok_or_else(|| io::Error::other("it was given no host key"))?];
+    // By default russh closes a connection after ten quiet minutes.
+    config.inactivity_timeout = None;
+    config.window_size = flow::WINDOW_BYTES;
+    config.auth_rejection_time = Duration::ZERO;
+    let config = Arc::new(config);
     forward::limit_name_services();
     crate::input::record();
     let login = Arc::new(LoginEnvironment::set_up());

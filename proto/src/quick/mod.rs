@@ -320,11 +320,18 @@ macro_rules! unary {
 impl BlockingClient {
     unary!(
         /// Submits a job.
-        submit, "Submit", SubmitRequest, SubmitReply
+        submit,
+        "Submit",
+        SubmitRequest,
+        SubmitReply
     );
     unary!(
         /// Changes jobs, nodes or partitions.
-        act, "Act", ActRequest, ActReply, Repetition::Unsafe
+        act,
+        "Act",
+        ActRequest,
+        ActReply,
+        Repetition::Unsafe
     );
     /// Returns nodes, sorted by name.
     pub fn list_nodes(&mut self, request: &pb::ListNodesRequest) -> Result<pb::ListNodesReply, CallError> {
@@ -346,7 +353,10 @@ impl BlockingClient {
     }
     unary!(
         /// Returns the cluster's settings and facts about the controller.
-        show_cluster, "ShowCluster", ShowClusterRequest, ShowClusterReply
+        show_cluster,
+        "ShowCluster",
+        ShowClusterRequest,
+        ShowClusterReply
     );
     /// Returns the accounts, users, associations and qualities of service.
     pub fn show_accounting(
@@ -361,15 +371,24 @@ impl BlockingClient {
     }
     unary!(
         /// Returns a job's batch script or its environment.
-        show_script, "ShowScript", ShowScriptRequest, ShowScriptReply
+        show_script,
+        "ShowScript",
+        ShowScriptRequest,
+        ShowScriptReply
     );
     unary!(
         /// Creates a step in a running job.
-        create_step, "CreateStep", CreateStepRequest, CreateStepReply
+        create_step,
+        "CreateStep",
+        CreateStepRequest,
+        CreateStepReply
     );
     unary!(
         /// Returns where a step runs.
-        find_step, "FindStep", FindStepRequest, FindStepReply
+        find_step,
+        "FindStep",
+        FindStepRequest,
+        FindStepReply
     );
     /// Returns what running jobs use at this moment.
     pub fn measure_jobs(&mut self, request: &pb::MeasureJobsRequest) -> Result<pb::MeasureJobsReply, CallError> {
@@ -377,7 +396,11 @@ impl BlockingClient {
     }
     unary!(
         /// Copies the whole state into a folder on the leader's machine.
-        backup, "Backup", BackupRequest, BackupReply, Repetition::Unsafe
+        backup,
+        "Backup",
+        BackupRequest,
+        BackupReply,
+        Repetition::Unsafe
     );
     /// Returns the cluster's controllers and machines.
     pub fn show_members(&mut self, request: &pb::ShowMembersRequest) -> Result<pb::ShowMembersReply, CallError> {
@@ -385,15 +408,24 @@ impl BlockingClient {
     }
     unary!(
         /// Adds or removes a controller.
-        change_member, "ChangeMember", ChangeMemberRequest, ChangeMemberReply
+        change_member,
+        "ChangeMember",
+        ChangeMemberRequest,
+        ChangeMemberReply
     );
     unary!(
         /// Returns the controller's statistics.
-        show_stats, "ShowStats", ShowStatsRequest, ShowStatsReply
+        show_stats,
+        "ShowStats",
+        ShowStatsRequest,
+        ShowStatsReply
     );
     unary!(
         /// Admits a machine to the cluster.
-        admit, "Admit", AdmitRequest, AdmitReply
+        admit,
+        "Admit",
+        AdmitRequest,
+        AdmitReply
     );
     /// Returns what the leader has heard of the other controllers and of the nodes.
     pub fn show_contact(&mut self, request: &pb::ShowContactRequest) -> Result<pb::ShowContactReply, CallError> {
@@ -401,35 +433,59 @@ impl BlockingClient {
     }
     unary!(
         /// Reserves a number for a new controller.
-        take_number, "Members/TakeNumber", TakeNumberRequest, TakeNumberReply
+        take_number,
+        "Members/TakeNumber",
+        TakeNumberRequest,
+        TakeNumberReply
     );
     unary!(
         /// Compares the controllers' own settings.
-        compare_settings, "Members/CompareSettings", CompareSettingsRequest, CompareSettingsReply
+        compare_settings,
+        "Members/CompareSettings",
+        CompareSettingsRequest,
+        CompareSettingsReply
     );
     unary!(
         /// Records settings.
-        configure, "Members/Configure", ConfigureRequest, ConfigureReply
+        configure,
+        "Members/Configure",
+        ConfigureRequest,
+        ConfigureReply
     );
     unary!(
         /// Makes a controller the leader.
-        hand_over, "Members/HandOver", HandOverRequest, HandOverReply
+        hand_over,
+        "Members/HandOver",
+        HandOverRequest,
+        HandOverReply
     );
     unary!(
         /// Returns what one daemon has logged about a job.
-        show_job_log, "Members/ShowJobLog", ShowJobLogRequest, JobLog
+        show_job_log,
+        "Members/ShowJobLog",
+        ShowJobLogRequest,
+        JobLog
     );
     unary!(
         /// Tests what a student's notebook needs.
-        check_campus, "Members/CheckCampus", CheckCampusRequest, CampusFindings
+        check_campus,
+        "Members/CheckCampus",
+        CheckCampusRequest,
+        CampusFindings
     );
     unary!(
         /// Replaces the cluster's key.
-        rekey, "Members/Rekey", RekeyRequest, RekeyReply
+        rekey,
+        "Members/Rekey",
+        RekeyRequest,
+        RekeyReply
     );
     unary!(
         /// Changes what the leader logs.
-        set_log_level, "Members/SetLogLevel", SetLogLevelRequest, SetLogLevelReply
+        set_log_level,
+        "Members/SetLogLevel",
+        SetLogLevelRequest,
+        SetLogLevelReply
     );
 
     /// Fetches a copy of the whole state, one part of a file at a time.
@@ -449,76 +505,130 @@ impl BlockingClient {
 
     unary!(
         /// Returns the measured use of each lab's GPUs in two periods.
-        show_gpu_use, "Queue/ShowGpuUse", ShowGpuUseRequest, ShowGpuUseReply
+        show_gpu_use,
+        "Queue/ShowGpuUse",
+        ShowGpuUseRequest,
+        ShowGpuUseReply
     );
     unary!(
         /// Raises a job's time limit.
-        extend, "Queue/Extend", ExtendRequest, ExtendReply
+        extend,
+        "Queue/Extend",
+        ExtendRequest,
+        ExtendReply
     );
     unary!(
         /// Returns a user's table of recurring jobs.
-        show_crontab, "Queue/ShowCrontab", ShowCrontabRequest, ShowCrontabReply
+        show_crontab,
+        "Queue/ShowCrontab",
+        ShowCrontabRequest,
+        ShowCrontabReply
     );
     unary!(
         /// Replaces a user's table of recurring jobs.
-        set_crontab, "Queue/SetCrontab", SetCrontabRequest, SetCrontabReply
+        set_crontab,
+        "Queue/SetCrontab",
+        SetCrontabRequest,
+        SetCrontabReply
     );
 
     unary!(
         /// Returns a new token for the REST interface.
-        make_token, "Web/MakeToken", MakeTokenRequest, MakeTokenReply
+        make_token,
+        "Web/MakeToken",
+        MakeTokenRequest,
+        MakeTokenReply
     );
     unary!(
         /// Has a token refused from now on.
-        revoke_token, "Web/RevokeToken", RevokeTokenRequest, RevokeTokenReply
+        revoke_token,
+        "Web/RevokeToken",
+        RevokeTokenRequest,
+        RevokeTokenReply
     );
     unary!(
         /// Returns the names of the barred users.
-        list_barred, "Web/ListBarred", ListBarredRequest, ListBarredReply
+        list_barred,
+        "Web/ListBarred",
+        ListBarredRequest,
+        ListBarredReply
     );
     unary!(
         /// Returns the people of whom the cluster has something.
-        list_people, "Web/ListPeople", ListPeopleRequest, ListPeopleReply
+        list_people,
+        "Web/ListPeople",
+        ListPeopleRequest,
+        ListPeopleReply
     );
     unary!(
         /// Returns the SSH keys with which the caller may log in now.
-        list_ssh_keys, "Web/ListSshKeys", ListSshKeysRequest, ListSshKeysReply
+        list_ssh_keys,
+        "Web/ListSshKeys",
+        ListSshKeysRequest,
+        ListSshKeysReply
     );
     unary!(
         /// Returns as whom the caller's account on a desk acts.
-        show_sign_in, "Desks/ShowSignIn", ShowSignInRequest, SignInState
+        show_sign_in,
+        "Desks/ShowSignIn",
+        ShowSignInRequest,
+        SignInState
     );
     unary!(
         /// Returns a code for the caller's account, or signs it in under a new name.
-        begin_sign_in, "Desks/BeginSignIn", BeginSignInRequest, SignInState
+        begin_sign_in,
+        "Desks/BeginSignIn",
+        BeginSignInRequest,
+        SignInState
     );
     unary!(
         /// Ends the sign-in of the caller's account.
-        sign_out, "Desks/SignOut", SignOutRequest, SignIns
+        sign_out,
+        "Desks/SignOut",
+        SignOutRequest,
+        SignIns
     );
     unary!(
         /// Lets the account that has a code act as the caller.
-        confirm_sign_in, "Desks/ConfirmSignIn", ConfirmSignInRequest, SignIns
+        confirm_sign_in,
+        "Desks/ConfirmSignIn",
+        ConfirmSignInRequest,
+        SignIns
     );
     unary!(
         /// Returns the caller's sign-ins, or all for an operator.
-        list_sign_ins, "Desks/ListSignIns", ListSignInsRequest, SignIns
+        list_sign_ins,
+        "Desks/ListSignIns",
+        ListSignInsRequest,
+        SignIns
     );
     unary!(
         /// Ends the caller's sign-ins on a machine.
-        end_sign_ins, "Desks/EndSignIns", EndSignInsRequest, SignIns
+        end_sign_ins,
+        "Desks/EndSignIns",
+        EndSignInsRequest,
+        SignIns
     );
     unary!(
         /// Returns the accounts and the open jobs of a machine, for its root.
-        show_desk, "Desks/ShowDesk", ShowDeskRequest, DeskState
+        show_desk,
+        "Desks/ShowDesk",
+        ShowDeskRequest,
+        DeskState
     );
     unary!(
         /// Returns the key that signs tokens.
-        show_token_key, "Web/ShowTokenKey", ShowTokenKeyRequest, ShowTokenKeyReply
+        show_token_key,
+        "Web/ShowTokenKey",
+        ShowTokenKeyRequest,
+        ShowTokenKeyReply
     );
     unary!(
         /// Returns a link that logs a browser in to the dashboard.
-        make_link, "Web/MakeLink", MakeLinkRequest, MakeLinkReply
+        make_link,
+        "Web/MakeLink",
+        MakeLinkRequest,
+        MakeLinkReply
     );
 
     /// Holds an allocation for as long as this call lasts, and passes each change of the job to `each`.

@@ -38,7 +38,7 @@ pub(super) fn find_header<'a>(text: &'a str, choices: &[String]) -> Option<Heade
 
 /// Returns the most frequent delimiter of a header. In a tie, the later one of the list wins.
 fn delimiter_of(header: &str) -> u8 {
-    let delimiters = [b'|', b'\t', b';', b','].into_iter();
+    let delimiters = b"|\t;,".iter().copied();
     delimiters.max_by_key(|delimiter| header.matches(char::from(*delimiter)).count()).unwrap_or(b',')
 }
 

@@ -13,10 +13,16 @@ const DEPENDENCY_KINDS: &[&str] = &["dependencies", "dev-dependencies", "build-d
 
 /// The direct dependencies that may appear in the lock file in more than one version, each with the reason.
 const TWO_VERSIONS: &[(&str, &str)] = &[
-    ("base64", "0.22 comes with tonic, 0.23 with the other network libraries"),
-    ("rand", "0.8 comes with a build script of chrono-tz, 0.10 with openraft; one of ours would not make it one"),
-    ("sha2", "0.11 comes with russh and s3s, 0.10 with openraft"),
+    ("base64", "0.22 comes with tonic"),
+    ("jiff", "0.2 comes with s3s, in tests"),
+    ("libloading", "0.8 comes with nvml-wrapper and bindgen"),
+    ("nix", "0.31 comes with russh"),
+    ("object", "0.40 comes with s3s, in tests"),
+    ("parking_lot", "0.12 comes with crossterm and mlua"),
+    ("rand", "0.9 comes with turmoil"),
+    ("sha2", "0.10 comes with openraft"),
     ("thiserror", "1 comes with nvml-wrapper"),
+    ("walkdir", "2 comes with ignore and object_store"),
 ];
 
 /// Returns all findings about the workspace's manifests.

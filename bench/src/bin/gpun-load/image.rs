@@ -204,7 +204,7 @@ fn write_layout(layout: &Path, options: &Options, shell: &[u8]) -> Result<ImageS
             append(&mut tar, &format!("{folder}/file{index}"), Some(&contents.take(bytes)))?;
         }
         let tar = tar.into_inner()?;
-        diff_ids.push(format!("sha256:{:x}", Sha256::digest(&tar)));
+        diff_ids.push(format!("sha256:{}", hex::encode(Sha256::digest(&tar))));
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(&tar)?;
         let blob = encoder.finish()?;
@@ -270,7 +270,7 @@ fn append(tar: &mut tar::Builder<Vec<u8>>, path: &str, content: Option<&[u8]>) -
 
 /// Stores a blob in the layout, and returns its descriptor.
 fn write_blob(layout: &Path, kind: &str, bytes: &[u8]) -> Result<Value> {
-    let hex = format!("{:x}", Sha256::digest(bytes));
+    let hex = hex::encode(Sha256::digest(bytes));
     fs::write(layout.join("blobs/sha256").join(&hex), bytes)?;
     let media_type = format!("application/vnd.oci.image.{kind}");
     Ok(json!({ "mediaType": media_type, "digest": format!("sha256:{hex}"), "size": bytes.len() }))

@@ -136,7 +136,7 @@ impl Disk {
         let measured = measure(&self.folder)?;
         let grant =
             |promised| (Balance { promised, reserve, ..measured }.shortfall(bytes) == 0).then(|| promised + bytes);
-        match self.promised.fetch_update(Ordering::SeqCst, Ordering::SeqCst, grant) {
+        match self.promised.try_update(Ordering::SeqCst, Ordering::SeqCst, grant) {
             Ok(_) => Ok(Reservation { disk: self, left: bytes }),
             Err(_) => Err(io::Error::new(ErrorKind::StorageFull, DISK_FULL)),
         }

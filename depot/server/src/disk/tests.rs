@@ -6,7 +6,7 @@ use std::{
 };
 
 use gpun_depot::error::DepotError;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IteratorRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IteratorRandom};
 
 use super::{
     Disk,

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufReader, BufWriter, Write},
+    io::{self, BufRead, BufReader, BufWriter, Write},
     path::{Path, PathBuf},
 };
 
@@ -25,8 +25,13 @@ impl PartialBlob {
     /// Opens or creates the file, and hashes the bytes that earlier tries have left in it.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         let file = in_folder(&path, || File::options().read(true).append(true).create(true).open(&path))?;
-        let mut hasher = Sha256::new();
-        let length = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, &file), &mut hasher)?;
+        let (mut hasher, mut length) = (Sha256::new(), 0);
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, &file);
+        while let count @ 1.. = reader.fill_buf()?.len() {
+            hasher.update(reader.buffer());
+            reader.consume(count);
+            length += count as u64;
+        }
         Ok(Self { path, file: BufWriter::with_capacity(BUFFER_BYTES, file), hasher, length })
     }
 

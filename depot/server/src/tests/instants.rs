@@ -20,7 +20,7 @@ use gpun_depot::{
 };
 use gpun_proto::pb::DepotOccasion;
 use nix::libc;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
     outliving::{lent_world, own_process},

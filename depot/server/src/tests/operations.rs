@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
 // A name that is listed twice is drawn twice as often.
 const FOLDERS: [&str; 7] = ["", "", "data", "data/raw", "out", "done", "repo/.git"];

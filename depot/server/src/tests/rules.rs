@@ -28,7 +28,7 @@ use gpun_depot::{
     sync_agent::PullScope,
 };
 use gpun_proto::pb::DepotOccasion;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::{
     kill::{ClientStep, become_victim_if_ordered, kill_client, kill_depot},
@@ -102,7 +102,7 @@ impl Trial {
         }
         for name in [".gitignore", ".gpunignore"] {
             let count = source.random.random_range(0..3);
-            let patterns: Vec<&str> = IGNORE_PATTERNS.choose_multiple(&mut source.random, count).copied().collect();
+            let patterns: Vec<&str> = IGNORE_PATTERNS.sample(&mut source.random, count).copied().collect();
             files.push((name.into(), patterns.join("\n")));
         }
         for (path, contents) in &files {

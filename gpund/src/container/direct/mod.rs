@@ -159,7 +159,7 @@ fn become_init(config: &Config, filter: &[libc::sock_filter], parent: &mut UnixS
     let args = c_strings(&process.args)?;
     let env = c_strings(&process.env)?;
     let program = args.first().ok_or(io::ErrorKind::InvalidInput)?;
-    Ok(unistd::execve(program, &args, &env)?)
+    unistd::execve(program, &args, &env).map_err(Into::into)
 }
 
 /// Takes on the job's identity and capabilities.

@@ -220,7 +220,9 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
         let is_well_placed = match path.parent() {
             // The node mounts each entry of this folder by its path.
             Some(parent) if parent == CHANGES_FOLDER && !is_folder => false,
-            Some(parent) if parent != "" && parent != "checkpoint" => is_folder_by_path.get(parent) == Some(&true),
+            Some(parent) if !parent.is_empty() && parent != "checkpoint" => {
+                is_folder_by_path.get(parent) == Some(&true)
+            }
             // The top level and `checkpoint` exist before the fetch, and may hold only folders.
             _ => is_folder,
         };

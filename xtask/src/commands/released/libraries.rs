@@ -12,12 +12,16 @@ use crate::commands::build::EVERYTHING;
 use crate::context::Context;
 use crate::metadata::{Metadata, array_field, string_field};
 
+/// The release's versions of libraries whose interface has changed since. Our crates expose none of their types, so a
+/// program keeps its own version. The build has these because other dependencies use them.
+const RELEASED_VERSIONS: [&str; 2] = ["rand@0.9.", "sha2@0.10."];
+
 /// The workspace's libraries and their direct dependencies.
 pub struct Libraries {
     /// By the name that a program uses.
     files: BTreeMap<String, PathBuf>,
-    /// The folder in which rustc finds the indirect dependencies.
-    folder: PathBuf,
+    /// The folders in which rustc finds the indirect dependencies.
+    folders: Vec<PathBuf>,
 }
 
 impl Libraries {
@@ -27,14 +31,19 @@ impl Libraries {
         cargo.args(["build", "--quiet", "--message-format=json"]).args(EVERYTHING).args(context.locked());
         let metadata = Metadata::load(context)?;
         let mut ours = BTreeMap::new();
+        let mut released = BTreeMap::new();
+        let mut folders = Vec::new();
         let mut others: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
         for line in shell::read(&mut cargo)?.lines() {
             let message: Value = serde_json::from_str(line)?;
             let Some(file) = library_file(&message) else { continue };
             let name = string_field(&message["target"], "name").to_owned();
             let package = string_field(&message, "package_id");
+            folders.push(file.with_file_name(""));
             if metadata.is_member(package) {
                 ours.insert(name, file);
+            } else if RELEASED_VERSIONS.iter().any(|version| package.contains(&format!("#{version}"))) {
+                released.insert(name, file);
             } else if metadata.is_direct_dependency(package) {
                 others.entry(name).or_default().push(file);
             }
@@ -49,7 +58,8 @@ impl Libraries {
             }
             files.extend(builds.pop().map(|file| (name, file)));
         }
-        Ok(Self { files, folder: context.binaries("dev").join("deps") })
+        files.extend(released);
+        Ok(Self { files, folders })
     }
 
     pub fn replace(&mut self, name: &str, file: PathBuf) {
@@ -58,7 +68,8 @@ impl Libraries {
 
     /// Returns the arguments with which rustc finds them. It reads only those that a program uses.
     pub fn arguments(&self) -> Vec<String> {
-        let mut arguments = vec![format!("-Ldependency={}", self.folder.display())];
+        let mut arguments =
+            Vec::from_iter(self.folders.iter().map(|folder| format!("-Ldependency={}", folder.display())));
         arguments.extend(self.files.iter().map(|(name, file)| format!("--extern={name}={}", file.display())));
         arguments
     }

@@ -496,7 +496,7 @@ impl Finder<'_> {
             return Err("it is the script's second project; call its programs by their paths".to_owned());
         }
         self.select(&path)?;
-        self.setup.substitutes.poetry_environment = Some(path).filter(|_| !self.is_left_to_image());
+        self.setup.substitutes.poetry_environment = (!self.is_left_to_image()).then_some(path);
         Ok(())
     }
 
