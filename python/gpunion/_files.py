@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import inspect
 import io
 import pickle
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +22,18 @@ _TORCH_MAGIC = b"PK"
 _saved_devices: dict[int, str] = {}
 
 
+@dataclasses.dataclass(frozen=True)
+class Copy:
+    """Stands for the bytes of a file."""
+
+    path: Path
+
+
 def dump(value: object, file: io.BufferedWriter) -> None:
+    if isinstance(value, Copy):
+        with value.path.open("rb") as source:
+            shutil.copyfileobj(source, file)
+        return
     torch = sys.modules.get("torch")
     if torch is None:
         pickle.dump(value, file, protocol=4)

@@ -83,12 +83,14 @@ def _warn_of_settings() -> None:
 
 
 class Fit:
-    """All ranks call the same methods in the same order. Only `close` and `abandon` may be called by one alone."""
+    """All ranks call the same methods in the same order. One alone may only `close`, `abandon` or `refuse_leave`."""
 
     def __init__(self, ranks: Ranks, identity: _identity.Identity, own_step: int, epochs: list[int] | None) -> None:
         self.rank = ranks.rank
         self.size = ranks.size
         self.live = True
+        # Whether a large save is committed before the training goes on, because the next boundary is far away.
+        self.waits_for_saves = False
         self._ranks = ranks
         self._own_step = own_step
         # What the report says while nothing has failed: that the fit has resumed without something.
@@ -183,6 +185,21 @@ class Fit:
             if verdict is not None:
                 self._follow(verdict, step, None if just_loaded else capture)
             self._last_boundary = time.monotonic()
+
+    def save(self, step: int, capture: Capture) -> None:
+        """Saves without a request. The fit must wait for its saves."""
+        if self.live and self._saves.newest_step() != step:
+            with self._guard():
+                self._discard_ballot()
+                self._any_leaves = False
+                self._try_saving(step, lambda: self._save(step, capture, finished=False))
+
+    def refuse_leave(self, reason: str) -> None:
+        """Tells a node that asks the job to leave not to wait for the next boundary. This needs no other rank."""
+        request = self._door.request()
+        if self.live and request.leave and request.number != self._answered:
+            self._answered = request.number
+            self._door.report(state="failed", request=request.number, reason=reason)
 
     def finish(self, step: int, capture: Capture) -> None:
         """Saves the result of a fit that ran to its end, unless that result was loaded, and closes the fit."""
@@ -354,7 +371,7 @@ class Fit:
         """Writes a save. A large one stays open if the training goes on."""
         save = self._saves.begin(step)
         save.write(capture, is_leaving=self._any_leaves)
-        if save.is_large and not (finished or self._any_leaves):
+        if save.is_large and not (finished or self._any_leaves or self.waits_for_saves):
             return
         while save.is_large and self._vote(self._request_ballot()).writing:
             if self._any_leaves:

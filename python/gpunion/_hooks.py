@@ -23,7 +23,13 @@ ATTACHMENTS = {
     "transformers.trainer": "_trainer",
     "lightning.pytorch.trainer.trainer": "_lightning",
     "pytorch_lightning.trainer.trainer": "_lightning",
+    "keras": "_seeding",
+    "tensorflow": "_seeding",
+    "keras.src.models.model": "_keras",
+    "ultralytics.engine.trainer": "_ultralytics",
 }
+# These are attached before they are executed, because TensorFlow draws from `random` then.
+_ATTACHED_FIRST = ("keras", "tensorflow")
 
 # The environment before the program and its libraries changed it. It is empty until `install` has run in a job.
 first_environment: "dict[str, str]" = {}
@@ -65,8 +71,9 @@ def generator_state(module: "ModuleType") -> object:
 
 def _attach(module: "ModuleType") -> None:
     try:
-        # Seeding writes to the state folder, which a program without PyTorch should not find in its own.
-        if first_environment.get(BEST_VARIABLE) and "torch" not in sys.modules and "random" in module.__name__:
+        # Seeding writes to the state folder, which a program that trains nothing should not find in its own.
+        may_train = any(name in sys.modules for name in ("torch", *_ATTACHED_FIRST))
+        if first_environment.get(BEST_VARIABLE) and not may_train and "random" in module.__name__:
             unseeded[module.__name__] = generator_state(module)
             return
         name = f"gpunion.{ATTACHMENTS[module.__name__]}"
@@ -118,5 +125,6 @@ class _Loader:
     def exec_module(self, module: "ModuleType") -> None:
         self._spec.loader = self._real
         module.__loader__ = self._real
-        self._real.exec_module(module)
-        _attach(module)
+        steps = [self._real.exec_module, _attach]
+        for step in reversed(steps) if module.__name__ in _ATTACHED_FIRST else steps:
+            step(module)

@@ -11,6 +11,7 @@ import dis
 import itertools
 import linecache
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
@@ -32,6 +33,12 @@ _OF_THE_SIZE = (
     "the argument per_device_train_batch_size",
     *(f"${name}" for name in (*_program.TASK_VARIABLES, *_program.RANK_VARIABLES)),
 )
+# The end of the name of an option or argument that says how often or in which batches to evaluate, log or save.
+_REPORTING_SETTING = re.compile(
+    r"(?<![a-z])((eval|val|valid|validation|log|logging|print|save|checkpoint|checkpointing)"
+    r"_(check_)?(steps|interval|every\w*|freq\w*|strategy|total_limit|level|delay|first_step|accumulation_steps)"
+    r"|(eval|val|valid|validation|test)_batch_size)$"
+)
 _SEED = "the seed"
 _CALLER = "the calling code"
 _LIBRARY_FOLDERS = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(__file__) + os.sep)
@@ -46,7 +53,8 @@ class Identity(NamedTuple):
     fingerprints: dict[str, list[Fingerprint]]
 
     def for_manifest(self) -> dict[str, Any]:
-        return {"fit": self.name, "parts": self.parts, "traits": self.fingerprints, "allocation": _allocation()}
+        of_process = {"allocation": _allocation(), "order": _order_of_arguments()}
+        return {"fit": self.name, "parts": self.parts, "traits": self.fingerprints, **of_process}
 
     def has_equal_ranks(self) -> bool:
         """Returns false if the program itself has divided the data or the model among the ranks."""
@@ -90,7 +98,20 @@ def differences(identity: Identity, manifest: dict[str, Any]) -> list[str]:
         present = identity.fingerprints[name]
         if (len(saved) == len(present) or name == _SEED) and all(map(Fingerprint.matches, saved, present)):
             names.remove(name)
-    return sorted(names)
+    # A finished fit has been evaluated with its own settings.
+    reporting = set() if manifest["finished"] else set(filter(_is_reporting_setting, names))
+    if any(name.startswith("the option ") for name in reporting) and manifest.get("order") == _order_of_arguments():
+        reporting.add(_program.COMMAND_LINE)
+    return sorted(names - reporting)
+
+
+def _is_reporting_setting(name: str) -> bool:
+    return name.startswith(_program.ARGUMENT_PREFIXES) and bool(_REPORTING_SETTING.search(name.replace("-", "_")))
+
+
+def _order_of_arguments() -> str:
+    names = [name for name in _program.describe() if name.startswith(_program.ARGUMENT_PREFIXES)]
+    return _job.hash_text(repr([name for name in names if not _is_reporting_setting(name)]))
 
 
 def _allocation() -> list[str]:

@@ -325,7 +325,7 @@ class _Training:
         return {
             "the model": [type(module).__name__, _digest.shapes(module)],
             "the hyperparameters": [_hyperparameters(module), _hyperparameters(trainer.datamodule)],
-            _identity.TRAINER_SETTINGS: [getattr(trainer, name) for name in _TRAINER_SETTINGS],
+            _identity.TRAINER_SETTINGS: [_describe_setting(trainer, name) for name in _TRAINER_SETTINGS],
             "the optimizer": [_describe_optimizer(optimizer) for optimizer in trainer.optimizers],
             "the data": self._data.describe(),
             "the checkpoint that it starts from": _starting_checkpoint(trainer),
@@ -452,6 +452,11 @@ def _hyperparameters(owner: Any) -> dict[str, object]:
         for name, value in values.items()
         if not _program.is_place_name(str(name)) and "workers" not in str(name)
     }
+
+
+def _describe_setting(trainer: Any, name: str) -> object:
+    value = getattr(trainer, name)
+    return _digest.Varying(value) if name in ("check_val_every_n_epoch", "val_check_interval") else value
 
 
 def _describe_optimizer(optimizer: Any) -> list[object]:

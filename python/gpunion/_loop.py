@@ -23,7 +23,7 @@ from ._optimizers import OptimizerWatch
 from ._place import Place
 from ._variables import Saved, Variables
 
-_KIND = "loop"
+KIND = "loop"
 _END = object()
 _ALL_VARIABLES = "the loop's variables"
 _REMEDY = (
@@ -53,10 +53,10 @@ class Loop:
             return {
                 _continuation.OBJECTS: made[0].describe(),
                 _continuation.EPOCHS: epochs,
-                "the data": None if only_loader is None else _describe_data(only_loader),
+                "the data": None if only_loader is None else describe_data(only_loader),
             }
 
-        fit = _fit.begin(_KIND, describe, epochs=epochs)
+        fit = _fit.begin(KIND, describe, epochs=epochs)
         if fit is None:
             return None
         return Loop(fit, values, made[0], epochs)
@@ -188,12 +188,12 @@ class Loop:
 
     def _resume_loader(self, number: int, loader: Any, saved: dict[str, Any]) -> None:
         if self._saved is not None:
-            self._first_loaders.append((loader, _capture_loader(loader)))
+            self._first_loaders.append((loader, capture_loader(loader)))
         if _place.has_persistent_workers(loader) and (self._saved is None or self._saved["pass"] != number):
             # Only a loader's first iterator draws a seed for persistent workers, and an earlier attempt drew it.
             with _generators.preserved(self._generators):
                 next(iter(loader), None)
-        _restore_loader(loader, saved)
+        restore_loader(loader, saved)
 
     def _iterate(self, current: _Pass, iterator: Iterator[Any]) -> Iterator[Any]:
         """No boundary comes after the last batch: the code below the loop may need the variables that a batch sets."""
@@ -232,7 +232,7 @@ class Loop:
             has_gradients = current is not None and current.accumulate > 1
             files = self._objects.capture(gradients=has_gradients, shared=self._fit.size > 1)
             _generators.restore(now, self._generators)
-            others = {number: _capture_loader(place.loader) for number, place in self._places.items()}
+            others = {number: capture_loader(place.loader) for number, place in self._places.items()}
             saved = {"index": self._index, "top": now, "pass": None, "loaders": {**self._saved_loaders, **others}}
             saved["epochs left"] = len(self._epochs) - self._index
             self._follow(lambda variables: saved.update(variables=self._capture(variables, finished)))
@@ -243,10 +243,10 @@ class Loop:
                 saved["top"] = self._top
                 saved["pass"] = current.number
                 saved["place"] = current.place.state(ahead=current.ahead)
-                saved["data"] = [*_describe_data(current.place.loader, in_save=True), current.accumulate]
+                saved["data"] = [*describe_data(current.place.loader, in_save=True), current.accumulate]
             variables = saved.get("variables")
             is_partial = not isinstance(variables, Saved) or bool(variables.at_risk())
-            return State({**files, self._fit.own_name(_KIND): {**saved, "files": list(files)}}, is_partial=is_partial)
+            return State({**files, self._fit.own_name(KIND): {**saved, "files": list(files)}}, is_partial=is_partial)
         finally:
             _generators.restore(now, self._generators)
 
@@ -289,7 +289,7 @@ class Loop:
         saved: dict[str, Any] = {}
 
         def prepare() -> None:
-            saved.update(_files.unmapped(checkpoint.read_own(_KIND)))
+            saved.update(_files.unmapped(checkpoint.read_own(KIND)))
             self._follow(take_snapshot)
 
         def take_snapshot(variables: Variables) -> None:
@@ -333,7 +333,7 @@ class Loop:
         def load() -> None:
             self._objects.load(loading.checkpoint, saved["files"])
             self._restore_variables(saved)
-            data = [*_describe_data(loader), current.accumulate]
+            data = [*describe_data(loader), current.accumulate]
             if not all(map(_is_same_data, saved["data"], data)):
                 raise TrainingError("it was saved with other data")
 
@@ -350,16 +350,16 @@ class Loop:
 
     def _first_state(self) -> dict[str, Any]:
         files = self._objects.capture(gradients=True, shared=False)
-        return {**files, _KIND: (list(files), _generators.capture(self._generators))}
+        return {**files, KIND: (list(files), _generators.capture(self._generators))}
 
     def _load_first_state(self, first_state: Checkpoint) -> None:
-        names, generators = first_state.read(_KIND)
+        names, generators = first_state.read(KIND)
         self._objects.forget_numbers()
         self._objects.load(first_state, names)
         _generators.restore(generators, self._generators)
         self._follow(lambda variables: variables.restore(self._first_variables))
         for loader, first in self._first_loaders:
-            _restore_loader(loader, first)
+            restore_loader(loader, first)
 
     def _roll_back(self) -> None:
         assert self._loading is not None
@@ -375,7 +375,7 @@ class Loop:
         self._step = 0
 
 
-def _describe_data(loader: Any, *, in_save: bool = False) -> list[object]:
+def describe_data(loader: Any, *, in_save: bool = False) -> list[object]:
     """Returns properties of the data. Those that are not known are `None`."""
     return [_digest.length(loader), *_digest.data(getattr(loader, "dataset", loader), in_save=in_save)]
 
@@ -386,14 +386,14 @@ def _is_same_data(saved: object, present: object) -> bool:
     return _digest.fingerprint(saved).matches(_digest.fingerprint(present))
 
 
-def _capture_loader(loader: object) -> dict[str, Any]:
+def capture_loader(loader: object) -> dict[str, Any]:
     """Returns what a loader carries from one epoch to the next: its generators, and Accelerate's count of epochs."""
     generators = [_generators.get_state(generator) for generator in _generators.of_loader(loader)]
     iteration = getattr(loader, "iteration", None) if hasattr(loader, "set_epoch") else None
     return {"generators": generators, "iteration": iteration}
 
 
-def _restore_loader(loader: Any, saved: dict[str, Any]) -> None:
+def restore_loader(loader: Any, saved: dict[str, Any]) -> None:
     for generator, state in zip(_generators.of_loader(loader), saved["generators"]):
         _generators.set_state(generator, state)
     if isinstance(saved["iteration"], int):

@@ -49,18 +49,8 @@ class Numbers:
         holders = self._holders()
         for (saved_path, name), saved in changed.items():
             path = plain_name(saved_path)
-            if path not in holders:
-                continue
-            value = placed(saved)
-            present = vars(holders[path]).get(name)
-            # The program may hold another reference to a list or a dict.
-            if isinstance(present, list) and isinstance(value, list):
-                present[:] = value
-            elif isinstance(present, dict) and isinstance(value, dict):
-                present.clear()
-                present.update(value)
-            else:
-                vars(holders[path])[name] = value
+            if path in holders:
+                assign(holders[path], name, placed(saved))
 
     def _holders(self) -> dict[str, Any]:
         named_modules = getattr(self._owner, "named_modules", None)
@@ -75,6 +65,18 @@ class Numbers:
                 is_watched = name in self._private_names if name.startswith("_") else name not in _IGNORED_NAMES
                 if is_watched and not (has_views and _is_tensor(value)) and _is_numeric(value, _DEPTH_MAX):
                     yield (path, name), value
+
+
+def assign(owner: object, name: str, value: Any) -> None:
+    """The program may hold another reference to a list or a dict."""
+    present = vars(owner).get(name)
+    if isinstance(present, list) and isinstance(value, list):
+        present[:] = value
+    elif isinstance(present, dict) and isinstance(value, dict):
+        present.clear()
+        present.update(value)
+    else:
+        vars(owner)[name] = value
 
 
 class _SavedTensor:

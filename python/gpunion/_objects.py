@@ -25,7 +25,7 @@ class _Nested(NamedTuple):
 class Objects:
     def __init__(self, objects: Sequence[Any]) -> None:
         for each in objects:
-            if not (_has_state(each) or is_torch(each, "Tensor") or isinstance(each, (MutableMapping, list))):
+            if not (has_state(each) or is_torch(each, "Tensor") or isinstance(each, (MutableMapping, list))):
                 kind = type(each).__name__
                 raise TrainingError(f"gpunion.resume cannot restore a value of type {kind}; put it into a dict")
         self._objects = list(objects)
@@ -94,7 +94,7 @@ class Objects:
             return [{key: group[key] for key in group if key not in _KERNEL_SETTINGS} for group in value.param_groups]
         if is_torch(value, "Tensor"):
             return tuple(value.shape)
-        if _has_state(value):
+        if has_state(value):
             return None if _is_scaler(value) else [type(value).__name__, self._describe(value.state_dict())]
         if isinstance(value, Mapping):
             return {key: self._describe(item) for key, item in value.items()}
@@ -109,7 +109,7 @@ class Objects:
             return _weights.capture_module(value)
         if is_torch(value, "Optimizer"):
             return _weights.capture_optimizer(value)
-        if _has_state(value):
+        if has_state(value):
             return value.state_dict()
         if _generators.is_generator(value):
             state = _generators.get_state(value)
@@ -132,7 +132,7 @@ class Objects:
             _weights.restore_module(target, state)
         elif is_torch(target, "Optimizer"):
             _weights.restore_optimizer(target, state)
-        elif _has_state(target):
+        elif has_state(target):
             if state or not _is_scaler(target):
                 target.load_state_dict(self._copy(state))
         elif _generators.is_generator(target):
@@ -163,12 +163,12 @@ class Objects:
         return _weights.into(None, saved, [parameter for module in self._modules for parameter in module.parameters()])
 
 
-def _has_state(value: object) -> bool:
+def has_state(value: object) -> bool:
     return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
 
 
 def flattened(value: object) -> Iterator[Any]:
-    if not _has_state(value) and isinstance(value, (Mapping, list, tuple)):
+    if not has_state(value) and isinstance(value, (Mapping, list, tuple)):
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from flattened(item)
     else:
@@ -177,7 +177,7 @@ def flattened(value: object) -> Iterator[Any]:
 
 def _is_restored_in_place(value: object) -> bool:
     """Returns whether the value is or holds something that others refer to, such as a module in a list."""
-    return any(_has_state(each) or _generators.is_generator(each) or _is_trained(each) for each in flattened(value))
+    return any(has_state(each) or _generators.is_generator(each) or _is_trained(each) for each in flattened(value))
 
 
 def _is_trained(value: Any) -> bool:

@@ -30,7 +30,7 @@ class Run:
         epochs = builtins.range(*arguments)
         if not _job.active():
             return epochs
-        return _Repeatable(lambda: self._epochs(epochs, None), epochs)
+        return Repeatable(lambda: self._epochs(epochs, None), epochs)
 
     def batches(self, loader: Iterable[T], accumulate: int = 1) -> Iterable[T]:
         """Yields the loader's batches, from the place at which the training was saved.
@@ -41,7 +41,7 @@ class Run:
             raise ValueError(f"accumulate must be a positive whole number, not {accumulate!r}")
         if not _job.active():
             return loader
-        return _Repeatable(lambda: self._batches(loader, accumulate), loader)
+        return Repeatable(lambda: self._batches(loader, accumulate), loader)
 
     def finish(self) -> None:
         """Saves the result of a training that is about to leave its loop early. All ranks must call it.
@@ -78,7 +78,7 @@ class Run:
                     yield from self._batches(loader, accumulate)
 
 
-class _Repeatable(Generic[T]):
+class Repeatable(Generic[T]):
     """An iterable that has the length and the attributes of what it stands for, as it has outside a job."""
 
     def __init__(self, iterate: Callable[[], Iterator[T]], original: Any) -> None:

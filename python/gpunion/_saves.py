@@ -55,6 +55,9 @@ class Saves:
         job = self._identity.parts["the job"]
         return any(manifest["parts"].get("the job") == job for manifest in self._store.other_manifests())
 
+    def newest_step(self) -> int | None:
+        return self._newest.get("step")
+
     def forget_newest(self) -> None:
         self._newest_number = 0
         self._newest = {}

@@ -1,8 +1,8 @@
 """Seeds `random`, `numpy.random` and `torch` when they are imported, alike in every attempt of the job.
 
 Without this, an unseeded program would split its data differently after a restart. A seed that the program sets comes
-later and wins. With `--checkpoint=best`, seeding waits for the import of `torch`, and leaves out a generator that has
-been seeded or used by then.
+later and wins. With `--checkpoint=best`, seeding waits for the import of a framework, and leaves out a
+generator that has been seeded or used by then.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def _seed(module: ModuleType) -> None:
     seed = int(_job.hash_text(f"{_process_key} {module.__name__}")[:8], 16)
     if module.__name__ == "torch":
         module.manual_seed(seed)
-    else:
+    elif "random" in module.__name__:
         module.seed(seed)
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
-from . import _job
+from . import _job, _script, _stack
 from ._messages import guard, say
 
 _LINE = (
@@ -55,6 +56,14 @@ def settle() -> bool:
         return _job.variable("RANK") in ("", "0")
 
 
+def _advice() -> str:
+    script = _script.script_in_loop(_stack.callers())
+    if script is None:
+        return _LINE
+    name = os.path.basename(script)
+    return f"this training is not attached; to keep its finished epochs, put `-m gpunion` before {name} in your command"
+
+
 def _note_step(*_: object) -> None:
     # A compiled step would be compiled with this function in it.
     if getattr(sys.modules.get("torch.compiler"), "is_compiling", bool)():
@@ -63,7 +72,7 @@ def _note_step(*_: object) -> None:
         return
     with guard("watch the optimizer"):
         if settle():
-            say(_LINE)
+            say(_advice())
         # PyTorch is iterating over its hooks, and only the removal of the last one does not make that fail.
         if next(reversed(_hook.hooks_dict_ref()), None) == _hook.id:
             _hook.remove()

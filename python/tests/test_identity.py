@@ -60,6 +60,25 @@ def test_a_training_resumes_on_another_host_at_another_time(node, launch, monkey
     assert node.report()["resumed_step"] == 5
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "step"),
+    [
+        ("--log-interval 5", "--log-interval 50", 5),
+        ("--lr 1", "--lr 1 --per_device_eval_batch_size=4", 5),
+        ("trainer.log_every_n_steps=5", "trainer.log_every_n_steps=9", 5),
+        ("--eval_steps 5 --lr 1", "--eval_steps 9 --lr 2", 0),
+        ("--eval_steps 5 a b", "--eval_steps 9 b a", 0),
+        ("--val_split 0.1", "--val_split 0.2", 0),
+        ("--retrieval_steps 1", "--retrieval_steps 2", 0),
+    ],
+)
+def test_a_setting_of_evaluation_or_logging_keeps_the_save(node, launch, first, second, step):
+    training = leaving_after(node, 5)
+    launch(training, first)
+    launch(training, second)
+    assert node.report()["resumed_step"] == step
+
+
 def test_a_setting_that_repeats_the_host_name_does_not_count(launch):
     digests = [launch(lambda host=host: _digest.digest(f"out/{host}"), f"-o {host}", host) for host in ("n1", "n2")]
     assert digests[0] == digests[1]

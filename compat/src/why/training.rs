@@ -22,7 +22,7 @@ const USUAL_GRACE_S: u64 = 60;
 const SIZES_NAMED_MAX: usize = 5;
 
 const NO_REPORT: &str = "No training has reported so far, so none can be saved. If it trains already, check that a \
-    plain loop calls gpunion.resume, and that PYTHONPATH still has /.gpun/python.";
+    plain loop calls gpunion.resume or runs under python -m gpunion, and that PYTHONPATH still has /.gpun/python.";
 
 const NOT_YET_RESUMED: &str = "Its training has not yet resumed in this run.";
 
@@ -99,7 +99,8 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
     }
     if job.spec.saves_training() {
         line.push_str(
-            "; a training with Trainer, Lightning or gpunion.resume is saved, and resumes on any GPU that can run it",
+            "; a training with Trainer, Lightning, Keras, ultralytics or python -m gpunion is saved, and resumes on \
+             any GPU that can run it",
         );
     }
     if let Some(interval) = state.workspace_interval_on(job, node).filter(|interval| interval.comes_home) {
@@ -237,8 +238,8 @@ fn advice(answer: &WhyView) -> Option<String> {
     };
     let condition = if job.may_requeue() { "" } else { " and without --no-requeue" };
     Some(format!(
-        "It uses PyTorch. A training with Trainer, Lightning or gpunion.resume that is submitted with \
-         --checkpoint=training{condition} can {gain}. Any other program needs {OWN_OPTION}."
+        "It uses PyTorch. A training with Trainer, Lightning, Keras, ultralytics or python -m gpunion that is \
+         submitted with --checkpoint=training{condition} can {gain}. Any other program needs {OWN_OPTION}."
     ))
 }
 

@@ -118,7 +118,9 @@ fn training_text(job: &Job, moved: &Move) -> String {
             None => format!("saved at {save}"),
         },
         _ if problem.is_some() => "not saved".to_owned(),
-        _ => "none was attached; Trainer and Lightning are, and a plain loop needs gpunion.resume".to_owned(),
+        _ => "none was attached; Trainer, Lightning, Keras and ultralytics are, and a script's own loop needs \
+              python -m gpunion"
+            .to_owned(),
     };
     if let Some(problem) = problem {
         #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]

@@ -120,6 +120,9 @@ fn all_rows() -> Vec<TrainingRow> {
         ("sharded models", "sharded_cases.py"),
         ("large models", "large_cases.py"),
         ("`gpunion.map`", "map_cases.py"),
+        ("Keras", "keras_cases.py"),
+        ("ultralytics", "ultralytics_cases.py"),
+        ("`python -m gpunion`", "epoch_cases.py"),
     ] {
         let cases = CasesProgram { file, names: &[], variables: &[] };
         add(&format!("cases of {what} without a cluster"), TrainingTest::Cases(cases));

@@ -1,0 +1,82 @@
+"""Finds the loops over epochs in a script, and runs the script with those loops attached."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import sys
+import types
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from . import _job
+
+_VARIABLE = re.compile(r"((i|cur|curr|current)_)?epoch(_?(i|id|idx|index|num|number))?", re.IGNORECASE)
+_COUNT = re.compile(r"epochs\b|\b(n|num|max|total|end)_?epoch\b", re.IGNORECASE)
+_RANGES = ("range", "trange")
+# The script's name for `_epochs`.
+_FUNCTION = "__gpunion_epochs__"
+
+
+def run(path: str) -> None:
+    """Runs a script as `python PATH` does."""
+    path = os.path.abspath(path)
+    tree = ast.parse(Path(path).read_bytes(), path)
+    if _job.active():
+        _attach(tree, path)
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    vars(main).update({"__file__": path, _FUNCTION: _epochs})
+    sys.path[0] = os.path.dirname(os.path.realpath(path))
+    exec(compile(tree, path, "exec", dont_inherit=True), vars(main))  # noqa: S102
+
+
+def _attach(tree: ast.AST, path: str) -> None:
+    calls = [call for _, call in _loops(tree)]
+    for call in calls:
+        call.func = ast.copy_location(ast.Name(_FUNCTION, ast.Load()), call.func)
+        # These are the settings of `trange`'s progress bar.
+        call.keywords = []
+    if not calls and _job.variable("RANK") in ("", "0"):
+        from ._messages import say
+
+        say(f"{path} has no loop like `for epoch in range(...)`, so it runs as without -m gpunion")
+
+
+def _epochs(*arguments: int) -> Iterable[int]:
+    from ._epochs import attached
+
+    return attached(range(*arguments))
+
+
+def script_in_loop(frames: Iterable[types.FrameType]) -> str | None:
+    """Returns the main script's path if one of the frames is in a loop that `run` would attach."""
+    main: Any = sys.modules["__main__"]
+    path: str = getattr(main, "__file__", "")
+    if not path.endswith(".py") or main.__spec__ is not None or hasattr(main, _FUNCTION):
+        return None
+    lines = [frame.f_lineno for frame in frames if frame.f_globals is vars(main)]
+    loops = [loop for loop, _ in _loops(ast.parse(Path(path).read_bytes()))]
+    return path if any(loop.lineno <= line <= (loop.end_lineno or 0) for loop in loops for line in lines) else None
+
+
+def _loops(tree: ast.AST) -> Iterator[tuple[ast.For, ast.Call]]:
+    for loop in ast.walk(tree):
+        if isinstance(loop, ast.For) and isinstance(loop.target, ast.Name):
+            call = loop.iter
+            if isinstance(call, ast.Call) and _callee(call) == "tqdm" and call.args:
+                call = call.args[0]
+            if isinstance(call, ast.Call) and _callee(call) in _RANGES and call.args:
+                stop = call.args[:2][-1]
+                if _VARIABLE.fullmatch(loop.target.id) or _is_count_of_epochs(stop):
+                    yield loop, call
+
+
+def _callee(call: ast.Call) -> str:
+    return str(getattr(call.func, "id", None) or getattr(call.func, "attr", ""))
+
+
+def _is_count_of_epochs(stop: ast.expr) -> bool:
+    """A product with the epochs is a number of steps."""
+    return bool(_COUNT.search(ast.dump(stop))) and not any(isinstance(each, ast.Mult) for each in ast.walk(stop))
