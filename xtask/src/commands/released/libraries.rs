@@ -1,6 +1,6 @@
 //! Finds the files of the libraries that the debug build has left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -21,7 +21,7 @@ pub struct Libraries {
     /// By the name that a program uses.
     files: BTreeMap<String, PathBuf>,
     /// The folders in which rustc finds the indirect dependencies.
-    folders: Vec<PathBuf>,
+    folders: BTreeSet<PathBuf>,
 }
 
 impl Libraries {
@@ -32,14 +32,15 @@ impl Libraries {
         let metadata = Metadata::load(context)?;
         let mut ours = BTreeMap::new();
         let mut released = BTreeMap::new();
-        let mut folders = Vec::new();
+        let mut folders = BTreeSet::new();
         let mut others: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
         for line in shell::read(&mut cargo)?.lines() {
             let message: Value = serde_json::from_str(line)?;
+            let built = array_field(&message, "filenames").filter_map(Value::as_str);
+            folders.extend(built.map(|file| Path::new(file).with_file_name("")));
             let Some(file) = library_file(&message) else { continue };
             let name = string_field(&message["target"], "name").to_owned();
             let package = string_field(&message, "package_id");
-            folders.push(file.with_file_name(""));
             if metadata.is_member(package) {
                 ours.insert(name, file);
             } else if RELEASED_VERSIONS.iter().any(|version| package.contains(&format!("#{version}"))) {
