@@ -1,7 +1,7 @@
 """Usage: python -m gpunion SCRIPT [ARGUMENT...]
 
 Runs a PyTorch script as `python SCRIPT` does. In a job with --checkpoint=best, the script's own loop over the epochs is
-saved after each epoch, and goes on there when the job starts again.
+saved between two epochs, and goes on there when the job starts again.
 
 With several ranks: torchrun --nproc-per-node=2 -m gpunion SCRIPT
 """

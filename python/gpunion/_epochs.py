@@ -5,48 +5,56 @@ The script names no objects, so all that its variables hold are saved. Where a p
 
 from __future__ import annotations
 
-import contextlib
+import argparse
 import functools
-import os
 import sys
+import threading
 import time
+import types
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
-from . import _continuation, _fit, _job, _loop, _model_files, _stack
+from . import _continuation, _fit, _loop, _model_files, _stack
 from ._checkpoint import State
-from ._marks import Marker
+from ._marks import Marker, is_bystander, is_of_program
 from ._messages import TrainingError, guard
 from ._objects import Objects, has_state
 from ._optimizers import saved_optimizers
-from ._patches import replaced
 from ._plain import Repeatable
 from ._tensors import is_instance, is_torch
 from ._variables import Saved, Variables
+from ._written import WrittenFiles
 
 # A node that wants the job to leave waits for the end of a shorter epoch. Longer ones are saved without a request.
 SHORT_EPOCH_S = 25.0
 _SAVING_SHARE_MAX = 0.05
 _CONTAINER_ITEMS_MAX = 64
+_HOLDER_DEPTH = 2
+_REQUEST_POLL_S = 0.5
 _FILES = "written files"
-# Python's audit events whose second argument is a file that gets another's contents.
-_COPYING_EVENTS = ("os.rename", "os.link", "shutil.copyfile")
+_REMEDY = "gpunion.resume takes objects with state_dict() and load_state_dict()"
 
 
-def attached(epochs: range) -> Iterable[int]:
-    return Repeatable(functools.partial(_iterate, epochs), epochs)
+def attached(epochs: range, ends_at_break: bool) -> Iterable[int]:
+    return Repeatable(functools.partial(_iterate, epochs, ends_at_break), epochs)
 
 
-def _iterate(epochs: range) -> Iterator[int]:
+def _iterate(epochs: range, ends_at_break: bool) -> Iterator[int]:
     loop = None
-    with guard("attach the loop over the epochs"):
-        loop = _EpochLoop.begin_in_script(epochs)
+    if not _fit.live:
+        with guard("attach the loop over the epochs"):
+            loop = _EpochLoop.begin_in_script(epochs)
+        if loop is None:
+            _stack.holders.clear()
     if loop is None:
         yield from epochs
         return
     try:
         yield from loop.epochs()
+    except GeneratorExit:
+        if ends_at_break and _stack.is_leaving_loop():
+            loop.finish()
+        raise
     finally:
         loop.close()
 
@@ -57,6 +65,23 @@ class _Loader:
     def __init__(self, loader: object) -> None:
         self.state_dict = functools.partial(_loop.capture_loader, loader)
         self.load_state_dict = functools.partial(_loop.restore_loader, loader)
+
+
+def _find_holders() -> None:
+    """Lets the attributes of the script's own objects, such as a trainer or a meter, count as variables."""
+    _stack.holders.clear()
+    for _ in range(_HOLDER_DEPTH):
+        for (scope, name), value in sorted(_stack.Stack().values.items()):
+            if _is_holder(value) and id(value) not in map(id, _stack.holders.values()):
+                _stack.holders[f"{scope} {name}."] = value
+
+
+def _is_holder(value: object) -> bool:
+    kind: Any = type(value)
+    is_own = kind in (argparse.Namespace, types.SimpleNamespace) or is_of_program(kind)
+    # The state of an iterator, a container or a class with slots is not all in `vars`.
+    is_plain = is_own and not any(hasattr(kind, name) for name in ("__next__", "__slots__", "__setitem__"))
+    return is_plain and hasattr(value, "__dict__") and not has_state(value) and not is_bystander(value)
 
 
 def _find_objects() -> tuple[list[Any], list[Any]]:
@@ -79,6 +104,7 @@ def _find_objects() -> tuple[list[Any], list[Any]]:
 class _EpochLoop(_loop.Loop):
     @staticmethod
     def begin_in_script(epochs: range) -> _EpochLoop | None:
+        _find_holders()
         values, loaders = _find_objects() if "torch" in sys.modules else ([], [])
         if not any(is_torch(each, "Module") or is_torch(each, "Tensor") for each in values):
             _fit.decline(_loop.KIND, "no variable of the script holds a PyTorch model when its loop over epochs begins")
@@ -95,7 +121,9 @@ class _EpochLoop(_loop.Loop):
 
     def __init__(self, fit: _fit.Fit, values: Sequence[Any], objects: Objects, epochs: range) -> None:
         super().__init__(fit, values, objects, epochs)
+        fit.until_end.callback(_stack.holders.clear)
         fit.waits_for_saves = True
+        fit.follow_names({})
         # Its warnings tell the user to pass objects to `resume`.
         if self._watch is not None:
             self._watch.close()
@@ -104,45 +132,41 @@ class _EpochLoop(_loop.Loop):
         self._first_weights = self._mark_weights()
         self._is_checked = False
         self._obstacles: set[str] = set()
-        # The files that `torch.save` has written and their copies, and those of them that a save holds.
-        self._models: set[str] = set()
-        self._written: list[str] = []
-        self._own_folders = (os.path.abspath(_job.state_path()), _job.variable("GPUN_TRAINING_DOOR"))
+        self._written = WrittenFiles(lambda: epochs[self._index])
         self._epoch_began = self._saved_at = time.monotonic()
         self._epoch_s = self._save_s = 0.0
-        torch = sys.modules["torch"]
         hook = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._on_optimizer_step)
         fit.until_end.callback(hook.remove)
-        fit.until_end.enter_context(replaced(torch, "save", self._noting(torch.save)))
-        fit.until_end.enter_context(_watching_copies(self))
+        fit.until_end.enter_context(self._written.watching())
+        # The thread may use the fit only while an epoch runs.
+        self._is_in_epoch = False
+        self._lock = threading.Lock()
+        threading.Thread(target=self._answer_in_long_epochs, name="gpunion-requests", daemon=True).start()
+
+    def epochs(self) -> Iterator[int]:
+        for epoch in super().epochs():
+            self._epoch_began = time.monotonic()
+            self._is_in_epoch = True
+            try:
+                yield epoch
+            finally:
+                with self._lock:
+                    self._is_in_epoch = False
 
     def finish(self) -> None:
         self._check()
         super().finish()
 
-    def note_copy(self, source: Any, target: object) -> None:
-        if os.path.abspath(source) in self._models:
-            self._note_written(target)
-
-    def _note_written(self, path: Any) -> None:
-        is_of_program = isinstance(path, (str, os.PathLike)) and not os.path.abspath(path).startswith(self._own_folders)
-        if is_of_program and self._index < len(self._epochs) and self._fit.rank == 0:
-            self._models.add(os.path.abspath(path))
-            self._written = _model_files.with_written(self._written, path, self._epochs[self._index])
-
-    def _noting(self, save: Any) -> Any:
-        @functools.wraps(save)
-        def noting_save(obj: object, f: Any, *args: Any, **kwargs: Any) -> Any:
-            self._note_written(f if isinstance(f, (str, os.PathLike)) else getattr(f, "name", None))
-            return save(obj, f, *args, **kwargs)
-
-        return noting_save
+    def _answer_in_long_epochs(self) -> None:
+        while self._fit.live:
+            time.sleep(_REQUEST_POLL_S)
+            with self._lock:
+                if self._is_in_epoch and max(self._epoch_s, time.monotonic() - self._epoch_began) > SHORT_EPOCH_S:
+                    self._fit.refuse_leave("it was inside a long epoch, and is saved only between two")
 
     def _on_optimizer_step(self, optimizer: Any, *_: object) -> None:
         if optimizer not in self._saved_optimizers:
             self._obstacles.add(f"an optimiser {type(optimizer).__name__} that was in no variable when the loop began")
-        if max(self._epoch_s, time.monotonic() - self._epoch_began) > SHORT_EPOCH_S:
-            self._fit.refuse_leave("its loop is saved only between two epochs")
 
     def _mark_weights(self) -> int | None:
         tensors = [each for one in self._values if is_torch(one, "Module") for each in one.parameters()]
@@ -165,7 +189,7 @@ class _EpochLoop(_loop.Loop):
 
     def _why_unsaved(self) -> str:
         obstacles = ", ".join(sorted(self._obstacles)) if self._variables is not None else "its variables"
-        return obstacles and f"the loop changes what cannot be saved: {obstacles}"
+        return obstacles and f"the loop changes what cannot be saved: {obstacles}; {_REMEDY}"
 
     def _boundary(self, current: Any, *, may_be_uneven: bool = False) -> None:
         now = time.monotonic()
@@ -176,7 +200,6 @@ class _EpochLoop(_loop.Loop):
             self._fit.save(self._step, functools.partial(self._state, None))
             self._saved_at = time.monotonic()
             self._save_s = self._saved_at - now
-        self._epoch_began = time.monotonic()
 
     def _capture(self, variables: Variables, finished: bool) -> Saved:
         saved = variables.capture([], finished=finished)
@@ -187,46 +210,23 @@ class _EpochLoop(_loop.Loop):
         files = super()._state(None, finished=finished).files
         if reason := self._why_unsaved():
             raise TrainingError(reason)
-        files[self._fit.own_name(_loop.KIND)][_FILES] = self._written
-        return State({**files, **_model_files.capture({path: Path(path) for path in self._written})})
+        written = [self._written.models, self._written.small_others()] if self._fit.rank == 0 else [[], []]
+        files[self._fit.own_name(_loop.KIND)][_FILES] = written
+        return State({**files, **_model_files.capture([*written[0], *written[1]])})
 
     def _report_resumption(self, saved: dict[str, Any]) -> None:
         loading = self._loading
         assert loading is not None
 
         def restore() -> None:
-            _model_files.restore(loading.checkpoint, {path: Path(path) for path in saved[_FILES]})
+            self._written.models, self._written.others = (
+                _model_files.restore(self._fit, each) for each in saved[_FILES]
+            )
             if missing := self._restore_variables(saved):
                 raise TrainingError(f"{', '.join(missing)} cannot be restored")
 
         if not loading.attempt(restore):
             self._roll_back()
             return
-        self._written = saved[_FILES]
         self._end_loading()
         self._fit.resumed()
-
-
-_watching: list[_EpochLoop] = []
-
-
-@contextlib.contextmanager
-def _watching_copies(loop: _EpochLoop) -> Iterator[None]:
-    _add_audit_hook()
-    _watching.append(loop)
-    try:
-        yield
-    finally:
-        _watching.clear()
-
-
-@functools.lru_cache(maxsize=None)
-def _add_audit_hook() -> None:
-    sys.addaudithook(_note_copy)
-
-
-def _note_copy(event: str, arguments: tuple[Any, ...]) -> None:
-    """Python calls this for many events. An exception would reach the program."""
-    if event in _COPYING_EVENTS and _watching:
-        with contextlib.suppress(Exception):
-            _watching[0].note_copy(*arguments[:2])

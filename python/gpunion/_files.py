@@ -79,6 +79,13 @@ def unmapped(value: Any) -> Any:
     return _TensorGiver(buffer, {key: _unmapped_tensor(tensor) for key, tensor in tensors.items()}).load()
 
 
+def tensors_in(value: Any) -> list[Any]:
+    """Raises if the value cannot be written."""
+    tensors: dict[object, Any] = {}
+    _TensorTaker(io.BytesIO(), tensors).dump(value)
+    return list(tensors.values())
+
+
 class _TensorTaker(pickle.Pickler):
     def __init__(self, buffer: io.BytesIO, tensors: dict[object, Any]) -> None:
         super().__init__(buffer, protocol=4)

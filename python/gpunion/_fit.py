@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable
 
-from . import _continuation, _hooks, _identity, _job, _logs, _program, _ranks, _run_files, _store, _unattached
+from . import _continuation, _hooks, _identity, _job, _logs, _ranks, _run_files, _store, _unattached
 from ._checkpoint import State
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
@@ -134,6 +134,16 @@ class Fit:
                 return self._ranks.gather(value)
         return []
 
+    def follow_names(self, names: Mapping[str, str]) -> None:
+        """Lets files follow the paths in the program's variables, and in `names`. Call it before anything is loaded."""
+        with guard("note the names of the run's files"):
+            self._saves.run_names.update(_run_files.names_in_variables(), **names)
+
+    def renamed(self, path: str) -> str:
+        """Returns the path that this attempt uses in place of one in `checkpoint`."""
+        earlier_names = self.checkpoint.manifest.get("run names", {}) if self.checkpoint is not None else {}
+        return _run_files.renamed(earlier_names, self._saves.run_names, path)
+
     def resumed(self, missing: Sequence[str] = (), remedy: str = "") -> None:
         """Restores the logs, says that `checkpoint` has been loaded, and names what is not back.
 
@@ -142,10 +152,10 @@ class Fit:
         if self.checkpoint is None or not self.live:
             return
         with guard("restore the training's logs"):
-            _logs.restore(self.checkpoint, self.rank)
+            _logs.restore(self.checkpoint, self.rank, self.renamed)
         if self.rank == 0:
             with guard("copy the files that the run wrote under its earlier name"):
-                _run_files.bring(self.checkpoint.manifest.get("run names", {}), _program.run_names())
+                _run_files.bring(self.checkpoint.manifest.get("run names", {}), self._saves.run_names)
         step = self.checkpoint.step
         self._lack = f"without {', '.join(missing)}" if missing else None
         ending = f" {self._lack}; {remedy}" if missing else ""

@@ -101,6 +101,7 @@ class _Training:
         fit = self._fit = _fit.begin(_KIND, lambda: self._describe(arguments))
         if fit is not None:
             self._until_end.callback(fit.close)
+            fit.follow_names(self._state.paths())
             if fit.checkpoint is not None:
                 self._resume(fit, arguments["epochs"])
 
@@ -146,7 +147,7 @@ class _Training:
         self._first_epoch = saved["first epoch"]
         loading.attempt(lambda: self._find_place(saved, checkpoint.finished))
         loading.attempt(lambda: self._state.restore(saved["state"]))
-        loading.attempt(lambda: _model_files.restore(checkpoint, self._state.files()))
+        loading.attempt(lambda: self._state.files.extend(_model_files.restore(fit, saved["files"])))
         first = epochs if checkpoint.finished else saved["epoch"]
         self._until_end.enter_context(replaced(self._model, "_initial_epoch", first))
 
@@ -200,9 +201,10 @@ class _Training:
     def _on_batch_begin(self, call: Callable[..., None], batch: int, logs: object = None) -> None:
         assert self._fit is not None
         if self._saved is not None:
-            # If the data ends here, these are the results of the epoch.
+            # The data may end here. The loop then takes the epoch's results from what its last step has left.
             _stack.assign_local(self._frame, "logs", self._saved["logs"])
             self._load_again(self._fit, self._saved)
+            self._state.hand_to_loop()
         if self._is_saved(self._fit):
             self._fit.boundary(self._step, lambda: self._capture(batch, self._frame.f_locals.get("logs")))
         self._step += 1
@@ -226,7 +228,9 @@ class _Training:
     def _capture(self, batch: int, logs: Any) -> State:
         assert self._fit is not None
         concurrent.futures.wait(self._callbacks._futures)
+        files = list(dict.fromkeys([*self._state.files, *self._state.checkpoint_files()]))
         saved = {
+            "files": files,
             "first epoch": self._first_epoch,
             "epoch": self._epoch,
             "batch": batch,
@@ -235,7 +239,7 @@ class _Training:
             "generators": _generators.capture(self._own_generators),
             "state": self._state.capture(),
         }
-        return State({self._fit.own_name(_KIND): saved, **_model_files.capture(self._state.files())})
+        return State({self._fit.own_name(_KIND): saved, **_model_files.capture(files)})
 
 
 def _continues_over_epochs(batches: Any) -> bool:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import collections
 import contextlib
 import copy
+import os
 import sys
 import weakref
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, Callable
 
 from . import _model_files
@@ -20,6 +20,7 @@ from ._tensors import is_torch
 
 # A callback sets these up itself. It turns the sign of `min_delta` when it chooses `monitor_op`.
 _SETUP_ATTRIBUTES = ("_model", "params", "monitor_op", "min_delta", "writer", "append_header")
+_PATH_ATTRIBUTES = ("filepath", "filename", "log_dir")
 _SEED_NAME = "global_seed_generator"
 
 # The optimisers that each model's fits have used. A compiled step shows them only in the first fit.
@@ -48,7 +49,8 @@ class KerasState:
         self._first_numbers = {id(layer): _numbers(layer) for layer in model._flatten_layers()}
         self._optimizers = _used_optimizers.setdefault(model, {})
         self._checked_optimizers = 0
-        self._other_files: list[str] = []
+        # The files to which the fit has saved models.
+        self.files: list[str] = []
         self._watch_optimizers(until_end)
         for method in ("save", "save_weights"):
             self._watch_files(method, epoch, until_end)
@@ -74,7 +76,6 @@ class KerasState:
             "seed": None if seed is None else seed.state.numpy(),
             "layers": [{**self._changed_numbers(layer), "trainable": layer.trainable} for layer in layers],
             "callbacks": dict(self._changed_attributes()),
-            "other files": self._other_files,
         }
 
     def restore(self, saved: dict[str, Any]) -> None:
@@ -95,7 +96,11 @@ class KerasState:
         for callback in self._callbacks.values():
             if isinstance(callback, self._keras.callbacks.CSVLogger) and callback.keys is not None:
                 callback.append_header = False
-        self._other_files = saved["other files"]
+
+    def hand_to_loop(self) -> None:
+        if self._keras.backend.backend() == "jax":
+            names = [f"{kind}_variables" for kind in ("trainable", "non_trainable", "optimizer", "metrics")]
+            self._model._jax_state = dict(zip(names, self._model._get_jax_state(**dict.fromkeys(names, True))))
 
     def _sync(self) -> None:
         """During an epoch, JAX's loop holds the values instead of the variables."""
@@ -144,13 +149,18 @@ class KerasState:
         is_tensor = self._keras.ops.is_tensor(value) and not hasattr(value, "assign")
         return type(value) in ATOMS or is_array(value) or is_tensor
 
-    def files(self) -> dict[str, Path]:
-        paths = {path: Path(path) for path in self._other_files}
-        for name, callback in self._callbacks.items():
-            if isinstance(callback, self._keras.callbacks.ModelCheckpoint) and "{" not in callback.filepath:
-                paths.pop(callback.filepath, None)
-                paths[name] = Path(callback.filepath)
-        return paths
+    def checkpoint_files(self) -> list[str]:
+        """Their names may hold an epoch's number by chance, so they are not left to `with_written`."""
+        checkpoints = [
+            each for each in self._callbacks.values() if isinstance(each, self._keras.callbacks.ModelCheckpoint)
+        ]
+        return [each.filepath for each in checkpoints if "{" not in each.filepath]
+
+    def paths(self) -> dict[str, str]:
+        """Returns the files and folders that the callbacks write to."""
+        found = [(key, value) for key, value in self._callback_attributes() if key[1] in _PATH_ATTRIBUTES]
+        paths = {f"callback {owner} {name}": value for (owner, name), value in found if isinstance(value, str)}
+        return {key: os.path.dirname(path) if "{" in path else path for key, path in paths.items()}
 
     def _watch_optimizers(self, until_end: contextlib.ExitStack) -> None:
         base = sys.modules["keras.src.optimizers.base_optimizer"].BaseOptimizer
@@ -169,7 +179,7 @@ class KerasState:
         save = getattr(self._keras.Model, method)
 
         def noting_save(model: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
-            self._other_files = _model_files.with_written(self._other_files, filepath, epoch())
+            self.files = _model_files.with_written(self.files, filepath, epoch())
             return save(model, filepath, *args, **kwargs)
 
         until_end.enter_context(replaced(self._keras.Model, method, noting_save))

@@ -15,7 +15,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from . import _folders, _job, _store, _writers
 from ._checkpoint import Checkpoint
@@ -96,7 +96,7 @@ def save(folder: Path, rank: int, found: Sequence[dict[str, bool]]) -> None:
     _store.own_file(folder, rank, _INDEX).write_text(json.dumps(entries), encoding="ascii")
 
 
-def restore(checkpoint: Checkpoint, rank: int) -> None:
+def restore(checkpoint: Checkpoint, rank: int, renamed: Callable[[str], str]) -> None:
     """Gives each log that this attempt has emptied its contents back, or puts them beside it."""
     index = _store.own_file(checkpoint.folder, rank, _INDEX)
     if not index.exists():
@@ -108,7 +108,7 @@ def restore(checkpoint: Checkpoint, rank: int) -> None:
     # A line that is said now could be in a log that is restored later.
     remarks = []
     for number, entry in enumerate(_Entry(*each) for each in json.loads(index.read_bytes())):
-        path = entry.path
+        path = renamed(entry.path)
         if not os.path.isdir(os.path.dirname(path)):
             continue
         descriptors = [writer.descriptor for writer in positioned if writer.path == path]

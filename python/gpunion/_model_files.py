@@ -10,33 +10,41 @@ import filecmp
 import os
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
 from . import _job
-from ._checkpoint import Checkpoint
 from ._files import Copy
+from ._fit import Fit
+from ._messages import TrainingError
 
-_WRITTEN_MAX = 4
-
-
-def capture(paths: Mapping[str, Path]) -> dict[str, Copy]:
-    """Returns files for a save. `paths` are named by their purpose, because the next attempt may choose others."""
-    return {_name(purpose): Copy(path) for purpose, path in paths.items() if path.is_file()}
+_MODELS_MAX = 4
 
 
-def restore(checkpoint: Checkpoint, paths: Mapping[str, Path]) -> None:
-    for purpose, named in paths.items():
-        saved = checkpoint.paths.get(_name(purpose))
-        path = named.resolve()
-        if saved is not None and not (path.is_file() and filecmp.cmp(saved, path, shallow=False)):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            # The best and the latest model may be links to one file.
-            shutil.copyfile(saved, f"{path}.part")
-            os.replace(f"{path}.part", path)
+def capture(paths: Iterable[str]) -> dict[str, Copy]:
+    """Returns files for a save."""
+    return {_name(path): Copy(Path(path)) for path in paths if os.path.isfile(path)}
 
 
-def with_written(paths: list[str], path: object, epoch: int) -> list[str]:
+def restore(fit: Fit, paths: Iterable[str]) -> list[str]:
+    """Gives the saved files their contents, under the names that this attempt uses. Returns those names."""
+    assert fit.checkpoint is not None
+    present = {earlier: fit.renamed(earlier) for earlier in paths}
+    for earlier, path in present.items():
+        saved = fit.checkpoint.paths.get(_name(earlier))
+        real = Path(path).resolve()
+        if saved is not None and not (real.is_file() and filecmp.cmp(saved, real, shallow=False)):
+            if not real.parent.is_dir() and os.path.relpath(real).startswith(os.pardir):
+                raise TrainingError(f"it has written {path}, whose folder is gone")
+            real.parent.mkdir(parents=True, exist_ok=True)
+            # The best and the latest model may be links to one file. Any other file may be open as a log.
+            if real.is_file() and real.stat().st_nlink > 1:
+                real.unlink()
+            shutil.copyfile(saved, real)
+    return list(present.values())
+
+
+def with_written(paths: list[str], path: object, epoch: int, count_max: int = _MODELS_MAX) -> list[str]:
     """Adds a file that the program has written in `epoch` to the latest such files."""
     if not isinstance(path, (str, os.PathLike)):
         return paths
@@ -44,8 +52,8 @@ def with_written(paths: list[str], path: object, epoch: int) -> list[str]:
     # No other epoch replaces a file that is named after its own.
     if not {epoch, epoch + 1}.isdisjoint(map(int, re.findall(r"\d+", Path(path).stem))):
         return paths
-    return [*(each for each in paths if each != path and os.path.exists(each)), path][-_WRITTEN_MAX:]
+    return [*(each for each in paths if each != path and os.path.exists(each)), path][-count_max:]
 
 
-def _name(purpose: str) -> str:
-    return f"model-file-{_job.hash_text(purpose)}"
+def _name(path: str) -> str:
+    return f"model-file-{_job.hash_text(path)}"

@@ -5,18 +5,42 @@ The program would otherwise look for its best model in a folder that only an ear
 
 from __future__ import annotations
 
+import argparse
 import glob
 import itertools
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from pathlib import Path
+from pathlib import Path, PurePath
 
-from . import _job
+from . import _job, _stack
 from ._messages import say
 
 # A program may put a name below folders of its own, as in `runs/NAME`.
 _PARENTS = ("", "*/", "*/*/")
+_PATH_LETTERS_MAX = 1024
+
+
+def names_in_variables() -> dict[str, str]:
+    """Returns the existing paths that the program's variables hold, which it may have made from the time or at random."""
+    names = {}
+    for (scope, name), value in _stack.Stack().values.items():
+        for field, each in vars(value).items() if type(value) is argparse.Namespace else [("", value)]:
+            path = os.fspath(each) if isinstance(each, (str, PurePath)) else ""
+            if len(path) < _PATH_LETTERS_MAX and (os.path.exists(path) or os.path.isdir(os.path.dirname(path))):
+                names[f"variable {scope} {name} {field}"] = path
+    return names
+
+
+def renamed(earlier_names: Mapping[str, str], names: Mapping[str, str], path: str) -> str:
+    """Returns the path that this attempt uses in place of an earlier one's."""
+    real = Path(path).resolve()
+    keys = sorted(earlier_names.keys() & names.keys())
+    places = {Path(earlier_names[key]).resolve(): names[key] for key in keys if earlier_names[key] != names[key]}
+    for place in (real, *real.parents):
+        if place in places:
+            return os.path.realpath(Path(places[place], real.relative_to(place)))
+    return path
 
 
 def bring(earlier_names: Mapping[str, str], names: Mapping[str, str]) -> None:

@@ -19,6 +19,8 @@ class Saves:
         self._identity = identity
         self._epochs = epochs
         self._store = _store.Store(identity.name)
+        # The names of files and folders that may differ in the next attempt, each by what stays.
+        self.run_names = dict(_program.run_names())
         # The number and the manifest of the newest save that is whole in the state folder.
         self._newest_number = 0
         self._newest: dict[str, Any] = {}
@@ -88,7 +90,7 @@ class Saves:
             "rank counts": counts,
             "on gpu": _gpus.is_in_use(),
             "needs": needs,
-            "run names": _program.run_names(),
+            "run names": self.run_names,
         }
         save.commit(manifest)
         self.close()

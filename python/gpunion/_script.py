@@ -33,21 +33,23 @@ def run(path: str) -> None:
 
 
 def _attach(tree: ast.AST, path: str) -> None:
-    calls = [call for _, call in _loops(tree)]
-    for call in calls:
+    loops = list(_loops(tree))
+    for loop, call in loops:
         call.func = ast.copy_location(ast.Name(_FUNCTION, ast.Load()), call.func)
-        # These are the settings of `trange`'s progress bar.
-        call.keywords = []
-    if not calls and _job.variable("RANK") in ("", "0"):
+        # A finished loop is empty in a later attempt. That equals a `break` only if the same code follows both.
+        may_break = not loop.orelse and not any(isinstance(each, ast.Return) for each in ast.walk(loop))
+        call.keywords = [ast.keyword("ends_at_break", ast.Constant(may_break))]
+    ast.fix_missing_locations(tree)
+    if not loops and _job.variable("RANK") in ("", "0"):
         from ._messages import say
 
         say(f"{path} has no loop like `for epoch in range(...)`, so it runs as without -m gpunion")
 
 
-def _epochs(*arguments: int) -> Iterable[int]:
+def _epochs(*arguments: int, ends_at_break: bool) -> Iterable[int]:
     from ._epochs import attached
 
-    return attached(range(*arguments))
+    return attached(range(*arguments), ends_at_break)
 
 
 def script_in_loop(frames: Iterable[types.FrameType]) -> str | None:

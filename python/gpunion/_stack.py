@@ -23,6 +23,9 @@ _PACKAGE_FOLDER = os.path.dirname(__file__) + os.sep
 # Before Python 3.13, `f_locals` is a copy of a function's variables, which the frame keeps.
 _LOCALS_ARE_COPIED = sys.version_info < (3, 13)
 
+# The objects whose attributes count as variables, by the names of their scopes.
+holders: dict[str, object] = {}
+
 
 class Stack:
     """The variables at this moment. It keeps frames and values alive, so do not store it."""
@@ -38,7 +41,9 @@ class Stack:
             names = _flow.of(frame.f_code).needed(frame.f_lasti, leaves_loop=leaves_loop)
             self.needed.update((scope, name) for name in names)
         for namespace in [*(frame.f_globals for frame in frames), *self._imported_namespaces(frames)]:
-            self._add_module(namespace)
+            self._add_module(_module_scope(namespace), namespace)
+        for scope, holder in holders.items():
+            self._add_module(scope, vars(holder))
 
     def assigned_in_loop(self) -> set[Key]:
         frames = self._frames.items()
@@ -70,8 +75,7 @@ class Stack:
         self._frames[scope] = frame
         return scope
 
-    def _add_module(self, namespace: dict[str, Any]) -> None:
-        scope = _module_scope(namespace)
+    def _add_module(self, scope: str, namespace: dict[str, Any]) -> None:
         if scope not in self._modules:
             self._modules[scope] = namespace
             values = {(scope, name): value for name, value in list(namespace.items()) if not name.startswith("__")}

@@ -157,6 +157,7 @@ class _Training:
         if fit is None:
             return
         self._until_end.callback(fit.close)
+        fit.follow_names({"the trainer's folder": str(trainer.save_dir)})
         if fit.checkpoint is None:
             return
         if fit.checkpoint.step < self._step:
@@ -168,6 +169,7 @@ class _Training:
         if not loading.attempt(lambda: saved.update(_files.unmapped(checkpoint.read_own(_KIND))), only_reads=True):
             return
         loading.attempt(lambda: self._load(saved))
+        loading.attempt(lambda: _model_files.restore(fit, saved["files"]))
         self._step = checkpoint.step
         trainer.train_time_start = time.time() - saved["seconds"]
         trainer.start_epoch = trainer.epoch = saved["epoch"]
@@ -206,7 +208,6 @@ class _Training:
             model.criterion = model.init_criterion()
             model.criterion.updates = saved["loss updates"] - 1
             model.criterion.update()
-        _model_files.restore(self._loading.checkpoint, self._files())
         _generators.restore(saved["generators"], self._own_generators)
 
     def _on_batch_start(self, fit: _fit.Fit, loop: FrameType) -> None:
@@ -231,7 +232,9 @@ class _Training:
         trainer = self._trainer
         objects = self._objects.capture(gradients=loop is not None, shared=False)
         attributes = {name: value for name, value in vars(trainer).items() if name in _ATTRIBUTES}
+        files = [str(path) for path in (trainer.best, trainer.last, trainer.csv)]
         saved = {
+            "files": files,
             "epoch": trainer.epoch,
             "seconds": time.time() - trainer.train_time_start,
             "objects": list(objects),
@@ -243,7 +246,4 @@ class _Training:
         if loop is not None:
             saved["batch"], saved["batches"] = loop.f_locals["i"], loop.f_locals["nb"]
             saved["batches since step"] = self._number_of_batch(loop) - loop.f_locals["last_opt_step"]
-        return State({**objects, fit.own_name(_KIND): saved, **_model_files.capture(self._files())})
-
-    def _files(self) -> dict[str, Path]:
-        return {name: getattr(self._trainer, name) for name in ("best", "last", "csv")}
+        return State({**objects, fit.own_name(_KIND): saved, **_model_files.capture(files)})

@@ -18,7 +18,7 @@ import sys
 import weakref
 from typing import Any, Callable, Tuple
 
-from . import _numbers
+from . import _files, _numbers
 from ._marks import ATOMS, Marker, is_array, is_container, is_plain_tensor
 from ._tensors import is_torch
 
@@ -137,6 +137,8 @@ class Packer:
             self._spend(_CONTAINER_COST + len(pickle.dumps(value)))
             return value
         origin = self._find(value)
+        if origin is None and is_torch(value, "Module"):
+            return self._pack_own_model(value)
         packed = self._done[id(value)] = _Packed(origin)
         if origin is not None and self._is_steady(origin):
             self._spend(_ATOM_COST)
@@ -148,6 +150,14 @@ class Packer:
         else:
             self._pack_array(packed, value)
         return packed
+
+    def _pack_own_model(self, model: Any) -> Any:
+        """Takes a model that shares nothing with the saved ones, such as a deep copy of the best."""
+        tensors = _files.tensors_in(model)
+        if any(map(self._marker.is_saved, [*tensors, *model.modules()])):
+            raise NotPlain
+        self._spend(sum(_ARRAY_COST + each.numel() * each.element_size() for each in tensors))
+        return model
 
     @functools.cached_property
     def _saved_tensors(self) -> dict[object, Any]:

@@ -18,7 +18,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Callable
 
-from . import _flow, _generators, _program
+from . import _flow, _generators, _program, _stack
 from ._marks import ATOMS, Marker, is_bystander, is_data_set, saved_objects
 from ._stack import Key, Stack
 from ._values import NotPlain, Origin, Origins, Packer, Unpacker, contents
@@ -60,6 +60,7 @@ class Variables:
         stack = Stack()
         self._objects = objects
         self._marker = Marker(objects)
+        self._marker.add(_stack.holders.values())
         self._origins = Origins(holds=will_load)
         # The random number generators in variables, which the fit must treat as if they were among `objects`.
         self.generators: list[Any] = []
@@ -67,7 +68,7 @@ class Variables:
             if _generators.is_generator(value) and not self._marker.is_saved(value):
                 self.generators.append(value)
                 self._marker.add([value])
-        for number, each in enumerate([*saved_objects(objects), *self.generators]):
+        for number, each in enumerate([*saved_objects(objects), *self.generators, *_stack.holders.values()]):
             self._origins.note((_OBJECT, number), each, with_contents=False)
         self._marker.add(stack.inner_functions())
         for key, value in sorted(stack.values.items()):

@@ -85,6 +85,50 @@ for epoch in tqdm(range(6)):
     step(epoch)
 result(model, average)
 """
+NEW_NAMES = """
+import json, tempfile
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+folder = tempfile.mkdtemp(dir=".", prefix="run")
+log = open(f"{folder}/log", "w")
+with tempfile.TemporaryDirectory() as elsewhere:
+    best = os.path.join(elsewhere, "best.pt")
+    torch.save(model.state_dict(), best)
+    with open("best.json", "w") as file:
+        json.dump(None, file)
+    for epoch in range(5):
+        loss = train(model, optimizer)
+        print(loss, file=log, flush=True)
+        torch.save(model.state_dict(), f"{folder}/{epoch}.pt")
+        if epoch == 1:
+            torch.save(model.state_dict(), best)
+            with open("best.json", "w") as file:
+                json.dump(loss, file)
+    result(torch.load(best), open("best.json").read(), open(log.name).read(), sorted(os.listdir(folder)))
+"""
+OWN_CLASSES = """
+class Stopping:
+    def __init__(self):
+        self.losses = []
+
+class Trainer:
+    def __init__(self):
+        self.model = copy.deepcopy(model)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.05)
+        self.stopping = Stopping()
+        self.best = None
+
+    def fit(self):
+        for epoch in range(9):
+            self.stopping.losses.append(train(self.model, self.optimizer))
+            if epoch == 0:
+                self.best = copy.deepcopy(self.model)
+            if len(self.stopping.losses) == 4:
+                break
+        result(self.model, self.best, self.stopping.losses, epoch)
+
+for fold in range(2):
+    Trainer().fit()
+"""
 # The parts that timm's train.py uses.
 TIMM = """
 import argparse, timm.optim, timm.scheduler, timm.utils
@@ -160,7 +204,7 @@ def says(program: Callable[[], None], words: str) -> None:
 def case_long_epochs() -> None:
     """The node learns at once that no save comes, and the one from the epoch's start counts."""
     pause = "    if epoch == 2 and os.environ['SLURM_RESTART_COUNT'] == '0' and 'GPUN_TRAINING_DOOR' in os.environ:\n"
-    pause += "        while True: optimizer.step()\n"
+    pause += "        __import__('time').sleep(600)\n"
     long = script(PLAIN.replace("    train(", pause + "    train("))
 
     def program() -> None:
@@ -184,6 +228,8 @@ CASES: dict[str, Callable[[], object]] = {
     "without_optimiser": lambda: harness.compare(script(WITHOUT_OPTIMISER), [1, 4]),
     "bare_tensor": lambda: harness.compare(script(BARE_TENSOR), [2]),
     "folds": lambda: harness.compare(script(FOLDS), [2, 6]),
+    "new_names": lambda: harness.compare(script(NEW_NAMES), [3]),
+    "own_classes": lambda: harness.compare(script(OWN_CLASSES), [2, 6]),
     "accelerate": lambda: harness.compare(script(ACCELERATE), [2]),
     "timm": lambda: harness.compare(script(TIMM), [2, 4]),
     "two_ranks": lambda: harness.compare(script(ACCELERATE), [2], ranks=2),

@@ -1,6 +1,7 @@
 """Stops Keras fits without a cluster, and compares them with undisturbed ones. `KERAS_BACKEND` chooses the back end."""
 
 import os
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -60,6 +61,18 @@ def folds() -> None:
         train(keras, model, x, y, batch_size=8, epochs=6, validation_data=(x, -y), callbacks=callbacks)
         model.load_weights("best.weights.h5")
         harness.result(model.get_weights(), Path(f"log-{fold}.csv").read_text())
+
+
+def new_folder() -> None:
+    keras = start()
+    x, y = data()
+    folder = Path(tempfile.mkdtemp(dir="."))
+    model = new_model(keras, 0.05)
+    best = keras.callbacks.ModelCheckpoint(folder / "best.weights.h5", save_best_only=True, save_weights_only=True)
+    callbacks = (best, keras.callbacks.CSVLogger(folder / "log.csv"))
+    train(keras, model, x, y, batch_size=8, validation_data=(x, -y), callbacks=callbacks)
+    model.load_weights(folder / "best.weights.h5")
+    harness.result(model.get_weights(), (folder / "log.csv").read_text())
 
 
 def own_callback() -> None:
@@ -176,6 +189,7 @@ def case_foreign_optimiser() -> None:
 
 CASES: dict[str, Callable[[], object]] = {
     "folds": lambda: harness.compare(folds, [2, 12, 26]),
+    "new_folder": lambda: harness.compare(new_folder, [9]),
     "own_callback": lambda: harness.compare(own_callback, [7]),
     "unseeded_fits": case_unseeded_fits,
     "endless": lambda: harness.compare(with_data(endless, steps_per_epoch=3), [5]),
