@@ -93,7 +93,11 @@ def _keeping_folder(choose: Callable[..., Path]) -> Callable[..., Path]:
             with guard("find the folder of the earlier start"):
                 identity = _identity.agree("folder", lambda: _describe_arguments(arguments), Ranks())
                 key = f"{identity.name} {arguments.project} {arguments.name}"
-                return Path(_job.remember_in_job({key: os.path.relpath(folder)})[key]).resolve()
+                earlier = Path(_job.remember_in_job({key: os.path.relpath(folder)})[key]).resolve()
+                # Version 8.3 has made the new folder, which would give the script's next training another name.
+                if earlier != folder.resolve() and folder.is_dir() and not any(folder.iterdir()):
+                    folder.rmdir()
+                return earlier
         return folder
 
     return choose_as_before
