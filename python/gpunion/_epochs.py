@@ -219,9 +219,9 @@ class _EpochLoop(_loop.Loop):
         assert loading is not None
 
         def restore() -> None:
-            self._written.models, self._written.others = (
-                _model_files.restore(self._fit, each) for each in saved[_FILES]
-            )
+            models, others = saved[_FILES]
+            self._written.models = _model_files.restore(self._fit, models)
+            self._written.others = _model_files.restore(self._fit, others, may_be_shared=True)
             if missing := self._restore_variables(saved):
                 raise TrainingError(f"{', '.join(missing)} cannot be restored")
 

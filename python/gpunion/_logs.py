@@ -136,14 +136,14 @@ def _put_back(copy: Path, path: str, descriptors: Sequence[int], foreign: set[st
     # An archive or a compressed stream cannot be continued by a new writer.
     may_replace = bool(descriptors) or (path not in foreign and _begins_with(copy, present))
     if not (may_replace and _is_text(copy)):
-        return _put_aside(copy, path, aside)
+        return put_aside(copy, path, aside)
     shutil.copyfile(copy, path)
     for descriptor in descriptors:
         os.lseek(descriptor, 0, os.SEEK_END)
     return ""
 
 
-def _put_aside(contents: Path | str, path: str, aside: str) -> str:
+def put_aside(contents: Path | str, path: str, aside: str) -> str:
     # Another fit may have resumed at the same step.
     while os.path.exists(aside) and not _begins_with(contents, aside):
         aside += "+"
@@ -162,7 +162,7 @@ def _note_opening(event: str, arguments: tuple[Any, ...]) -> None:
                 follow(os.fsdecode(name))
             elif flags & os.O_TRUNC and _unopened:
                 path = os.path.realpath(os.fsdecode(name))
-                say(_put_aside(path, path, _unopened.pop(path)))
+                say(put_aside(path, path, _unopened.pop(path)))
 
 
 def _flush(writers: Sequence[_writers.Writer]) -> None:

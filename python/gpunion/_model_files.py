@@ -13,10 +13,10 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from . import _job
+from . import _job, _logs
 from ._files import Copy
 from ._fit import Fit
-from ._messages import TrainingError
+from ._messages import TrainingError, say
 
 _MODELS_MAX = 4
 
@@ -26,8 +26,11 @@ def capture(paths: Iterable[str]) -> dict[str, Copy]:
     return {_name(path): Copy(Path(path)) for path in paths if os.path.isfile(path)}
 
 
-def restore(fit: Fit, paths: Iterable[str]) -> list[str]:
-    """Gives the saved files their contents, under the names that this attempt uses. Returns those names."""
+def restore(fit: Fit, paths: Iterable[str], *, may_be_shared: bool = False) -> list[str]:
+    """Gives the saved files their contents, under the names that this attempt uses. Returns those names.
+
+    With `may_be_shared`, contents that this attempt has not written are kept beside the file.
+    """
     assert fit.checkpoint is not None
     present = {earlier: fit.renamed(earlier) for earlier in paths}
     for earlier, path in present.items():
@@ -36,6 +39,8 @@ def restore(fit: Fit, paths: Iterable[str]) -> list[str]:
         if saved is not None and not (real.is_file() and filecmp.cmp(saved, real, shallow=False)):
             if not real.parent.is_dir() and os.path.relpath(real).startswith(os.pardir):
                 raise TrainingError(f"it has written {path}, whose folder is gone")
+            if may_be_shared and real.is_file() and real.stat().st_mtime < _job.attempt_start():
+                say(_logs.put_aside(real, path, f"{path}.before-resume"))
             real.parent.mkdir(parents=True, exist_ok=True)
             # The best and the latest model may be links to one file. Any other file may be open as a log.
             if real.is_file() and real.stat().st_nlink > 1:

@@ -201,6 +201,16 @@ def says(program: Callable[[], None], words: str) -> None:
         job.expect(job.output().count(words) == 1, f"it has not said once: {words}")
 
 
+def case_shared_file() -> None:
+    program = script(PLAIN.replace("    train(", "    open('table', 'w').write('ours')\n    train("))
+    with harness.new_job(requests={2: "leave"}) as job:
+        job.attempt(program)
+        (job.folder / "work/table").write_text("another job's")
+        os.utime(job.folder / "work/table", (1, 1))
+        job.complete(program)
+        job.expect(job.lines("work/table.before-resume") == ["another job's"], "the other job's line is lost")
+
+
 def case_long_epochs() -> None:
     """The node learns at once that no save comes, and the one from the epoch's start counts."""
     pause = "    if epoch == 2 and os.environ['SLURM_RESTART_COUNT'] == '0' and 'GPUN_TRAINING_DOOR' in os.environ:\n"
@@ -234,6 +244,7 @@ CASES: dict[str, Callable[[], object]] = {
     "timm": lambda: harness.compare(script(TIMM), [2, 4]),
     "two_ranks": lambda: harness.compare(script(ACCELERATE), [2], ranks=2),
     "evaluation_first": lambda: harness.compare(script(EVALUATION_FIRST + PLAIN), [2]),
+    "shared_file": case_shared_file,
     "long_epochs": case_long_epochs,
     "stream": lambda: says(script(STREAM), "no longer saved: the loop changes what cannot be saved: rates"),
     "new_optimisers": lambda: says(script(NEW_OPTIMISERS), "an optimiser SGD that was in no variable"),
