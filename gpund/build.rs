@@ -62,9 +62,9 @@ fn build(folder: &str, file: &str, flags: &str) -> Result<(), String> {
     let mut cargo = Command::new(env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     cargo.current_dir(&here).args(["build", "--quiet", "--locked", "-p", &format!("gpun-{folder}")]);
     // Beside the profiles' folders: `OUT_DIR` is another one for each profile, for clippy, and for each change of a dependency.
-    let shared = out.ancestors().nth(4).unwrap_or(&out).join("embedded").join(folder);
+    let shared = out.ancestors().nth(5).unwrap_or(&out).join("embedded").join(folder);
     // Only `gpun-ssh` takes long to optimise, so it follows an unoptimised gpund.
-    let (profile, profile_folder) = match (folder, out.iter().nth_back(3).and_then(|outer| outer.to_str())) {
+    let (profile, profile_folder) = match (folder, out.iter().nth_back(4).and_then(|outer| outer.to_str())) {
         ("ssh", Some("debug")) => ("dev", "debug"),
         ("ssh", Some("quick")) => ("quick", "quick"),
         ("ssh", _) => ("ssh", "ssh"),
