@@ -197,7 +197,7 @@ fn fate_in_cluster(
         (JobState::Suspended, _) => return None,
         (JobState::Pending, _) if job.is_in_place() => {
             let course = setback.map_or("continues here".to_owned(), |moved| moved.outcome(" here"));
-            format!("runs in place, and {course} when the machine is lent again")
+            format!("runs in place, and {course} when the machine is lent again, provided that it stays in the cluster")
         }
         (JobState::Pending, _) => {
             let since = pending_since.entry(guest.job_id).or_insert_with(Instant::now);
