@@ -3,7 +3,7 @@
 use std::{fs, process::Command};
 
 use gpun_e2e::{
-    COUNT, Campus, Cluster, Leftovers, User, assert_counted,
+    COUNT, Campus, Cluster, Leftovers, User, add_account, assert_counted,
     gpus::{World, gpu, uuid},
     processes,
 };
@@ -120,8 +120,11 @@ fn submit_to_n1(cluster: &Cluster, user: User, options: [&str; 4]) -> u32 {
 
 #[test]
 fn only_those_come_whom_the_owner_takes() {
+    add_account("alice", 61001);
+    add_account("bob", 61002);
     let cluster = start_cluster();
     cluster.sh(User::Root, "sacctmgr -i add account physics; sacctmgr -i add account optics parent=physics");
+    cluster.sh(User::Root, "sacctmgr -i add user alice account=optics; sacctmgr -i add user bob account=physics");
 
     // Names that do not exist cause warnings.
     let mistyped = "lab = \"phisics\"\naccounts = [\"optics\"]\nusers = [\"alcie\", \"root\"]";
@@ -129,11 +132,12 @@ fn only_those_come_whom_the_owner_takes() {
     assert!(output.contains("no account phisics.") && output.contains("no user alcie."), "{output}");
     assert_eq!(output.matches("Warning").count(), 2, "{output}");
 
-    // The policy admits an account with its subaccounts, except for Bob and for jobs of more than an hour.
-    set_policy(&cluster, "accounts = [\"physics\"]\nnot_users = [\"61002\"]\ncaps = { job_time = \"1:00:00\" }");
+    // The policy admits the members of an account and its subaccounts, except for Bob and for jobs of more than an hour.
+    set_policy(&cluster, "accounts = [\"physics\"]\nnot_users = [\"bob\"]\ncaps = { job_time = \"1:00:00\" }");
     let rows = [
         (ALICE, ["-A", "optics", "-t", "61"], "jobs with a shorter --time"),
         (ALICE, ["-A", "biology", "-t", "60"], "jobs of other users or accounts"),
+        (ALICE, ["-A", "physics", "-t", "60"], "jobs of other users or accounts"),
         (BOB, ["-A", "physics", "-t", "60"], "jobs of other users or accounts"),
     ];
     let barred = rows.map(|(user, options, expected)| (submit_to_n1(&cluster, user, options), expected));
