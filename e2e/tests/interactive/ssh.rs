@@ -111,7 +111,9 @@ fn assert_signals_arrive(account: Account<'_>) {
 /// Runs a shell line like [`Account::sh`]. If that or anything with its output hangs, it fails with a list of processes.
 #[track_caller]
 fn sh_in_time(account: Account<'_>, line: &str) -> String {
-    let line = line.replace('\'', "'\\''");
+    // OpenSSH 9.2 overlooks a SIGTERM that arrives just before it waits for its sockets.
+    let end_ssh = "end_ssh() { kill $! && while kill $! 2> /dev/null; do sleep 0.1; done; }";
+    let line = format!("{end_ssh}; {line}").replace('\'', "'\\''");
     let piped = "{ bash -c \"$0\" 2>&1 >&3 | cat >&2; } 3>&1 | cat";
     account.sh(&format!(
         "timeout {} bash -o pipefail -c '{piped}' '{line}' || {{ ps -eHo pid,stat,wchan:20,args >&2; exit 1; }}",
@@ -164,15 +166,15 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
         ("tar -c tree | ssh gpun-1 'tar -xC /tmp && diff -r tree /tmp/tree' && echo same", "same\n"),
         // Background processes outlive their connection.
         ("ssh gpun-1 'for at in 7001 /tmp/inside; do nohup python3 shout.py $at &> /dev/null & done'", ""),
-        ("ssh -N -L 7002:localhost:7001 gpun-1 & python3 call.py 7002; kill $!", "HELLO\n"),
-        ("ssh -N -L $PWD/near:/tmp/inside gpun-1 & python3 call.py near; kill $!", "HELLO\n"),
+        ("ssh -N -L 7002:localhost:7001 gpun-1 & python3 call.py 7002; end_ssh", "HELLO\n"),
+        ("ssh -N -L $PWD/near:/tmp/inside gpun-1 & python3 call.py near; end_ssh", "HELLO\n"),
         (
             "ssh -R 7003:localhost:7001 -R /tmp/far:localhost:7001 gpun-1 'python3 call.py 7003; python3 call.py /tmp/far'",
             "HELLO\nHELLO\n",
         ),
         (
             "ssh -D 7004 gpun-1 'exec python3 -m http.server 7005 &> /dev/null' & \
-             until curl -sf --socks5-hostname localhost:7004 localhost:7005/tree/below/big -o socks; do sleep 0.1; done; kill $!; cmp socks got && echo same",
+             until curl -sf --socks5-hostname localhost:7004 localhost:7005/tree/below/big -o socks; do sleep 0.1; done; end_ssh; cmp socks got && echo same",
             "same\n",
         ),
         (
@@ -214,7 +216,7 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
 
     // A signal that is sent to the job's steps does not reach the SSH server.
     alice.sh("scancel --full --signal=USR1 2 || true; scancel --signal=USR1 1");
-    assert_eq!(sh_in_time(alice, "ssh -N -L 7006:localhost:7001 gpun-1 & python3 call.py 7006; kill $!"), "HELLO\n");
+    assert_eq!(sh_in_time(alice, "ssh -N -L 7006:localhost:7001 gpun-1 & python3 call.py 7006; end_ssh"), "HELLO\n");
 
     alice.sh("scancel 1 2");
     cluster.wait_clean();
