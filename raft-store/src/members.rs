@@ -15,7 +15,7 @@ use crate::apply::Apply;
 use crate::error::MemberError;
 use crate::handle::Store;
 use crate::network::Member;
-use crate::propose::{LeaseWait, leader_of};
+use crate::propose::{LeaseWait, awaits_majority, leader_of};
 use crate::types::TypeConfig;
 
 impl<A: Apply> Store<A> {
@@ -88,7 +88,7 @@ impl<A: Apply> Store<A> {
         self.inner.raft.trigger().transfer_leader(node_id).await.map_err(stopped)
     }
 
-    /// Calls `request`, and repeats it while the leader waits for its lease.
+    /// Calls `request`, and repeats it while the leader waits for a majority.
     async fn change_membership<F>(&self, request: impl Fn() -> F) -> Result<(), MemberError>
     where
         F: Future<
@@ -116,7 +116,23 @@ fn member_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> M
         RaftError::APIError(
             ClientWriteError::ForwardToLeader(forward) | ClientWriteError::LogEntryDiscarded(forward),
         ) => MemberError::NotLeader { leader: leader_of(&forward) },
+        RaftError::APIError(other) if awaits_majority(&other) => MemberError::NotLeader { leader: None },
         RaftError::APIError(other) => MemberError::Refused(other.to_string()),
         RaftError::Fatal(fatal) => stopped(fatal),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::errors::{ChangeMembershipError, UncommittedLeaderLog};
+
+    use super::*;
+
+    #[test]
+    fn a_change_that_a_new_leader_cannot_make_yet_may_be_repeated() {
+        let leader_log_id = crate::types::LogId::new(crate::types::LeaderId { term: 2, node_id: 2 }, 7);
+        let early = UncommittedLeaderLog { committed: None, leader_log_id };
+        let error = ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(early));
+        assert!(matches!(member_error(RaftError::APIError(error)), MemberError::NotLeader { leader: None }));
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
 use openraft::raft::{WriteOption, WriteResponse};
 use tokio::time::Instant;
 
@@ -164,10 +164,11 @@ impl<A: Apply> Store<A> {
     }
 }
 
-/// Retries a write while the leader has no lease.
+/// Retries a write while the leader waits for a majority.
 ///
 /// A leader refuses writes until a majority has answered it once, and again after a majority has been silent for a
-/// while. The first case lasts some milliseconds, and clients need not notice it.
+/// while. It changes the membership only once the first entry of its term is committed. After an election both last
+/// some milliseconds, and clients need not notice them.
 pub(crate) struct LeaseWait {
     deadline: Instant,
 }
@@ -177,14 +178,21 @@ impl LeaseWait {
         Self { deadline: Instant::now() + config.election_max }
     }
 
-    /// Pauses and returns true if `error` is a missing lease and the deadline has not passed.
+    /// Pauses and returns true if `error` is such a wait and the deadline has not passed.
     pub(crate) async fn wait_to_retry(&self, error: &ClientWriteError<TypeConfig>) -> bool {
-        let ClientWriteError::ForwardToLeader(forward) = error else { return false };
-        if forward.reason != ForwardReason::LeaseExpired || Instant::now() >= self.deadline {
+        if !awaits_majority(error) || Instant::now() >= self.deadline {
             return false;
         }
         tokio::time::sleep(LEASE_RETRY_INTERVAL).await;
         true
+    }
+}
+
+pub(crate) fn awaits_majority(error: &ClientWriteError<TypeConfig>) -> bool {
+    match error {
+        ClientWriteError::ForwardToLeader(forward) => forward.reason == ForwardReason::LeaseExpired,
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => true,
+        _ => false,
     }
 }
 
