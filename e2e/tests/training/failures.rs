@@ -12,7 +12,7 @@ report $$ ',"saved_step":777,"resumed_step":777' > "$work/valid"
 ln -s "$work/valid" link.json
 mkfifo pipe.json
 mkdir folder.json
-{ cat "$work/valid"; printf '%5000s' ''; } > long.json
+{ cat "$work/valid"; printf '%5000s' ''; } > long.tmp && mv long.tmp long.json
 truncate -s 1G huge.json
 head -c 30 "$work/valid" > torn.json
 report 4000000 '' > dead.json
