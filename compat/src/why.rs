@@ -93,7 +93,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         _ => out.push_str(&describe_ended(answer, zone)),
     }
     out.push_str(&describe_past(job));
-    for line in answer.delivery.iter().cloned().chain(training::sentences(answer)) {
+    for line in answer.delivery.iter().cloned().chain(training::sentences(answer, zone)) {
         let _ = write!(out, "\n  {}", printable(&line));
     }
     out.push('\n');

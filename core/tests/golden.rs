@@ -17,6 +17,7 @@ mod handovers;
 mod hooks;
 mod lasting;
 mod local_folders;
+mod maps;
 mod projects;
 mod recurring;
 mod resuming;
@@ -660,6 +661,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, local_folders::commands(&submit)),
         entry(5002, spares::commands()),
         entry(5002, desks::commands(&submit)),
+        entry(5002, maps::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

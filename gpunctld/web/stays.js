@@ -52,7 +52,7 @@ export function staysCard(detail) {
 }
 
 /** A job that is over has no checkpoints, and so no card. @param {JobDetail} detail */
-export function checkpointsCard({ job, stays, checkpoints, training_step }) {
+export function checkpointsCard({ job, stays, checkpoints, last_save }) {
   if (job.is_over || stays.length === 0) return null;
   const kept = table(
     checkpoints,
@@ -65,6 +65,5 @@ export function checkpointsCard({ job, stays, checkpoints, training_step }) {
     },
     "The job has no checkpoint of its memory.",
   );
-  const training = training_step !== null && note(`Its training was last saved at step ${training_step}.`);
-  return card("Checkpoints", kept, training);
+  return card("Checkpoints", kept, last_save !== null && note(last_save));
 }

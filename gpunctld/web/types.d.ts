@@ -275,7 +275,7 @@ why: Array<string>, setup: JobSetup,
 /**
  * The oldest is first.
  */
-stays: Array<Stay>, checkpoints: Array<KeptCheckpoint>, training_step: number | null, has_had_gpus: boolean, gpus: Array<JobGpu>,
+stays: Array<Stay>, checkpoints: Array<KeptCheckpoint>, last_save: string | null, has_had_gpus: boolean, gpus: Array<JobGpu>,
 /**
  * The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
  */

@@ -14,7 +14,7 @@ import types
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from . import _continuation, _fit, _loop, _model_files, _stack
+from . import _continuation, _fit, _loop, _model_files, _own_saves, _stack
 from ._checkpoint import State
 from ._marks import Marker, is_bystander, is_of_program
 from ._messages import TrainingError, guard
@@ -62,9 +62,16 @@ def _iterate(epochs: range, ends_at_break: bool) -> Iterator[int]:
 class _Loader:
     """Gives what a loader carries from one epoch to the next the methods of other objects."""
 
-    def __init__(self, loader: object) -> None:
-        self.state_dict = functools.partial(_loop.capture_loader, loader)
-        self.load_state_dict = functools.partial(_loop.restore_loader, loader)
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**_loop.capture_loader(self._loader), "has workers": self._loader._iterator is not None}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        if saved["has workers"]:
+            _loop.start_workers(self._loader)
+        _loop.restore_loader(self._loader, saved)
 
 
 def _find_holders() -> None:
@@ -92,7 +99,10 @@ def _find_objects() -> tuple[list[Any], list[Any]]:
         if len(items) <= _CONTAINER_ITEMS_MAX:
             found += [each.scaler if is_instance(each, "accelerate", "Accelerator") else each for each in items]
     found = list({id(each): each for each in found}.values())
-    loaders = [each for each in found if isinstance(each, sys.modules["torch"].utils.data.DataLoader)]
+    # timm and others wrap a loader to move its batches to the GPU.
+    wrapped = [getattr(each, "__dict__", {}).get("loader") for each in found if not isinstance(each, type)]
+    candidates = {id(each): each for each in (*found, *wrapped)}.values()
+    loaders = [each for each in candidates if isinstance(each, sys.modules["torch"].utils.data.DataLoader)]
     modules = [each for each in found if is_torch(each, "Module")]
     others = {id(each) for each in loaders} | {id(part) for each in modules for part in list(each.modules())[1:]}
     objects = [each for each in found if id(each) not in others and not isinstance(each, type) and has_state(each)]
@@ -116,11 +126,18 @@ class _EpochLoop(_loop.Loop):
             data = list(map(_loop.describe_data, loaders))
             return {_continuation.OBJECTS: objects.describe(), _continuation.EPOCHS: epochs, "the data": data}
 
-        fit = _fit.begin(_loop.KIND, describe, epochs=epochs)
+        own = _own_saves.loaded
+        fit = _fit.begin(_loop.KIND, describe, 0 if own is None else own.step or 0, epochs)
         return None if fit is None else _EpochLoop(fit, values, objects, epochs)
 
     def __init__(self, fit: _fit.Fit, values: Sequence[Any], objects: Objects, epochs: range) -> None:
+        own, _own_saves.loaded = _own_saves.loaded, None
+        if own is not None and fit.checkpoint is not None and own.is_newer_than(fit.checkpoint.manifest):
+            fit.start_over("")
         super().__init__(fit, values, objects, epochs)
+        self._step = fit.own_step
+        _own_saves.loop = self
+        fit.until_end.callback(setattr, _own_saves, "loop", None)
         fit.until_end.callback(_stack.holders.clear)
         fit.waits_for_saves = True
         fit.follow_names({})
@@ -153,6 +170,9 @@ class _EpochLoop(_loop.Loop):
                 with self._lock:
                     self._is_in_epoch = False
 
+    def finished_epochs(self) -> int:
+        return self._step
+
     def finish(self) -> None:
         self._check()
         super().finish()
@@ -162,7 +182,7 @@ class _EpochLoop(_loop.Loop):
             time.sleep(_REQUEST_POLL_S)
             with self._lock:
                 if self._is_in_epoch and max(self._epoch_s, time.monotonic() - self._epoch_began) > SHORT_EPOCH_S:
-                    self._fit.refuse_leave("it was inside a long epoch, and is saved only between two")
+                    self._fit.refuse_leave("it was asked for inside a long epoch, and is possible only between two")
 
     def _on_optimizer_step(self, optimizer: Any, *_: object) -> None:
         if optimizer not in self._saved_optimizers:

@@ -10,9 +10,21 @@ import contextlib
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
-from . import _continuation, _hooks, _identity, _job, _logs, _ranks, _run_files, _store, _unattached
+from . import (
+    _comparison,
+    _continuation,
+    _hooks,
+    _identity,
+    _job,
+    _logs,
+    _own_saves,
+    _ranks,
+    _run_files,
+    _store,
+    _unattached,
+)
 from ._checkpoint import State
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
@@ -82,6 +94,14 @@ def _warn_of_settings() -> None:
         say_once(f"{named} does not outlive the job's run, so the training is saved in {_job.state_path()}")
 
 
+class _StepsAfterSave(NamedTuple):
+    """The undisturbed steps that a rehearsal takes before it answers `leave`."""
+
+    first: int
+    last: int
+    at_save: _comparison.Samples
+
+
 class Fit:
     """All ranks call the same methods in the same order. One alone may only `close`, `abandon` or `refuse_leave`."""
 
@@ -92,7 +112,7 @@ class Fit:
         # Whether a large save is committed before the training goes on, because the next boundary is far away.
         self.waits_for_saves = False
         self._ranks = ranks
-        self._own_step = own_step
+        self.own_step = own_step
         # What the report says while nothing has failed: that the fit has resumed without something.
         self._lack: str | None = None
         self._saves = Saves(ranks, identity, epochs)
@@ -108,6 +128,12 @@ class Fit:
         self._read_at_once = True
         self._last_boundary: float | None = None
         self._reported_step_ms = 0
+        self._began = time.monotonic()
+        self._after_save: _StepsAfterSave | None = None
+        # The node sends a save as soon as it is reported, and the samples of those steps must go with it.
+        self._unreported: dict[str, Any] = {}
+        self._compared_step: int | None = None
+        self._samples_path = _store.own_file(_store.Store(identity.name).folder, ranks.rank, "samples")
         self.checkpoint, reason = self._saves.choose_checkpoint()
         if self.checkpoint is None:
             self._report_fresh_start(reason)
@@ -171,7 +197,11 @@ class Fit:
         if step == 0:
             # Beside step 0, a reason says why nothing was loaded.
             self._lack = None
-        self._door.report(resumed_step=step, reason=self._lack)
+        if _comparison.is_asked_for() and not (self.checkpoint.finished or self.checkpoint.is_resized):
+            with self._guard():
+                self._compared_step = self._ranks.first(lambda: _comparison.last_step(self._samples_path, step))
+        pending = None if self._compared_step is None else _comparison.PENDING
+        self._door.report(resumed_step=step, reason=self._lack, comparison=pending)
 
     def start_over(self, reason: str) -> None:
         """Forgets `checkpoint`, and says why the training starts without it."""
@@ -192,13 +222,18 @@ class Fit:
             just_loaded = self._last_boundary is None and self.checkpoint is not None and self.checkpoint.step == step
             step_ms = self._note_step_time()
             verdict = self._poll(step_ms, may_be_uneven)
-            if verdict is not None:
+            if self._compared_step is not None and step >= self._compared_step:
+                self._compare(step, capture)
+            if self._after_save is not None:
+                if step >= self._after_save.last:
+                    self._end_steps_after_save(self._after_save, step, capture)
+            elif verdict is not None:
                 self._follow(verdict, step, None if just_loaded else capture)
             self._last_boundary = time.monotonic()
 
     def save(self, step: int, capture: Capture) -> None:
         """Saves without a request. The fit must wait for its saves."""
-        if self.live and self._saves.newest_step() != step:
+        if self.live and self._saves.newest_step() != step and self._after_save is None:
             with self._guard():
                 self._discard_ballot()
                 self._any_leaves = False
@@ -243,7 +278,7 @@ class Fit:
             self.until_end.close()
             if self in live:
                 live.remove(self)
-            self._door.report(**report)
+            self._door.report(**{**self._unreported, **report})
             self._ranks.leave()
 
     @contextlib.contextmanager
@@ -259,14 +294,14 @@ class Fit:
 
     def _report_fresh_start(self, reason: str) -> None:
         if reason:
-            self._say(f"training starts at step {self._own_step}: {reason}")
-        self._door.report(state="training", resumed_step=self._own_step, saved_step=None, reason=reason or None)
+            self._say(f"training starts at step {self.own_step}: {reason}")
+        self._door.report(state="training", resumed_step=self.own_step, saved_step=None, reason=reason or None)
 
     def _say_if_nothing_is_saved(self) -> None:
         """A process cannot tell a folder that was lost from one that no earlier attempt saved to."""
-        if _job.is_restarted() and not self._saves.has_job_saved():
+        if _job.is_restarted() and _own_saves.loaded is None and not self._saves.has_job_saved():
             folder = _job.state_path()
-            say(f"training starts at step {self._own_step}: the job has started again, but has no save in {folder}")
+            say(f"training starts at step {self.own_step}: the job has started again, but has no save in {folder}")
 
     def _announce(self) -> None:
         """The user of `--checkpoint=best` has not chosen this protection, and so may not know of it."""
@@ -345,6 +380,9 @@ class Fit:
         if capture is None:
             self._answer(step, "")
             return
+        if verdict.leave and _comparison.is_asked_for() and self.checkpoint is None:
+            self._begin_steps_after_save(step, capture)
+            return
         # If the job stays after all, no node copies what is in its spool, so the step is saved once more.
         while True:
             failure = self._try_saving(step, lambda: self._save(step, capture, finished=False))
@@ -355,6 +393,46 @@ class Fit:
             self._answer(step, failure)
             if failure or self._saves.spooled is None:
                 return
+
+    def _begin_steps_after_save(self, step: int, capture: Capture) -> None:
+        step_ms = self._reported_step_ms or round((time.monotonic() - self._began) * 1000)
+        self._after_save = _StepsAfterSave(step, step, {})
+        failure = self._try_saving(step, lambda: self._save(step, capture, finished=False))
+        count = min(self._ranks.gather(_comparison.steps_after_save(step_ms, self._unreported.get("save_ms", 0))))
+        if not failure and count and (at_save := self._sample(capture)) is not None:
+            self._after_save = _StepsAfterSave(step, step + count, at_save)
+        else:
+            self._answer_after_steps(step, failure)
+
+    def _end_steps_after_save(self, steps: _StepsAfterSave, step: int, capture: Capture) -> None:
+        if (samples := self._sample(capture)) is not None:
+            self._ranks.each(lambda: _comparison.write(self._samples_path, (steps.first, step), steps.at_save, samples))
+            self._say(f"the steps {steps.first + 1} to {step} are repeated after the move, and compared")
+        self._answer_after_steps(steps.first, "")
+
+    def _answer_after_steps(self, saved_step: int, failure: str) -> None:
+        self._door.report(**self._unreported)
+        self._after_save, self._unreported = None, {}
+        self._answer(saved_step, failure)
+
+    def _compare(self, step: int, capture: Capture) -> None:
+        samples = self._sample(capture) if step == self._compared_step else None
+        self._compared_step = None
+        verdicts = self._ranks.each(lambda: _comparison.of_states(self._samples_path, samples or {}))
+        self._door.report(comparison=_comparison.worst(verdicts))
+
+    def _sample(self, capture: Capture) -> _comparison.Samples | None:
+        """Returns `None` on all ranks if it fails on one."""
+        samples: list[_comparison.Samples] = []
+        self._discard_ballot()
+        try:
+            self._ranks.each(lambda: samples.append(_comparison.sample(capture())))
+        except RanksError:
+            raise
+        except TrainingError as error:
+            self._say(f"cannot compare the training's steps: {error}")
+            return None
+        return samples[0]
 
     def _save_result(self, step: int, capture: Capture) -> None:
         while True:
@@ -390,7 +468,10 @@ class Fit:
         self._commit(finished=finished)
 
     def _commit(self, *, finished: bool = False) -> None:
-        self._door.report(**self._saves.commit(finished=finished))
+        self._unreported = self._saves.commit(finished=finished)
+        if self._after_save is None or finished:
+            self._door.report(**self._unreported)
+            self._unreported = {}
 
     def _answer(self, step: int, failure: str) -> None:
         # The number is read only now: a request that reached this node during the save is answered by that save.

@@ -11,13 +11,12 @@ import dis
 import itertools
 import linecache
 import os
-import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Callable, NamedTuple
 
-from . import _job, _program
+from . import _inputs, _job, _program
 from ._digest import Fingerprint, digest, fingerprint
 from ._ranks import Ranks
 
@@ -33,12 +32,6 @@ _OF_THE_SIZE = (
     "the argument per_device_train_batch_size",
     *(f"${name}" for name in (*_program.TASK_VARIABLES, *_program.RANK_VARIABLES)),
 )
-# The end of the name of an option or argument that says how often or in which batches to evaluate, log or save.
-_REPORTING_SETTING = re.compile(
-    r"(?<![a-z])((eval|val|valid|validation|log|logging|print|save|checkpoint|checkpointing)"
-    r"_(check_)?(steps|interval|every\w*|freq\w*|strategy|total_limit|level|delay|first_step|accumulation_steps)"
-    r"|(eval|val|valid|validation|test)_batch_size)$"
-)
 _SEED = "the seed"
 _CALLER = "the calling code"
 _LIBRARY_FOLDERS = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(__file__) + os.sep)
@@ -51,9 +44,11 @@ class Identity(NamedTuple):
     parts: dict[str, str]
     # For each property that the framework describes, the ranks' fingerprints, or a single one if all match.
     fingerprints: dict[str, list[Fingerprint]]
+    # A digest of the tasks' command lines and settings files without what only evaluates, logs or saves.
+    without_reporting: str = ""
 
     def for_manifest(self) -> dict[str, Any]:
-        of_process = {"allocation": _allocation(), "order": _order_of_arguments()}
+        of_process = {"allocation": _allocation(), "without reporting": self.without_reporting}
         return {"fit": self.name, "parts": self.parts, "traits": self.fingerprints, **of_process}
 
     def has_equal_ranks(self) -> bool:
@@ -82,7 +77,9 @@ def agree(kind: str, describe: Callable[[], Mapping[str, object]], ranks: Ranks)
     counter = min(range(ranks.size), key=lambda rank: programs[rank]["$SLURM_NODEID"])
     number = ranks.each(lambda: _job.count(stem) if ranks.rank == counter else None)[counter]
     fingerprints = {name: _merge_fingerprints(name, shares) for name in shares[0].fingerprints}
-    return Identity(f"{stem}-{number}", parts, fingerprints)
+    merged = _merge_programs(ranks.each(_program.without_reporting))
+    without_reporting = _job.hash_text(repr(sorted(item for item in merged.items() if _holds_settings(item[0]))))
+    return Identity(f"{stem}-{number}", parts, fingerprints, without_reporting)
 
 
 def differences(identity: Identity, manifest: dict[str, Any]) -> list[str]:
@@ -99,19 +96,15 @@ def differences(identity: Identity, manifest: dict[str, Any]) -> list[str]:
         if (len(saved) == len(present) or name == _SEED) and all(map(Fingerprint.matches, saved, present)):
             names.remove(name)
     # A finished fit has been evaluated with its own settings.
-    reporting = set() if manifest["finished"] else set(filter(_is_reporting_setting, names))
-    if any(name.startswith("the option ") for name in reporting) and manifest.get("order") == _order_of_arguments():
-        reporting.add(_program.COMMAND_LINE)
-    return sorted(names - reporting)
+    if not manifest["finished"]:
+        names -= {name for name in names if name.startswith(_program.ARGUMENT_PREFIXES) and _inputs.is_reporting(name)}
+        if manifest.get("without reporting") == identity.without_reporting:
+            names = {name for name in names if not _holds_settings(name)}
+    return sorted(names)
 
 
-def _is_reporting_setting(name: str) -> bool:
-    return name.startswith(_program.ARGUMENT_PREFIXES) and bool(_REPORTING_SETTING.search(name.replace("-", "_")))
-
-
-def _order_of_arguments() -> str:
-    names = [name for name in _program.describe() if name.startswith(_program.ARGUMENT_PREFIXES)]
-    return _job.hash_text(repr([name for name in names if not _is_reporting_setting(name)]))
+def _holds_settings(name: str) -> bool:
+    return name == _program.COMMAND_LINE or name.startswith(_program.FILE_PREFIX)
 
 
 def _allocation() -> list[str]:

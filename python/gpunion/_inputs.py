@@ -22,6 +22,12 @@ _PLACE_NAME = re.compile(
 )
 # Names of variables that say where a program runs if their value is one of the job's hosts.
 _NODE_NAME = re.compile(r"(^|_)(master|head|main|chief|leader|coordinator|server|nodes?|nodename)($|_)", re.IGNORECASE)
+# The end of the name of a setting that says how often or in which batches to evaluate, log or save.
+_REPORTING_SETTING = re.compile(
+    r"(?<![a-z])((eval|val|valid|validation|log|logging|print|save|checkpoint|checkpointing)"
+    r"_(check_)?(steps|interval|every\w*|freq\w*|strategy|total_limit|level|delay|first_step|accumulation_steps)"
+    r"|(eval|val|valid|validation|test)_batch_size)[\"'\s]*$"
+)
 _SETTINGS_SUFFIXES = (".yaml", ".yml", ".json", ".toml")
 _OUTPUT_NAME = re.compile(r"(^|[-_.])(o|out|output|outfile|log|logfile|results?|metrics|stats|history|save)($|[-_.])")
 _SETTINGS_BYTES_MAX = 1 << 16
@@ -30,6 +36,15 @@ _SHOWN_LETTERS_MAX = 40
 
 def is_place_name(name: str) -> bool:
     return _PLACE_NAME.search(name) is not None
+
+
+def is_reporting(name: str) -> bool:
+    return _REPORTING_SETTING.search(name.replace("-", "_")) is not None
+
+
+def only_reports(name: str, text: str) -> bool:
+    """Returns whether a named text is blank, or holds such a setting and no other."""
+    return not text.strip() or (is_reporting(name) and len(re.findall(r"[:=]", text)) <= 1)
 
 
 def steady_arguments(arguments: Sequence[str]) -> list[str]:

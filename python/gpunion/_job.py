@@ -70,7 +70,7 @@ def count(name: str) -> int:
     of its own, because appending is not atomic between the clients of a network file system.
     """
     line = f"{hash_text(name)}\n".encode()
-    path = _attempts_file(f"{attempt() or 0}-{variable('SLURM_NODEID') or 0}")
+    path = attempts_file(f"{attempt() or 0}-{variable('SLURM_NODEID') or 0}")
     with open(path, "a+b", buffering=0) as file:
         file.write(line)
         end = file.tell()
@@ -79,13 +79,13 @@ def count(name: str) -> int:
 
 def remember(proposals: Mapping[str, str]) -> dict[str, str]:
     """Returns for each name the first line that this task has proposed for it, in any attempt."""
-    path = _attempts_file(f"notes-{variable('SLURM_NODEID') or 0}")
+    path = attempts_file(f"notes-{variable('SLURM_NODEID') or 0}")
     return _remember(proposals, variable("SLURM_PROCID"), path, glob.escape(path))
 
 
 def remember_in_job(proposals: Mapping[str, str]) -> dict[str, str]:
     """Is like `remember` for all tasks together. Nodes that propose at the same time must propose the same."""
-    stem = _attempts_file("shared-")
+    stem = attempts_file("shared-")
     return _remember(proposals, "", f"{stem}{variable('SLURM_NODEID') or 0}", f"{glob.escape(stem)}*")
 
 
@@ -113,7 +113,7 @@ def _read_notes(paths: str) -> dict[str, str]:
 
 def settle(name: str, proposal: str) -> str:
     """Returns the first word that a process on any node has proposed for `name`, in this attempt."""
-    folder = _attempts_file(f"{attempt() or 0}-{hash_text(name)}")
+    folder = attempts_file(f"{attempt() or 0}-{hash_text(name)}")
     own = f"{folder}-{os.urandom(8).hex()}.part"
     os.mkdir(own)
     os.close(os.open(os.path.join(own, proposal), os.O_CREAT | os.O_WRONLY, 0o600))
@@ -134,7 +134,7 @@ def is_first_in_attempt(name: str) -> bool:
 
 def is_first_in_job(name: str) -> bool:
     try:
-        os.mkdir(_attempts_file(name))
+        os.mkdir(attempts_file(name))
     except FileExistsError:
         return False
     return True
@@ -168,7 +168,7 @@ def _commands(path: str) -> str:
 
 def has_former_rules() -> bool:
     """Returns whether an earlier release has begun the job, which then keeps that release's names and seeds."""
-    return not os.path.exists(_attempts_file(_RULES_MARK))
+    return not os.path.exists(attempts_file(_RULES_MARK))
 
 
 def is_restarted() -> bool:
@@ -185,7 +185,7 @@ def attempt_start() -> int:
 
 def first_start() -> int:
     """Returns when the first attempt that used the package began, in seconds since 1970."""
-    path = _attempts_file("start")
+    path = attempts_file("start")
     if not os.path.exists(path) or os.path.getsize(path) == 0:
         with open(path, "a", encoding="ascii") as file:
             file.write(f"{attempt_start()}\n")
@@ -193,7 +193,8 @@ def first_start() -> int:
         return int(file.readline())
 
 
-def _attempts_file(name: str) -> str:
+def attempts_file(name: str) -> str:
+    """Returns the path of a small file that all attempts of the job share."""
     folder = os.path.join(state_folder(), _ATTEMPTS)
     os.makedirs(folder, exist_ok=True)
     stem = os.path.join(folder, f"{key()}-")

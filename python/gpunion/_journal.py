@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from . import _fit, _gpus, _identity, _job, _program, _room, _store
 from ._door import Door, note_unfinished_fit
@@ -24,6 +24,7 @@ _LENGTH_BYTES = 8
 BUFFER_BYTES = 32 << 20
 _INTERVAL_S = 300.0
 _POLL_S = 0.05
+_PROGRESS_INTERVAL_S = 2.0
 
 
 class _Save(NamedTuple):
@@ -34,8 +35,10 @@ class _Save(NamedTuple):
 
 
 class Journal:
-    def __init__(self, identity: _identity.Identity) -> None:
+    def __init__(self, identity: _identity.Identity, progress: Callable[[int], dict[str, Any]]) -> None:
+        """`progress` gets the number of saved results, and returns keys for the report. A thread calls it."""
         self.is_live = True
+        self._progress = progress
         self._identity = identity
         self._store = _store.Store(identity.name)
         self._door = Door(identity.name, 0, 1)
@@ -106,7 +109,11 @@ class Journal:
                 say_once(f"this map's results are not saved from item {self._saved_step()} on: {reason}")
             elif not finished:
                 note_unfinished_fit()
-            self._door.report(state="declined" if reason else "done", request=None, reason=reason or None)
+            self.report(state="declined" if reason else "done", request=None, reason=reason or None)
+
+    def report(self, **changes: object) -> None:
+        with self._lock:
+            self._door.report(**self._progress(self.step), **changes)
 
     def _saved_step(self) -> int:
         return self._saves[-1].step if self._saves else 0
@@ -138,7 +145,7 @@ class Journal:
     def _report_start(self, reason: str) -> None:
         # Beside a later step, a reason would say that the state is incomplete.
         shown = reason if reason and not self.step else None
-        self._door.report(state="training", resumed_step=self.step, saved_step=self.step or None, reason=shown)
+        self.report(state="training", resumed_step=self.step, saved_step=self.step or None, reason=shown)
 
     def _save(self, *, finished: bool) -> None:
         started = time.monotonic()
@@ -171,9 +178,13 @@ class Journal:
 
     def _keep_answering(self) -> None:
         answered = 0
+        reported_at = time.monotonic()
         while not self._closed.wait(_POLL_S):
             with self._lock, contextlib.suppress(OSError):
                 if self.is_live:
+                    if time.monotonic() - reported_at >= _PROGRESS_INTERVAL_S:
+                        reported_at = time.monotonic()
+                        self.report()
                     self._door.keep_report()
                     if self._door.request().number not in (0, answered):
                         answered = self._answer()

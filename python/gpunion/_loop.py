@@ -93,7 +93,7 @@ class Loop:
     def epochs(self) -> Iterator[int]:
         self._load()
         # An epoch without batches, as in training on the full data, is one step.
-        is_step = self._step > 0 and self._saved is None
+        is_step = self._fit.checkpoint is not None and self._step > 0 and self._saved is None
         while self._index < len(self._epochs):
             if is_step:
                 self._boundary(None)
@@ -190,9 +190,7 @@ class Loop:
         if self._saved is not None:
             self._first_loaders.append((loader, capture_loader(loader)))
         if _place.has_persistent_workers(loader) and (self._saved is None or self._saved["pass"] != number):
-            # Only a loader's first iterator draws a seed for persistent workers, and an earlier attempt drew it.
-            with _generators.preserved(self._generators):
-                next(iter(loader), None)
+            start_workers(loader, self._generators)
         restore_loader(loader, saved)
 
     def _iterate(self, current: _Pass, iterator: Iterator[Any]) -> Iterator[Any]:
@@ -391,6 +389,12 @@ def capture_loader(loader: object) -> dict[str, Any]:
     generators = [_generators.get_state(generator) for generator in _generators.of_loader(loader)]
     iteration = getattr(loader, "iteration", None) if hasattr(loader, "set_epoch") else None
     return {"generators": generators, "iteration": iteration}
+
+
+def start_workers(loader: Any, generators: Sequence[Any] = ()) -> None:
+    """Only a loader's first iterator draws a seed for persistent workers, and an earlier attempt drew it."""
+    with _generators.preserved(generators):
+        next(iter(loader), None)
 
 
 def restore_loader(loader: Any, saved: dict[str, Any]) -> None:

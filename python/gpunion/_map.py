@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, NamedTuple
 
-from . import _fit, _folders, _generators, _gpus, _identity, _job, _stack, _writers
+from . import _comparison, _digest, _fit, _folders, _generators, _gpus, _identity, _job, _stack, _writers
 from ._function import Function
 from ._journal import KIND, Journal
 from ._messages import TrainingError, explain, say, say_once
@@ -27,6 +27,8 @@ from ._tensors import fingerprint, is_dense
 # The variables are compared so seldom that it takes at most this part of the time.
 _CHECKING_SHARE = 1 / 300
 _UNCHECKED_BYTES_MAX = 8 << 20
+# A rehearsal computes this many of the last saved batches again.
+_COMPARED_BATCHES = 3
 
 # The flags with which files were opened for writing since this was last emptied, by their paths.
 _opened: dict[str, int] = {}
@@ -39,6 +41,28 @@ class _Record(NamedTuple):
     generators: dict[str, Any]
     # The size of each file in the working folder that the call has written.
     files: dict[str, int]
+
+
+class _Progress:
+    def __init__(self, total: int | None) -> None:
+        self.replayed = 0
+        self.comparison: str | None = None
+        self._total = total
+        self._started: float | None = None
+        # The items that this attempt has computed, and the time that they have taken with the loop's own work.
+        self._computed = (0, 0.0)
+
+    def add(self, count: int, started: float) -> None:
+        self._started = self._started or started
+        self._computed = (self._computed[0] + count, time.monotonic() - self._started)
+
+    def keys(self, saved: int) -> dict[str, Any]:
+        count, took_s = self._computed
+        done = max(saved, self.replayed + count)
+        left_s = round(max(self._total - done, 0) * took_s / count) if self._total is not None and count else None
+        is_pending = _comparison.is_asked_for() and self.replayed < saved and not count
+        comparison = _comparison.PENDING if is_pending else self.comparison
+        return {"items_done": done, "items_total": self._total, "items_left_s": left_s, "comparison": comparison}
 
 
 def pairs(function: Callable[[Any], Any], items: Iterable[Any], batch: int | None) -> Iterator[tuple[Any, Any]]:
@@ -54,7 +78,7 @@ def pairs(function: Callable[[Any], Any], items: Iterable[Any], batch: int | Non
         return results
 
     iterator = iter(items)
-    run = _Run.begin(function, batch)
+    run = _Run.begin(function, items, batch)
     is_finished = False
     try:
         while chunk := list(itertools.islice(iterator, batch or 1)):
@@ -70,7 +94,7 @@ def pairs(function: Callable[[Any], Any], items: Iterable[Any], batch: int | Non
 
 class _Run:
     @staticmethod
-    def begin(function: Callable[[Any], Any], batch: int | None) -> _Run | None:
+    def begin(function: Callable[[Any], Any], items: Iterable[Any], batch: int | None) -> _Run | None:
         if not _job.active():
             return None
         if _fit.live:
@@ -79,16 +103,18 @@ class _Run:
         try:
             reached = Function(function)
             identity = _identity.agree(KIND, lambda: {**reached.describe(), _identity.BATCH_SIZE: batch}, Ranks())
-            return _Run(reached, Journal(identity))
+            progress = _Progress(_digest.length(items))
+            return _Run(reached, Journal(identity, progress.keys), progress)
         except Exception as error:  # noqa: BLE001
             _fit.decline(KIND, explain(error), "map")
             return None
 
-    def __init__(self, function: Function, journal: Journal) -> None:
+    def __init__(self, function: Function, journal: Journal, progress: _Progress) -> None:
+        self._progress = progress
+        self._is_rehearsal = _comparison.is_asked_for()
         self._function = function
         self._journal = journal
         self._saved: Iterator[bytes] | None = journal.records()
-        self._replayed = 0
         self._numpy_reader = _generators.NumpyReader()
         # The records since the variables were last compared, and their numbers of results and bytes.
         self._unchecked: list[bytes] = []
@@ -100,18 +126,24 @@ class _Run:
         _opened.update((writer.path, os.O_APPEND) for writer in _writers.of_this_process() if writer.appends)
 
     def results(self, chunk: list[Any], compute: Callable[[list[Any]], Any]) -> Any:
+        record = None
         with self._guard():
             if self._journal.is_live:
                 self._warn_of_appending()
                 digest = _digest_of(chunk)
-                if (record := self._replay(digest)) is not None:
-                    self._replayed += len(chunk)
-                    return record.results
-                generators = self._capture_generators()
-                collectives = _count_collectives()
+                record = self._next_record(digest)
+                if record is None:
+                    generators = self._capture_generators()
+                    collectives = _count_collectives()
+                elif not self._is_compared(chunk):
+                    return self._replay(record, len(chunk))
+        started = time.monotonic()
         results = compute(chunk)
         with self._guard():
-            if self._journal.is_live:
+            if record is not None:
+                self._compare(record, results)
+            elif self._journal.is_live:
+                self._progress.add(len(chunk), started)
                 if _count_collectives() != collectives:
                     raise TrainingError("its function communicates with other ranks; do that in the loop")
                 after = self._capture_generators()
@@ -134,23 +166,37 @@ class _Run:
         except Exception as error:  # noqa: BLE001
             self._journal.close(finished=False, reason=explain(error))
 
-    def _replay(self, digest: bytes) -> _Record | None:
+    def _is_compared(self, chunk: list[Any]) -> bool:
+        return self._is_rehearsal and self._journal.step - self._progress.replayed <= _COMPARED_BATCHES * len(chunk)
+
+    def _compare(self, record: _Record, results: Any) -> None:
+        self._take_opened()
+        verdict = _comparison.of_results(record.results, results)
+        self._progress.comparison = _comparison.worst([self._progress.comparison, verdict])
+        self._progress.replayed += len(results)
+        self._journal.report()
+
+    def _replay(self, record: _Record, count: int) -> Any:
+        if record.generators:
+            _generators.restore({**self._capture_generators(), **record.generators}, self._function.generators)
+        self._progress.replayed += count
+        return record.results
+
+    def _next_record(self, digest: bytes) -> _Record | None:
         saved = None if self._saved is None else next(self._saved, None)
         if saved is not None:
             record = _Record(*pickle.loads(saved))
             lost = [path for path, size in record.files.items() if _size(path) < size]
             if record.items == digest and not lost:
-                if record.generators:
-                    _generators.restore({**self._capture_generators(), **record.generators}, self._function.generators)
                 return record
             reason = f"{lost[0]} has lost what the function wrote" if lost else "the saved results are for other items"
-            self._journal.forget_rest(self._replayed, reason)
+            self._journal.forget_rest(self._progress.replayed, reason)
         self._end_replay()
         return None
 
     def _end_replay(self) -> None:
-        if self._saved is not None and self._replayed:
-            say(f"the map's first {self._replayed} results are those of an earlier start, and took no time in this one")
+        if self._saved is not None and (replayed := self._progress.replayed):
+            say(f"the map's first {replayed} results are those of an earlier start, and took no time in this one")
         self._saved = None
 
     def _add(self, record: bytes, count: int) -> None:

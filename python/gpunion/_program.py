@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import itertools
 import os
@@ -18,6 +19,7 @@ from ._inputs import is_place_name as is_place_name  # noqa: PLC0414
 COMMAND_LINE = "the command line"
 # The names of the parts that single arguments have besides `COMMAND_LINE`.
 ARGUMENT_PREFIXES = ("the option ", "the argument ")
+FILE_PREFIX = "the file "
 TASK_VARIABLES = ("SLURM_NODEID", "SLURM_PROCID")
 RANK_VARIABLES = ("RANK", "LOCAL_RANK")
 
@@ -33,13 +35,31 @@ class _Description(NamedTuple):
     # What stands for the attempt's words where a framework's settings repeat them.
     placeholders: dict[str, str]
     run_names: dict[str, str]
+    without_reporting: dict[str, str]
 
 
 @functools.lru_cache(maxsize=None)
 def describe() -> dict[str, str]:
     """Returns a digest of each property of the program, by a name for messages. The first result stays."""
-    tasks = {f"${name}": _job.variable(name) for name in (*TASK_VARIABLES, *RANK_VARIABLES)}
-    return {name: _job.hash_text(text) for name, text in {**_description().parts, **tasks}.items()}
+    return _digests(_description().parts)
+
+
+def without_reporting() -> dict[str, str]:
+    """Is like `describe`, without the settings that only say how often to evaluate, log or save."""
+    return _digests(_description().without_reporting)
+
+
+def for_all_ranks(digests: Mapping[str, str]) -> str:
+    """Returns a description as a text, without what tells the ranks and tasks apart."""
+    return repr(sorted(item for item in digests.items() if item[0] not in _places()))
+
+
+def _places() -> dict[str, str]:
+    return {f"${name}": _job.variable(name) for name in (*TASK_VARIABLES, *RANK_VARIABLES)}
+
+
+def _digests(parts: Mapping[str, str]) -> dict[str, str]:
+    return {name: _job.hash_text(text) for name, text in {**parts, **_places()}.items()}
 
 
 def steady(text: str) -> str:
@@ -95,7 +115,11 @@ def _description() -> _Description:
     arguments = [flag for flag in flags if flag != "-u"] + arguments[len(flags) :]
     inputs = _Inputs(arguments, {name: variables[name] for name in variables if not _MACHINE_VARIABLE.fullmatch(name)})
     words = _attempt_words.find(inputs.named_texts())
-    parts = inputs.parts(lambda name, text: _attempt_words.replace(text, words[name, text]))
+
+    def read(name: str, text: str) -> str:
+        return _attempt_words.replace(text, words[name, text])
+
+    parts = inputs.parts(read)
     form = f"{slot()} {sorted(parts.items())}"
     found = sorted(item for each in words.values() for item in each.items())
     stamps = [word for word, stand_in in found if stand_in in (HOST, TIME)]
@@ -106,7 +130,8 @@ def _description() -> _Description:
         parts["the size of its launch"] = repr(sizes)
     # A size or a job's ID alone is a number that settings and data may hold for other reasons.
     repeated = [(word, stand_in) for word, stand_in in found if stand_in == TIME or not word.isdecimal()]
-    return _Description(parts, {_without_dates(word): stand_in for word, stand_in in repeated}, _run_names(words))
+    placeholders = {_without_dates(word): stand_in for word, stand_in in repeated}
+    return _Description(parts, placeholders, _run_names(words), inputs.without_reporting().parts(read))
 
 
 def _run_names(words: Mapping[tuple[str, str], Mapping[str, str]]) -> dict[str, str]:
@@ -142,7 +167,7 @@ def _former_description(inputs: _Inputs) -> _Description:
             text = _stamps.replace(text, {_job.variable("SLURM_JOB_ID"): _job.origin()})
         return _stamps.replace(_without_dates(text), placeholders)
 
-    return _Description(inputs.parts(read), placeholders, {})
+    return _Description(inputs.parts(read), placeholders, {}, inputs.without_reporting().parts(read))
 
 
 class _Inputs:
@@ -153,6 +178,17 @@ class _Inputs:
         self._variables = variables
         self._folder = os.getcwd()
         self._files = {path: _inputs.settings(path) for path in _inputs.settings_files(arguments)}
+
+    def without_reporting(self) -> _Inputs:
+        def kept(texts: list[tuple[str, str]]) -> list[tuple[str, str]]:
+            # An option whose value follows it has no name itself.
+            named = [(name or (text if text.startswith("-") else ""), text) for name, text in texts]
+            return [pair for pair, (name, text) in zip(texts, named) if not _inputs.only_reports(name, text)]
+
+        rest = copy.copy(self)
+        rest.arguments = kept(self.arguments)
+        rest._files = {path: kept(entries) for path, entries in self._files.items()}
+        return rest
 
     def named_texts(self) -> list[tuple[str, str]]:
         paths = [("", path) for path in (self._folder, *self._files)]
@@ -174,7 +210,7 @@ class _Inputs:
             **{f"${name}": counted(name, value) for name, value in self._variables.items()},
         }
         for path, entries in self._files.items():
-            parts[f"the file {counted('', path)}"] = repr([counted(*entry) for entry in entries]) if entries else ""
+            parts[FILE_PREFIX + counted("", path)] = repr([counted(*entry) for entry in entries]) if entries else ""
         return parts
 
 

@@ -18,6 +18,10 @@ _COUNT = re.compile(r"epochs\b|\b(n|num|max|total|end)_?epoch\b", re.IGNORECASE)
 _RANGES = ("range", "trange")
 # The script's name for `_epochs`.
 _FUNCTION = "__gpunion_epochs__"
+# The script's name for `_watched`, and the methods that it is given.
+_WATCHER = "__gpunion_watched__"
+_SAVING = {"save_state", "load_state"}
+_PARSING = {"parse_args", "parse_known_args"}
 
 
 def run(path: str) -> None:
@@ -27,7 +31,7 @@ def run(path: str) -> None:
     if _job.active():
         _attach(tree, path)
     main = sys.modules["__main__"] = types.ModuleType("__main__")
-    vars(main).update({"__file__": path, _FUNCTION: _epochs})
+    vars(main).update({"__file__": path, _FUNCTION: _epochs, _WATCHER: _watched})
     sys.path[0] = os.path.dirname(os.path.realpath(path))
     exec(compile(tree, path, "exec", dont_inherit=True), vars(main))  # noqa: S102
 
@@ -39,8 +43,13 @@ def _attach(tree: ast.AST, path: str) -> None:
         # A finished loop is empty in a later attempt. That equals a `break` only if the same code follows both.
         may_break = not loop.orelse and not any(isinstance(each, ast.Return) for each in ast.walk(loop))
         call.keywords = [ast.keyword("ends_at_break", ast.Constant(may_break))]
+    calls = [each for each in ast.walk(tree) if isinstance(each, ast.Call) and isinstance(each.func, ast.Attribute)]
+    saves_itself = _SAVING.issubset(map(_callee, calls))
+    for call in calls:
+        if saves_itself and _callee(call) in _SAVING | _PARSING:
+            call.func = ast.copy_location(ast.Call(ast.Name(_WATCHER, ast.Load()), [call.func], []), call.func)
     ast.fix_missing_locations(tree)
-    if not loops and _job.variable("RANK") in ("", "0"):
+    if not (loops or saves_itself) and _job.variable("RANK") in ("", "0"):
         from ._messages import say
 
         say(f"{path} has no loop like `for epoch in range(...)`, so it runs as without -m gpunion")
@@ -50,6 +59,12 @@ def _epochs(*arguments: int, ends_at_break: bool) -> Iterable[int]:
     from ._epochs import attached
 
     return attached(range(*arguments), ends_at_break)
+
+
+def _watched(method: object) -> object:
+    from ._own_saves import watched
+
+    return watched(method)
 
 
 def script_in_loop(frames: Iterable[types.FrameType]) -> str | None:

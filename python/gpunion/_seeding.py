@@ -81,12 +81,16 @@ def _spans_launchers() -> bool:
 
 def _rank_key() -> str:
     """Returns a key that belongs to this rank, whichever task runs it and however many ranks there are."""
-    places = {f"${name}" for name in (*_program.TASK_VARIABLES, *_program.RANK_VARIABLES)}
-    program = repr(sorted(item for item in _program.describe().items() if item[0] not in places))
-    number = _job.count(f"{program} {_program.slot()}")
-    own = _job.hash_text(f"{program} {_first_task_of_launch()} {number}")
-    shared = _job.remember_in_job({own: _first_key_of_launch(own) if _spans_launchers() else own})[own]
+    own = _key_of_launch(_program.for_all_ranks(_program.describe()))
+    # A command that no attempt has run takes the key of one that only evaluated, logged or saved at other intervals.
+    similar = _key_of_launch(f"without reporting {_program.for_all_ranks(_program.without_reporting())}")
+    proposal = _job.remember_in_job({similar: _first_key_of_launch(own) if _spans_launchers() else own})[similar]
+    shared = _job.remember_in_job({own: proposal})[own]
     return _job.hash_text(f"{shared} {_job.variable('RANK') or _job.variable('LOCAL_RANK') or 0}")
+
+
+def _key_of_launch(program: str) -> str:
+    return _job.hash_text(f"{program} {_first_task_of_launch()} {_job.count(f'{program} {_program.slot()}')}")
 
 
 def _first_task_of_launch() -> int:

@@ -31,7 +31,7 @@ TESTED_VERSIONS = ("8.3", "8.4")
 
 _KIND = "ultralytics"
 _NEEDED_NAMES = ("_do_train", "run_callbacks", "final_eval", "_close_dataloader_mosaic")
-_LOOP_VARIABLES = {"i", "nb", "last_opt_step"}
+_LOOP_VARIABLES = ("i", "nb", "last_opt_step")
 # Arguments that depend on the machine or on the attempt, or that change no step.
 _PASSING_ARGUMENT = re.compile(
     r"device|workers|cache|amp|half|compile|channels_last|batch|name|exist_ok|save.*|plots|verbose|val|conf|iou|max_det"
@@ -48,7 +48,7 @@ def attach(module: Any) -> None:
     train = trainer_class.train
     version = sys.modules["ultralytics"].__version__
     missing = _versions.missing_names(trainer_class, _NEEDED_NAMES)
-    missing = missing or sorted(_LOOP_VARIABLES.difference(trainer_class._do_train.__code__.co_varnames))
+    missing = missing or _versions.missing_variables(trainer_class._do_train, _LOOP_VARIABLES)
     verdict = _versions.judge("ultralytics", version, TESTED_VERSIONS, missing)
 
     @functools.wraps(train)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class Verdict(NamedTuple):
@@ -15,6 +15,11 @@ class Verdict(NamedTuple):
 
 def missing_names(owner: object, names: Sequence[str]) -> list[str]:
     return [name for name in names if not hasattr(owner, name)]
+
+
+def missing_variables(function: Any, names: Sequence[str]) -> list[str]:
+    """A variable that an inner function or a comprehension uses is not among `co_varnames`."""
+    return [name for name in names if name not in (*function.__code__.co_varnames, *function.__code__.co_cellvars)]
 
 
 def judge(framework: str, version: str, tested: Sequence[str], missing: Sequence[str] = ()) -> Verdict:

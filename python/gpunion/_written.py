@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _job, _model_files
+from . import _job, _model_files, _own_saves
 from ._patches import replaced
 
 _OTHERS_MAX = 32
@@ -60,7 +60,7 @@ class WrittenFiles:
 
     def _note(self, name: Any, *, is_model: bool) -> None:
         path = os.path.abspath(os.fsdecode(name))
-        if path.startswith(self._own_folders):
+        if path.startswith(self._own_folders) or _own_saves.is_saving:
             return
         if is_model:
             self._all_models.add(path)

@@ -79,6 +79,24 @@ def test_a_setting_of_evaluation_or_logging_keeps_the_save(node, launch, first, 
     assert node.report()["resumed_step"] == step
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "step"),
+    [
+        ("lr: 1\neval_steps: 5\n", "lr: 1\r\neval_steps : 9\r\n\r\nsave_steps: 1", 5),
+        ('{"lr": 1,\n "log-interval": 5\n}', '{"lr": 1\n}', 5),
+        ("lr: 1\neval_steps: 5\n", "lr: 2\neval_steps: 9\n", 0),
+        ("{eval_steps: 5 lr: 1}", "{eval_steps: 5 lr: 2}", 0),
+        ("eval_steps:\n  - 5\n", "eval_steps:\n  - 9\n", 0),
+    ],
+)
+def test_such_a_setting_keeps_the_save_also_in_a_file(node, launch, first, second, step):
+    training = leaving_after(node, 5)
+    for text in (first, second):
+        (node.folder / "run.yaml").write_text(text)
+        launch(training, "--config run.yaml")
+    assert node.report()["resumed_step"] == step
+
+
 def test_a_setting_that_repeats_the_host_name_does_not_count(launch):
     digests = [launch(lambda host=host: _digest.digest(f"out/{host}"), f"-o {host}", host) for host in ("n1", "n2")]
     assert digests[0] == digests[1]

@@ -47,6 +47,15 @@ def test_seeds_differ_between_runs_ranks_and_jobs_and_repeat_in_the_next_attempt
     assert len({*first, *others}) == 4
 
 
+def test_a_seed_outlasts_another_interval_of_evaluation(node, python):
+    first = [python("-c", DRAW, "--eval_steps", steps) for steps in ("1", "2")]
+    node.attempts += 1
+    assert python("-c", DRAW, "--eval_steps", "2") == first[1] != first[0]
+    node.attempts += 1
+    assert python("-c", DRAW, "--eval_steps=3") == first[0]
+    assert python("-c", DRAW, "--eval_steps", "1", "--lr", "1") not in first
+
+
 def test_a_rank_has_its_seed_whichever_task_runs_it(node, python):
     def launch(ranks, port, first_task=0):
         drawn = {}

@@ -14,6 +14,9 @@ use crate::people::Person;
 /// The `PATH` of a job that does not inherit the caller's.
 const LOGIN_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/games:/usr/games";
 
+/// Tells a job's trainings to compare their steps after the move with those before it.
+const REHEARSAL_VARIABLE: &[u8] = b"GPUN_TRAINING_REHEARSAL";
+
 /// For each MPI launcher, the variable with its options for srun, and any that chooses between srun and `ssh`.
 const MPI_LAUNCHER_VARIABLES: [(&str, Option<&str>); 4] = [
     ("OMPI_MCA_plm_slurm_args", None),
@@ -71,6 +74,10 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
     variables.retain(|(name, _)| name != b"SLURM_TRES_PER_TASK");
     variables.retain(|(name, _)| !added.iter().any(|(added_name, _)| added_name.as_bytes() == name));
     variables.extend(added.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value.into_bytes())));
+    variables.retain(|(name, _)| name != REHEARSAL_VARIABLE);
+    if submission.spec.is_rehearsal {
+        variables.push((REHEARSAL_VARIABLE.to_vec(), b"1".to_vec()));
+    }
     add_mpi_defaults(&mut variables);
     serialize(&variables)
 }

@@ -9,7 +9,9 @@ use gpun_core::{
     partition::Partition,
     run::Run,
     spec::{JobSpec, MemoryRequest},
-    training::{JobTraining, MovedTraining, PartTraining, ProblemKind, TrainingProblem, TrainingSave},
+    training::{
+        FitKind, JobTraining, MapProgress, MovedTraining, PartTraining, ProblemKind, TrainingProblem, TrainingSave,
+    },
     view::JobView,
 };
 
@@ -301,8 +303,10 @@ fn running_job(checkpoint: CheckpointOptions) -> Job {
 /// Returns the explanation of a running job whose only node has sent `report`.
 fn explain_training(report: Option<PartTraining>) -> String {
     let saved = report.as_ref().and_then(|part| part.saved);
+    let kind =
+        if report.as_ref().is_some_and(|part| part.progress.is_some()) { FitKind::Map } else { FitKind::Training };
     let parts = report.into_iter().map(|part| ((JobId(1), NodeId(1)), part)).collect();
-    let training = Some(Box::new(JobTraining { saved, parts, ..JobTraining::default() }));
+    let training = Some(Box::new(JobTraining { saved, parts, kind, ..JobTraining::default() }));
     let options = CheckpointOptions { training: true, ..CheckpointOptions::default() };
     sentences(&answer(Job { training, ..running_job(options) }), &TimeZone::UTC)
 }
@@ -316,8 +320,18 @@ fn a_training_is_described_by_what_it_has_answered() {
     let live = PartTraining { live_fits: 1, resumed_step: Some(0), ..PartTraining::default() };
     let saved = Some(TrainingSave { step: 12, fits: 1, took_ms: 20_000, ..TrainingSave::default() });
     let declined = PartTraining { problem: Some(problem(ProblemKind::Declined)), ..PartTraining::default() };
+    let map = |total, left_s| {
+        Some(PartTraining { saved, progress: Some(MapProgress::new(50, total, left_s)), ..live.clone() })
+    };
     // Each row has a report, a text that the explanation has, and one that it lacks.
     let rows = [
+        (
+            map(Some(200), Some(90)),
+            "200 items (25 %) at 1970-01-01T00:00:00, and is expected to end at 1970-01-01T00:01:30.",
+            "training",
+        ),
+        (map(None, None), "had finished 50 items at", "expected"),
+        (map(Some(0), Some(u64::MAX)), "Its map was last saved at item 12.", "expected"),
         (None, "No training has reported", "asked to save"),
         (Some(live.clone()), "has no save yet", "at step"),
         (Some(PartTraining { resumed_step: Some(7), ..live.clone() }), "resumed at step 7.", "No training"),

@@ -9,11 +9,13 @@ use gpun_core::{
     node::Node,
     partition::Partition,
     savable::Unsavable,
-    training::{ProblemKind, RESUMABLE_DAYS, TrainingProblem, TrainingSave},
+    training::{FitKind, MapProgress, ProblemKind, RESUMABLE_DAYS, TrainingProblem, TrainingSave},
     view::WhyView,
 };
 
-use super::{own_files::OWN_OPTION, rounded_span};
+use jiff::tz::TimeZone;
+
+use super::{FAR_S, clock, own_files::OWN_OPTION, rounded_span};
 use crate::text::jobid::shown_id;
 
 /// The time that an owner's drain allows by default.
@@ -24,34 +26,38 @@ const SIZES_NAMED_MAX: usize = 5;
 const NO_REPORT: &str = "No training has reported so far, so none can be saved. If it trains already, check that a \
     plain loop calls gpunion.resume or runs under python -m gpunion, and that PYTHONPATH still has /.gpun/python.";
 
-const NOT_YET_RESUMED: &str = "Its training has not yet resumed in this run.";
-
-const SAVE_NOT_FOUND: &str = "Its training began at step 0 although a save was reported. Check that the folder of the \
-    saves is shared by all nodes, and that the script does not remove it; GPUN_TRAINING_STATE names another.";
+const SAVE_NOT_FOUND: &str = "although a save was reported. Check that the folder of the saves is shared by all nodes, \
+    and that the script does not remove it; GPUN_TRAINING_STATE names another.";
 
 /// Returns the sentences about a job's training, one for each line. They may contain the job's own words.
-pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
+pub(super) fn sentences(answer: &WhyView, zone: &TimeZone) -> Vec<String> {
     let job = &answer.job.job;
-    let mut lines = if job.is_known_training() { of_training(answer) } else { Vec::from_iter(advice(answer)) };
+    let mut lines = if job.is_known_training() { of_training(answer, zone) } else { Vec::from_iter(advice(answer)) };
     lines.extend(super::own_files::sentences(job));
     lines
 }
 
-fn of_training(answer: &WhyView) -> Vec<String> {
+fn of_training(answer: &WhyView, zone: &TimeZone) -> Vec<String> {
     let job = &answer.job.job;
+    let kind = job.fit_kind();
     let mut lines = Vec::new();
     if let Some(why) = job.moved.as_ref().and_then(|moved| moved.training.as_ref()?.why_unsaved.as_ref()) {
         lines.push(with_reason("The last save before that move failed", why));
     }
     match job.state {
-        JobState::Running | JobState::Suspended => lines.extend(of_running_job(answer)),
+        JobState::Running | JobState::Suspended => {
+            let progress = job.map_progress().filter(|_| job.has_live_fit());
+            lines.extend(progress.map(|progress| progress_sentence(progress, job.state == JobState::Running, zone)));
+            lines.extend(of_running_job(answer));
+        }
         JobState::Completed if !job.is_resumable() => {}
         // The sentence about the move names the save.
         JobState::Pending if has_started_again(job) => {}
-        JobState::Pending => lines.extend(job.training_save().map(last_save)),
+        JobState::Pending => lines.extend(last_save_of(job)),
         _ => {
-            lines.extend(job.training_save().map(last_save));
-            lines.extend(job.training_status().and_then(|status| status.problem).map(problem_sentence));
+            lines.extend(last_save_of(job));
+            let problem = job.training_status().and_then(|status| status.problem);
+            lines.extend(problem.map(|problem| problem_sentence(kind, problem)));
         }
     }
     if job.is_resumable() {
@@ -71,7 +77,7 @@ pub fn how_to_continue(job: &Job) -> String {
     } else {
         format!("{requeue}, or with other options by {resume}")
     };
-    format!("saved training can be continued for {RESUMABLE_DAYS} days: by {commands}")
+    format!("saved {} can be continued for {RESUMABLE_DAYS} days: by {commands}", job.fit_kind().noun())
 }
 
 /// Returns the line that tells the user of a job with `--checkpoint=best` how it is protected on `node`.
@@ -143,27 +149,48 @@ fn size_text(nodes: u32, gpus_per_node: u32) -> String {
     }
 }
 
+fn progress_sentence(progress: MapProgress, is_running: bool, zone: &TimeZone) -> String {
+    let done = progress.done;
+    let items = match progress.total.filter(|total| *total > 0) {
+        Some(total) => format!("{done} of {total} items ({} %)", u128::from(done) * 100 / u128::from(total)),
+        None => format!("{done} items"),
+    };
+    let is_expected = is_running && progress.left_s.is_some_and(|left_s| left_s < FAR_S);
+    let end = match progress.expected_end() {
+        Some(end) if is_expected => format!(", and is expected to end at {}", clock(end, zone)),
+        _ => String::new(),
+    };
+    format!("Its map had finished {items} at {}{end}.", clock(progress.at, zone))
+}
+
 fn of_running_job(answer: &WhyView) -> Vec<String> {
     let job = &answer.job.job;
+    let kind = job.fit_kind();
+    let fit = kind.noun();
     let mut lines = Vec::new();
     let Some(status) = job.training_status() else { return lines };
     let saved = job.training_save();
     let has_started = job.run.as_ref().is_some_and(|run| run.launched.is_some());
     if has_started && !status.has_reported && status.problem.is_none() {
-        lines.push(if saved.is_some() { NOT_YET_RESUMED } else { NO_REPORT }.to_owned());
+        lines.push(match saved {
+            Some(_) => format!("Its {fit} has not yet resumed in this run."),
+            None => NO_REPORT.to_owned(),
+        });
     }
     if status.resumed_step == Some(0) && status.problem.is_none() && has_missed_its_save(job) {
-        lines.push(SAVE_NOT_FOUND.to_owned());
+        lines.push(format!("Its {fit} began at {} {SAVE_NOT_FOUND}", kind.step(0)));
     }
     let is_incomplete = status.problem.is_some_and(|problem| problem.kind == ProblemKind::Incomplete);
     if let Some(step) = status.resumed_step.filter(|step| *step > 0 && !is_incomplete) {
-        lines.push(format!("Its training resumed at step {step}."));
+        lines.push(format!("Its {fit} resumed at {}.", kind.step(step)));
     }
     // A save that a node has sent after its failure was never reported.
     let has_saved_in_run =
         job.training.iter().flat_map(|training| training.parts.values()).any(|part| part.saved.is_some());
-    lines.extend(saved.filter(|save| has_saved_in_run || status.resumed_step <= Some(save.step)).map(last_save));
-    lines.extend(status.problem.map(problem_sentence));
+    if saved.is_some_and(|save| has_saved_in_run || status.resumed_step <= Some(save.step)) {
+        lines.extend(last_save_of(job));
+    }
+    lines.extend(status.problem.map(|problem| problem_sentence(kind, problem)));
     if status.live_fits > 0 {
         lines.push(schedule_sentence(job, answer.training_every_s));
         lines.extend(slowness_warning(status.step_ms, saved));
@@ -173,17 +200,27 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
 
 /// Returns the sentence that names a training's newest save.
 pub fn last_save(save: TrainingSave) -> String {
-    format!("Its training was last saved at {save}.")
+    save_sentence(FitKind::Training, save)
 }
 
-fn problem_sentence(problem: &TrainingProblem) -> String {
+/// Works like [`last_save`] for a job's training or map.
+pub fn last_save_of(job: &Job) -> Option<String> {
+    Some(save_sentence(job.fit_kind(), job.training_save()?))
+}
+
+fn save_sentence(kind: FitKind, save: TrainingSave) -> String {
+    format!("Its {} was last saved at {}.", kind.noun(), kind.step(save.step))
+}
+
+fn problem_sentence(kind: FitKind, problem: &TrainingProblem) -> String {
+    let fit = kind.noun();
     let what = match problem.kind {
-        ProblemKind::SaveFailed => "The last attempt to save its training failed",
-        ProblemKind::Declined => "A training in it will not be saved",
-        ProblemKind::NotLoaded => "A training in it has not loaded what was saved",
-        ProblemKind::Incomplete => "A training in it has loaded its save, but not all of its state is back",
+        ProblemKind::SaveFailed => format!("The last attempt to save its {fit} failed"),
+        ProblemKind::Declined => format!("A {fit} in it will not be saved"),
+        ProblemKind::NotLoaded => format!("A {fit} in it has not loaded what was saved"),
+        ProblemKind::Incomplete => format!("A {fit} in it has loaded its save, but not all of its state is back"),
     };
-    with_reason(what, &problem.reason)
+    with_reason(&what, &problem.reason)
 }
 
 fn with_reason(what: &str, reason: &str) -> String {
@@ -194,10 +231,11 @@ fn with_reason(what: &str, reason: &str) -> String {
 }
 
 fn schedule_sentence(job: &Job, every_s: u64) -> String {
+    let fit = job.fit_kind().noun();
     let subject = match job.training_save() {
-        Some(_) => "It",
-        None if job.spec.is_sealed() => "No save of its training has reached the depot yet. It",
-        None => "Its training has no save yet. It",
+        Some(_) => "It".to_owned(),
+        None if job.spec.is_sealed() => format!("No save of its {fit} has reached the depot yet. It"),
+        None => format!("Its {fit} has no save yet. It"),
     };
     if every_s == 0 {
         format!("{subject} is asked to save when it has to leave a node, but not at an interval.")

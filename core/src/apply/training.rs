@@ -29,6 +29,9 @@ impl Applier<'_> {
                 save.ran_s = save.ran_s.max(1);
             }
         }
+        if let Some(progress) = &mut part.progress {
+            progress.at = self.now;
+        }
         let orders_before = self.state.desired_training(job);
         let version = self.version;
         self.change_job_unindexed(id, |job| job.note_gpu_memory(part.gpu_memory));
@@ -186,6 +189,7 @@ impl Job {
         let Some(training) = &mut self.training else { return };
         let saved = part.saved;
         training.has_saves |= version >= version::LASTING_TRAININGS && saved.or(training.saved).is_some();
+        training.kind = part.kind().unwrap_or(training.kind);
         let saved_fit = part.saved_fit;
         let spool = part.spool;
         let is_not_loaded = part.has_not_loaded();

@@ -34,6 +34,7 @@ impl Command {
                 report.lower_gpu_history(version);
                 report.lower_end_cause(version);
                 report.lower_spool(version);
+                report.lower_progress(version);
                 report.lower_energy(version);
             }
         }
@@ -613,6 +614,15 @@ impl JobReport {
             && let Some(part) = self.training_mut()
         {
             part.spool = None;
+        }
+    }
+
+    fn lower_progress(&mut self, version: u16) {
+        if version < version::MAP_PROGRESS
+            && let Some(part) = self.training_mut()
+        {
+            part.progress = None;
+            part.comparison = None;
         }
     }
 

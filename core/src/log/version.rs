@@ -243,6 +243,9 @@ pub(crate) const STREAMED_SAVES: u16 = LOCAL_FOLDERS;
 /// The accounts of a machine that is apart can sign in, and submit there. See [`crate::desks`].
 pub const DESKS: u16 = LOCAL_FOLDERS;
 
+/// A node reports the progress of maps, and a rehearsal's comparison. See [`crate::training::MapProgress`].
+pub(crate) const MAP_PROGRESS: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -14,6 +14,7 @@
 mod gpus;
 mod moved;
 mod orders;
+mod progress;
 mod report;
 mod resume;
 mod size;
@@ -27,6 +28,7 @@ use minicbor::{Decode, Encode};
 pub use self::{
     gpus::SupportedGpus,
     moved::MovedTraining,
+    progress::{Comparison, FitKind, MapProgress},
     report::{
         DesiredTraining, FitId, FitNeeds, LeaveAnswer, PartTraining, ProblemKind, RANK_COUNTS_MAX, REASON_MAX,
         TrainingDeparture, TrainingProblem, TrainingSave,
@@ -73,6 +75,9 @@ pub struct JobTraining {
     /// The GPUs on each node in the current or last run of a job with [`JobSpec::gpus_min`].
     #[n(9)]
     pub gpus_per_node: Option<u32>,
+    /// See [`Job::fit_kind`].
+    #[cbor(n(10), default, skip_if = "FitKind::is_training")]
+    pub kind: FitKind,
 }
 
 /// The conditions under which a job's saved trainings can resume.
@@ -186,7 +191,9 @@ impl Job {
             return None;
         }
         let save = self.training_save()?;
-        Some(format!(", or resumes its training, which was saved at {save}, if no node that can restore it has room"))
+        let fit = self.fit_kind().noun();
+        let step = self.fit_kind().step(save.step);
+        Some(format!(", or resumes its {fit}, which was saved at {step}, if no node that can restore it has room"))
     }
 
     /// Returns the run time that the job would repeat if it started again instead of continuing from its checkpoint.

@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-use super::{FitId, JobTraining, TrainingSave};
+use super::{FitId, FitKind, JobTraining, TrainingSave};
 
 /// The part of a [`crate::moves::Move`] that is about the job's training.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
@@ -23,6 +23,8 @@ pub struct MovedTraining {
     /// The fit whose step `saved` names, if that is known.
     #[n(4)]
     pub saved_fit: Option<FitId>,
+    #[cbor(n(5), default, skip_if = "FitKind::is_training")]
+    pub kind: FitKind,
 }
 
 impl MovedTraining {
@@ -39,7 +41,8 @@ impl MovedTraining {
             }
         }
         let why_unsaved = failure.map(|problem| problem.reason.clone());
-        Self { saved, is_complete, resumed_step: None, why_unsaved, saved_fit: saved.and(training.saved_fit) }
+        let saved_fit = saved.and(training.saved_fit);
+        Self { saved, is_complete, resumed_step: None, why_unsaved, saved_fit, kind: training.kind }
     }
 
     /// Takes the step at which the saved fit has begun from the reports of a later attempt.
@@ -79,21 +82,28 @@ impl MovedTraining {
         }
     }
 
+    /// Returns a clause with [`Self::why_unsaved`].
+    pub fn describe_failure(&self) -> Option<String> {
+        Some(format!("the last save of its {} failed: {}", self.kind.noun(), self.why_unsaved.as_ref()?))
+    }
+
     /// Returns a clause such as "its training was saved at step 1200".
     pub fn describe(&self) -> String {
+        let fit = self.kind.noun();
+        let at = |step| self.kind.step(step);
         match (self.saved, self.resumed_step) {
             (Some(save), Some(step)) if step < save.step => {
                 let verb = if step == 0 { "began" } else { "resumed" };
-                format!("its training {verb} at step {step} although it was saved at {save}")
+                format!("its {fit} {verb} at {} although it was saved at {}", at(step), at(save.step))
             }
             (Some(save), _) if save.fits > 1 => {
-                format!("its {} trainings were saved, the earliest at {save}", save.fits)
+                format!("its {} {fit}s were saved, the earliest at {}", save.fits, at(save.step))
             }
-            (Some(save), Some(step)) if step > save.step => format!("its training resumed at step {step}"),
-            (Some(save), _) => format!("its training was saved at {save}"),
-            (None, Some(0)) => "its training began at step 0".to_owned(),
-            (None, Some(step)) => format!("its training resumed at step {step}"),
-            (None, None) => "no save of its training was reported".to_owned(),
+            (Some(save), Some(step)) if step > save.step => format!("its {fit} resumed at {}", at(step)),
+            (Some(save), _) => format!("its {fit} was saved at {}", at(save.step)),
+            (None, Some(0)) => format!("its {fit} began at {}", at(0)),
+            (None, Some(step)) => format!("its {fit} resumed at {}", at(step)),
+            (None, None) => format!("no save of its {fit} was reported"),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use super::SpoolProgress;
+use super::{Comparison, FitKind, MapProgress, SpoolProgress};
 use crate::MemoryMib;
 
 /// The most characters that are kept of [`TrainingProblem::reason`].
@@ -166,9 +166,22 @@ pub struct PartTraining {
     /// `None` unless the ranks have left their newest save for the node to send.
     #[n(11)]
     pub spool: Option<SpoolProgress>,
+    /// The sum of this node's maps. `None` if the latest fits are trainings.
+    #[n(12)]
+    pub progress: Option<MapProgress>,
+    #[n(13)]
+    pub comparison: Option<Comparison>,
 }
 
 impl PartTraining {
+    /// Returns the kind of the latest fits, once one has reported.
+    pub(crate) fn kind(&self) -> Option<FitKind> {
+        if self.progress.is_some() {
+            return Some(FitKind::Map);
+        }
+        self.has_seen_fit().then_some(FitKind::Training)
+    }
+
     /// Returns true if a fit began without loading what was saved.
     pub(crate) fn has_not_loaded(&self) -> bool {
         self.problem.as_ref().is_some_and(|problem| problem.kind == ProblemKind::NotLoaded)

@@ -33,7 +33,7 @@ pub enum SaveAnswer<'a> {
 }
 
 impl PartTraining {
-    fn has_seen_fit(&self) -> bool {
+    pub(super) fn has_seen_fit(&self) -> bool {
         self.live_fits > 0 || self.saved.is_some() || self.resumed_step.is_some() || self.problem.is_some()
     }
 

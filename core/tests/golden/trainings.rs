@@ -31,8 +31,6 @@ pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
 
 fn part(kind: ProblemKind, leave: LeaveAnswer) -> Box<PartTraining> {
     Box::new(PartTraining {
-        needs: None,
-        spool: None,
         live_fits: 1,
         saved: Some(TrainingSave { step: 2, fits: 3, ran_s: 4, bytes: 5, took_ms: 6 }),
         resumed_step: Some(7),
@@ -43,5 +41,6 @@ fn part(kind: ProblemKind, leave: LeaveAnswer) -> Box<PartTraining> {
         gpu_memory: Some(MemoryMib(10)),
         saved_fit: Some(FitId(11)),
         resumed_fit: Some(FitId(12)),
+        ..PartTraining::default()
     })
 }

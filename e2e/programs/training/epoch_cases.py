@@ -178,6 +178,59 @@ for epoch in range(4):
     train(model, torch.optim.SGD(model.parameters(), 0.05))
 result(model)
 """
+# Each attempt scales the targets by a factor of its own, which no save holds.
+CHANGING_DATA = """
+optimizer = torch.optim.Adam(model.parameters(), 0.05)
+factor = 1 + {} * int(os.environ["SLURM_RESTART_COUNT"])
+for epoch in range(20):
+    train(model, optimizer, ((inputs, factor * targets) for inputs, targets in loader))
+"""
+WORKERS = """
+import types
+batches = torch.utils.data.DataLoader(list(zip(x, y)), 4, shuffle=True, num_workers=1, persistent_workers=True)
+wrapper = types.new_class("Prefetcher")()
+wrapper.loader = batches
+del batches
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+for epoch in range(4):
+    train(model, optimizer, wrapper.loader)
+result(model)
+"""
+# It resumes as diffusers' examples do. Its data does not depend on chance, so that this is exact.
+OWN_SAVES = """
+import argparse, time
+from accelerate import Accelerator
+parser = argparse.ArgumentParser()
+parser.add_argument("--resume_from_checkpoint", default=GIVEN)
+args = parser.parse_args()
+accelerator = Accelerator()
+for fold in range(FOLDS):
+    own = torch.nn.Linear(4, 1)
+    own, optimizer = accelerator.prepare(own, torch.optim.Adam(own.parameters(), 0.05))
+    done = first_epoch = skipped = 0
+    if args.resume_from_checkpoint == "latest":
+        args.resume_from_checkpoint = max((name for name in os.listdir() if name.startswith("save-")), default=None)
+    if args.resume_from_checkpoint:
+        accelerator.load_state(args.resume_from_checkpoint)
+        done = int(args.resume_from_checkpoint[-2:])
+        first_epoch, skipped = divmod(done, 4)
+    for NAME in range(first_epoch, 4):
+        for number in range(4):
+            if args.resume_from_checkpoint and NAME == first_epoch and number < skipped:
+                continue
+            optimizer.zero_grad()
+            accelerator.backward((own(x[number::4]) - y[number::4]).square().mean())
+            optimizer.step()
+            done += 1
+            if done % 3 == 0:
+                accelerator.save_state(f"save-{done:02}")
+            step(done)
+            if os.path.exists(f"../hang-{fold}-{done}"):
+                os.remove(f"../hang-{fold}-{done}")
+                os.makedirs("save-99", exist_ok=True)
+                time.sleep(600)
+    result(own)
+"""
 
 
 def script(text: str, *, is_attached: bool = True) -> Callable[[], None]:
@@ -234,6 +287,25 @@ def case_long_epochs() -> None:
         job.expect((job.steps(), job.results()) == (steps, results), "the results differ")
 
 
+def own_saves(events: str, repeated: int, name: str = "epoch", given: str | None = None, folds: int = 1) -> None:
+    """Each event is a step after which the job is asked to `leave`, or is killed in the middle of a save."""
+    program = script(f"GIVEN, FOLDS = {given!r}, {folds}" + OWN_SAVES.replace("NAME", name))
+    steps, results = harness.undisturbed(program)
+    with harness.new_job() as job:
+        for event in events.split():
+            if event.startswith("leave"):
+                job.requests = {int(event.removeprefix("leave-")): "leave"}
+                job.expect(job.attempt(program), "it has not left")
+                continue
+            (job.folder / event).touch()
+            job.start(program)
+            job.wait(lambda mark=job.folder / event: not mark.exists())  # type: ignore[misc]
+            job.kill()
+        job.complete(program)
+        job.expect(job.results()[0][-folds:] == results[0], "the results differ")
+        job.expect(len(job.steps()) - len(steps) == repeated, f"it has taken these steps: {job.steps()}")
+
+
 CASES: dict[str, Callable[[], object]] = {
     "without_optimiser": lambda: harness.compare(script(WITHOUT_OPTIMISER), [1, 4]),
     "bare_tensor": lambda: harness.compare(script(BARE_TENSOR), [2]),
@@ -244,6 +316,15 @@ CASES: dict[str, Callable[[], object]] = {
     "timm": lambda: harness.compare(script(TIMM), [2, 4]),
     "two_ranks": lambda: harness.compare(script(ACCELERATE), [2], ranks=2),
     "evaluation_first": lambda: harness.compare(script(EVALUATION_FIRST + PLAIN), [2]),
+    "workers": lambda: harness.compare(script(WORKERS), [2]),
+    "own_save_without_loop": lambda: own_saves("hang-0-7 hang-0-14", 3, name="turn"),
+    "own_save_is_newer": lambda: own_saves("leave-3 hang-0-7 leave-11", 1),
+    "own_save_is_older": lambda: own_saves("leave-7", 0),
+    "own_save_is_latest": lambda: own_saves("leave-3 hang-0-7", 1, given="latest"),
+    "own_saves_of_folds": lambda: own_saves("hang-1-7", 23, name="turn", folds=2),
+    "rehearsal": lambda: harness.rehearse(script(CHANGING_DATA.format(0)), 2, "equal"),
+    "rehearsal_rounded": lambda: harness.rehearse(script(CHANGING_DATA.format(1e-4)), 2, "close"),
+    "rehearsal_other_data": lambda: harness.rehearse(script(CHANGING_DATA.format(-2)), 2, "different"),
     "shared_file": case_shared_file,
     "long_epochs": case_long_epochs,
     "stream": lambda: says(script(STREAM), "no longer saved: the loop changes what cannot be saved: rates"),

@@ -282,6 +282,17 @@ def compare(program: Program, stops: Sequence[int], ranks: int = 1, **settings: 
         return job.output()
 
 
+def rehearse(program: Program, stop: int, verdict: str, ranks: int = 1) -> None:
+    """Moves a job as `gpun try` does, and checks what its comparison says."""
+    environment = {"GPUN_TRAINING_REHEARSAL": "1"}
+    with new_job(ranks=ranks, requests={stop: "leave"}, environment=environment, spool_room=None) as job:
+        job.expect(job.attempt(program), "it has not left")
+        job.start(program)
+        job.wait(lambda: any(report.get("comparison", "pending") != "pending" for report in job.reports()))
+        verdicts = {report.get("comparison") for report in job.reports()} - {"pending"}
+        job.expect(verdicts == {verdict}, f"the comparison says {verdicts}")
+
+
 @contextlib.contextmanager
 def _compiled_package() -> Iterator[None]:
     """Lets the attempts import a compiled copy of the package. Compiling it would take half of each attempt's time."""

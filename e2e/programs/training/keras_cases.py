@@ -189,6 +189,7 @@ def case_foreign_optimiser() -> None:
 
 CASES: dict[str, Callable[[], object]] = {
     "folds": lambda: harness.compare(folds, [2, 12, 26]),
+    "rehearsal": lambda: harness.rehearse(folds, 2, "equal"),
     "new_folder": lambda: harness.compare(new_folder, [9]),
     "own_callback": lambda: harness.compare(own_callback, [7]),
     "unseeded_fits": case_unseeded_fits,

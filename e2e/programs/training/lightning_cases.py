@@ -476,6 +476,7 @@ def unknown_strategy() -> None:
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
 CASES: dict[str, Callable[[], object]] = {
     "logged-values": case([1, 5, 6, 7, 17]),
+    "rehearsal": functools.partial(harness.rehearse, fit, 2, "equal"),
     "accumulation": case([1, 2, 3], accumulate_grad_batches=4),
     "accumulation-schedule": case([4, 8], callbacks=lambda: [pl.callbacks.GradientAccumulationScheduler({1: 2})]),
     "validation-within-epoch": case([2, 3, 8], val_check_interval=2),

@@ -388,6 +388,8 @@ CASES: dict[str, harness.Program] = {
     "own-generator": functools.partial(equal, Training(own_generator=True), [3, 5, 12]),
     "stream": functools.partial(equal, Training(stream=True), [2, 5, 9]),
     "accumulate": functools.partial(equal, Training(accumulate=2), [1, 2, 5]),
+    "rehearsal-of-two-ranks": functools.partial(harness.rehearse, Training(), 2, "equal", ranks=2),
+    "rehearsal-of-a-stream": functools.partial(harness.rehearse, Training(stream=True), 2, "equal", ranks=2),
     "ddp": functools.partial(equal, Training(), [2, 4, 11], 2),
     "ddp-with-few-ballots": functools.partial(harness.compare, Training(), [2], 2, skips_ballots=True),
     "accelerate": functools.partial(equal, Training(wrapper="accelerate"), [1, 4, 5, 12]),

@@ -427,6 +427,8 @@ def with_buffered_generations() -> None:
 
 CASES: dict[str, Callable[[], object]] = {
     "dropout-and-augmentation": names_the_step,
+    "rehearsal": partial(harness.rehearse, train, 2, "equal"),
+    "rehearsal-of-two-ranks": partial(harness.rehearse, train, 2, "equal", ranks=2),
     "last-step": stopped_at_the_last_step,
     "accumulation": case([1, 2, 3], gradient_accumulation_steps=4, max_steps=-1, num_train_epochs=3),
     "short-last-step": case([1, 5], gradient_accumulation_steps=4, per_device_train_batch_size=2),

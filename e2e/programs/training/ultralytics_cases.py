@@ -90,6 +90,8 @@ CASES: dict[str, Callable[[], object]] = {
     "without_nms": lambda: harness.compare(steady("yolov10n.yaml"), [9]),
     "unchanged": lambda: harness.compare(unchanged, [6, 13]),
     "crash": case_crash,
+    "rehearsal": lambda: harness.rehearse(steady("yolo11n.yaml"), 3, "equal"),
+    "rehearsal_unchanged": lambda: harness.rehearse(unchanged, 3, "different"),
 }
 
 if __name__ == "__main__":

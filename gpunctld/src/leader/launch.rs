@@ -346,10 +346,8 @@ fn course_line(job: &Job, node: &Node, places: &[AllocatedNode<'_>], paths: &Str
 /// Returns the cause of a move. For a training that starts again, a failed save replaces the node's explanation, which
 /// is about the job's memory.
 fn cause_of(moved: &Move) -> String {
-    match moved.training.as_ref().and_then(|training| training.why_unsaved.as_ref()) {
-        Some(why) if moved.course == Course::StartsAgain => {
-            format!("{}: the last save of its training failed: {why}", moved.why)
-        }
+    match moved.training.as_ref().and_then(|training| training.describe_failure()) {
+        Some(failure) if moved.course == Course::StartsAgain => format!("{}: {failure}", moved.why),
         _ => moved.cause(),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpun_core::training::FitId;
+use gpun_core::training::{Comparison, FitId, MapProgress};
 use serde::{Deserialize, Serialize};
 
 use super::fit_report::{FitReport, FitState, printable};
@@ -173,6 +173,8 @@ impl ControlDir {
                 self.note_needs(ReportedNeeds::of(report, reports));
             }
         }
+        self.note_progress(reports);
+        self.note_comparison(reports, &live);
         let is_spooled = reports.iter().any(|report| report.spooled);
         if !is_spooled {
             self.note_move_by_ranks(reports);
@@ -218,6 +220,23 @@ impl ControlDir {
             let reason = reason.clone();
             self.status.remark = Some(if has_loaded { Remark::Incomplete(reason) } else { Remark::NotLoaded(reason) });
         }
+    }
+
+    /// The last progress stays when the reports are gone.
+    fn note_progress(&mut self, reports: &[FitReport]) {
+        if !reports.is_empty() {
+            let sum = reports.iter().filter_map(FitReport::progress).reduce(MapProgress::plus);
+            self.status.progress = sum.map(|sum| (sum.done, sum.total, sum.left_s));
+        }
+    }
+
+    /// A result outlasts its fit's report. That one is pending holds only while the fit lives.
+    fn note_comparison(&mut self, reports: &[FitReport], live: &[&FitReport]) {
+        let of = |report: &FitReport| Comparison::from_word(report.comparison.as_deref()?);
+        let earlier = self.status.comparison.as_deref().and_then(Comparison::from_word);
+        let results = reports.iter().filter_map(of).chain(earlier).filter(|each| *each != Comparison::Pending);
+        let greatest = results.chain(live.iter().copied().filter_map(of)).max();
+        self.status.comparison = greatest.map(|comparison| comparison.word().to_owned());
     }
 
     fn note_needs(&mut self, needs: ReportedNeeds) {

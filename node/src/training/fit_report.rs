@@ -1,6 +1,6 @@
 //! The report that a rank writes into the control directory. It is the job's word, so all of it is checked or bounded.
 
-use gpun_core::training::{RANK_COUNTS_MAX, REASON_MAX};
+use gpun_core::training::{MapProgress, RANK_COUNTS_MAX, REASON_MAX};
 use serde::Deserialize;
 
 /// A larger report is ignored.
@@ -69,6 +69,12 @@ pub struct FitReport {
     pub rank_counts: Option<Vec<u32>>,
     pub cuda_major: Option<u32>,
     pub capabilities: Option<(u32, u32)>,
+    /// This and the next two keys are those of [`MapProgress`].
+    pub items_done: Option<u64>,
+    pub items_total: Option<u64>,
+    pub items_left_s: Option<u64>,
+    /// The word of a [`gpun_core::training::Comparison`]. Other words are ignored.
+    pub comparison: Option<String>,
 }
 
 impl FitReport {
@@ -93,6 +99,10 @@ impl FitReport {
             rank_counts: None,
             cuda_major: None,
             capabilities: None,
+            items_done: None,
+            items_total: None,
+            items_left_s: None,
+            comparison: None,
         }
     }
 
@@ -117,6 +127,11 @@ impl FitReport {
     /// Returns `saved_step`, unless it may name the save of an earlier attempt that the fit has yet to load.
     pub(super) fn step_of_new_save(&self) -> Option<u64> {
         if self.state == FitState::Saved || self.resumed_step.is_some() { self.saved_step } else { None }
+    }
+
+    pub(super) fn progress(&self) -> Option<MapProgress> {
+        let done = self.items_done?;
+        Some(MapProgress::new(done, self.items_total.filter(|total| *total >= done), self.items_left_s))
     }
 
     pub(super) fn answers(&self, number: u64) -> bool {

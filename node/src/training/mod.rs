@@ -17,7 +17,8 @@ mod tests;
 
 use gpun_core::Attempt;
 use gpun_core::training::{
-    FitId, LeaveAnswer, PartTraining, ProblemKind, SpoolProgress, TrainingProblem, TrainingSave,
+    Comparison, FitId, LeaveAnswer, MapProgress, PartTraining, ProblemKind, SpoolProgress, TrainingProblem,
+    TrainingSave,
 };
 use serde::{Deserialize, Serialize};
 
@@ -178,6 +179,12 @@ pub struct TrainingStatus {
     /// The needs of all fits that have saved in this attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub needs: Option<Box<ReportedNeeds>>,
+    /// The arguments of [`MapProgress::new`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<(u64, Option<u64>, Option<u64>)>,
+    /// The word of a [`Comparison`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<String>,
 }
 
 impl TrainingStatus {
@@ -298,6 +305,8 @@ impl TrainingStatus {
             resumed_fit: self.resumed_fit.map(FitId),
             spool: self.spool.map(SpoolProgress::from),
             needs: self.needs.clone().map(|needs| Box::new((*needs).into())),
+            progress: self.progress.map(|(done, total, left_s)| MapProgress::new(done, total, left_s)),
+            comparison: self.comparison.as_deref().and_then(Comparison::from_word),
         }
     }
 

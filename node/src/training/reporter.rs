@@ -17,19 +17,41 @@ const INTERVAL_MS: u64 = 10_000;
 /// An attempt's first reports on a stream are prompt. They tell that its fits have begun, and at which step.
 const PROMPT_REPORTS: u32 = 16;
 
+/// Progress alone is reported ever more seldom: the time between two reports grows by [`INTERVAL_MS`], up to this.
+const PROGRESS_INTERVAL_MAX_MS: u64 = 300_000;
+
 #[derive(Clone, Debug, Default)]
 struct LastReport {
     training: PartTraining,
     sent_ms: u64,
     count: u32,
+    /// The reports that had only a new progress. They are not in `count`.
+    progress_count: u32,
 }
 
 impl LastReport {
+    fn differs_only_in_progress(&self, training: &PartTraining) -> bool {
+        let progress = self.training.progress;
+        progress.is_some()
+            && training.progress.is_some()
+            && self.training == PartTraining { progress, ..training.clone() }
+    }
+
+    fn record(&mut self, training: PartTraining, now_ms: u64) {
+        let count = if self.differs_only_in_progress(&training) { &mut self.progress_count } else { &mut self.count };
+        *count = count.saturating_add(1);
+        self.training = training;
+        self.sent_ms = now_ms;
+    }
+
     fn next_ms(&self, training: &PartTraining) -> u64 {
         let is_awaited =
             training.leave != self.training.leave || training.answered_saves != self.training.answered_saves;
         match self.count {
             0 => 0,
+            _ if self.differs_only_in_progress(training) => {
+                self.sent_ms + (INTERVAL_MS * (u64::from(self.progress_count) + 1)).min(PROGRESS_INTERVAL_MAX_MS)
+            }
             // The job's other parts wait for this, and a killed job cannot cause further reports.
             _ if training.spool == Some(SpoolProgress::Sending) => 0,
             count if is_awaited || count < PROMPT_REPORTS => self.sent_ms + PROMPT_INTERVAL_MS,
@@ -61,7 +83,7 @@ impl TrainingReporter {
                 continue;
             }
             reports.push(key.report(JobEvent::Training(Box::new(training.clone()))));
-            *last = LastReport { training, sent_ms: now_ms, count: last.count.saturating_add(1) };
+            last.record(training, now_ms);
         }
         (reports, postponed_ms.into_iter().min())
     }

@@ -349,23 +349,82 @@ fn names_and_versions_are_checked() {
     assert_eq!(stepless.checked().map(|report| report.state), Some(FitState::Failed));
 }
 
-#[test]
-fn a_job_cannot_flood_the_log() {
+/// Returns the seconds at which a job is reported whose status changes each second.
+fn reported_seconds(last: u64, status_at: impl Fn(u64) -> TrainingStatus) -> Vec<u64> {
     let key = Key::new(7, 1);
     let mut view = View::default();
     let mut reporter = TrainingReporter::default();
-    let mut steps = Vec::new();
-    for second in 0..=45 {
-        let status = TrainingStatus { step_ms: Some(second), ..TrainingStatus::default() };
+    let mut seconds = Vec::new();
+    for second in 0..=last {
+        let status = status_at(second);
         let stage = Stage::Running { since_ms: 0 };
         view.held.insert(key, Held { stage, training: Some(status), ..Held::ready(Instructions::default(), None) });
         for report in reporter.due(&view, second * 1000).0 {
-            let JobEvent::Training(training) = report.event else { panic!("{report:?}") };
-            steps.extend(training.step_ms);
+            assert_eq!(report.event, JobEvent::Training(Box::new(status_at(second).report(false))));
+            seconds.push(second);
         }
     }
-    assert_eq!(steps, (0..16).chain([25, 35, 45]).collect::<Vec<u64>>());
-    assert_eq!(reporter.due(&view, 99_000), (Vec::new(), None), "nothing is repeated on one stream");
+    assert_eq!(reporter.due(&view, 999_000), (Vec::new(), None), "nothing is repeated on one stream");
+    seconds
+}
+
+#[test]
+fn a_job_cannot_flood_the_log() {
+    let seconds = reported_seconds(45, |second| TrainingStatus { step_ms: Some(second), ..TrainingStatus::default() });
+    assert_eq!(seconds, (0..16).chain([25, 35, 45]).collect::<Vec<u64>>());
+}
+
+#[test]
+fn progress_is_reported_ever_more_seldom_and_delays_nothing_else() {
+    let seconds = reported_seconds(62, |second| TrainingStatus {
+        progress: Some((second, None, None)),
+        live_fits: u32::from(second < 62),
+        ..TrainingStatus::default()
+    });
+    assert_eq!(seconds, [0, 10, 30, 60, 62]);
+}
+
+#[test]
+fn the_maps_of_a_node_have_one_progress() {
+    let map = |pid, items_done, items_total, items_left_s| FitReport {
+        items_done: Some(items_done),
+        items_total,
+        items_left_s,
+        ..training(pid, &format!("map{pid}"))
+    };
+    let rows = [
+        (vec![map(1, 3, Some(10), Some(70)), map(2, 5, Some(10), Some(50))], Some((8, Some(20), Some(70)))),
+        (vec![map(1, 3, Some(10), Some(70)), map(2, 5, None, None)], Some((8, None, None))),
+        (vec![map(1, 11, Some(10), None), map(2, u64::MAX, None, Some(u64::MAX))], Some((u64::MAX, None, None))),
+        (vec![training(1, "a")], None),
+    ];
+    let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
+    for (reports, progress) in rows {
+        for seen in [&reports[..], &[]] {
+            observe(&mut control_dir, seen, 0);
+            assert_eq!(control_dir.status().progress, progress);
+        }
+    }
+}
+
+#[test]
+fn the_worst_comparison_stays_and_nobody_waits_for_a_dead_rank() {
+    // Each row follows the one before it. It has the words of the processes from 1 on, of which the third is dead.
+    let rows: [(&[&str], _); 6] = [
+        (&["odd"], None),
+        (&["pending"], Some(Comparison::Pending)),
+        (&["equal", "pending"], Some(Comparison::Pending)),
+        (&["equal", "close", "pending"], Some(Comparison::Close)),
+        (&["pending", "different"], Some(Comparison::Different)),
+        (&[], Some(Comparison::Different)),
+    ];
+    let mut control_dir = ControlDir::new(Storage::SharedFolder, true, 0);
+    for (words, comparison) in rows {
+        let report =
+            |(pid, word): (u32, &&str)| FitReport { comparison: Some((*word).to_owned()), ..training(pid, "a") };
+        observe(&mut control_dir, &(1..).zip(words).map(report).collect::<Vec<_>>(), 0);
+        assert_eq!(control_dir.status().report(false).comparison, comparison, "{words:?}");
+    }
 }
 
 proptest! {

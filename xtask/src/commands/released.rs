@@ -43,6 +43,7 @@ const GROWN: &[Growth] = &[
     Growth::Fields("gpun_core::command::Placement"),
     Growth::Fields("gpun_core::moves::Move"),
     Growth::Fields("gpun_core::prefetch::ImageFetch"),
+    Growth::Fields("gpun_core::training::PartTraining"),
     Growth::Fields("gpun_node::phase::ExitRecord"),
     Growth::Fields("gpun_sim::campus::Machine"),
     Growth::Fields("gpun_proto::pb::DepotAdmission"),

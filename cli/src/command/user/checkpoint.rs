@@ -11,7 +11,7 @@ use gpun_compat::text::printable::printable;
 use gpun_proto::core::{
     command::{Act, JobRef},
     job::{Job, JobState},
-    training::{SaveAnswer, TrainingSave},
+    training::{FitKind, SaveAnswer, TrainingSave},
 };
 use gpun_proto::pb::DepotTransfer;
 
@@ -54,7 +54,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match before {
         Some(before) => match wait_until_saved(id, &reference, &before)? {
             Saved::Memory => out.line(&format!("Job {id} is saved.")),
-            Saved::Training(save) => out.line(&format!("The training of job {id} is saved at {save}.")),
+            Saved::Training(kind, save) => {
+                out.line(&format!("The {} of job {id} is saved at {}.", kind.noun(), kind.step(save.step)));
+            }
         },
         None => {
             out.line(&format!("Requested a checkpoint of job {id}. If it fails, `gpun why {id}` shows why."));
@@ -67,7 +69,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 #[derive(Debug, PartialEq, Eq)]
 enum Saved {
     Memory,
-    Training(TrainingSave),
+    Training(FitKind, TrainingSave),
 }
 
 /// The state of a request to save a job.
@@ -125,8 +127,10 @@ fn progress(job: &Job, before: &Job) -> Progress {
     }
     match job.training_answer() {
         SaveAnswer::Pending => Progress::Waiting,
-        SaveAnswer::Saved(save) => Progress::Done(Saved::Training(save)),
-        SaveAnswer::Failed(reason) => Progress::Failed(format!("the save of its training failed: {reason}")),
+        SaveAnswer::Saved(save) => Progress::Done(Saved::Training(job.fit_kind(), save)),
+        SaveAnswer::Failed(reason) => {
+            Progress::Failed(format!("the save of its {} failed: {reason}", job.fit_kind().noun()))
+        }
         SaveAnswer::NoFit => match memory_progress(job, before) {
             Progress::Failed(reason) => {
                 Progress::Failed(format!("no training is running in it, and its memory cannot be saved: {reason}"))
@@ -215,7 +219,7 @@ mod tests {
             off for it";
         let rows = [
             (earlier, Progress::Waiting),
-            (answered.clone(), Progress::Done(Saved::Training(save))),
+            (answered.clone(), Progress::Done(Saved::Training(FitKind::Training, save))),
             (
                 PartTraining { problem, ..answered.clone() },
                 Progress::Failed("the save of its training failed: no space".to_owned()),

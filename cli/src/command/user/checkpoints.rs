@@ -50,8 +50,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             "Job {id} has started again, and keeps the checkpoint of its earlier run until it has caught up."
         ));
     }
-    if let Some(save) = saved_training {
-        out.line(&training::last_save(save));
+    if let Some(sentence) = saved_training.and(training::last_save_of(&job)) {
+        out.line(&sentence);
     }
     Ok(0)
 }

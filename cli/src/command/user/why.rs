@@ -282,6 +282,12 @@ fn training_json(answer: &WhyView) -> Value {
         "resumed_step": status.and_then(|status| status.resumed_step),
         "problem": status.and_then(|status| status.problem).map(|problem| &problem.reason),
         "every_s": answer.training_every_s,
+        "progress": job.map_progress().map(|progress| json!({
+            "items_done": progress.done,
+            "items_total": progress.total,
+            "time": progress.at.as_s(),
+            "expected_end": progress.expected_end().map(|end| end.as_s()),
+        })),
     })
 }
 

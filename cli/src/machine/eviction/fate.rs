@@ -237,8 +237,8 @@ fn outlook(job: &Job, moved: &Move) -> String {
 fn because(moved: &Move) -> String {
     let cause = &moved.why;
     let training = moved.training.as_ref();
-    if let Some(why) = training.and_then(|training| training.why_unsaved.as_ref()) {
-        format!("because {cause} (the last save of its training failed: {why})")
+    if let Some(failure) = training.and_then(MovedTraining::describe_failure) {
+        format!("because {cause} ({failure})")
     } else if moved.detail.is_empty() || training.is_some_and(MovedTraining::loses_nothing) {
         format!("because {cause}")
     } else {

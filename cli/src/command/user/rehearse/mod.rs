@@ -16,6 +16,7 @@ use gpun_proto::core::{
     Attempt,
     command::Act,
     job::{Job, JobState, Reason},
+    training::Comparison,
     view::JobView,
 };
 use nix::sys::{signal::Signal, signalfd::SignalFd};
@@ -35,6 +36,9 @@ use crate::{
 /// The job runs sealed, on a copy of this folder. It is moved once, as if its machine were taken back: a few seconds
 /// after its training has begun, or else after a minute. It is ended when it runs again. The report says what was sent,
 /// what was saved in which way, what was not, and how long the move took.
+///
+/// A training takes a few more steps after its save. The resumed one repeats them, and the report says whether both
+/// results are equal, close or different. A map computes its last batches again.
 ///
 /// No machine is drained, and none of the job's files come back. The exit status is 0 if the job is well protected.
 #[derive(Args)]
@@ -89,7 +93,7 @@ fn rehearse(watch: &mut JobWatch) -> anyhow::Result<Outcome> {
     let limit = started.job.time_limit.seconds().map_or(Duration::MAX, Duration::from_secs);
     let latest = Instant::now() + RUN_WITHOUT_TRAINING.min(limit / 2);
     complain(&format!("gpun: job {id} runs; it is moved once its training has begun, or else within a minute"));
-    if watch.until(|job| job.has_live_fit() || Instant::now() > latest)?.job.has_live_fit() {
+    if watch.until(|job| has_work_to_save(job) || Instant::now() > latest)?.job.has_live_fit() {
         watch.let_run(SHORT_RUN)?;
     }
     let before = watch.until(has_started)?;
@@ -112,8 +116,16 @@ fn rehearse(watch: &mut JobWatch) -> anyhow::Result<Outcome> {
     let times = MoveTimes { leaving, waiting, total: asked.elapsed() };
     if after.job.continues() {
         after = watch.let_run(SHORT_RUN)?;
+    } else if after.job.comparison() == Some(Comparison::Pending) {
+        complain(&format!("gpun: job {id} has resumed; its next steps are compared with undisturbed ones"));
+        after = watch.until(|job| job.comparison() != Some(Comparison::Pending))?;
     }
     Ok(Outcome::Moved { from: before.nodes.join(","), to: after.nodes.join(","), job: after.job, times })
+}
+
+/// A map leaves in the middle of a batch, so it has nothing to save before the end of its first.
+fn has_work_to_save(job: &Job) -> bool {
+    job.has_live_fit() && job.map_progress().is_none_or(|progress| progress.done > 0)
 }
 
 fn has_started(job: &Job) -> bool {

@@ -9,7 +9,7 @@ use gpun_proto::core::{
     job::{Job, JobState},
     moves::Move,
     rehearsal::MEMORY_NOT_TRIED,
-    training::ProblemKind,
+    training::{Comparison, FitKind, ProblemKind},
 };
 
 use crate::job::seal::SentFiles;
@@ -50,13 +50,14 @@ pub(super) fn of(job: &Job, sent: &SentFiles, outcome: &Outcome, output: &str) -
         Outcome::Moved { from, to, job, times } => {
             let moved = job.moved.as_deref().cloned().unwrap_or_default();
             rows.push(("memory", memory_text(job, &moved)));
-            rows.push(("training", training_text(job, &moved)));
-            rows.push(("move", move_text(from, to, times)));
+            rows.push((job.fit_kind().noun(), training_text(job, &moved)));
+            rows.extend(comparison_text(job, &moved).map(|text| ("compared", text)));
+            rows.push(("move", move_text(job, from, to, times)));
             let counts = moved.machines.filter(|_| job.continues());
             rows.extend(counts.map(|counts| ("machines", machines::count_text(counts, "other machines"))));
             let verdict = verdict(job, &moved);
             has_lost_nothing = verdict.is_ok();
-            rows.push(("result", verdict.map_or_else(|flaw| flaw, str::to_owned)));
+            rows.push(("result", verdict.unwrap_or_else(|flaw| flaw)));
             job.state.is_failure()
         }
         Outcome::EndedEarly(job) => {
@@ -110,16 +111,19 @@ fn training_text(job: &Job, moved: &Move) -> String {
         return "not saved: that needs --checkpoint=best, and a job that may be requeued".to_owned();
     }
     let problem = job.training_status().and_then(|status| status.problem);
+    let at = |step| job.fit_kind().step(step);
     let mut text = match &moved.training {
         Some(training) if let Some(why) = &training.why_unsaved => return format!("not saved: {why}"),
         Some(training) if let Some(save) = training.saved => match training.resumed_step {
-            Some(step) if step == save.step && problem.is_none() => format!("saved at {save}, and resumed there"),
-            Some(step) => format!("saved at {save}, and began again at step {step}"),
-            None => format!("saved at {save}"),
+            Some(step) if step == save.step && problem.is_none() => {
+                format!("saved at {}, and resumed there", at(step))
+            }
+            Some(step) => format!("saved at {}, and began again at {}", at(save.step), at(step)),
+            None => format!("saved at {}", at(save.step)),
         },
         _ if problem.is_some() => "not saved".to_owned(),
-        _ => "none was attached; Trainer, Lightning, Keras and ultralytics are, and a script's own loop needs \
-              python -m gpunion"
+        _ => "none was attached; Trainer, Lightning, Keras and ultralytics are; a script's own loop needs \
+              python -m gpunion, and inference needs gpunion.map"
             .to_owned(),
     };
     if let Some(problem) = problem {
@@ -129,13 +133,30 @@ fn training_text(job: &Job, moved: &Move) -> String {
     text
 }
 
-fn move_text(from: &str, to: &str, times: &MoveTimes) -> String {
+/// Returns `None` unless a training or a map has resumed.
+fn comparison_text(job: &Job, moved: &Move) -> Option<String> {
+    moved.training.as_ref()?.resumed_step.filter(|step| *step > 0)?;
+    let (what, other) = match job.fit_kind() {
+        FitKind::Map => ("its last batches, computed again, give", "results"),
+        _ => ("the first steps after the move give", "weights"),
+    };
+    Some(match job.comparison() {
+        Some(Comparison::Equal) => format!("equal: {what} the {other} of the undisturbed run"),
+        Some(Comparison::Close) => format!("close: {what} nearly the {other} of the undisturbed run, as by rounding"),
+        Some(Comparison::Different) => format!("different: {what} other {other} than the undisturbed run"),
+        _ => "nothing: its steps are too long or too few, or it does not use the package gpunion".to_owned(),
+    })
+}
+
+fn move_text(job: &Job, from: &str, to: &str, times: &MoveTimes) -> String {
     let [total, leaving, waiting] = [times.total, times.leaving, times.waiting].map(|time| time.as_secs_f64());
-    format!("from {from} to {to} in {total:.1} s: {leaving:.1} s to save and leave, {waiting:.1} s in the queue")
+    let has_trained_on = job.comparison().is_some() && job.fit_kind() == FitKind::Training;
+    let steps = if has_trained_on { ", take the compared steps" } else { "" };
+    format!("from {from} to {to} in {total:.1} s: {leaving:.1} s to save{steps} and leave, {waiting:.1} s in the queue")
 }
 
 /// Says how the job has kept all of its work, or else what is wrong.
-fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
+fn verdict(job: &Job, moved: &Move) -> Result<String, String> {
     let problem = job.training_status().and_then(|status| status.problem).map(|problem| problem.kind);
     let training = moved.training.as_ref();
     let is_unsaved = training.is_some_and(|training| !training.is_complete);
@@ -149,10 +170,13 @@ fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
         _ if job.continues() && fits_no_other => {
             "its memory fits no other machine, so on those its script starts again"
         }
-        _ if job.continues() => return Ok("it continued where it was"),
+        _ if job.continues() => return Ok("it continued where it was".to_owned()),
         Some(ProblemKind::Incomplete) => "not all of its state is back, so a move may change its result",
+        _ if job.comparison() == Some(Comparison::Different) => {
+            "a move changes its result: the save lacks some of its state, or its random numbers cannot be repeated"
+        }
         None | Some(ProblemKind::SaveFailed) if has_resumed => {
-            return Ok("its script started again, and its training lost no step");
+            return Ok(format!("its script started again, and its {} lost no step", job.fit_kind().noun()));
         }
         _ => "a move costs this job work",
     };
@@ -180,10 +204,16 @@ mod tests {
 
     use super::*;
 
-    fn report_of(moved: Move, problem: Option<TrainingProblem>) -> Report {
+    fn resumed_at(step: Option<u64>) -> Move {
+        let saved = Some(TrainingSave { step: 40, ..TrainingSave::default() });
+        let training = MovedTraining { saved, is_complete: true, resumed_step: step, ..MovedTraining::default() };
+        Move { training: Some(training), detail: MEMORY_NOT_TRIED.to_owned(), ..Move::default() }
+    }
+
+    fn report_of(moved: Move, part: PartTraining) -> Report {
         let checkpoint = Some(CheckpointOptions { training: true, best: true, ..CheckpointOptions::default() });
         let mut job = testing::job();
-        let parts = [((job.id, gpun_proto::core::NodeId(1)), PartTraining { problem, ..PartTraining::default() })];
+        let parts = [((job.id, gpun_proto::core::NodeId(1)), part)];
         job.spec = Shared::new(JobSpec { checkpoint, ..JobSpec::default() });
         job.training = Some(Box::new(JobTraining { parts: parts.into(), ..JobTraining::default() }));
         job.moved = Some(Box::new(moved));
@@ -193,12 +223,22 @@ mod tests {
     }
 
     #[test]
+    fn only_steps_that_differ_spoil_a_move() {
+        let rows = [
+            (Some(Comparison::Equal), "compared: equal", true),
+            (Some(Comparison::Close), "compared: close", true),
+            (Some(Comparison::Different), "compared: different", false),
+            (Some(Comparison::Pending), "compared: nothing", true),
+            (None, "compared: nothing", true),
+        ];
+        for (comparison, words, has_lost_nothing) in rows {
+            let report = report_of(resumed_at(Some(40)), PartTraining { comparison, ..PartTraining::default() });
+            assert!(report.text.contains(words) && report.has_lost_nothing == has_lost_nothing, "{}", report.text);
+        }
+    }
+
+    #[test]
     fn a_move_counts_as_lossless_only_if_all_is_back() {
-        let resumed_at = |step| {
-            let saved = Some(TrainingSave { step: 40, ..TrainingSave::default() });
-            let training = MovedTraining { saved, is_complete: true, resumed_step: step, ..MovedTraining::default() };
-            Move { training: Some(training), detail: MEMORY_NOT_TRIED.to_owned(), ..Move::default() }
-        };
         let unsaved = MovedTraining { why_unsaved: Some("cannot pickle".to_owned()), ..MovedTraining::default() };
         let problem = |kind| Some(TrainingProblem { kind, reason: "why".to_owned() });
         let among = |can_run, can_restore| {
@@ -219,7 +259,7 @@ mod tests {
             (resumed_at(None), None, "saved at step 40\n", false),
         ];
         for (moved, problem, words, has_lost_nothing) in rows {
-            let report = report_of(moved, problem);
+            let report = report_of(moved, PartTraining { problem, ..PartTraining::default() });
             assert!(report.text.contains(words), "{}", report.text);
             assert!(report.text.contains("said") && !report.text.contains(['\x1b']) && !report.text.contains("epoch"));
             assert_eq!(report.has_lost_nothing, has_lost_nothing, "{}", report.text);

@@ -167,7 +167,7 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
         setup: super::job::setup_of(job),
         stays,
         checkpoints: super::job::checkpoints_of(&state, job),
-        training_step: job.training_save().map(|save| save.step),
+        last_save: gpun_compat::why::training::last_save_of(job),
         has_had_gpus: super::job::has_had_gpus(&attempts),
         gpus,
         is_yours,

@@ -195,7 +195,7 @@ pub struct JobDetail<'a> {
     /// The oldest is first.
     pub stays: Vec<Stay>,
     pub checkpoints: Vec<super::job::KeptCheckpoint<'a>>,
-    pub training_step: Option<u64>,
+    pub last_save: Option<String>,
     pub has_had_gpus: bool,
     pub gpus: Vec<JobGpu>,
     /// The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.

@@ -1,0 +1,26 @@
+//! The report of version 34 about a map's progress and a rehearsal's comparison.
+
+use gpun_core::{
+    Attempt, Command, JobId, NodeId,
+    command::{JobEvent, JobReport},
+    training::{Comparison, MapProgress, PartTraining},
+};
+
+fn report(part: PartTraining) -> Command {
+    let event = JobEvent::Training(Box::new(part));
+    Command::Report { node: NodeId(1), reports: vec![JobReport { job: JobId(1), attempt: Attempt(1), event }] }
+}
+
+pub fn commands() -> Vec<Command> {
+    let progress = Some(MapProgress::new(1, Some(2), Some(3)));
+    let comparisons = [Comparison::Equal, Comparison::Close, Comparison::Pending, Comparison::Different];
+    comparisons.map(|each| report(PartTraining { progress, comparison: Some(each), ..PartTraining::default() })).into()
+}
+
+#[test]
+fn an_earlier_controller_gets_neither() {
+    for mut command in commands() {
+        command.lower_to(33).unwrap();
+        assert_eq!(command, report(PartTraining::default()));
+    }
+}
