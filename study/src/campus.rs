@@ -75,6 +75,8 @@ struct LoadModel {
     unsavable_percent: u64,
     nccl_percent: u32,
     training_percent: u32,
+    epoch_loop_percent: u32,
+    map_percent: u32,
     self_saving_percent: u32,
     self_saving_minutes: u32,
     session_hours: f64,
@@ -89,6 +91,9 @@ impl LoadModel {
         check_range("load.session_hours", self.session_hours, 0.001, 10_000.0)?;
         check_range("load.nccl_percent", self.nccl_percent.into(), 0.0, 100.0)?;
         check_range("load.training_percent", self.training_percent.into(), 0.0, 100.0)?;
+        let attached =
+            f64::from(self.training_percent) + f64::from(self.epoch_loop_percent) + f64::from(self.map_percent);
+        check_range("load.training_percent with epoch_loop_percent and map_percent", attached, 0.0, 100.0)?;
         check_range("load.self_saving_percent", self.self_saving_percent.into(), 0.0, 100.0)?;
         check_range("load.self_saving_minutes", self.self_saving_minutes.into(), 1.0, 600_000.0)?;
         for gb in &self.state_gb {
@@ -130,6 +135,8 @@ impl Default for LoadModel {
             unsavable_percent: 10,
             nccl_percent: 0,
             training_percent: 0,
+            epoch_loop_percent: 0,
+            map_percent: 0,
             self_saving_percent: 0,
             self_saving_minutes: 30,
             session_hours: 1.5,
@@ -151,6 +158,7 @@ struct CheckpointCosts {
     mb_per_s: u32,
     grace_s: u32,
     step_s: Vec<f64>,
+    epoch_s: Vec<f64>,
     restart_s: u32,
 }
 
@@ -159,6 +167,9 @@ impl CheckpointCosts {
         check_range("checkpoint.mb_per_s", self.mb_per_s.into(), 1.0, 1e6)?;
         for step_s in &self.step_s {
             check_range("checkpoint.step_s", *step_s, 0.001, 1e6)?;
+        }
+        for epoch_s in &self.epoch_s {
+            check_range("checkpoint.epoch_s", *epoch_s, 0.001, 1e6)?;
         }
         Ok(())
     }
@@ -172,7 +183,7 @@ impl CheckpointCosts {
 
 impl Default for CheckpointCosts {
     fn default() -> Self {
-        Self { fixed_s: 5, mb_per_s: 500, grace_s: 60, step_s: vec![1.0], restart_s: 60 }
+        Self { fixed_s: 5, mb_per_s: 500, grace_s: 60, step_s: vec![1.0], epoch_s: vec![600.0], restart_s: 60 }
     }
 }
 
@@ -506,19 +517,24 @@ impl CampusDescription {
         sizes
     }
 
-    /// Draws whether a batch job is a training, and whether it saves itself.
+    /// Draws whether a batch job is a training, a loop over epochs or a map, and whether it saves itself.
     fn draw_file_saves(&self, gb: f64, dice: &mut Dice) -> FileSaves {
-        // One number decides both, so the jobs that save themselves are trainings as far as there are any.
+        // One number decides all. The jobs that save themselves are first the trainings, then the loops, and last the maps.
         let percentile = dice.range(0, 99);
         let is_training = percentile < u64::from(self.load.training_percent);
+        let is_epoch_loop =
+            !is_training && percentile < u64::from(self.load.training_percent + self.load.epoch_loop_percent);
+        let is_map = percentile + u64::from(self.load.map_percent) >= 100;
         let saves_itself = percentile < u64::from(self.load.self_saving_percent);
-        let step_s = dice.choose(&self.checkpoint.step_s).unwrap_or(1.0);
-        let write_takes = self.checkpoint.transfer_takes(gb);
+        let lengths_s = if is_epoch_loop { &self.checkpoint.epoch_s } else { &self.checkpoint.step_s };
+        let step_s = dice.choose(lengths_s).unwrap_or(1.0);
+        let state_takes = self.checkpoint.transfer_takes(gb);
         FileSaves {
-            write_takes,
-            resume_takes: Ms::from(self.checkpoint.restart_s) * 1000 + write_takes,
+            // A map writes only results, but loads its model again.
+            write_takes: if is_map { self.checkpoint.transfer_takes(0.0) } else { state_takes },
+            resume_takes: Ms::from(self.checkpoint.restart_s) * 1000 + state_takes,
             own_interval: saves_itself.then_some(Ms::from(self.load.self_saving_minutes) * 60_000),
-            training_step: is_training.then_some((step_s * 1000.0) as Ms),
+            training_step: (is_training || is_epoch_loop || is_map).then_some((step_s * 1000.0) as Ms),
         }
     }
 
