@@ -237,6 +237,11 @@ impl LabMachine {
         Ok(())
     }
 
+    /// Works like [`Self::take_back`], without the owner's messages.
+    pub fn take_back_quietly(&self) -> Result<()> {
+        self.cluster.run_gpun(&["drain", "--now"]).map(drop)
+    }
+
     pub fn lend(&self) -> Result<()> {
         self.cluster.run_gpun(&["resume"])?;
         Ok(())

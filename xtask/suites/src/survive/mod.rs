@@ -2,7 +2,7 @@
 //!
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
-//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
+//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`other_programs`], [`project`], [`proof`],
 //! [`science`], [`servers`], [`slurm_owner`], [`students_scripts`], [`training`], [`lab_training`] and [`unlike`].
 
 mod bench;
@@ -16,6 +16,7 @@ mod machine;
 mod main_job;
 mod model_server;
 mod notebook;
+mod other_programs;
 mod pages_job;
 mod project;
 mod proof;
@@ -29,6 +30,7 @@ mod training;
 mod training_job;
 mod unlike;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -63,6 +65,7 @@ pub struct Options {
     /// `students' scripts` for batch scripts that use conda, pixi, uv, Poetry and Lmod,
     /// `three commands` for a lab that starts alone and joins a campus,
     /// `as the owner` for a machine that lends what its own Slurm leaves idle,
+    /// `other programs` for inference, evaluation and other people's trainings that move between unlike labs,
     /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
     filter: String,
@@ -231,7 +234,10 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_scripts = students_scripts::DESCRIPTION.contains(filter);
     let has_slurm = slurm_owner::DESCRIPTION.contains(filter);
     let has_journey = LAB_JOURNEY.contains(filter);
+    let other_rows = other_programs::select(filter);
+    let has_others = !other_rows.is_empty();
     let has_scenario = has_slurm
+        || has_others
         || has_journey
         || has_scripts
         || has_unlike
@@ -260,7 +266,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         models: dir.join("models"),
         work: dir.join("work"),
     };
-    if uses_cluster || has_chain || has_main_job || has_labs || has_model_server || has_unlike {
+    if uses_cluster || has_chain || has_main_job || has_labs || has_model_server || has_unlike || has_others {
         site.install_packages(&programs)?;
     }
 
@@ -323,6 +329,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if has_unlike {
         result = result.and(unlike::run(context, &site, &conda, &dir.join("unlike")));
     }
+    if has_others {
+        result = result.and(other_programs::run(context, &site, &other_rows, &dir.join("others")));
+    }
     if has_science {
         result = result.and(science::run(&site.cluster.gpun, &programs, &science_rows, &conda, &dir.join("science")));
     }
@@ -359,10 +368,14 @@ fn make_python_image(image: &Path, additions: Option<&Path>) -> Result<()> {
 
 /// Puts links to the [`USUAL_LIBRARIES`] into a folder of additions for [`make_python_image`].
 fn link_usual_libraries(additions: &Path) -> Result<()> {
+    link_libraries(additions, USUAL_LIBRARIES.into())
+}
+
+fn link_libraries(additions: &Path, names: BTreeSet<&str>) -> Result<()> {
     let system_libraries = PathBuf::from(format!("/lib/{}-linux-gnu", std::env::consts::ARCH));
     let libraries = additions.join(system_libraries.strip_prefix("/")?);
     fs::create_dir_all(&libraries)?;
-    for name in USUAL_LIBRARIES {
+    for name in names {
         symlink(system_libraries.join(name), libraries.join(name))?;
     }
     Ok(())

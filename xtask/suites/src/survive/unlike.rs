@@ -17,7 +17,7 @@ use xtask::context::Context;
 use super::gpu_cluster::{GpuCluster, LabMachine, remove_earlier_run};
 use super::sealed_job::SealedJob;
 use super::training::PROGRAMS_DIR;
-use super::{TestSite, USER, install_from_conda_forge, link_usual_libraries, make_python_image, science};
+use super::{TestSite, USER, USUAL_LIBRARIES, install_from_conda_forge, link_libraries, make_python_image, science};
 
 pub(super) const DESCRIPTION: &str = "unlike machines";
 
@@ -94,14 +94,8 @@ fn rows() -> [&'static Row; 4] {
 /// Runs the scenario in a cluster of its own. `dir` is emptied first, and the environment is made in `conda` if it is missing.
 pub(super) fn run(context: &Context, site: &TestSite, conda: &Path, dir: &Path) -> Result<()> {
     println!("\n==> {DESCRIPTION}");
-    clients::prepare(context)?;
     install_from_conda_forge(conda, &science::CONDA_PACKAGES)?;
-    remove_earlier_run(&site.cluster.gpun, dir)?;
-    let cluster = GpuCluster::unlike(&site.cluster.gpun, dir, &context.root.join("e2e/gpu"))?;
-    let (image_root, image) = (dir.join("image-root"), dir.join("python.tar"));
-    link_usual_libraries(&image_root)?;
-    cluster.copy_world_into(&image_root)?;
-    make_python_image(&image, Some(&image_root))?;
+    let (cluster, image) = prepare_cluster(context, site, dir, &[])?;
     let folders: Vec<PathBuf> =
         rows().iter().map(|row| create_project(&context.root, conda, dir, row)).collect::<Result<_>>()?;
 
@@ -116,6 +110,23 @@ pub(super) fn run(context: &Context, site: &TestSite, conda: &Path, dir: &Path) 
         cluster.check_driver_calls()
     });
     result.with_context(|| format!("not all hold; their folders and logs are in {}", dir.display()))
+}
+
+/// Empties `dir`, and returns the three labs and an image that also has these of the system's libraries.
+pub(super) fn prepare_cluster(
+    context: &Context,
+    site: &TestSite,
+    dir: &Path,
+    libraries: &[String],
+) -> Result<(GpuCluster, PathBuf)> {
+    clients::prepare(context)?;
+    remove_earlier_run(&site.cluster.gpun, dir)?;
+    let cluster = GpuCluster::unlike(&site.cluster.gpun, dir, &context.root.join("e2e/gpu"))?;
+    let (image_root, image) = (dir.join("image-root"), dir.join("python.tar"));
+    link_libraries(&image_root, USUAL_LIBRARIES.into_iter().chain(libraries.iter().map(String::as_str)).collect())?;
+    cluster.copy_world_into(&image_root)?;
+    make_python_image(&image, Some(&image_root))?;
+    Ok((cluster, image))
 }
 
 fn create_project(repository: &Path, conda: &Path, dir: &Path, row: &Row) -> Result<PathBuf> {
@@ -137,7 +148,7 @@ fn create_project(repository: &Path, conda: &Path, dir: &Path, row: &Row) -> Res
     Ok(folder)
 }
 
-fn submit<'a>(cluster: &'a GpuCluster, folder: &Path, image: &Path) -> Result<SealedJob<'a>> {
+pub(super) fn submit<'a>(cluster: &'a GpuCluster, folder: &Path, image: &Path) -> Result<SealedJob<'a>> {
     let mut sbatch = cluster.home.command(&["sbatch", "--parsable", "--container-image"])?;
     sbatch.arg(image).arg("job.sh").current_dir(folder).uid(USER).gid(USER).env_remove("HOME");
     SealedJob::submit(&cluster.home, &mut sbatch)
@@ -176,6 +187,7 @@ fn disturb(cluster: &GpuCluster, jobs: &[SealedJob]) -> Result<()> {
     println!("==> the time limit");
     for job in jobs {
         pass_limit(cluster, job)?;
+        wait_for_steps(job)?;
     }
     let mut results = Vec::new();
     for (row, job) in rows().iter().zip(jobs) {
@@ -192,15 +204,14 @@ fn disturb(cluster: &GpuCluster, jobs: &[SealedJob]) -> Result<()> {
 }
 
 /// Lowers a job's time limit until it has been passed once.
-fn pass_limit(cluster: &GpuCluster, job: &SealedJob) -> Result<()> {
+pub(super) fn pass_limit(cluster: &GpuCluster, job: &SealedJob) -> Result<()> {
     let set_limit = |limit: &str| {
         cluster.home.run_gpun(&["scontrol", "update", &format!("job={}", job.id), &format!("timelimit={limit}")])
     };
     set_limit("0:20")?;
     job.wait_until("passes its limit", || job.last_move().is_ok_and(|last| last.to_string().contains("time limit")))?;
     set_limit("30")?;
-    job.wait_until("runs again", || cluster.lab_of(&job.id).is_ok())?;
-    wait_for_steps(job)
+    job.wait_until("runs again", || cluster.lab_of(&job.id).is_ok())
 }
 
 /// Waits for the next steps, which are enough for one save of each program.

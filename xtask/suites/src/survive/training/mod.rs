@@ -55,6 +55,7 @@ enum TrainingTest {
     SeveralFits,
     Cases(CasesProgram),
     Overhead(Launcher),
+    MapCost,
 }
 
 /// A program that stops trainings without a cluster, and fails unless all its cases hold.
@@ -135,6 +136,7 @@ fn all_rows() -> Vec<TrainingRow> {
     add("cases of `pytorch_lightning` without a cluster", TrainingTest::Cases(other_package_name));
     add("cost of a step with one rank", TrainingTest::Overhead(Launcher::OneProcess));
     add("cost of a step with two ranks", TrainingTest::Overhead(Launcher::Torchrun));
+    add("cost of `gpunion.map`", TrainingTest::MapCost);
     rows
 }
 
@@ -200,6 +202,7 @@ impl<'a> TrainingSite<'a> {
             }
             TrainingTest::SeveralFits => several::check(self),
             TrainingTest::Cases(program) => self.run_cases(program),
+            TrainingTest::MapCost => self.output_of(&CasesProgram { file: "map_cost.py", names: &[], variables: &[] }),
             TrainingTest::Overhead(launcher) => overhead::measure(self, *launcher),
         }
     }
@@ -220,6 +223,11 @@ impl<'a> TrainingSite<'a> {
     }
 
     fn run_cases(&self, program: &CasesProgram) -> Result<String> {
+        let printed = self.output_of(program)?;
+        Ok(format!("all {} hold", printed.lines().filter(|line| line.starts_with("ok ")).count()))
+    }
+
+    fn output_of(&self, program: &CasesProgram) -> Result<String> {
         let mut python = Command::new(self.site.packages.join("bin/python"));
         python.arg(Path::new(PROGRAMS_DIR).join(program.file)).args(program.names);
         python.current_dir(self.repository).envs(program.variables.iter().copied());
@@ -228,7 +236,7 @@ impl<'a> TrainingSite<'a> {
         let output = python.stderr(Stdio::inherit()).output()?;
         let printed = String::from_utf8_lossy(&output.stdout);
         ensure!(output.status.success(), "{} has failed:\n{printed}", program.file);
-        Ok(format!("all {} hold", printed.lines().filter(|line| line.starts_with("ok ")).count()))
+        Ok(printed.trim().to_owned())
     }
 
     /// Ends what a failed row has left, so that the next row has both nodes.
