@@ -10,6 +10,7 @@ import json
 import math
 import numbers
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -48,10 +49,12 @@ def steps_after_save(step_ms: int, save_ms: int) -> int:
 
 
 def sample(state: State) -> Samples:
-    """Plain numbers count only in a state without tensors, because frameworks keep times among them."""
+    """Plain numbers count only in a program without tensors, because frameworks keep times among them."""
     leaves = list(_leaves({_DIGEST.sub("", name): value for name, value in state.files.items()}, ""))
     tensors = {path: _numbers(leaf, _SAMPLES) for path, leaf in leaves if _is_float_array(leaf)}
-    return tensors or {path: [float(leaf)] for path, leaf in leaves if _is_float(leaf)}
+    if tensors or "torch" in sys.modules:
+        return tensors
+    return {path: [float(leaf)] for path, leaf in leaves if _is_float(leaf)}
 
 
 def write(path: Path, steps: tuple[int, int], at_save: Samples, undisturbed: Samples) -> None:

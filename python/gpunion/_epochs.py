@@ -86,6 +86,8 @@ def _find_holders() -> None:
 def _is_holder(value: object) -> bool:
     kind: Any = type(value)
     is_own = kind in (argparse.Namespace, types.SimpleNamespace) or is_of_program(kind)
+    # A pipeline that draws samples after an epoch sets the time steps of the training's own noise scheduler.
+    is_own = is_own or is_instance(value, "diffusers.schedulers.scheduling_utils", "SchedulerMixin")
     # The state of an iterator, a container or a class with slots is not all in `vars`.
     is_plain = is_own and not any(hasattr(kind, name) for name in ("__next__", "__slots__", "__setitem__"))
     return is_plain and hasattr(value, "__dict__") and not has_state(value) and not is_bystander(value)

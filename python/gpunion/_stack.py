@@ -23,6 +23,9 @@ _PACKAGE_FOLDER = os.path.dirname(__file__) + os.sep
 # Before Python 3.13, `f_locals` is a copy of a function's variables, which the frame keeps.
 _LOCALS_ARE_COPIED = sys.version_info < (3, 13)
 
+# The second holds the settings of an object of diffusers, which adds its version there whenever it writes them.
+_SKIPPED = ("__", "_internal_dict")
+
 # The objects whose attributes count as variables, by the names of their scopes.
 holders: dict[str, object] = {}
 
@@ -78,7 +81,7 @@ class Stack:
     def _add_module(self, scope: str, namespace: dict[str, Any]) -> None:
         if scope not in self._modules:
             self._modules[scope] = namespace
-            values = {(scope, name): value for name, value in list(namespace.items()) if not name.startswith("__")}
+            values = {(scope, name): value for name, value in list(namespace.items()) if not name.startswith(_SKIPPED)}
             self.values.update(values)
             if scope not in self._frames:
                 self.needed.update(values)

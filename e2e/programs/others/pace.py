@@ -14,7 +14,7 @@ STEP_S = 0.5
 torch: Any = __import__("torch")
 
 
-def step(*_: object) -> None:
+def step(*_: object, **__: object) -> None:
     if "SLURM_JOB_ID" in os.environ:
         print("\nstep", flush=True)
         time.sleep(STEP_S)

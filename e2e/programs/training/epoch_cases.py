@@ -185,6 +185,17 @@ factor = 1 + {} * int(os.environ["SLURM_RESTART_COUNT"])
 for epoch in range(20):
     train(model, optimizer, ((inputs, factor * targets) for inputs, targets in loader))
 """
+NOISE_SCHEDULER = """
+from diffusers import DDPMScheduler
+noise = DDPMScheduler()
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+for epoch in range(4):
+    train(model, optimizer, [(noise.add_noise(x, torch.randn_like(x), noise.timesteps[:1]), y)])
+    if epoch == 0:
+        noise.set_timesteps(2)
+        noise.save_pretrained("scheduler")
+result(model)
+"""
 WORKERS = """
 import types
 batches = torch.utils.data.DataLoader(list(zip(x, y)), 4, shuffle=True, num_workers=1, persistent_workers=True)
@@ -316,6 +327,7 @@ CASES: dict[str, Callable[[], object]] = {
     "timm": lambda: harness.compare(script(TIMM), [2, 4]),
     "two_ranks": lambda: harness.compare(script(ACCELERATE), [2], ranks=2),
     "evaluation_first": lambda: harness.compare(script(EVALUATION_FIRST + PLAIN), [2]),
+    "noise_scheduler": lambda: harness.compare(script(NOISE_SCHEDULER), [2]),
     "workers": lambda: harness.compare(script(WORKERS), [2]),
     "own_save_without_loop": lambda: own_saves("hang-0-7 hang-0-14", 3, name="turn"),
     "own_save_is_newer": lambda: own_saves("leave-3 hang-0-7 leave-11", 1),

@@ -40,8 +40,10 @@ pub(super) struct Row {
     /// The file of [`EXAMPLES_VARIABLE`] that it runs.
     example: Option<&'static str>,
     line: &'static str,
-    /// The words with which a later start says that it does not begin anew.
-    resumption: &'static str,
+    /// The steps of an undisturbed run, on all ranks.
+    steps: usize,
+    /// The most steps that all moves together may repeat.
+    repeated_max: usize,
     /// The manual says why the weights may differ.
     may_differ: bool,
 }
@@ -51,11 +53,12 @@ const MAP: Row = Row {
     folder: "prompts",
     example: None,
     line: "python programs.py prompts",
-    resumption: "results are those of an earlier start",
+    steps: 100,
+    repeated_max: STEPS_BEFORE_DISTURBANCE - 1,
     may_differ: false,
 };
 
-const TRAINING: Row = Row { resumption: "training resumes at step", ..MAP };
+const TRAINING: Row = Row { repeated_max: 0, ..MAP };
 
 static ROWS: [Row; 7] = [
     MAP,
@@ -63,6 +66,8 @@ static ROWS: [Row; 7] = [
         description: "other programs: embeddings with two ranks",
         folder: "embeddings",
         line: "python -m torch.distributed.run --standalone --local-addr=127.0.0.1 --nproc-per-node=2 programs.py embeddings",
+        steps: 200,
+        repeated_max: 2 * MAP.repeated_max,
         ..MAP
     },
     Row {
@@ -70,13 +75,13 @@ static ROWS: [Row; 7] = [
         folder: "lm-eval",
         line: "PACE_FORWARD=1 python -m lm_eval --model hf --model_args pretrained=$MODELS/distilgpt2 --device cpu \
                --include_path tasks --tasks sums --log_samples --output_path scores --use_cache cache",
-        resumption: "Cached requests: ",
         ..MAP
     },
     Row {
         description: "other programs: Keras with two folds",
         folder: "keras",
         line: "python programs.py folds",
+        steps: 96,
         ..TRAINING
     },
     Row {
@@ -189,17 +194,11 @@ impl Scenario<'_> {
         ensure!(undisturbed.wait()?.success(), "it fails by itself: see {}", at_home.display());
 
         let job = job?;
-        let output = job.output();
-        let mut later_starts = output.split(" starts again ").skip(1);
-        ensure!(later_starts.all(|start| start.contains(row.resumption)), "a start of job {} has begun anew", job.id);
+        let repeated = step_count(&job).checked_sub(row.steps).context("it has left out steps")?;
+        ensure!(repeated <= row.repeated_max, "job {} has repeated {repeated} steps", job.id);
         let result = shell::read(self.programs().arg("compare").args([&at_home, &job.folder]))?;
         ensure!(row.may_differ || result.trim() == "equal", "{result}");
-        Ok(format!(
-            "{}; {} steps, {} starts",
-            result.trim(),
-            step_count(&job),
-            output.matches(" starts again ").count() + 1
-        ))
+        Ok(format!("{}; {repeated} of {} steps repeated", result.trim(), row.steps))
     }
 
     fn run_disturbed(&self, row: &Row) -> Result<SealedJob<'_>> {
