@@ -6,6 +6,7 @@ those steps have made to it, because a few steps on wrong data move no weight fa
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import numbers
@@ -96,7 +97,7 @@ def of_results(undisturbed: object, resumed: object) -> str:
         elif _is_float(one) and _is_float(other):
             floats[0].append(one)
             floats[1].append(other)
-        elif fingerprint(one) != fingerprint(other):
+        elif not _is_equal(one, other):
             return DIFFERENT
     distance = _distance(*floats)
     if not distance:
@@ -116,6 +117,14 @@ def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:
             yield from _leaves(item, f"{path}/{plain_name(str(key))}")
     else:
         yield path, value
+
+
+def _is_equal(one: object, other: object) -> bool:
+    """Equal sets may be pickled differently, and not all objects can say whether they are equal."""
+    with contextlib.suppress(Exception):
+        if (one == other) is True:
+            return True
+    return fingerprint(one) == fingerprint(other)
 
 
 def _is_float(value: object) -> bool:

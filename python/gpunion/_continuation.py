@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from . import _identity, _job
+from . import _identity, _job, _own_saves
 from ._identity import Identity
 from ._ranks import Ranks
 from ._store import Store
@@ -44,7 +44,15 @@ def _continued(identity: Identity, manifests: list[dict[str, Any]], epochs: rang
     if epochs is None:
         return None
     same = [each for each in manifests if {EPOCHS, OBJECTS}.issuperset(_identity.differences(identity, each))]
-    return _first_unclaimed([each for each in same if _is_rest(epochs, range(*each.get("epochs") or [0]))])
+    return _first_unclaimed([each for each in same if _continues(epochs, each)])
+
+
+def _continues(epochs: range, manifest: dict[str, Any]) -> bool:
+    """Either this attempt or the saved one may have begun from the program's own checkpoint."""
+    first = range(*manifest.get("epochs") or [0])
+    if (manifest.get("after own save") or _own_saves.loaded) and (first == epochs or _is_rest(first, epochs)):
+        return True
+    return _is_rest(epochs, first)
 
 
 def _is_rest(epochs: range, first: range) -> bool:

@@ -154,6 +154,9 @@ class _EpochLoop(_loop.Loop):
         self._written = WrittenFiles(lambda: epochs[self._index])
         self._epoch_began = self._saved_at = time.monotonic()
         self._epoch_s = self._save_s = 0.0
+        if own is not None:
+            # The rest of the interrupted epoch may be short, although the epoch is long.
+            self._saved_at -= SHORT_EPOCH_S
         hook = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._on_optimizer_step)
         fit.until_end.callback(hook.remove)
         fit.until_end.enter_context(self._written.watching())

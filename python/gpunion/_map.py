@@ -48,16 +48,16 @@ class _Progress:
         self.replayed = 0
         self.comparison: str | None = None
         self._total = total
-        self._started: float | None = None
-        # The items that this attempt has computed, and the time that they have taken with the loop's own work.
-        self._computed = (0, 0.0)
+        # When this attempt began to compute, and how many items it has computed since.
+        self._started = 0.0
+        self._computed = 0
 
     def add(self, count: int, started: float) -> None:
         self._started = self._started or started
-        self._computed = (self._computed[0] + count, time.monotonic() - self._started)
+        self._computed += count
 
     def keys(self, saved: int) -> dict[str, Any]:
-        count, took_s = self._computed
+        count, took_s = self._computed, time.monotonic() - self._started
         done = max(saved, self.replayed + count)
         left_s = round(max(self._total - done, 0) * took_s / count) if self._total is not None and count else None
         is_pending = _comparison.is_asked_for() and self.replayed < saved and not count
@@ -196,7 +196,8 @@ class _Run:
 
     def _end_replay(self) -> None:
         if self._saved is not None and (replayed := self._progress.replayed):
-            say(f"the map's first {replayed} results are those of an earlier start, and took no time in this one")
+            first = "result is that" if replayed == 1 else f"{replayed} results are those"
+            say(f"the map's first {first} of an earlier start, and took no time in this one")
         self._saved = None
 
     def _add(self, record: bytes, count: int) -> None:

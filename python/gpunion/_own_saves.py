@@ -1,7 +1,8 @@
 """The saves that a script under `python -m gpunion` makes itself, with Accelerate's `save_state`.
 
-Each is noted once it is complete. A later attempt gives the newest to the script's option to resume, unless the package
-has a newer save of the script's loop: that one is exact, while the option has the script's own faults.
+Each is noted once it is complete. A later attempt gives the newest to the script's option to resume if the package has
+no save of the script's loop, or if the user has set that option. Our save is exact, while the option restores only what
+the script's author has thought of.
 """
 
 from __future__ import annotations
@@ -29,8 +30,6 @@ class Note(NamedTuple):
     sizes: dict[str, int]
     # The number of finished epochs, or `None` if the script's loop was not attached.
     step: int | None
-    # Whether the run that has made it had itself resumed by the option.
-    follows_option: bool
     # What the run depends on besides its command line.
     inputs: str
 
@@ -55,31 +54,34 @@ class _Script:
         self._loop: object = None
         self._has_several = False
 
-    def parse(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def parse(self, method: Callable[..., Any], keeps_best: bool, *arguments: Any, **options: Any) -> Any:
         parsed = method(*arguments, **options)
         with guard("pass the script's newest save to it"):
             actions = method.__self__._actions  # type: ignore[attr-defined]
             takes_path = [each for each in actions if each.nargs in (None, "?") and each.type in (None, str, Path)]
             if action := next((each for each in takes_path if each.dest in _OPTIONS and each.option_strings), None):
-                self._pass(action, parsed[0] if isinstance(parsed, tuple) else parsed)
+                self._pass(action, parsed[0] if isinstance(parsed, tuple) else parsed, keeps_best)
         return parsed
 
-    def _pass(self, action: Any, namespace: argparse.Namespace) -> None:
+    def _pass(self, action: Any, namespace: argparse.Namespace, keeps_best: bool) -> None:
         whole = [str(index) for index, note in enumerate(self._notes) if note.inputs == _inputs() and note.is_whole()]
         # The ranks cannot talk yet, and must all resume from the same save.
         chosen = _job.settle(self._name, whole[-1] if whole else "none")
         if chosen == "none":
             return
         note = self._notes[int(chosen)]
-        manifests = _store.Store(self._name).other_manifests()
-        ours = [each for each in manifests if each["parts"].get(_program.COMMAND_LINE) == self._command]
-        # A save of the loop continues a run that had the option only if this run has it too.
-        if note.follows_option or getattr(namespace, action.dest, None) or all(map(note.is_newer_than, ours)):
-            setattr(namespace, action.dest, (action.type or str)(note.path))
-            self._passed = note
-            _unattached.settle()
-            if _job.variable("RANK") in ("", "0"):
-                say(f"the script gets {action.option_strings[-1]} {note.path}, its newest complete save")
+        option = f"{action.option_strings[-1]} {note.path}"
+        if not getattr(namespace, action.dest, None):
+            manifests = _store.Store(self._name).other_manifests()
+            if any(each["parts"].get(_program.COMMAND_LINE) == self._command for each in manifests):
+                return
+            if keeps_best:
+                _say(f"the script does not get {option}, with which it might forget its best score")
+                return
+        setattr(namespace, action.dest, (action.type or str)(note.path))
+        self._passed = note
+        _unattached.settle()
+        _say(f"the script gets {option}, its newest complete save; variables that it does not restore begin anew")
 
     def save(self, method: Any, *arguments: Any, **options: Any) -> Any:
         global is_saving
@@ -99,7 +101,7 @@ class _Script:
         with guard("note the script's save"):
             if not self._has_several:
                 step = None if loop is None else loop.finished_epochs()
-                note = Note(os.fspath(path), _sizes(path), step, self._passed is not None, _inputs())
+                note = Note(os.fspath(path), _sizes(path), step, _inputs())
                 for name in note.sizes:
                     _store.sync(Path(path, name))
                 self._write([*self._notes[1 - _NOTES_MAX :], note])
@@ -141,12 +143,12 @@ loaded: Note | None = None
 is_saving = False
 
 
-def watched(method: Any) -> Any:
+def watched(method: Any, keeps_best: bool) -> Any:
     """Returns what the script calls in place of a method that is named `parse_args`, `save_state` or the like."""
     owner = getattr(method, "__self__", None)
     with guard("follow the script's own saves"):
         if isinstance(owner, argparse.ArgumentParser):
-            return functools.partial(_script().parse, method)
+            return functools.partial(_script().parse, method, keeps_best)
         if is_instance(owner, "accelerate", "Accelerator"):
             return functools.partial(_script().save if method.__name__ == "save_state" else _script().load, method)
     return method
@@ -155,6 +157,11 @@ def watched(method: Any) -> Any:
 @functools.lru_cache(maxsize=None)
 def _script() -> _Script:
     return _Script()
+
+
+def _say(text: str) -> None:
+    if _job.variable("RANK") in ("", "0"):
+        say(text)
 
 
 def _inputs() -> str:

@@ -6,7 +6,7 @@ import functools
 import time
 from typing import Any
 
-from . import _gpus, _identity, _job, _program, _room, _store
+from . import _gpus, _identity, _job, _own_saves, _program, _room, _store
 from ._checkpoint import Checkpoint
 from ._messages import TrainingError, say_once
 from ._new_save import Save
@@ -18,6 +18,7 @@ class Saves:
         self._ranks = ranks
         self._identity = identity
         self._epochs = epochs
+        self._is_after_own_save = _own_saves.loaded is not None
         self._store = _store.Store(identity.name)
         # The names of files and folders that may differ in the next attempt, each by what stays.
         self.run_names = dict(_program.run_names())
@@ -86,6 +87,7 @@ class Saves:
             "step": save.step,
             "finished": finished,
             "epochs": self._epochs,
+            "after own save": self._is_after_own_save,
             "ranks": self._ranks.size,
             "rank counts": counts,
             "on gpu": _gpus.is_in_use(),

@@ -15,6 +15,7 @@ from . import _job
 
 _VARIABLE = re.compile(r"((i|cur|curr|current)_)?epoch(_?(i|id|idx|index|num|number))?", re.IGNORECASE)
 _COUNT = re.compile(r"epochs\b|\b(n|num|max|total|end)_?epoch\b", re.IGNORECASE)
+_BEST = re.compile(r"best|lowest|highest|(min|max)_?(val|acc|loss|score)", re.IGNORECASE)
 _RANGES = ("range", "trange")
 # The script's name for `_epochs`.
 _FUNCTION = "__gpunion_epochs__"
@@ -45,9 +46,12 @@ def _attach(tree: ast.AST, path: str) -> None:
         call.keywords = [ast.keyword("ends_at_break", ast.Constant(may_break))]
     calls = [each for each in ast.walk(tree) if isinstance(each, ast.Call) and isinstance(each.func, ast.Attribute)]
     saves_itself = _SAVING.issubset(map(_callee, calls))
+    assigned = [each for each in ast.walk(tree) if isinstance(getattr(each, "ctx", None), ast.Store)]
+    keeps_best = ast.Constant(any(_BEST.search(_name(each)) for each in assigned))
     for call in calls:
         if saves_itself and _callee(call) in _SAVING | _PARSING:
-            call.func = ast.copy_location(ast.Call(ast.Name(_WATCHER, ast.Load()), [call.func], []), call.func)
+            watched = ast.Call(ast.Name(_WATCHER, ast.Load()), [call.func, keeps_best], [])
+            call.func = ast.copy_location(watched, call.func)
     ast.fix_missing_locations(tree)
     if not (loops or saves_itself) and _job.variable("RANK") in ("", "0"):
         from ._messages import say
@@ -61,10 +65,10 @@ def _epochs(*arguments: int, ends_at_break: bool) -> Iterable[int]:
     return attached(range(*arguments), ends_at_break)
 
 
-def _watched(method: object) -> object:
+def _watched(method: object, keeps_best: bool) -> object:
     from ._own_saves import watched
 
-    return watched(method)
+    return watched(method, keeps_best)
 
 
 def script_in_loop(frames: Iterable[types.FrameType]) -> str | None:
@@ -91,7 +95,11 @@ def _loops(tree: ast.AST) -> Iterator[tuple[ast.For, ast.Call]]:
 
 
 def _callee(call: ast.Call) -> str:
-    return str(getattr(call.func, "id", None) or getattr(call.func, "attr", ""))
+    return _name(call.func)
+
+
+def _name(node: ast.AST) -> str:
+    return str(getattr(node, "id", None) or getattr(node, "attr", ""))
 
 
 def _is_count_of_epochs(stop: ast.expr) -> bool:

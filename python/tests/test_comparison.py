@@ -58,6 +58,10 @@ def test_only_the_floats_of_results_may_differ_a_little(resumed, verdict):
     assert _comparison.of_results([{"text": "a", "score": 1.0}, (2, NAN)], resumed) == verdict
 
 
+def test_equal_sets_are_equal_in_any_order():
+    assert _comparison.of_results([{0, 8}], [{8, 0}]) == "equal"
+
+
 @pytest.mark.parametrize(("step_ms", "save_ms", "count"), [(0, 0, 5), (2000, 0, 2), (14000, 0, 1), (9000, 15000, 0)])
 def test_the_compared_steps_leave_time_for_the_move(step_ms, save_ms, count):
     assert _comparison.steps_after_save(step_ms, save_ms) == count

@@ -327,7 +327,7 @@ fn a_training_is_described_by_what_it_has_answered() {
     let rows = [
         (
             map(Some(200), Some(90)),
-            "200 items (25 %) at 1970-01-01T00:00:00, and is expected to end at 1970-01-01T00:01:30.",
+            "200 items (25 %) at 1970-01-01T00:00:00, and was then expected to end at 1970-01-01T00:01:30.",
             "training",
         ),
         (map(None, None), "had finished 50 items at", "expected"),

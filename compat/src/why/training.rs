@@ -106,7 +106,7 @@ pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
     if job.spec.saves_training() {
         line.push_str(
             "; a training with Trainer, Lightning, Keras, ultralytics or python -m gpunion is saved, and resumes on \
-             any GPU that can run it",
+             any GPU that can run it, as does gpunion.map",
         );
     }
     if let Some(interval) = state.workspace_interval_on(job, node).filter(|interval| interval.comes_home) {
@@ -157,7 +157,7 @@ fn progress_sentence(progress: MapProgress, is_running: bool, zone: &TimeZone) -
     };
     let is_expected = is_running && progress.left_s.is_some_and(|left_s| left_s < FAR_S);
     let end = match progress.expected_end() {
-        Some(end) if is_expected => format!(", and is expected to end at {}", clock(end, zone)),
+        Some(end) if is_expected => format!(", and was then expected to end at {}", clock(end, zone)),
         _ => String::new(),
     };
     format!("Its map had finished {items} at {}{end}.", clock(progress.at, zone))
@@ -181,8 +181,9 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
         lines.push(format!("Its {fit} began at {} {SAVE_NOT_FOUND}", kind.step(0)));
     }
     let is_incomplete = status.problem.is_some_and(|problem| problem.kind == ProblemKind::Incomplete);
-    if let Some(step) = status.resumed_step.filter(|step| *step > 0 && !is_incomplete) {
-        lines.push(format!("Its {fit} resumed at {}.", kind.step(step)));
+    // A map has its progress instead.
+    if let Some(step) = status.resumed_step.filter(|step| *step > 0 && !is_incomplete && kind == FitKind::Training) {
+        lines.push(format!("Its training resumed at step {step}."));
     }
     // A save that a node has sent after its failure was never reported.
     let has_saved_in_run =
@@ -200,16 +201,23 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
 
 /// Returns the sentence that names a training's newest save.
 pub fn last_save(save: TrainingSave) -> String {
-    save_sentence(FitKind::Training, save)
+    format!("Its training was last saved at {save}.")
 }
 
 /// Works like [`last_save`] for a job's training or map.
 pub fn last_save_of(job: &Job) -> Option<String> {
-    Some(save_sentence(job.fit_kind(), job.training_save()?))
-}
-
-fn save_sentence(kind: FitKind, save: TrainingSave) -> String {
-    format!("Its {} was last saved at {}.", kind.noun(), kind.step(save.step))
+    let save = job.training_save()?;
+    let training = job.training.as_ref()?;
+    if training.kind == FitKind::Training {
+        return Some(last_save(save));
+    }
+    let is_other = |fit| training.saved_fit.is_some_and(|saved| saved != fit);
+    let has_moved_on = training.parts.values().filter_map(|part| part.resumed_fit).any(is_other);
+    Some(if has_moved_on {
+        "Its last save is of an earlier map or training.".to_owned()
+    } else {
+        format!("Its map was last saved at item {}.", save.step)
+    })
 }
 
 fn problem_sentence(kind: FitKind, problem: &TrainingProblem) -> String {

@@ -232,6 +232,7 @@ for fold in range(FOLDS):
             optimizer.zero_grad()
             accelerator.backward((own(x[number::4]) - y[number::4]).square().mean())
             optimizer.step()
+            optimizer.param_groups[0]["lr"] *= 0.9
             done += 1
             if done % 3 == 0:
                 accelerator.save_state(f"save-{done:02}")
@@ -298,9 +299,11 @@ def case_long_epochs() -> None:
         job.expect((job.steps(), job.results()) == (steps, results), "the results differ")
 
 
-def own_saves(events: str, repeated: int, name: str = "epoch", given: str | None = None, folds: int = 1) -> None:
+def own_saves(
+    events: str, repeated: int, name: str = "epoch", given: str | None = None, folds: int = 1, more: str = ""
+) -> None:
     """Each event is a step after which the job is asked to `leave`, or is killed in the middle of a save."""
-    program = script(f"GIVEN, FOLDS = {given!r}, {folds}" + OWN_SAVES.replace("NAME", name))
+    program = script(f"GIVEN, FOLDS = {given!r}, {folds}\n{more}" + OWN_SAVES.replace("NAME", name))
     steps, results = harness.undisturbed(program)
     with harness.new_job() as job:
         for event in events.split():
@@ -330,7 +333,9 @@ CASES: dict[str, Callable[[], object]] = {
     "noise_scheduler": lambda: harness.compare(script(NOISE_SCHEDULER), [2]),
     "workers": lambda: harness.compare(script(WORKERS), [2]),
     "own_save_without_loop": lambda: own_saves("hang-0-7 hang-0-14", 3, name="turn"),
-    "own_save_is_newer": lambda: own_saves("leave-3 hang-0-7 leave-11", 1),
+    "own_save_in_first_epoch": lambda: own_saves("hang-0-3 leave-7 hang-0-11", 3),
+    "own_save_is_newer": lambda: own_saves("leave-3 hang-0-7 leave-11", 3),
+    "own_save_without_best": lambda: own_saves("hang-0-7", 7, name="turn", more="best_loss = 9"),
     "own_save_is_older": lambda: own_saves("leave-7", 0),
     "own_save_is_latest": lambda: own_saves("leave-3 hang-0-7", 1, given="latest"),
     "own_saves_of_folds": lambda: own_saves("hang-1-7", 23, name="turn", folds=2),

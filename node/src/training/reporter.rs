@@ -32,7 +32,8 @@ struct LastReport {
 impl LastReport {
     fn differs_only_in_progress(&self, training: &PartTraining) -> bool {
         let progress = self.training.progress;
-        progress.is_some()
+        // The first finished items are worth a prompt report.
+        progress.is_some_and(|progress| progress.done > 0)
             && training.progress.is_some()
             && self.training == PartTraining { progress, ..training.clone() }
     }

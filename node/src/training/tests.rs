@@ -381,7 +381,7 @@ fn progress_is_reported_ever_more_seldom_and_delays_nothing_else() {
         live_fits: u32::from(second < 62),
         ..TrainingStatus::default()
     });
-    assert_eq!(seconds, [0, 10, 30, 60, 62]);
+    assert_eq!(seconds, [0, 1, 11, 31, 61, 62]);
 }
 
 #[test]

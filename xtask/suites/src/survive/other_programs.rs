@@ -196,9 +196,11 @@ impl Scenario<'_> {
         let job = job?;
         let repeated = step_count(&job).checked_sub(row.steps).context("it has left out steps")?;
         ensure!(repeated <= row.repeated_max, "job {} has repeated {repeated} steps", job.id);
-        let result = shell::read(self.programs().arg("compare").args([&at_home, &job.folder]))?;
-        ensure!(row.may_differ || result.trim() == "equal", "{result}");
-        Ok(format!("{}; {repeated} of {} steps repeated", result.trim(), row.steps))
+        let printed = shell::read(self.programs().arg("compare").args([&at_home, &job.folder]))?;
+        // ultralytics prints a greeting first.
+        let result = printed.lines().last().unwrap_or_default();
+        ensure!(row.may_differ || result == "equal", "{result}");
+        Ok(format!("{result}; {repeated} of {} steps repeated", row.steps))
     }
 
     fn run_disturbed(&self, row: &Row) -> Result<SealedJob<'_>> {

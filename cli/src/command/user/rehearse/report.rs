@@ -57,7 +57,7 @@ pub(super) fn of(job: &Job, sent: &SentFiles, outcome: &Outcome, output: &str) -
             rows.extend(counts.map(|counts| ("machines", machines::count_text(counts, "other machines"))));
             let verdict = verdict(job, &moved);
             has_lost_nothing = verdict.is_ok();
-            rows.push(("result", verdict.unwrap_or_else(|flaw| flaw)));
+            rows.push(("result", verdict.map_or_else(|flaw| flaw, str::to_owned)));
             job.state.is_failure()
         }
         Outcome::EndedEarly(job) => {
@@ -115,7 +115,7 @@ fn training_text(job: &Job, moved: &Move) -> String {
     let mut text = match &moved.training {
         Some(training) if let Some(why) = &training.why_unsaved => return format!("not saved: {why}"),
         Some(training) if let Some(save) = training.saved => match training.resumed_step {
-            Some(step) if step == save.step && problem.is_none() => {
+            Some(step) if step == save.step => {
                 format!("saved at {}, and resumed there", at(step))
             }
             Some(step) => format!("saved at {}, and began again at {}", at(save.step), at(step)),
@@ -142,7 +142,7 @@ fn comparison_text(job: &Job, moved: &Move) -> Option<String> {
     };
     Some(match job.comparison() {
         Some(Comparison::Equal) => format!("equal: {what} the {other} of the undisturbed run"),
-        Some(Comparison::Close) => format!("close: {what} nearly the {other} of the undisturbed run, as by rounding"),
+        Some(Comparison::Close) => format!("close: {what} nearly the {other} of the undisturbed run"),
         Some(Comparison::Different) => format!("different: {what} other {other} than the undisturbed run"),
         _ => "nothing: its steps are too long or too few, or it does not use the package gpunion".to_owned(),
     })
@@ -156,7 +156,7 @@ fn move_text(job: &Job, from: &str, to: &str, times: &MoveTimes) -> String {
 }
 
 /// Says how the job has kept all of its work, or else what is wrong.
-fn verdict(job: &Job, moved: &Move) -> Result<String, String> {
+fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
     let problem = job.training_status().and_then(|status| status.problem).map(|problem| problem.kind);
     let training = moved.training.as_ref();
     let is_unsaved = training.is_some_and(|training| !training.is_complete);
@@ -170,13 +170,17 @@ fn verdict(job: &Job, moved: &Move) -> Result<String, String> {
         _ if job.continues() && fits_no_other => {
             "its memory fits no other machine, so on those its script starts again"
         }
-        _ if job.continues() => return Ok("it continued where it was".to_owned()),
+        _ if job.continues() => return Ok("it continued where it was"),
         Some(ProblemKind::Incomplete) => "not all of its state is back, so a move may change its result",
         _ if job.comparison() == Some(Comparison::Different) => {
-            "a move changes its result: the save lacks some of its state, or its random numbers cannot be repeated"
+            "a move changes its result: its data or its random numbers differ in each start, or the save lacks some of its \
+             state. Check that each generator has a seed, as in numpy.random.default_rng(0)"
         }
         None | Some(ProblemKind::SaveFailed) if has_resumed => {
-            return Ok(format!("its script started again, and its {} lost no step", job.fit_kind().noun()));
+            return Ok(match job.fit_kind() {
+                FitKind::Map => "its script started again, and its map kept its results",
+                _ => "its script started again, and its training lost no step",
+            });
         }
         _ => "a move costs this job work",
     };
@@ -253,7 +257,7 @@ mod tests {
             (Move { course: Course::Continues, ..Move::default() }, None, "saved, and restored", true),
             (Move { detail: "it uses NCCL".to_owned(), ..Move::default() }, None, "not kept: it uses NCCL", false),
             (resumed_at(Some(40)), None, "saved at step 40, and resumed there", true),
-            (resumed_at(Some(40)), problem(ProblemKind::Incomplete), "began again at step 40: why", false),
+            (resumed_at(Some(40)), problem(ProblemKind::Incomplete), "resumed there: why", false),
             (resumed_at(Some(0)), problem(ProblemKind::NotLoaded), "began again at step 0: why", false),
             (Move { course: Course::Continues, training: Some(unsaved), ..Move::default() }, None, "only its", false),
             (resumed_at(None), None, "saved at step 40\n", false),
