@@ -14,7 +14,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Dict, List
 
 from . import _job
 from ._checkpoint import State
@@ -35,7 +35,7 @@ _CLOSE_SHARE_OF_RESULT = 0.02
 # A plain loop's ranks add a digest of the contents to the names of their files.
 _DIGEST = re.compile(r"-[0-9a-f]{32}$")
 
-Samples = Mapping[str, "list[float]"]
+Samples = Dict[str, List[float]]
 
 
 def is_asked_for() -> bool:
