@@ -133,7 +133,7 @@ fn is_on_read_only_disk(path: &Path) -> bool {
     false
 }
 
-fn undecodable(error: impl std::fmt::Display) -> CallError {
+pub(crate) fn undecodable(error: impl std::fmt::Display) -> CallError {
     CallError::Protocol(error.to_string())
 }
 

@@ -36,6 +36,7 @@
 // Some `json!` documents have more than a hundred keys, which exceeds the default limit.
 #![recursion_limit = "512"]
 
+pub mod audit;
 pub mod cluster_keys;
 pub mod figures;
 pub mod format;

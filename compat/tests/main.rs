@@ -3,6 +3,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
 
+mod audit;
 mod budgets;
 mod common;
 mod configuration;

@@ -51,7 +51,7 @@
 //! | [`cron`] | recurring jobs and their tables |
 //! | [`desired`] | the list of jobs that a node must run |
 //! | [`view`], [`stats`] | the records and counters that clients receive |
-//! | [`history`] | the records of ended jobs |
+//! | [`history`], [`audit`] | the records of ended jobs, and the audit trail |
 //! | [`mirror`] | how records are kept on disk |
 pub mod accounting;
 pub mod apply;
@@ -87,7 +87,7 @@ pub use placement::{
     capacity, demand, local_folder, need, node_search, preempt, prefetch, priority, queue, share, shortage, slice,
     tenant,
 };
-pub use reporting::{gpu_history, gpu_use, history, stats, task_usage, view};
+pub use reporting::{audit, gpu_history, gpu_use, history, stats, task_usage, view};
 pub use requests::{advice, bounds, dependency, depot, footprint, handover, layout, long_parts, project, spec};
 pub use saving::{arrival, checkpoint, grace, interval, moves, own_files, quota, savable, spare, transfer};
 use values::calendar;

@@ -3,7 +3,7 @@
 use crate::build::*;
 use gpun_core::{
     Digest, JobId, Refusal, State, TimeLimit,
-    authz::{Call, Caller, Denial, Grant, Subject, authorize, authorize_act, is_operator, may_read_script},
+    authz::{Audited, Call, Caller, Denial, Grant, Subject, authorize, authorize_act, is_operator, may_read_script},
     command::{Act, Identity, JobChange, NodeChange},
     depot::{PinnedImage, Workspace},
     job::{Hold, Owner},
@@ -363,7 +363,13 @@ fn the_manual_prints_the_table_of_rights() {
         let cells =
             [row.user, row.token, row.login, row.lent_machine, row.lent_login, row.sealed_job, call.grant_at_desk()]
                 .map(word_in_manual);
-        table += &format!("| {} | {} |\n", call.description(), cells.join(" | "));
+        let recorded = match call.audited() {
+            Audited::Each => "each call",
+            Audited::Looks => "calls",
+            Audited::Others => "others' jobs",
+            _ => "changes",
+        };
+        table += &format!("| {} | {} | {recorded} |\n", call.description(), cells.join(" | "));
     }
     let manual = include_str!("../../docs/operators/security.md");
     assert!(

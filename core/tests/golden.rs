@@ -6,6 +6,7 @@
 
 mod access;
 mod arrivals;
+mod audit;
 mod changes;
 mod departures;
 mod desks;
@@ -662,6 +663,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, spares::commands()),
         entry(5002, desks::commands(&submit)),
         entry(5002, maps::commands()),
+        entry(5002, audit::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -814,7 +816,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 30];
+    let mut seen = [false; 32];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -848,10 +850,12 @@ fn every_command_is_in_it() {
             Command::ForgetGpuUse(_) => 27,
             Command::GoBack(_) => 28,
             Command::SignIn(_) => 29,
+            Command::Audit(_) => 30,
+            Command::ForgetAudit(_) => 31,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 30]);
+    assert_eq!(seen, [true; 32]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

@@ -39,9 +39,9 @@ use gpun_proto::{
     DEPOT_SOCKET, MESSAGE_MAX_BYTES,
     meter::Metered,
     pb::{
-        controller_server::ControllerServer, desks_server::DesksServer, lists_server::ListsServer,
-        members_server::MembersServer, node_link_server::NodeLinkServer, queue_server::QueueServer,
-        web_server::WebServer,
+        audit_server::AuditServer, controller_server::ControllerServer, desks_server::DesksServer,
+        lists_server::ListsServer, members_server::MembersServer, node_link_server::NodeLinkServer,
+        queue_server::QueueServer, web_server::WebServer,
     },
 };
 use gpun_raft_store::{Member, ProposeError, Role, Store};
@@ -58,6 +58,7 @@ use crate::{
         access::HttpAuth, grpc::GrpcService, guard::GuardedService, http, keep_alive::KeepAliveCalls, metrics,
         read::listing::Listings, service::Service,
     },
+    audit::layer::AuditLayer,
     config::{
         live::LiveConfig,
         offer::{self, FileStatus},
@@ -79,6 +80,7 @@ use crate::{
     },
     users::UserDirectory,
 };
+use tower::layer::util::{Identity, Stack};
 
 /// How long the end of a term waits for calls under way.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -183,6 +185,7 @@ impl Leadership {
         let (stop, _) = watch::channel(false);
         let mut term = Term {
             stop,
+            proposer: proposer.clone(),
             event_loop: tokio::spawn(shell.run(inbox).in_current_span()),
             tasks: JoinSet::new(),
             servers: JoinSet::new(),
@@ -191,6 +194,7 @@ impl Leadership {
         volatile.stats.reset(&self.store.view().view);
         term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()).in_current_span());
         term.tasks.spawn(audit::run(self.store.clone(), proposer.clone()).in_current_span());
+        term.tasks.spawn(crate::audit::run(proposer.clone()).in_current_span());
         term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()).in_current_span());
 
         let services = self.start_servers(&mut term, proposer, volatile, events);
@@ -249,7 +253,13 @@ impl Leadership {
         term.servers.spawn(router.serve_with_incoming_shutdown(ReceiverStream::new(node_connections), term.stopped()));
 
         let checkpoints = CheckpointRelays::default();
-        let relays = Arc::new(RelayService { store: store.clone(), events, volatile, checkpoints });
+        let relays = Arc::new(RelayService {
+            store: store.clone(),
+            proposer: term.proposer.clone(),
+            events,
+            volatile,
+            checkpoints,
+        });
         LeaderServices { users, nodes, http, relays, admission, service: service.0 }
     }
 
@@ -340,6 +350,7 @@ struct ConfigurationChange {
 struct Term {
     /// Set when the term ends.
     stop: watch::Sender<bool>,
+    proposer: Proposer,
     event_loop: JoinHandle<()>,
     /// The tasks that are aborted when the term ends.
     tasks: JoinSet<()>,
@@ -360,7 +371,9 @@ impl Term {
         // Nodes' streams never end by themselves. Aborting the loop drops their last senders, which ends them.
         self.event_loop.abort();
         self.tasks.shutdown().await;
-        tokio::time::timeout(STOP_TIMEOUT, self.join_servers()).await.log_err();
+        let proposer = self.proposer.clone();
+        let stopping = async { tokio::join!(self.join_servers(), crate::audit::write_counts(&proposer)) };
+        tokio::time::timeout(STOP_TIMEOUT, stopping).await.log_err();
     }
 
     async fn join_servers(&mut self) {
@@ -373,7 +386,9 @@ impl Term {
 }
 
 /// Returns the gRPC services for users. They share one meter, which counts their calls in `volatile`.
-fn user_router(service: GrpcService, volatile: Arc<VolatileState>) -> Router {
+fn user_router(service: GrpcService, volatile: Arc<VolatileState>) -> Router<Stack<AuditLayer, Identity>> {
+    let layer = AuditLayer(service.0.proposer().clone());
+    let audit = AuditServer::new(service.clone());
     let web = WebServer::new(service.clone());
     let desks = DesksServer::new(service.clone());
     let members = MembersServer::new(service.clone());
@@ -384,6 +399,8 @@ fn user_router(service: GrpcService, volatile: Arc<VolatileState>) -> Router {
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
     let controller = Metered::new(controller, volatile);
     limited_server(CLIENT_CALLS_MAX)
+        .layer(layer)
+        .add_service(controller.sharing_limit(audit))
         .add_service(controller.sharing_limit(lists))
         .add_service(controller.sharing_limit(members))
         .add_service(controller.sharing_limit(web))

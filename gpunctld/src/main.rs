@@ -8,6 +8,7 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod api;
+mod audit;
 mod config;
 mod depot;
 mod filter;

@@ -136,6 +136,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     depot.start_copying().context("cannot start the threads for the depot's copy")?;
     tasks.spawn(update_depot(depot.clone(), leadership.config.clone()));
     tasks.spawn(depot.run());
+    tasks.spawn(crate::audit::journal::run(leadership.store.clone(), started));
     if let Some(address) = leadership.config.started.rest.address {
         tasks.spawn(http::serve(listeners.clone(), address, leadership.config.started.rest.tls.clone()));
     }

@@ -1,8 +1,9 @@
 // The page of the machines that the user owns.
 
-/** @import { Machine, Me } from "./types.d.ts" */
+/** @import { Machine, Me, Trail } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get, post, watched } from "./api.js";
+import { loaded } from "./audit.js";
 import { fill, h } from "./dom.js";
 import { count, duration, number, time } from "./format.js";
 import { badge, button, card, code, field, form, note, outcome, prose, table, terms } from "./parts.js";
@@ -55,6 +56,17 @@ function guestTable({ guests }) {
     },
     "No guest is on this machine.",
   );
+}
+
+/** @param {Trail} trail */
+function pastGuestTable({ entries, is_cut }) {
+  const rows = table(
+    entries,
+    (run) => entries.indexOf(run),
+    { Start: (run) => time(run.time), User: (run) => run.user, What: (run) => run.what },
+    "No job has run on this machine.",
+  );
+  return [rows, is_cut && note(...prose("These are the latest. For all of them, run `sudo gpun audit --guests`."))];
 }
 
 /** @param {Machine} machine */
@@ -131,11 +143,14 @@ function machineView(name) {
     saving.status,
   );
 
+  const past = loaded(pastGuestTable);
+  const showPast = button("Show who has run here", () => past.load(`${path}/guests`));
+
   const content = h(
     "section",
     { class: "page", "aria-label": name },
     card(name, state, actions, lending.status, progress),
-    card("Guests", guests),
+    card("Guests", guests, h("div", { class: "actions" }, showPast), past.element),
     h("div", { class: "columns" }, card("When it is lent", change, hoursForm), card("What lending has earned", earned)),
   );
   async function refresh() {

@@ -3,6 +3,7 @@
 /** @import { Me } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { events, follow, get, isLoggedIn, outage, pollInterval, sleep, Unreachable, watched } from "./api.js";
+import { auditPage, peoplePage } from "./audit.js";
 import { campusPage } from "./campus.js";
 import { desksPage } from "./desks.js";
 import { fill, h } from "./dom.js";
@@ -120,6 +121,8 @@ function route(me, path) {
   if (path === "desks" && me.user !== null) return desksPage();
   if (path === "ssh" && me.uses_ssh_keys) return sshPage(me);
   if (path === "health" && me.is_operator) return healthPage();
+  if (path === "people" && me.is_operator) return peoplePage();
+  if (path.split("?")[0] === "audit" && me.user !== null) return auditPage(me);
   if (path.split("?")[0] === "jobs" && me.user !== null) return jobsPage(me);
   if (path === "submit" && me.user !== null) return submitPage(me);
   if (path.split("?")[0] === "usage" && me.user !== null) return usagePage(me);
@@ -169,6 +172,8 @@ async function navigate() {
     me.uses_ssh_keys && tab("ssh", "SSH keys"),
     mayOwnMachine(me) && tab("machine", "My machine"),
     me.is_operator && tab("health", "Health"),
+    me.is_operator && tab("people", "People"),
+    me.user !== null && tab("audit", "Audit"),
   );
   show(route(me, path));
 }

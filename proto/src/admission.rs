@@ -214,6 +214,7 @@ pub struct ConnectionHandle(Arc<HandleState>);
 struct HandleState {
     ended: AtomicBool,
     trusted: AtomicBool,
+    origin: std::sync::OnceLock<String>,
     waker: Mutex<Option<Waker>>,
 }
 
@@ -224,6 +225,16 @@ impl ConnectionHandle {
         if let Some(waker) = self.0.waker.lock().take() {
             waker.wake();
         }
+    }
+
+    /// Records the name or the address of the machine from which the connection comes. The first value stays.
+    pub fn set_origin(&self, origin: &str) {
+        self.0.origin.get_or_init(|| origin.to_owned());
+    }
+
+    /// Returns what [`Self::set_origin`] has recorded, or an empty text.
+    pub fn origin(&self) -> &str {
+        self.0.origin.get().map_or("", String::as_str)
     }
 
     /// Records that the peer has proved who it is, so that [`AnonymousConnections`] no longer closes the connection.

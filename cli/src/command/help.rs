@@ -78,6 +78,7 @@ const AUDIENCES: [Audience; 3] = [
             "people",
             "bar",
             "logs",
+            "audit",
             "controller",
             "report",
             "sim",

@@ -15,7 +15,7 @@ use std::{ffi::OsString, path::Path};
 use clap::{Arg, ArgAction, FromArgMatches, Subcommand, builder::Styles};
 use gpun_compat as compat;
 
-use self::operator::{announce, bar, install_links, invite, logs, people, reload, report, sim};
+use self::operator::{announce, audit, bar, install_links, invite, logs, people, reload, report, sim};
 pub use self::operator::{controller, down, import, machines, status, up};
 pub use self::owner::{doctor, drain, join};
 use self::owner::{leave, policy, resume, slurm_hooks, take};
@@ -113,6 +113,7 @@ enum OwnCommand {
     People(people::Options),
     Bar(bar::Options),
     Logs(logs::Options),
+    Audit(audit::Options),
     Machines(machines::Options),
     InstallLinks(install_links::Options),
     Completion(completion::Options),
@@ -159,6 +160,7 @@ impl OwnCommand {
             Self::Invite(options) => invite::run(options, out),
             Self::Join(options) => join::run(options, out),
             Self::Leave(options) => leave::run(options, out),
+            Self::Audit(options) => audit::run(options, out),
             Self::Logs(options) => logs::run(options, out),
             Self::Announce(options) => announce::run(options, out),
             Self::People(options) => people::run(options, out),

@@ -430,7 +430,8 @@ pub const COMMANDS: &[CommandProse] = &[
         description: "Shows and changes what the controller knows of accounts. Accounts form a tree below `root`; a \
             user's place in an account is an association, and limits are set on associations and qualities of \
             service. `accounting.enforce` in gpunion.toml(5) sets which of these apply to jobs.\n\nENTITY is \
-            `account`, `association`, `cluster`, `coordinator`, `problem`, `qos`, `runawayjobs`, `tres` or `user`. \
+            `account`, `association`, `cluster`, `coordinator`, `event`, `problem`, `qos`, `runawayjobs`, \
+            `transaction`, `tres` or `user`. `gpun audit` has more than the transactions. \
             A change is shown first and made once it is confirmed, or at once with `--immediate`. Changes need an \
             operator or the superuser; coordinators may change what is below their accounts, within those accounts' \
             limits.\n\n`archive`, `clear` and `shutdown` are refused: the controller keeps accounting itself.",

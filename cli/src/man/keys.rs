@@ -75,7 +75,7 @@ const ACCOUNTING: &[Key] = &[
         "keep_days",
         "days",
         "365",
-        "Records of ended jobs and totals of GPU use are kept for this many days; 0: indefinitely.",
+        "Records of ended jobs, totals of GPU use and the audit trail are kept for this many days; 0: indefinitely.",
     ),
     (
         "enforce",

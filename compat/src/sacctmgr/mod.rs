@@ -11,6 +11,7 @@
 //! | [`settings`] | parses and prints the settings of associations and qualities of service |
 //! | [`table`] | prints tables, and parses `format=` |
 //! | [`show`], [`columns`] | `show` and `list` |
+//! | [`transactions`], [`events`], [`period`] | `show` of what has happened, which the caller fetches for the period |
 //! | [`add`], [`modify`], [`delete`] | the commands of these names |
 //! | [`dump`], [`load`], `flat` | write all records to a file and read them back |
 
@@ -19,13 +20,16 @@ pub mod columns;
 mod condition;
 pub mod delete;
 pub mod dump;
+pub mod events;
 mod flat;
 pub mod limit;
 pub mod load;
 pub mod modify;
+pub mod period;
 pub mod settings;
 pub mod show;
 pub mod table;
+pub mod transactions;
 pub mod words;
 
 use std::collections::BTreeSet;

@@ -237,7 +237,7 @@ fn try_qos(book: &Book, word: &Word, change: &mut QosChange) -> Result<ParsedWor
 }
 
 /// The labels of an association's limits in the description of a change, in the order of printing.
-const ASSOCIATION_LABELS: &[(&str, Rule)] = &[
+pub(crate) const ASSOCIATION_LABELS: &[(&str, Rule)] = &[
     ("GrpJobs", Rule::GrpJobs),
     ("GrpJobsAccrue", Rule::GrpJobsAccrue),
     ("GrpSubmitJobs", Rule::GrpSubmit),
@@ -256,7 +256,7 @@ const ASSOCIATION_LABELS: &[(&str, Rule)] = &[
 ];
 
 /// The labels of the limits of a quality of service, in the order of printing.
-const QOS_LABELS: &[(&str, Rule)] = &[
+pub(crate) const QOS_LABELS: &[(&str, Rule)] = &[
     ("GrpJobs", Rule::GrpJobs),
     ("GrpJobsAccrue", Rule::GrpJobsAccrue),
     ("GrpSubmitJobs", Rule::GrpSubmit),
@@ -282,7 +282,7 @@ const QOS_LABELS: &[(&str, Rule)] = &[
     ("MinPrioThreshold", Rule::MinPriority),
 ];
 
-fn show_qos_list(change: &QosListChange) -> Option<String> {
+pub(crate) fn show_qos_list(change: &QosListChange) -> Option<String> {
     match change {
         QosListChange::Keep => None,
         QosListChange::Exactly(names) => Some(names.join(",")),

@@ -183,9 +183,8 @@ pub fn show(
         // The controller holds the only record of each job, so accounting cannot disagree with it.
         Entity::RunawayJobs => Ok(format!("Runaway Jobs: No runaway jobs found on cluster {}\n", context.cluster)),
         Entity::Configuration => Err(not_kept("the configuration: see `scontrol show config`")),
-        Entity::Event => Err(not_kept("events of nodes")),
         Entity::Stats => Err(not_kept("statistics of a database: there is none")),
-        Entity::Transaction => Err(not_kept("a list of past changes")),
+        Entity::Event | Entity::Transaction => Err(not_kept("its history among the accounting records")),
         Entity::Coordinator | Entity::Job => Err(no_entity()),
     }
 }

@@ -22,6 +22,7 @@ mod act;
 mod admit;
 mod announce;
 mod arrival;
+mod audit;
 mod broken;
 mod budget;
 mod clock;
@@ -116,15 +117,22 @@ impl State {
             self.meta.long_stays_since.get_or_insert(self.meta.now);
         }
 
+        let nodes_before = self.nodes.clone();
         let mut applier = Applier::new(self, mirror, entry.version);
         if entry.version >= version::CLOCK_JUMPS {
             applier.keep_requests_over_jump(previous_now);
         }
-        let outcomes = entry.commands.into_iter().map(|command| applier.apply_command(command)).collect();
+        let mut outcomes = Vec::with_capacity(entry.commands.len());
+        for command in entry.commands {
+            outcomes.push(applier.apply_command(command, outcomes.last()));
+        }
         applier.follow_reset_period();
         // Any command may free the CPUs of a suspended job, so this is not left to a tick.
         applier.advance_preemptions();
         applier.propagate_changes();
+        if entry.version >= version::AUDIT {
+            applier.record_ended_events(&nodes_before);
+        }
         applier.dirty.flush(applier.state, applier.mirror);
         outcomes
     }
@@ -167,7 +175,7 @@ impl<'a> Applier<'a> {
 }
 
 impl Applier<'_> {
-    fn apply_command(&mut self, command: Command) -> Outcome {
+    fn apply_command(&mut self, command: Command, previous: Option<&Outcome>) -> Outcome {
         self.actor = if let Command::Act { who, .. } = &command { Some(who.uid) } else { None };
         let result = match command {
             Command::Submit(submit) => self.submit(*submit).map(|job| Outcome::Submitted { job }),
@@ -193,6 +201,8 @@ impl Applier<'_> {
             Command::ForgetHistory(records) => Ok(done(self.forget_history(&records))),
             Command::RecordGpuUse { node, days } => self.record_gpu_use(node, &days).map(done),
             Command::ForgetGpuUse(records) => Ok(done(self.forget_gpu_use(&records))),
+            Command::Audit(record) => Ok(done(self.record_audit(*record, previous))),
+            Command::ForgetAudit(old) => Ok(done(self.forget_audit(&old))),
             Command::Tick => Ok(done(self.tick())),
             Command::CreateStep { who, new } => self.create_step(&who, *new),
             Command::TakeLetters { job, through } => self.take_letters(job, through).map(done),

@@ -13,7 +13,7 @@ pub use self::{
     authorize::{ASK_ELSEWHERE, BARRED, Denial, Subject, authorize, authorize_act, has_advice, is_within_reach},
     caller::Caller,
     private::Viewer,
-    table::{Call, Grant, Rights},
+    table::{Audited, Call, Grant, Rights},
 };
 use crate::{
     Refusal, State, TimeLimit,

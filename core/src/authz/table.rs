@@ -40,6 +40,21 @@ pub enum Grant {
     Ticket,
 }
 
+/// Which allowed calls of a row enter the audit trail. In every row, refusals do, and so do changes of the state other
+/// than those of the caller's own jobs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Audited {
+    /// No others.
+    Changes,
+    /// Those about another person's job. Repeats are counted.
+    Others,
+    /// All of them. Repeats are counted.
+    Looks,
+    /// Each has its own entry.
+    Each,
+}
+
 /// A row of the table, which has a grant for each kind of caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rights {
@@ -74,7 +89,7 @@ impl Rights {
 
 /// Declares [`Call`] from its rows, so that the list of calls, their descriptions and their rights cannot differ.
 macro_rules! rights_table {
-    ($($call:ident $user:ident $token:ident $login:ident $lent:ident $lent_login:ident $sealed:ident $desk:ident $what:literal)*) => {
+    ($($call:ident $user:ident $token:ident $login:ident $lent:ident $lent_login:ident $sealed:ident $desk:ident $audit:ident $what:literal)*) => {
         /// Something that a caller asks of the controller or the depot.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[non_exhaustive]
@@ -107,6 +122,20 @@ macro_rules! rights_table {
                 }
             }
 
+            /// Returns which of the row's calls enter the audit trail.
+            pub fn audited(self) -> Audited {
+                match self {
+                    $(Self::$call => Audited::$audit,)*
+                }
+            }
+
+            /// Returns the name under which the audit trail stores the row. It never changes.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$call => stringify!($call),)*
+                }
+            }
+
             /// Returns what the call does, in words that can follow "may".
             pub fn description(self) -> &'static str {
                 match self {
@@ -118,41 +147,43 @@ macro_rules! rights_table {
 }
 
 rights_table! {
-    // call         user          token         login         lent machine  its login  sealed  desk
-    ShowCluster     Yes           Yes           Yes           Yes           Yes        Yes     Yes    "see nodes, partitions, reservations and settings"
-    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  Yes    "see jobs in the queue, with their steps"
-    ShowRecords     Yes           Yes           Yes           No            No         No      Yes    "see past jobs, why jobs wait, accounts and statistics"
-    ListShares      Yes           Yes           No            OwnLab        No         No      Yes    "see fair shares"
-    Submit          Yes           Yes           Yes           No            No         No      Yes    "submit jobs"
-    ControlJob      OwnOrOperator OwnOrOperator OwnOrOperator OwnHere       No         Itself  Own    "cancel, signal, hold, requeue, save, change or extend a job"
-    SuspendJob      Operator      Operator      No            No            No         No      No     "suspend or resume a job"
-    InspectJob      OwnOrOperator No            OwnOrOperator No            No         No      Own    "read a job's script, environment or present use"
-    EnterJob        Own           No            No            OwnHere       No         Itself  Own    "start or join a step, also for SSH"
-    HoldAllocation  Own           No            No            No            No         No      Own    "keep the allocation of srun or salloc"
-    ReadOutput      No            No            Own           No            No         No      No     "read a job's output and files, or open its notebook, in the dashboard"
-    ChangeCluster   Operator      Operator      No            No            No         No      No     "change nodes, partitions or reservations"
-    ManageStats     Operator      Operator      No            No            No         No      No     "reset the statistics, or see those of accounting"
-    ChangeAccounts  Yes           Yes           No            No            No         No      No     "change accounts, as far as the user's role goes"
-    ActAsAnother    Root          Root          No            No            No         No      No     "act as another user"
-    ManageCluster   Root          No            No            No            No         No      No     "admit machines, or change controllers and settings"
-    RemoveMachine   Root          No            No            MachineRoot   No         No      No     "remove a machine"
-    ReadSecrets     Root          No            No            No            No         No      No     "copy the state, or read the key of tokens"
-    MakeToken       Yes           No            No            No            No         No      No     "make or revoke a token"
-    UseRest         Yes           Yes           No            No            No         No      No     "use the REST interface"
-    MakeLoginLink   Yes           No            No            Yes           No         No      Yes    "get a link to the dashboard"
-    UseDashboard    No            No            Yes           No            Yes        No      No     "see the campus in the dashboard"
-    OrderMachine    No            No            Ticket        No            Ticket     No      No     "take a machine back in the dashboard"
-    ReachDepot      Yes           No            No            Yes           No         No      Yes    "see the depot's limits"
-    UseOwnFiles     Yes           No            No            No            No         No      Yes    "send and fetch their own files, or log in to a registry"
-    PinImage        Yes           No            No            PlainJobHere  No         No      Yes    "have the depot fetch an image"
-    MoveJobFiles    Root          No            No            MachineRoot   No         No      No     "fetch and deposit the files of a node's jobs"
-    BarUsers        Operator      No            No            No            No         No      No     "list, bar or remove users, or revoke their tokens"
-    ReadLogs        Operator      No            No            No            No         No      No     "read the daemons' logs about a job"
-    ShowHealth      No            No            Operator      No            No         No      No     "see controllers, depot and disks in the dashboard"
-    UseSshKeys      Yes           No            Yes           No            No         No      No     "see their own SSH keys, or change them in the dashboard"
-    UseCrontab      Yes           Yes           Yes           No            No         No      No     "see or change recurring jobs"
-    SignIn          No            No            No            Yes           No         No      Yes    "sign in or out at a desk"
-    ManageSignIns   Yes           No            Yes           No            No         No      OwnLab "confirm a sign-in, or list and end those elsewhere"
+    // call         user          token         login         lent machine  its login  sealed  desk   audit
+    ShowCluster     Yes           Yes           Yes           Yes           Yes        Yes     Yes    Changes "see nodes, partitions, reservations and settings"
+    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  Yes    Changes "see jobs in the queue, with their steps"
+    ShowRecords     Yes           Yes           Yes           No            No         No      Yes    Changes "see past jobs, why jobs wait, accounts and statistics"
+    ListShares      Yes           Yes           No            OwnLab        No         No      Yes    Changes "see fair shares"
+    Submit          Yes           Yes           Yes           No            No         No      Yes    Changes "submit jobs"
+    ControlJob      OwnOrOperator OwnOrOperator OwnOrOperator OwnHere       No         Itself  Own    Others  "cancel, signal, hold, requeue, save, change or extend a job"
+    SuspendJob      Operator      Operator      No            No            No         No      No     Changes "suspend or resume a job"
+    InspectJob      OwnOrOperator No            OwnOrOperator No            No         No      Own    Others  "read a job's script, environment or present use"
+    EnterJob        Own           No            No            OwnHere       No         Itself  Own    Others  "start or join a step, also for SSH"
+    HoldAllocation  Own           No            No            No            No         No      Own    Others  "keep the allocation of srun or salloc"
+    ReadOutput      No            No            Own           No            No         No      No     Others  "read a job's output and files, or open its notebook, in the dashboard"
+    ChangeCluster   Operator      Operator      No            No            No         No      No     Changes "change nodes, partitions or reservations"
+    ManageStats     Operator      Operator      No            No            No         No      No     Looks   "reset the statistics, or see those of accounting"
+    ChangeAccounts  Yes           Yes           No            No            No         No      No     Changes "change accounts, as far as the user's role goes"
+    ActAsAnother    Root          Root          No            No            No         No      No     Looks   "act as another user"
+    ManageCluster   Root          No            No            No            No         No      No     Each    "admit machines, or change controllers and settings"
+    RemoveMachine   Root          No            No            MachineRoot   No         No      No     Changes "remove a machine"
+    ReadSecrets     Root          No            No            No            No         No      No     Each    "copy the state, or read the key of tokens"
+    MakeToken       Yes           No            No            No            No         No      No     Each    "make or revoke a token"
+    UseRest         Yes           Yes           No            No            No         No      No     Changes "use the REST interface"
+    MakeLoginLink   Yes           No            No            Yes           No         No      Yes    Each    "get a link to the dashboard"
+    UseDashboard    No            No            Yes           No            Yes        No      No     Changes "see the campus in the dashboard"
+    OrderMachine    No            No            Ticket        No            Ticket     No      No     Changes "take a machine back in the dashboard"
+    ReachDepot      Yes           No            No            Yes           No         No      Yes    Changes "see the depot's limits"
+    UseOwnFiles     Yes           No            No            No            No         No      Yes    Changes "send and fetch their own files, or log in to a registry"
+    PinImage        Yes           No            No            PlainJobHere  No         No      Yes    Changes "have the depot fetch an image"
+    MoveJobFiles    Root          No            No            MachineRoot   No         No      No     Changes "fetch and deposit the files of a node's jobs"
+    BarUsers        Operator      No            No            No            No         No      No     Looks   "list, bar or remove users, or revoke their tokens"
+    ReadLogs        Operator      No            No            No            No         No      No     Looks   "read the daemons' logs about a job"
+    ShowHealth      No            No            Operator      No            No         No      No     Changes "see controllers, depot and disks in the dashboard"
+    UseSshKeys      Yes           No            Yes           No            No         No      No     Changes "see their own SSH keys, or change them in the dashboard"
+    UseCrontab      Yes           Yes           Yes           No            No         No      No     Changes "see or change recurring jobs"
+    SignIn          No            No            No            Yes           No         No      Yes    Changes "sign in or out at a desk"
+    ManageSignIns   Yes           No            Yes           No            No         No      OwnLab Changes "confirm a sign-in, or list and end those elsewhere"
+    ReadAudit       Operator      No            Operator      No            No         No      No     Looks   "read the whole audit trail"
+    ListGuests      Operator      No            Ticket        MachineRoot   Ticket     No      No     Changes "see who has run jobs on a machine"
 }
 
 impl Call {

@@ -357,9 +357,10 @@ impl Node {
 
     /// Returns the node's drain, or else one that describes the owner's taking back of the whole machine.
     pub fn drain_mark(&self) -> Option<NodeMark> {
-        if let Some(drain) = &self.drain {
-            return Some(drain.clone());
-        }
+        self.drain.clone().or_else(|| self.owners_mark())
+    }
+
+    pub(crate) fn owners_mark(&self) -> Option<NodeMark> {
         let notice = self.taken_back_whole()?;
         let reason = if notice.reason.is_empty() { "taken back by its owner" } else { &notice.reason };
         Some(NodeMark { reason: reason.to_owned(), uid: notice.uid, since: notice.since })

@@ -871,4 +871,10 @@ pub enum Command {
         #[n(1)]
         token: LoginId,
     },
+    /// Adds a call to the audit trail.
+    #[n(104)]
+    Audit(#[n(0)] Box<crate::audit::AuditRecord>),
+    /// Deletes entries of the audit trail and events of nodes.
+    #[n(105)]
+    ForgetAudit(#[n(0)] Box<crate::audit::AuditDeletion>),
 }

@@ -144,6 +144,7 @@ impl Command {
                 return Err(Refusal::Upgrading);
             }
             Self::Submit(submit) if submit.spec.desk.is_some() => return Err(Refusal::Upgrading),
+            Self::Audit(_) | Self::ForgetAudit(_) => return Err(Refusal::Upgrading),
             Self::RegisterNode { inventory, .. } => {
                 inventory.disks = None;
                 inventory.processor_name.clear();
@@ -503,7 +504,7 @@ impl Command {
                 matches!(act, Act::RequeueWith { .. } | Act::Invite { role: Role::Controller, .. })
             }
             Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
-            Self::SetCrontab(_) | Self::RefreshCrontab { .. } => true,
+            Self::SetCrontab(_) | Self::RefreshCrontab { .. } | Self::Audit(_) | Self::ForgetAudit(_) => true,
             Self::RecordGpuUse { .. } | Self::ForgetGpuUse(_) | Self::GoBack(_) | Self::SignIn(_) => true,
             Self::CompareReplicas | Self::HoldBrokenJob { .. } | Self::SetUserId { .. } | Self::RevokeToken { .. } => {
                 true

@@ -73,6 +73,14 @@ pub enum Table {
     GpuUse = 35,
     /// A [`crate::history::CorrectedMove`] for each record that needs one, by [`crate::history::CorrectedMove::key`].
     RecordMove = 36,
+    /// The audit trail: each [`crate::audit::AuditEntry`] by its number.
+    Audit = 37,
+    /// An index of the trail with empty values: see [`crate::audit::index_key`].
+    AuditByTime = 38,
+    /// An index of the trail by the people of each entry, and then by time.
+    AuditByPerson = 39,
+    /// Each [`crate::audit::NodeEvent`] that has ended.
+    NodeEvent = 40,
 }
 
 impl Table {
@@ -152,6 +160,8 @@ pub struct Meta {
     /// [`Table::RecordLongStay`] covers the records that ended after this time.
     #[n(11)]
     pub long_stays_since: Option<TimeMs>,
+    #[n(12)]
+    pub last_audit_number: Option<u64>,
 }
 
 /// The job that a request id created, so that a repeated submission returns the same one.

@@ -1,5 +1,6 @@
 //! The records and counters that clients read.
 
+pub mod audit;
 pub mod gpu_history;
 pub mod gpu_use;
 pub mod history;

@@ -96,6 +96,10 @@ impl State {
             }
             // Blobs and the history stay on disk.
             Table::Blob
+            | Table::Audit
+            | Table::AuditByTime
+            | Table::AuditByPerson
+            | Table::NodeEvent
             | Table::GpuUse
             | Table::StepRecord
             | Table::Record

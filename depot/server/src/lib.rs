@@ -66,7 +66,8 @@ use std::{
 
 use gpun_core::{
     State, TimeMs,
-    authz::Caller,
+    audit::Action,
+    authz::{Call, Caller},
     depot::{DepotEvent, Undelivered},
     job::Job,
 };
@@ -116,6 +117,11 @@ pub trait ClusterLink: Send + Sync {
 
     /// Sends news to the leader, and returns once it is in the log.
     fn tell(&self, news: &DepotEvent) -> Result<(), DepotError>;
+
+    /// Has the leader add a request to the audit trail. `refusal` is the reason if it is denied.
+    fn audit(&self, _caller: &Caller, _row: Call, _action: &Action, _refusal: Option<&str>) -> Result<(), DepotError> {
+        Ok(())
+    }
 
     /// Returns the address of the member that keeps the depot, if that is another.
     fn primary_elsewhere(&self) -> Option<String>;

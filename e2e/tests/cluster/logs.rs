@@ -39,6 +39,31 @@ fn an_operator_follows_a_job_through_a_move_and_a_change_of_leader() {
     let denied = cluster.run(ALICE, "gpun", &["logs", &job.to_string()]);
     assert!(denied.out.is_empty() && denied.err.contains("operators"), "{denied:?}");
 
+    // The trail has what both leaders did, without a gap.
+    let token = cluster.sh(User::Root, "sbatch -H --uid 61001 --wrap true > /dev/null; scontrol token username=daemon");
+    let trail = cluster.sh(User::Root, "gpun audit --json");
+    assert!(!trail.contains(token.trim().rsplit('.').next().unwrap()), "{trail}");
+    let entries: Vec<serde_json::Value> = trail.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(entries.iter().zip(1..).all(|(entry, number)| entry["number"] == number), "{trail}");
+    let mut entries = entries.iter();
+    for (action, user, subject_uid, outcome) in [
+        ("drain node", Some("root"), None, "done"),
+        ("make leader", Some("root"), None, "done"),
+        ("resume node", Some("root"), None, "done"),
+        ("take back node", None, None, "done"),
+        ("read logs", Some("root"), Some(61001), "done"),
+        ("read logs", Some("61001"), None, "refused"),
+        ("submit job", Some("root"), Some(61001), "done"),
+        ("issue token", Some("root"), Some(1), "done"),
+    ] {
+        let wanted = serde_json::json!([action, user, subject_uid, outcome]);
+        let fields =
+            |entry: &serde_json::Value| ["action", "user", "subject_uid", "outcome"].map(|name| entry[name].clone());
+        assert!(entries.any(|entry| serde_json::json!(fields(entry)) == wanted), "{wanted}:\n{trail}");
+    }
+    let events = cluster.sh(ALICE, "sacctmgr -Pn show events format=nodename,state,user");
+    assert_eq!(events, "n2|DRAIN|root(0)\nn1|DRAIN|owner\n");
+
     cluster.kill("run/gpund-n1.pid");
     let partial = cluster.run(User::Root, "gpun", &["logs", &job.to_string()]);
     assert!(partial.code == 1 && partial.err.contains("node n1") && partial.out.contains("node n2"), "{partial:?}");

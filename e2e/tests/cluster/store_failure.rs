@@ -101,6 +101,7 @@ fn a_damaged_state_is_named_and_comes_back_from_a_backup_or_is_cut() {
 
     // Ten jobs are in the backup, and ten more are only in the store.
     submit_ten_jobs(&controller, 1);
+    gpun(dir.path(), &["announce", "in the backup"]);
     let backup = dir.path().join("backup").to_string_lossy().into_owned();
     assert!(gpun(dir.path(), &["controller", "backup", &backup]).contains("holds a backup of the cluster in"));
     submit_ten_jobs(&controller, 11);
@@ -134,6 +135,8 @@ fn a_damaged_state_is_named_and_comes_back_from_a_backup_or_is_cut() {
     assert!(gpun(dir.path(), &["controller", "restore", &backup]).contains("has been restored"));
     controller.restart();
     assert_eq!(controller.jobs().len(), 10);
+    let trail = gpun(dir.path(), &["audit"]);
+    assert!(trail.split_once("in the backup").is_some_and(|(_, later)| later.contains("restore backup")), "{trail}");
     submit_ten_jobs(&controller, 21);
     assert_eq!(controller.jobs().len(), 20);
 }

@@ -43,13 +43,14 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ShowCluster, &["Members/ShowContact", "Lists/ShowContact"]),
     (Call::ShowRecords, &["Controller/ListRecords", "Controller/ShowAccounting", "Lists/ShowAccounting"]),
     (Call::ShowRecords, &["Controller/Why", "Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
-    (Call::ShowRecords, &["Queue/ShowGpuUse"]),
+    (Call::ShowRecords, &["Queue/ShowGpuUse", "Audit/ListNodeEvents"]),
     (Call::ListShares, &["Queue/ListShares"]),
     (
         Call::ManageCluster,
         &["Controller/ChangeMember", "Controller/Admit", "Members/TakeNumber", "Members/CheckCampus"],
     ),
     (Call::ManageCluster, &["Members/Configure", "Members/Rekey", "Members/SetLogLevel", "Members/HandOver"]),
+    (Call::ManageCluster, &["Audit/ReportCall"]),
     (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
     (Call::MakeToken, &["Web/MakeToken", "Web/RevokeToken"]),
     (Call::BarUsers, &["Web/ListBarred", "Web/ListPeople"]),
@@ -96,6 +97,10 @@ pub fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     }
     let own_machine = pb::ShowDeskRequest { machine: LAB.to_owned() };
     client.probe("Desks/ShowDesk", Call::RemoveMachine, None, own_machine, any_reply);
+    let of_another = pb::ListAuditRequest { user: "daemon".to_owned(), ..Default::default() };
+    client.probe("Audit/ListAudit", Call::ReadAudit, None, of_another, any_reply);
+    let of_lab = pb::ListAuditRequest { machine: LAB.to_owned(), ..Default::default() };
+    client.probe("Audit/ListGuests", Call::ListGuests, None, of_lab, any_reply);
     client.try_acts_on_cluster();
     for job in &scene.jobs {
         client.try_job(job);
@@ -117,7 +122,8 @@ impl Client<'_> {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let answer = self.runtime.block_on(first_message(self.channel.clone(), method, request));
+        let answer =
+            self.runtime.block_on(first_message(self.channel.clone(), method.split(' ').next().unwrap(), request));
         let was_allowed = match answer {
             Ok(reply) => reply_allows(reply.unwrap_or_default()),
             Err(status) => {
@@ -125,15 +131,19 @@ impl Client<'_> {
                 status.code() != Code::PermissionDenied && status.message() != Refusal::AccessDenied.to_string()
             }
         };
-        self.methods_called.insert(method.to_owned());
+        self.methods_called.extend(method.split(' ').next().map(str::to_owned));
         self.findings.record(self.caller, method, call, job, was_allowed);
     }
 
     /// Sends an [`Act`], and records whether it was allowed.
     fn try_act(&mut self, call: Call, job: Option<&Job>, act: &Act) {
-        self.probe("Controller/Act", call, job, pb::ActRequest { act: encode(act) }, |reply: pb::ActReply| {
-            decode::<Outcome>(&reply.outcome).unwrap() != Outcome::Refused(Refusal::AccessDenied)
-        });
+        self.probe(
+            &format!("Controller/Act {:.9}", format!("{act:?}")),
+            call,
+            job,
+            pb::ActRequest { act: encode(act) },
+            |reply: pb::ActReply| decode::<Outcome>(&reply.outcome).unwrap() != Outcome::Refused(Refusal::AccessDenied),
+        );
     }
 
     fn try_acts_on_cluster(&mut self) {

@@ -78,6 +78,7 @@ impl RestClient {
 /// Makes the calls of the REST interface as one caller.
 pub fn try_rest(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let client = RestClient::new(scene, caller);
+    findings.trail.read_new(caller);
     let may_use_rest = client.allows("GET slurm/ping", &[], None);
     findings.record(caller, "GET slurm/ping", Call::UseRest, None, may_use_rest);
     if !may_use_rest {
@@ -139,6 +140,7 @@ impl<'a> Login<'a> {
 /// Makes the calls of the dashboard as one caller.
 pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let login = Login::new(scene, scene.site_of(caller), caller.uid);
+    assert_eq!(findings.trail.read_new(caller).pop().unwrap().action.name, "log in");
     let mut probes = vec![
         Probe::new("GET me", Call::UseDashboard),
         Probe::new("GET campus", Call::UseDashboard),
@@ -150,6 +152,9 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         Probe::new("POST sign-ins", Call::ManageSignIns).with_body(json!({"code": ""})),
         Probe::new("POST sign-ins/remove", Call::ManageSignIns).with_body(json!({"machine": ""})),
         Probe::new("GET health", Call::ShowHealth),
+        Probe::new("GET people", Call::ShowHealth),
+        Probe::new("GET audit?user=daemon", Call::ReadAudit),
+        Probe::new(&format!("GET machines/{LAB}/guests"), Call::ListGuests),
         Probe::new("GET usage", Call::UseDashboard),
         Probe::new("GET jobs", Call::ShowRecords),
         Probe::new("POST jobs", Call::Submit).with_body(json!({"script": "", "directory": ""})),

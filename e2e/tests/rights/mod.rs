@@ -1,4 +1,5 @@
 //! Makes every call as every kind of caller on real daemons, and compares what is allowed with the table of rights.
+//! After each call, `trail` checks that it is in the audit trail, or is not.
 //!
 //! `scene` starts the machines, and the jobs that the calls are about. `grpc`, `http` and `sockets` each make the calls
 //! of one interface, and record in [`Findings`] whether they were allowed. All callers share the scene, so no call may
@@ -8,6 +9,7 @@ mod grpc;
 mod http;
 mod scene;
 mod sockets;
+mod trail;
 
 use std::collections::BTreeSet;
 
@@ -17,8 +19,8 @@ use gpun_e2e::{Ran, User};
 use self::scene::{ALICE, Caller, CallerKind, Job, OPERATOR, Scene};
 
 /// Collects the calls that were tried, and the answers that differ from the table.
-#[derive(Default)]
 struct Findings {
+    trail: trail::Trail,
     /// The names of the table's rows for which a call was made.
     tried: BTreeSet<String>,
     mismatches: Vec<String>,
@@ -30,6 +32,9 @@ impl Findings {
         self.tried.insert(format!("{call:?}"));
         if was_allowed != table_allows(caller, call, job) {
             self.mismatches.push(format!("{caller:?}: {request} ({call:?}) about {job:?}: allowed = {was_allowed}"));
+        }
+        if let Some(mismatch) = self.trail.mismatch(caller, request, call, job, was_allowed) {
+            self.mismatches.push(format!("{caller:?}: {request} ({call:?}, {was_allowed}) about {job:?}: {mismatch}"));
         }
     }
 }
@@ -79,7 +84,7 @@ fn table_allows(caller: &Caller, call: Call, job: Option<&Job>) -> bool {
 #[test]
 fn every_call_by_every_kind_of_caller_follows_the_table() {
     let scene = Scene::up();
-    let mut findings = Findings::default();
+    let mut findings = Findings { trail: trail::Trail::new(&scene), tried: BTreeSet::new(), mismatches: Vec::new() };
     for caller in scene.callers() {
         try_all(&scene, &caller, &mut findings);
     }
@@ -87,6 +92,7 @@ fn every_call_by_every_kind_of_caller_follows_the_table() {
     assert!(findings.mismatches.is_empty(), "{}", findings.mismatches.join("\n"));
     assert_eq!(findings.tried, Call::ALL.iter().map(|call| format!("{call:?}")).collect());
 
+    users_and_owners_see_their_part_of_the_trail(&scene);
     a_sealed_job_starts_steps_only_in_itself(&scene);
     commands_on_a_lent_machine_work_or_say_why_not(&scene);
     a_lent_machine_cannot_choose_where_output_goes(&scene);
@@ -94,6 +100,7 @@ fn every_call_by_every_kind_of_caller_follows_the_table() {
 }
 
 fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+    findings.trail.read_new(caller);
     match caller.kind {
         CallerKind::User | CallerKind::LoginNode | CallerKind::LentMachine | CallerKind::Desk => {
             grpc::try_all(scene, caller, findings);
@@ -121,6 +128,18 @@ fn try_with_a_reused_id(scene: &Scene, findings: &mut Findings) {
         }
     }
     scene.give_alices_id_to("rights-user");
+}
+
+fn users_and_owners_see_their_part_of_the_trail(scene: &Scene) {
+    let [alices, on_lab, roots] = [0, 1, 2].map(|index| scene.jobs[index].id);
+    let own = scene.home().sh(User::Guest(ALICE), "gpun audit");
+    let has_line = |words: &[&str]| own.lines().any(|line| words.iter().all(|word| line.contains(word)));
+    assert!(has_line(&["rights-operator", &format!("read script, job {alices} of rights-user")]), "{own}");
+    assert!(!has_line(&["rights-operator", &format!("job {roots} of root")]) && !has_line(&[" newcomer  "]), "{own}");
+
+    let guests = scene.lab().sh(User::Root, "gpun audit --guests");
+    assert!(guests.contains(&format!("run job {on_lab}:")) && !guests.contains(&format!("job {alices}:")), "{guests}");
+    assert_ne!(scene.lab().run(User::Root, "gpun", &["audit", "--guests", "--machine", scene::HOME]).code, 0);
 }
 
 /// Checks that a sealed job cannot read a file outside its workspace by starting a step in another job.

@@ -12,8 +12,10 @@ use std::{
     sync::Arc,
 };
 
+use gpun_compat::audit::describe;
 use gpun_core::{
     Command, Outcome, Refusal, State, TimeMs,
+    audit::{Action, AuditPerson},
     authz::{Call, Caller, Subject, authorize, is_operator},
     command::Identity,
     logins::{LoginId, LoginOwner},
@@ -25,6 +27,7 @@ use serde_json::json;
 
 use super::{Error, campus_login::CampusLogin, service::Service};
 use crate::{
+    audit,
     config::live::LiveConfig,
     log::propose::clock_now,
     users::{UserDirectory, has_expired},
@@ -204,6 +207,10 @@ fn id_of(secret: &str, expires_s: u64) -> LoginId {
     LoginId { expires: TimeMs(expires_s.saturating_mul(1000)), number }
 }
 
+fn link_id(secret: &str) -> String {
+    describe::credential_id("link", id_of(secret, 0))
+}
+
 pub(super) async fn refuse_if_expired(name: String) -> Result<(), Error> {
     let refusal = Error::Denied(format!("The account {name} has expired. Ask an operator."));
     if super::blocking(move || has_expired(&name, clock_now())).await? { Err(refusal) } else { Ok(()) }
@@ -242,6 +249,8 @@ impl Service {
         if name.is_empty() {
             name = self.owner(caller.identity().clone()).await?.user;
         }
+        let issue = |uid| describe::on_user("issue token", AuditPerson::new(&name, uid));
+        audit::note(issue(None));
         // A token with an unknown name would be of no use.
         let uid = self.user_of_token(&name).await?.uid;
         if !self.may_act_as_another(caller) && !self.is_name_of(caller, &name).await? {
@@ -260,7 +269,10 @@ impl Service {
         // Without `jti`, two tokens of the same second would be equal, and be revoked together.
         let claims =
             json!({"exp": expires_s, "iat": now_s, "jti": token::random_secret(), "sun": name, "gpunion": own});
-        Ok(token::sign(&self.token_key().await?, &claims))
+        let token = token::sign(&self.token_key().await?, &claims);
+        let id = describe::credential_id("token", id_of(&token, expires_s));
+        audit::note(issue(Some(uid)).with_change(format!("{id} lifespan_s={}", expires_s - now_s)));
+        Ok(token)
     }
 
     async fn verify_token(&self, text: &str) -> Result<VerifiedToken, Error> {
@@ -287,6 +299,7 @@ impl Service {
 
     /// Revokes a token, which anybody who has it may do. Returns the name of its user.
     pub async fn revoke_token(&self, text: &str) -> Result<String, Error> {
+        audit::name("revoke token");
         let VerifiedToken { user, id, .. } =
             self.verify_token(text).await.map_err(|error| Error::Invalid(error.to_string()))?;
         match self.proposer.propose(Command::RevokeToken { user: user.clone(), token: id }).await? {
@@ -330,6 +343,7 @@ impl Service {
 
     /// Returns a link that logs one browser in as the caller.
     pub fn make_link(&self, caller: &Caller, request: pb::MakeLinkRequest) -> Result<pb::MakeLinkReply, Error> {
+        audit::name("issue login link");
         let origin = self.origin().ok_or_else(|| {
             Error::NotFound(format!(
                 "the controller on {} does not serve the dashboard: an operator must set `rest_address` under \
@@ -350,6 +364,7 @@ impl Service {
             ..Login::of(&self.view(), caller.identity())
         };
         let secret = token::random_secret();
+        audit::note(Action::new("issue login link", "").with_change(link_id(&secret)));
         self.access.links.add_link(&secret, login, now_s);
         // Browsers do not send what follows `#`, so the secret is in no URL that a proxy logs. The page posts it.
         Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_LIFETIME_S })
@@ -399,11 +414,16 @@ impl<'a> Authenticator<'a> {
 
     /// Returns the caller for a request that also names a user. Root may name anyone, and others only themselves.
     pub async fn caller_named(self, caller: Caller, name: &str) -> Result<Caller, Error> {
-        if self.0.may_act_as_another(&caller) {
-            return Ok(Caller::Token(self.0.user_of_token(name).await?));
-        }
         if self.0.is_name_of(&caller, name).await? {
-            return Ok(caller);
+            return Ok(if self.0.may_act_as_another(&caller) {
+                Caller::Token(caller.identity().clone())
+            } else {
+                caller
+            });
+        }
+        audit::acts_as(AuditPerson::new(name, None));
+        if audit::check(&self.0.view(), &caller, Call::ActAsAnother, Subject::Any).is_ok() {
+            return Ok(Caller::Token(self.0.user_of_token(name).await?));
         }
         Err(Error::Unauthenticated(format!("only root may act as another user, such as {name:.80}")))
     }
@@ -415,11 +435,12 @@ impl<'a> Authenticator<'a> {
 
     /// Consumes a link and starts a login.
     pub fn log_in(self, link: &str) -> Result<Credentials, Error> {
+        audit::name("log in");
         let now_s = clock_now().as_s();
         let Some(login) = self.0.access.links.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
             return Err(Error::Unauthenticated("This link no longer works.".to_owned()));
         };
-        Ok(self.begin(login))
+        Ok(self.begin(login, &link_id(link)))
     }
 
     /// Returns the campus login, if the cluster has a table `[login]`.
@@ -430,6 +451,7 @@ impl<'a> Authenticator<'a> {
 
     /// Starts a login for the person whom the site's proxy names.
     pub async fn log_in_person(self, person: &str) -> Result<Credentials, Error> {
+        audit::note(Action::new("log in", format!("campus name {person}")));
         let campus = self.campus().ok_or_else(|| Error::internal("a campus login without a table [login]"))?;
         let user = campus.account_of(person, &self.0.about.cluster_dir).await?;
         self.0.users.forget(user.uid);
@@ -441,14 +463,21 @@ impl<'a> Authenticator<'a> {
                 "{person} is an operator of this cluster, and operators cannot use the campus login. Run `gpun web`."
             )));
         }
-        Ok(self.begin(Login { person: Some(person.to_owned()), ..Login::of(&self.0.view(), &user) }))
+        Ok(self.begin(
+            Login { person: Some(person.to_owned()), ..Login::of(&self.0.view(), &user) },
+            &format!("campus_name={person:?}"),
+        ))
     }
 
-    /// Adds a proof and the time to a login, and signs it.
-    fn begin(self, login: Login) -> Credentials {
+    /// Adds a proof and the time to a login, and signs it. `means` tells the audit trail how it came about.
+    fn begin(self, login: Login, means: &str) -> Credentials {
         let proof = token::random_secret();
         let exp = clock_now().as_s() + LOGIN_LIFETIME_S;
         let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp, ..login };
+        audit::identify(&login.caller(), Call::UseDashboard);
+        audit::note(
+            Action::new("log in", "").with_change(format!("{} {means}", describe::credential_id("login", login.id()))),
+        );
         let cookie = token::sign(&self.0.keys.authority().login_key(), &json!(login));
         Credentials { cookie, proof }
     }

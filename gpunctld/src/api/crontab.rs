@@ -1,11 +1,13 @@
 //! Shows and replaces users' tables of recurring jobs. Each entry passes the checks and the filter of a submission.
 
 use gpun_compat::{
+    audit::describe,
     names::error::{self, Operation},
     scrontab::{schedule, table},
 };
 use gpun_core::{
     Command, Digest, Outcome, RequestId,
+    audit::AuditPerson,
     authz::{Call, Caller, Subject},
     cron::{ENTRIES_MAX, NewCronEntry, NewCrontab, Schedule, TEXT_MAX},
 };
@@ -13,6 +15,7 @@ use gpun_proto::{decode, encode, pb};
 use jiff::tz::TimeZone;
 
 use super::{Error, blocking, guard::require, service::Service, submission::Submission};
+use crate::audit;
 
 impl Service {
     /// Returns the text of a user's table, if there is one. It holds commands, so it is as private as a job's script.
@@ -22,6 +25,7 @@ impl Service {
         if uid == caller.uid() {
             self.require_holder(uid).await?;
         } else {
+            audit::note(describe::on_user("read crontab", AuditPerson::of_uid(&state, uid)));
             require(&state, caller, Call::InspectJob, Subject::Other)?;
         }
         Ok(state.crontab(uid).map(table::show))

@@ -12,6 +12,7 @@ use gpun_core::{
 };
 
 use super::{Error, read::estimate::JobRequest, service::Service};
+use crate::audit;
 use crate::filter::{
     shown, update,
     verdict::{Component, FilterRefusal, JobFiles, apply_to_change},
@@ -128,6 +129,7 @@ impl Service {
         for job in state.jobs_meant(std::slice::from_ref(jobs)) {
             let may_control = authorize(&state, caller, Call::ControlJob, Subject::Job(job)).is_ok();
             if !may_control && !gpun_core::authz::coordinates(&state, caller.identity(), job) {
+                audit::refuse(Refusal::AccessDenied);
                 return Err(Refusal::AccessDenied.into());
             }
             let request = Datum::record(&update::fields(&state, &user, asked));

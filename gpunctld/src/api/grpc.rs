@@ -6,6 +6,7 @@ use std::pin::Pin;
 
 use gpun_core::{
     JobId, Outcome, Refusal, RequestId,
+    audit::Action,
     authz::{Call, Caller},
     job::JobState,
 };
@@ -16,8 +17,8 @@ use gpun_proto::{
     log::{self, LevelError},
     meter::metered_response,
     pb::{
-        self, controller_server::Controller, create_step_reply, desks_server::Desks, lists_server::Lists,
-        members_server::Members, queue_server::Queue, submit_reply, web_server::Web,
+        self, audit_server::Audit, controller_server::Controller, create_step_reply, desks_server::Desks,
+        lists_server::Lists, members_server::Members, queue_server::Queue, submit_reply, web_server::Web,
     },
     pieces::cut_reply,
 };
@@ -31,7 +32,7 @@ use super::{
     service::{JobFile, Service},
     submission::Submission,
 };
-use crate::log::propose::clock_now;
+use crate::{audit, log::propose::clock_now};
 
 /// Largest act, in bytes.
 const ACT_BYTES_MAX: usize = 2 << 20;
@@ -240,6 +241,8 @@ impl Controller for GrpcService {
     async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> GrpcResult<pb::ChangeMemberReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         let pb::ChangeMemberRequest { id, address } = request.into_inner();
+        let action = if address.is_empty() { "remove controller" } else { "add controller" };
+        audit::note(Action::new(action, format!("controller {id}")).with_change(&address));
         if address.is_empty() {
             service.remove_member(id).await?;
         } else {
@@ -285,6 +288,7 @@ impl Members for GrpcService {
         request: Request<pb::CompareSettingsRequest>,
     ) -> GrpcResult<pb::CompareSettingsReply> {
         let (service, _) = self.permit(&request, Call::ReadLogs)?;
+        audit::name("compare settings of controllers");
         let problems = service.access.config.compare_controllers(&service.keys.tls).await;
         Ok(Response::new(pb::CompareSettingsReply { problems }))
     }
@@ -304,6 +308,7 @@ impl Members for GrpcService {
     async fn set_log_level(&self, request: Request<pb::SetLogLevelRequest>) -> GrpcResult<pb::SetLogLevelReply> {
         self.permit(&request, Call::ManageCluster)?;
         let level = request.get_ref().level();
+        audit::note(Action::new("set log level", "").with_change(format!("{level:?}").to_lowercase()));
         log::set_level(level).map_err(|error| match error {
             LevelError::UnknownLevel => Status::invalid_argument(error.to_string()),
             LevelError::NotStarted | LevelError::Reload(_) => Status::internal(error.to_string()),
@@ -313,12 +318,14 @@ impl Members for GrpcService {
     }
 
     async fn show_job_log(&self, request: Request<pb::ShowJobLogRequest>) -> GrpcResult<pb::JobLog> {
+        audit::name("read logs");
         let (service, _) = self.permit(&request, Call::ReadLogs)?;
         Ok(metered_response(service.job_log(request.into_inner()).await?))
     }
 
     async fn check_campus(&self, request: Request<pb::CheckCampusRequest>) -> GrpcResult<pb::CampusFindings> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
+        audit::name("check campus");
         Ok(Response::new(pb::CampusFindings { findings: service.check_campus(request.into_inner().user).await? }))
     }
 
@@ -414,6 +421,37 @@ impl Desks for GrpcService {
 }
 
 #[tonic::async_trait]
+impl Audit for GrpcService {
+    type ListAuditStream = ReplyStream<pb::AuditChunk>;
+    type ListGuestsStream = ReplyStream<pb::AuditChunk>;
+    type ListNodeEventsStream = ReplyStream<pb::AuditChunk>;
+
+    async fn list_audit(&self, request: Request<pb::ListAuditRequest>) -> GrpcResult<Self::ListAuditStream> {
+        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
+        let connection = connection_of(&request);
+        Ok(stream_listing(service, service.audit_trail(&caller, request.into_inner()).await?, connection))
+    }
+
+    async fn list_guests(&self, request: Request<pb::ListAuditRequest>) -> GrpcResult<Self::ListGuestsStream> {
+        let (service, caller) = self.permit(&request, Call::ListGuests)?;
+        let connection = connection_of(&request);
+        Ok(stream_listing(service, service.guests_in_chunks(&caller, request.into_inner()).await?, connection))
+    }
+
+    async fn list_node_events(&self, request: Request<pb::ListAuditRequest>) -> GrpcResult<Self::ListNodeEventsStream> {
+        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
+        let connection = connection_of(&request);
+        Ok(stream_listing(service, service.node_events(&caller, request.into_inner()).await?, connection))
+    }
+
+    async fn report_call(&self, request: Request<pb::ReportCallRequest>) -> GrpcResult<pb::ReportCallReply> {
+        self.permit(&request, Call::ManageCluster)?;
+        super::audit::report_call(request.get_ref())?;
+        Ok(Response::new(pb::ReportCallReply {}))
+    }
+}
+
+#[tonic::async_trait]
 impl Web for GrpcService {
     async fn make_token(&self, request: Request<pb::MakeTokenRequest>) -> GrpcResult<pb::MakeTokenReply> {
         let (service, caller) = self.permit(&request, Call::MakeToken)?;
@@ -427,6 +465,7 @@ impl Web for GrpcService {
 
     async fn list_people(&self, request: Request<pb::ListPeopleRequest>) -> GrpcResult<pb::ListPeopleReply> {
         let (service, _) = self.permit(&request, Call::BarUsers)?;
+        audit::name("list people");
         Ok(Response::new(service.people(request.into_inner().name).await?))
     }
 
@@ -438,12 +477,14 @@ impl Web for GrpcService {
 
     async fn list_barred(&self, request: Request<pb::ListBarredRequest>) -> GrpcResult<pb::ListBarredReply> {
         let (service, _) = self.permit(&request, Call::BarUsers)?;
+        audit::name("list barred users");
         let users = service.fresh_view().await?.barred_users().map(str::to_owned).collect();
         Ok(Response::new(pb::ListBarredReply { users }))
     }
 
     async fn show_token_key(&self, request: Request<pb::ShowTokenKeyRequest>) -> GrpcResult<pb::ShowTokenKeyReply> {
         let (service, _) = self.permit(&request, Call::ReadSecrets)?;
+        audit::name("read key of tokens");
         Ok(Response::new(pb::ShowTokenKeyReply { key: service.token_key().await? }))
     }
 

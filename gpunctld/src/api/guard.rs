@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use gpun_core::{
     Outcome, Refusal, State,
-    authz::{Call, Caller, Denial, Subject, authorize},
+    authz::{Call, Caller, Denial, Subject},
     command::Act,
     desks::DeskAccount,
 };
 
 use super::{Error, access::Authenticator, blocking, service::Service};
-use crate::person;
+use crate::{audit, log::propose::Proposer, person};
 
 /// A handle that hands out the service only after the caller's rights have been checked.
 #[derive(Clone)]
@@ -20,6 +20,11 @@ pub struct GuardedService(Arc<Service>);
 impl GuardedService {
     pub fn new(service: Arc<Service>) -> Self {
         Self(service)
+    }
+
+    /// Returns what [`audit::serve`] needs.
+    pub(crate) fn proposer(&self) -> &Proposer {
+        &self.0.proposer
     }
 
     /// Brings the state's records about a caller up to date. This comes before her rights are checked.
@@ -89,7 +94,7 @@ impl Service {
 
 /// Applies the table of rights. Where Slurm refuses the same call, the error is the refusal that has Slurm's wording.
 pub fn require(state: &State, caller: &Caller, call: Call, subject: Subject<'_>) -> Result<(), Error> {
-    match authorize(state, caller, call, subject) {
+    match audit::check(state, caller, call, subject) {
         Ok(()) => Ok(()),
         Err(Denial::NotOperator | Denial::WrongSubject) if caller.confined_to().is_none() => {
             Err(Refusal::AccessDenied.into())

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use gpun_core::JobId;
+use gpun_compat::audit::describe;
+use gpun_core::{JobId, audit::Action};
 use gpun_proto::{
     MESSAGE_MAX_BYTES,
     caller::Opening,
@@ -12,16 +13,23 @@ use gpun_proto::{
 };
 use tokio::time::timeout;
 
-use super::{Error, measure::ANSWER_TIMEOUT, service::Service};
+use super::{Error, measure::ANSWER_TIMEOUT, read::records::last_recorded_job, service::Service};
+use crate::audit;
 
 impl Service {
     pub async fn job_log(&self, ShowJobLogRequest { job_id, daemon }: ShowJobLogRequest) -> Result<JobLog, Error> {
+        let state = self.view();
+        let job = match state.job(JobId(job_id)).cloned() {
+            None => last_recorded_job(&*self.store.mirror(), JobId(job_id))?,
+            job => job,
+        };
+        let unknown = || Action::new("read logs", format!("job {job_id}"));
+        audit::note(job.map_or_else(unknown, |job| describe::on_job("read logs", &job)));
         match daemon.ok_or_else(|| Error::Invalid("the request names no daemon".to_owned()))? {
             Daemon::Controller(number) => {
                 self.log_of_controller(number, JobId(job_id)).await.map_err(|error| Error::NotFound(error.to_string()))
             }
             Daemon::Node(name) => {
-                let state = self.view();
                 let node =
                     state.node_named(&name).ok_or_else(|| Error::NotFound("it has left the cluster".to_owned()))?;
                 match self.ask_node(node, Ask::JobLog(job_id)).await {

@@ -14,7 +14,7 @@ use std::{
 use gpun_control::HoldId;
 use gpun_core::{
     JobId, Shared, State,
-    authz::{Call, Caller, Subject, authorize},
+    authz::{Call, Caller, Subject},
     job::{Job, JobState},
     run::PartState,
 };
@@ -57,7 +57,7 @@ impl Service {
     ) -> Result<impl Stream<Item = Result<pb::HoldReply, Error>> + Send + use<>, Error> {
         let state = self.view();
         let job = state.job(id).ok_or_else(|| Error::NotFound(format!("no job {id}")))?;
-        if authorize(&state, caller, Call::HoldAllocation, Subject::Job(job)).is_err() {
+        if crate::audit::check(&state, caller, Call::HoldAllocation, Subject::Job(job)).is_err() {
             return Err(Error::Denied(format!("job {id} belongs to {}", job.owner.user)));
         }
         let call = HoldId(self.keep_alive.next_id.fetch_add(1, Ordering::Relaxed));

@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use super::{Error, guard::require, service::Service};
+use crate::audit;
 use crate::leader::event::LoopEvent;
 
 /// How long nodes may take to answer.
@@ -39,6 +40,7 @@ impl Service {
     /// Asks the nodes of the referenced jobs what these use. Only a job's owner and operators may ask.
     pub async fn measure_jobs(&self, caller: &Caller, wanted: &JobRef) -> Result<Vec<pb::JobUse>, Error> {
         let _slot = self.listings.slot(caller.uid()).await?;
+        audit::name("measure job");
         let view = self.view();
         let referenced = view.jobs_meant(std::slice::from_ref(wanted));
         if referenced.is_empty() {

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use gpun_core::{
     Command, Outcome, Refusal,
+    audit::Action,
     authz::{Caller, Viewer},
     command::{Act, Identity},
     settings::Settings,
@@ -19,6 +20,7 @@ use tokio::sync::oneshot;
 
 use super::{Error, service::Service};
 use crate::{
+    audit,
     leader::event::LoopEvent,
     log::{app::StateMachine, propose::Proposer},
 };
@@ -120,6 +122,7 @@ impl Service {
     /// # Errors
     /// Otherwise it hands over and returns [`Error::Unavailable`]. Ask the new leader again.
     pub async fn hand_over(&self, id: u64) -> Result<(), Error> {
+        audit::note(Action::new("make leader", format!("controller {id}")));
         if id == self.store.status().node_id {
             return Ok(());
         }
@@ -139,6 +142,7 @@ impl Service {
 
     /// Reserves a number for a new controller. See [`reserve_controller_number`].
     pub async fn number_for_member(&self) -> Result<u64, Error> {
+        audit::name("reserve number of controller");
         reserve_controller_number(&self.store, &self.proposer).await
     }
 
@@ -242,6 +246,7 @@ impl Service {
 
     /// Installs a new key on all controllers, and revokes all invitations. Nodes get the key with their next stream.
     pub async fn rekey(&self) -> Result<(), Error> {
+        audit::note(Action::new("replace key of cluster", ""));
         let members = self.store.members().await?;
         let versions = members.iter().filter_map(|controller| self.store.last_answer(controller.node_id));
         if versions.map(|answer| version::from_announced(answer.version)).any(|version| version < version::CONTROLLERS)

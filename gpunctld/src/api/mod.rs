@@ -5,6 +5,7 @@
 
 pub mod access;
 mod as_user;
+pub(crate) mod audit;
 mod backup;
 pub(crate) mod campus_check;
 mod campus_login;

@@ -73,6 +73,7 @@ impl Service {
     pub async fn extend(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<Option<Obstacle>, Error> {
         /// Extensions take turns: two that each leave a waiting job one way to start could together leave it none.
         static EXTENSION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        crate::audit::name("extend job");
         self.require_for_job(caller, Call::ControlJob, id)?;
         let _slot = self.listings.slot(caller.uid()).await?;
         let wanted_s = wanted_s.min(LIMIT_MAX_S);

@@ -6,6 +6,7 @@
 
 use std::{path::Path, sync::Arc};
 
+use gpun_compat::audit::describe;
 use gpun_core::{
     JobId, Outcome, Refusal, State,
     accounting::book::BookView,
@@ -36,6 +37,7 @@ use super::{
     },
 };
 use crate::{
+    audit,
     filter::pool::FilterPool,
     keys::Keys,
     leader::{
@@ -114,6 +116,20 @@ impl Service {
         act: Act,
         messages: &mut Vec<String>,
     ) -> Result<Outcome, Error> {
+        audit::identify(caller, Call::of_act(&act));
+        let asked = describe::act(&self.view(), &act).into_iter().next();
+        let result = self.try_act(caller, act, messages).await;
+        let refusal = match &result {
+            Err(error @ (Error::Denied(_) | Error::Refused(Refusal::AccessDenied))) => error.to_string(),
+            Ok(Outcome::Refused(refusal @ Refusal::AccessDenied)) => refusal.to_string(),
+            _ => return result,
+        };
+        asked.into_iter().for_each(audit::note);
+        audit::refuse(refusal);
+        result
+    }
+
+    async fn try_act(&self, caller: &Caller, act: Act, messages: &mut Vec<String>) -> Result<Outcome, Error> {
         if let Err(denial) = authorize_act(&self.store.view().view, caller, &act) {
             // The same act may be allowed where the user submits jobs, which Slurm's message would not tell them.
             if caller.confined_to().is_some() || denial == Denial::Barred {
@@ -224,6 +240,7 @@ impl Service {
     pub fn stats(&self, caller: &Caller, reset: bool) -> Result<StatsView, Error> {
         let state = self.view();
         if reset {
+            audit::name("reset statistics");
             require(&state, caller, Call::ManageStats, Subject::Any)?;
             self.volatile.stats.reset(&state);
         }
@@ -234,6 +251,7 @@ impl Service {
 
     /// Copies the whole state into a new folder, and returns its path.
     pub async fn backup(&self) -> Result<String, Error> {
+        audit::name("make backup");
         let store = self.store.clone();
         let folder = format!("{}/state/backup", self.about.cluster_dir);
         let copied = blocking(move || copy_state(&store, Path::new(&folder))).await?;
@@ -299,6 +317,7 @@ impl Service {
         file: JobFile,
         search_history: bool,
     ) -> Result<Vec<u8>, Error> {
+        audit::name(if file == JobFile::Script { "read script" } else { "read environment" });
         let state = self.fresh_view().await?;
         let mirror = self.store.mirror();
         let job = match state.job(id).cloned() {
@@ -307,7 +326,7 @@ impl Service {
         };
         let job = job.filter(|job| may_see(&state, caller, job));
         let job = job.ok_or_else(|| Error::NotFound(format!("no job {id}")))?;
-        if let Err(denial) = authorize(&state, caller, Call::InspectJob, Subject::Job(&job)) {
+        if let Err(denial) = audit::check(&state, caller, Call::InspectJob, Subject::Job(&job)) {
             if caller.desk_account().is_some() {
                 return Err(Error::Denied(denial.explain(caller, Call::InspectJob)));
             }

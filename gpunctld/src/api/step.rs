@@ -13,7 +13,7 @@ use gpun_core::{
 use gpun_proto::{pb, step::token_digest};
 
 use super::{Error, guard::require, service::Service};
-use crate::leader::launch;
+use crate::{audit, leader::launch};
 
 /// Shorter tokens could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
@@ -28,6 +28,7 @@ impl Service {
         spec: StepSpec,
         token: &[u8],
     ) -> Result<pb::StepMade, Error> {
+        audit::name("enter job");
         check_step(&spec)?;
         if token.len() < TOKEN_BYTES_MIN {
             return Err(Error::Invalid(format!("a step's token must have at least {TOKEN_BYTES_MIN} bytes")));
@@ -43,6 +44,7 @@ impl Service {
 
     /// Finds a running step. Also returns the digest of its token, which lets its user attach to it.
     pub fn find_step(&self, caller: &Caller, job: JobId, step: u32) -> Result<(pb::StepMade, Digest), Error> {
+        audit::name("attach to step");
         let view = self.view();
         require(&view, caller, Call::EnterJob, Subject::Job(view.job(job).ok_or(Refusal::UnknownJob)?))?;
         // There is no refusal for an unknown step. `sattach` prints this one as "Invalid job id specified".

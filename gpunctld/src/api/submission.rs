@@ -5,7 +5,8 @@ use std::time::Instant;
 use gpun_compat::rest;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
-    authz::{Call, Caller, Subject, authorize},
+    audit::AuditPerson,
+    authz::{Call, Caller, Subject},
     bounds::check_submission,
     command::{Blob, Identity, Submit},
     job::Owner,
@@ -18,7 +19,7 @@ use super::{
     read::estimate::{Estimate, JobRequest, advice_to_seal, estimate},
     service::Service,
 };
-use crate::{filter::verdict::JobFiles, log::propose::clock_now, users::UserDirectory};
+use crate::{audit, filter::verdict::JobFiles, log::propose::clock_now, users::UserDirectory};
 
 /// After advice to seal a job has been worked out, none is for this many times as long as that took. So it cannot slow
 /// down a stream of submissions.
@@ -219,7 +220,9 @@ impl Service {
             }
             return Ok(owner);
         }
-        if authorize(&self.view(), caller, Call::ActAsAnother, Subject::Any).is_err() {
+        audit::name("submit job");
+        audit::acts_as(AuditPerson::of_uid(&self.view(), user.unwrap_or(own.uid)));
+        if audit::check(&self.view(), caller, Call::ActAsAnother, Subject::Any).is_err() {
             return Err(Refusal::AccessDenied.into());
         }
         let who = self.ask_users(move |users| {
@@ -232,7 +235,9 @@ impl Service {
             }
             who
         });
-        self.owner(who.await?).await
+        let owner = self.owner(who.await?).await?;
+        audit::acts_as(AuditPerson::of_owner(&owner));
+        Ok(owner)
     }
 
     /// Checks and filters a submission that the caller proposes as part of another command.

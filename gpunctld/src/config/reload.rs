@@ -5,12 +5,15 @@ use std::{fs, sync::Arc};
 use anyhow::Context;
 use gpun_compat::cluster_keys::{ClusterKeys, Difference, is_machine_key};
 use gpun_core::{
+    audit::Action,
+    authz::{Call, Caller},
+    command::Identity,
     settings::{Settings, SettingsSource},
     version,
     view::{ClusterView, PartitionView},
 };
 use gpun_host::{file::replace, folders, log::Discard as _};
-use gpun_proto::{caller::ReloadOptions, decode, pb, trust::Tls};
+use gpun_proto::{caller::ReloadOptions, decode, host_name, pb, trust::Tls};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -21,6 +24,7 @@ use super::{
     references::empty_partition,
 };
 use crate::{
+    audit,
     log::app::version_to_write,
     membership::{addresses, ask_leader, configure_request},
 };
@@ -76,10 +80,22 @@ impl LiveConfig {
             (is_machine_key(table, key, value) || !keys.has_services()) && !needs_restart(table, key, value)
         });
         if !options.dry_run && !reply.is_refused {
+            self.audit_machine_changes(&reply.machine_changes).await?;
             tracing::info!(cluster = ?reply.cluster_changes, machine = ?reply.machine_changes, "gpunion.toml reloaded");
             self.file.send_replace(Arc::new(file));
         }
         Ok(reply)
+    }
+
+    /// A machine's own keys may hold secrets, so the trail gets only their names.
+    async fn audit_machine_changes(&self, keys: &[String]) -> anyhow::Result<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let action = Action::new("change setting", format!("machine {}", host_name())).with_change(keys.join(", "));
+        let request = audit::report(&Caller::User(Identity::ROOT), Call::ManageCluster, &action, None);
+        let sent = ask_leader(&self.dir, addresses(&self.store), move |client| audit::send_report(client, &request));
+        sent.await.context("this machine's own keys are not applied; run `gpun reload` again")
     }
 
     /// Returns a reply with the warnings about `file`, and with an error if an edit has caused one of its problems.

@@ -10,6 +10,8 @@ use std::{
 use gpun_control::depot::primary_among;
 use gpun_core::{
     State,
+    audit::Action,
+    authz::{Call, Caller},
     command::{Act, Identity},
     depot::DepotEvent,
 };
@@ -18,7 +20,7 @@ use gpun_depot_server::{ClusterLink, Depot, GrantLease, settings::Settings};
 use gpun_proto::{encode, pb};
 use gpun_raft_store::{Member, Store};
 
-use crate::{api::Error, holder, log::app::StateMachine, users::UserDirectory};
+use crate::{api::Error, audit, holder, log::app::StateMachine, users::UserDirectory};
 
 /// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
@@ -64,6 +66,13 @@ impl ClusterLink for RaftLink {
             Ok(_) => Ok(()),
             Err(error) => Err(DepotError::Unavailable(error.to_string())),
         }
+    }
+
+    fn audit(&self, caller: &Caller, row: Call, action: &Action, refusal: Option<&str>) -> Result<(), DepotError> {
+        let request = audit::report(caller, row, action, refusal);
+        let own = std::slice::from_ref(&self.own.addr);
+        let sent = gpun_proto::peers::ask(&self.cluster_folder, own, |client| audit::send_report(client, &request));
+        sent.map_err(|error| DepotError::Unavailable(format!("cannot add to the audit trail: {error}")))
     }
 
     fn primary_elsewhere(&self) -> Option<String> {

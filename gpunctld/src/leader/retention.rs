@@ -1,4 +1,5 @@
-//! Deletes the records of jobs that ended more than `keep_days` ago, and totals of GPU use that are as old.
+//! Deletes the records of jobs that ended more than `keep_days` ago, and the totals of GPU use, entries of the
+//! audit trail and events of nodes that are as old.
 //!
 //! The history is in the store only, which `apply` cannot read. So the leader searches the store, and proposes a
 //! command that names everything to delete: the records, and the blobs that no remaining record uses.
@@ -6,7 +7,8 @@
 use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use gpun_core::{
-    Command, Digest, TimeMs,
+    Command, Digest, Outcome, TimeMs,
+    audit::{AuditDeletion, NodeEvent},
     gpu_use::Day,
     history::{AttemptRecord, KEY_LEN, RecordDeletion, RecordKey},
     mirror::{Table, decode},
@@ -14,11 +16,16 @@ use gpun_core::{
 };
 use gpun_raft_store::{BoxError, MirrorRead, Store};
 
-use crate::log::{app::StateMachine, propose::Proposer};
+use crate::{
+    api::read::trail,
+    log::{app::StateMachine, propose::Proposer},
+};
+use gpun_host::log::Discard as _;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Most records that one command deletes, so that no entry takes long to apply.
 const FORGET_RECORDS_MAX: usize = 500;
+const FORGET_AUDIT_MAX: usize = 2000;
 /// A command takes no further record once its records' steps use this many places in the store, for the same reason.
 const FORGET_STEPS_MAX: u32 = 10_000;
 
@@ -42,7 +49,46 @@ pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
         if let Err(error) = forget_old_gpu_use(&store, &proposer).await {
             tracing::warn!(%error, "cannot delete old totals of GPU use; retrying later");
         }
+        forget_old_audit(&store, &proposer)
+            .await
+            .warn_err("cannot delete old entries of the audit trail; retrying later");
     }
+}
+
+async fn forget_old_audit(store: &Store<StateMachine>, proposer: &Proposer) -> Result<(), BoxError> {
+    while let Some(cutoff) = store.view().view.history_cutoff() {
+        let mirror = store.mirror();
+        let old = super::in_background(move || find_old_audit(&*mirror, cutoff)).await??;
+        if old == AuditDeletion::default() {
+            break;
+        }
+        if let Outcome::Refused(refusal) = proposer.propose(Command::ForgetAudit(Box::new(old))).await? {
+            return Err(refusal.into());
+        }
+    }
+    Ok(())
+}
+
+fn find_old_audit(mirror: &dyn MirrorRead, cutoff: TimeMs) -> Result<AuditDeletion, BoxError> {
+    let mut numbers = Vec::new();
+    let mut events = Vec::new();
+    let end_key = cutoff.key();
+    mirror.scan(Table::AuditByTime as u8, Bound::Unbounded, Bound::Excluded(&end_key), &mut |key, _| {
+        numbers.push(trail::number_of(key));
+        numbers.len() < FORGET_AUDIT_MAX
+    })?;
+    mirror.scan(Table::NodeEvent as u8, Bound::Unbounded, Bound::Excluded(&end_key), &mut |_, value| {
+        events.push(decode::<NodeEvent>(value));
+        events.len() < FORGET_AUDIT_MAX
+    })?;
+    let mut old = AuditDeletion::default();
+    for number in numbers {
+        old.entries.extend(trail::entry(mirror, number)?.map(|entry| entry.keys()));
+    }
+    for event in events {
+        old.node_events.push(event?.key());
+    }
+    Ok(old)
 }
 
 /// Deletes one batch. With a batch at each sweep, that keeps up with 70,000 machines.
@@ -166,7 +212,9 @@ pub(crate) mod tests {
 
     use gpun_core::{
         MemoryMib, State,
-        command::{Act, Blob, ENTRY_VERSION, Entry, Identity, JobRef, Submit},
+        audit::{Action, Actor, AuditPerson, AuditRecord, AuditedCall},
+        authz::{Call, Caller},
+        command::{Act, Blob, ENTRY_VERSION, Entry, Identity, JobRef, NodeChange, Submit},
         job::Owner,
         mirror::{MirrorSink, encode},
         node::Inventory,
@@ -262,6 +310,25 @@ pub(crate) mod tests {
         let old = find_old_gpu_use(&mirror, Day(2).start().plus_s(60)).unwrap();
         apply(&mut state, &mut mirror, 2_000, vec![Command::ForgetGpuUse(old)]);
         assert_eq!(find_old_gpu_use(&mirror, Day(9).start()).unwrap(), [(Day(2), "n1".to_owned())]);
+    }
+
+    #[test]
+    fn old_entries_of_the_trail_and_events_go_with_all_their_keys() {
+        let (mut state, mut mirror) = cluster(0);
+        for (stamp, change) in [(2_000, NodeChange::Drain { reason: "fan".to_owned() }), (3_000, NodeChange::Resume)] {
+            let act = Command::Act { who: Identity::ROOT, act: Act::UpdateNode { name: "n1".to_owned(), change } };
+            let action = Action::new("drain node", "node n1").about(AuditPerson::new("Erik", None));
+            let call =
+                AuditedCall::new(Actor::of(&state, &Caller::User(Identity::ROOT), ""), Some(Call::ChangeAccounts));
+            let record = Command::Audit(Box::new(AuditRecord::new(call, vec![action])));
+            apply(&mut state, &mut mirror, stamp, vec![act, record]);
+        }
+        for (cutoff, rows) in [(2_000, [2, 2, 6, 1]), (3_000, [1, 1, 3, 1]), (4_000, [0; 4])] {
+            let old = find_old_audit(&mirror, TimeMs(cutoff)).unwrap();
+            apply(&mut state, &mut mirror, 5_000, vec![Command::ForgetAudit(Box::new(old))]);
+            let tables = [Table::Audit, Table::AuditByTime, Table::AuditByPerson, Table::NodeEvent];
+            assert_eq!(tables.map(|table| count_rows(&mirror, table)), rows, "{cutoff}");
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use gpun_core::{
     Command,
+    audit::AuditOutcome,
     command::{Act, NodeChange},
 };
 
@@ -48,6 +49,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Invite { .. } | Act::InviteMany { .. } => false,
         },
         Command::SignIn(change) => matches!(**change, gpun_core::desks::SignIn::End(_)),
+        Command::Audit(record) => record.call.outcome != AuditOutcome::Refused,
         Command::SetCrontab(table) => table.text.is_empty() && table.entries.is_empty(),
         // A node that comes back has to register before it is told which jobs to end.
         Command::Report { .. }
@@ -56,6 +58,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::NodeLost { .. }
         | Command::ForgetHistory(_)
         | Command::ForgetGpuUse(_)
+        | Command::ForgetAudit(_)
         | Command::EndLogin { .. }
         | Command::HoldBrokenJob { .. }
         | Command::SetUserId { .. }

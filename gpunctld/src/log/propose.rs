@@ -9,10 +9,15 @@ use std::{
 };
 
 use gpun_control::{LogClock, Now};
-use gpun_core::{Command, Entry, Outcome, TimeMs, mirror::encode};
+use gpun_core::{
+    Command, Entry, Outcome, Refusal, State, TimeMs,
+    audit::AuditRecord,
+    mirror::{encode, encoded_len},
+    version,
+};
 use gpun_host::log::Discard as _;
 use gpun_raft_store::{ProposeError, Store};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
     time::Instant,
@@ -23,6 +28,7 @@ use super::{
     debug::{log_applied, log_job_events},
     freeing::frees_resources,
 };
+use crate::audit::{self, Limiter};
 
 /// Most entries that are written at the same time. Meanwhile, commands gather for the next one.
 const ENTRIES_IN_FLIGHT: usize = 4;
@@ -72,7 +78,9 @@ type OutcomeSender = oneshot::Sender<Result<Outcome, ProposeError>>;
 /// A command that waits to be written.
 struct Proposal {
     command: Command,
-    /// The size of the encoded command.
+    /// What the audit trail gets if the command succeeds. It is written in the same entry.
+    record: Option<AuditRecord>,
+    /// The encoded size of both.
     bytes: usize,
     reply: OutcomeSender,
 }
@@ -90,6 +98,8 @@ enum EntryKind {
 pub struct Proposer {
     queue: mpsc::Sender<Proposal>,
     clock: Arc<SharedLogClock>,
+    store: Store<StateMachine>,
+    audit_limiter: Arc<Mutex<Limiter>>,
 }
 
 impl Proposer {
@@ -97,8 +107,16 @@ impl Proposer {
     pub fn start(store: Store<StateMachine>, batch_max: usize) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_MAX);
         let clock = Arc::new(SharedLogClock::new(store.view().view.now()));
-        tokio::spawn(write_batches(store, clock.clone(), proposals, batch_max));
-        Self { queue, clock }
+        tokio::spawn(write_batches(store.clone(), clock.clone(), proposals, batch_max));
+        Self { queue, clock, store, audit_limiter: Arc::default() }
+    }
+
+    pub(crate) fn state(&self) -> State {
+        self.store.view().view.clone()
+    }
+
+    pub(crate) fn audit_limiter(&self) -> MutexGuard<'_, Limiter> {
+        self.audit_limiter.lock()
     }
 
     /// Returns the time with which an entry would be stamped now.
@@ -111,20 +129,34 @@ impl Proposer {
         self.clock.follow_machine();
     }
 
-    /// Proposes a command, and returns its outcome once it is on disk and applied.
+    /// Proposes a command with its entries in the audit trail, and returns its outcome once it is on disk and applied.
     ///
     /// # Errors
     /// After some errors the command may have been applied all the same. [`ProposeError`] says which those are.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.enqueue(command).await.outcome().await
+        audit::propose(self, command).await
     }
 
-    /// Hands a command in without waiting for its outcome. Commands that share an entry keep the order of these calls.
+    /// Only [`audit`] calls this.
+    pub(crate) async fn propose_with_record(
+        &self,
+        command: Command,
+        record: Option<AuditRecord>,
+    ) -> Result<Outcome, ProposeError> {
+        self.hand_in(command, record).await.outcome().await
+    }
+
+    /// Hands in a command of the planner without waiting for its outcome. Commands that share an entry keep the order of
+    /// these calls.
     pub(crate) async fn enqueue(&self, command: Command) -> QueuedCommand {
+        self.hand_in(command, None).await
+    }
+
+    async fn hand_in(&self, command: Command, record: Option<AuditRecord>) -> QueuedCommand {
         let (reply, outcome) = oneshot::channel();
-        let bytes = encode(&command).len();
+        let bytes = encoded_len(&command) + encoded_len(&record);
         // A closed queue drops the sender of the reply, which the receiver reports.
-        self.queue.send(Proposal { command, bytes, reply }).await.ignore_closed();
+        self.queue.send(Proposal { command, record, bytes, reply }).await.ignore_closed();
         QueuedCommand(outcome)
     }
 }
@@ -197,14 +229,23 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
     let version = version_to_write(store);
     let mut commands = Vec::with_capacity(batch.len());
     let mut replies = Vec::with_capacity(batch.len());
-    for Proposal { mut command, reply, .. } in batch {
+    for Proposal { mut command, record, reply, .. } in batch {
         // During an upgrade, a command that the older members cannot read is refused.
         if let Err(refusal) = command.lower_to(version) {
             reply.send(Ok(Outcome::Refused(refusal))).ignore_closed();
             continue;
         }
         commands.push(command);
-        replies.push(reply);
+        replies.push(Some(reply));
+        match record {
+            Some(record) if version < version::AUDIT => audit::log_unstored(&record, &Refusal::Upgrading),
+            Some(mut record) => {
+                record.is_of_previous_command = true;
+                commands.push(Command::Audit(Box::new(record)));
+                replies.push(None);
+            }
+            None => {}
+        }
     }
     if commands.is_empty() {
         return;
@@ -227,19 +268,34 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
                 log_applied(&store.view().view, &entry.commands, &outcomes);
             }
             for (reply, outcome) in replies.into_iter().zip(outcomes) {
-                reply.send(Ok(outcome)).ignore_closed();
+                if let Some(reply) = reply {
+                    reply.send(Ok(outcome)).ignore_closed();
+                }
             }
         }
         // Each command is tried alone, so that one which is too large does not make the others fail.
-        Err(ProposeError::TooLarge { .. }) if replies.len() > 1 => {
-            for (command, reply) in entry.commands.into_iter().zip(replies) {
-                Box::pin(write_entry(store, clock, vec![Proposal { command, bytes: 0, reply }], kind)).await;
+        Err(ProposeError::TooLarge { .. }) if replies.iter().flatten().count() > 1 => {
+            for proposal in proposals_of(entry, replies) {
+                Box::pin(write_entry(store, clock, vec![proposal], kind)).await;
             }
         }
         Err(error) => {
-            for reply in replies {
+            for reply in replies.into_iter().flatten() {
                 reply.send(Err(error.clone())).ignore_closed();
             }
         }
     }
+}
+
+/// Takes an entry apart again. A command without a reply is the record of the one before it.
+fn proposals_of(entry: Entry, replies: Vec<Option<OutcomeSender>>) -> Vec<Proposal> {
+    let mut proposals: Vec<Proposal> = Vec::new();
+    for (command, reply) in entry.commands.into_iter().zip(replies) {
+        match (reply, command, proposals.last_mut()) {
+            (Some(reply), command, _) => proposals.push(Proposal { command, record: None, bytes: 0, reply }),
+            (None, Command::Audit(record), Some(previous)) => previous.record = Some(*record),
+            (None, ..) => {}
+        }
+    }
+    proposals
 }

@@ -83,13 +83,14 @@ async fn serve_connection(
     tls: Option<TlsAcceptor>,
     handshake: ConnectionHandle,
 ) {
+    let origin = stream.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default();
     let opened = tokio::select! {
         opened = into_plain_stream(stream, tls) => opened,
         () = handshake.hung_up() => return,
     };
     drop(handshake);
     if let Ok(stream) = opened {
-        listeners.serve_http(stream, Destination::RestAddress).await;
+        listeners.serve_http(stream, Destination::RestAddress, origin).await;
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::{io::AsyncWriteExt, time::timeout};
 
 use crate::{
     api::members::reserve_controller_number,
+    audit::{self, Ending},
     config::live::LiveConfig,
     keys::Keys,
     log::{app::StateMachine, propose::Proposer},
@@ -41,13 +42,15 @@ pub struct Admission {
 }
 
 /// Answers one request to join. `admission` is `None` if this member does not lead: the machine must ask another.
-pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut RemoteStream) -> io::Result<()> {
+pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut RemoteStream, origin: &str) -> io::Result<()> {
     let request: pb::Join = timeout(REQUEST_TIMEOUT, first_frame(stream, REQUEST_MAX_BYTES)).await??;
     let answer = match admission {
-        Some(admission) => match admission.join(request).await {
-            Ok(joined) => joined,
-            Err(refusal) => pb::Joined { refusal, ..pb::Joined::default() },
-        },
+        Some(admission) => {
+            let ending_of = |joined: &Result<_, String>| joined.as_ref().err().map(Ending::failed);
+            let served = audit::serve(&admission.proposer, origin, "", admission.join(request), ending_of).await;
+            let joined = served.unwrap_or_else(|error| Err(error.to_string()));
+            joined.unwrap_or_else(|refusal| pb::Joined { refusal, ..pb::Joined::default() })
+        }
         None => pb::Joined { elsewhere: true, ..pb::Joined::default() },
     };
     stream.write_all(&frame(&answer)).await?;

@@ -15,7 +15,7 @@
 //! to controller twice, because members that disagree about the leader would pass it in a circle. Each counts towards
 //! the limits of a [`ConnectionLimiter`] for as long as it holds its [`ConnectionPermit`].
 
-use std::{future::pending, io, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{future::pending, io, net::IpAddr, ops::ControlFlow, sync::Arc, time::Duration};
 
 use gpun_core::{
     authz::{Call, Caller, Subject, authorize},
@@ -115,6 +115,8 @@ pub struct Listeners {
 struct UserConnection {
     stream: UnixStream,
     destination: Destination,
+    /// The name or the address of the machine from which the connection comes, for the audit trail.
+    origin: String,
     pass: ConnectionPermit,
     /// Another controller has passed the connection on, so it must not be passed on again.
     is_passed_on: bool,
@@ -172,7 +174,13 @@ impl Listeners {
             // If the kernel knows no peer, the peer has closed the connection already.
             let Ok(peer) = stream.peer_cred() else { continue };
             let destination = Destination::Socket(socket, Caller::User(Identity { uid: peer.uid(), gid: peer.gid() }));
-            tokio::spawn(self.clone().route(UserConnection { stream, destination, pass, is_passed_on: false }));
+            tokio::spawn(self.clone().route(UserConnection {
+                stream,
+                destination,
+                origin: gpun_proto::host_name(),
+                pass,
+                is_passed_on: false,
+            }));
         }
     }
 
@@ -185,9 +193,9 @@ impl Listeners {
     }
 
     /// Counts and routes a connection to the login socket, or one to `rest_address` whose TLS has been taken off.
-    pub(super) async fn serve_http(self: Arc<Self>, mut stream: UnixStream, destination: Destination) {
+    pub(super) async fn serve_http(self: Arc<Self>, mut stream: UnixStream, destination: Destination, origin: String) {
         match self.count(&destination) {
-            Ok(pass) => self.route(UserConnection { stream, destination, pass, is_passed_on: false }).await,
+            Ok(pass) => self.route(UserConnection { stream, destination, origin, pass, is_passed_on: false }).await,
             Err(refused) => {
                 // No gate counts this connection, so it is closed without waiting for the client.
                 stream.write_all(&refusal(destination.protocol(), &refused.to_string())).await.log_err();
@@ -242,7 +250,7 @@ impl Listeners {
     }
 
     /// Anybody can cause this warning, so its rate is limited. A peer that only hangs up does not count.
-    fn log_failed_handshake(&self, address: std::net::IpAddr, error: &io::Error) {
+    fn log_failed_handshake(&self, address: IpAddr, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData && self.network_gate.should_tell() {
             tracing::warn!(%address, %error, "the TLS handshake with a machine has failed; if it is ours, let it join again");
         }
@@ -273,11 +281,11 @@ impl Listeners {
         };
         handshake.trust();
         match (peer.purpose, peer.who) {
-            (Purpose::Peer, Some(machine)) => self.serve_preamble(stream, machine, key_outdated, pass).await,
+            (Purpose::Peer, Some(machine)) => self.serve_preamble(stream, machine, address, key_outdated, pass).await,
             (Purpose::Node, Some(who)) => self.serve_node(stream, Node { who, address }, pass).await,
             (Purpose::Join, _) => {
                 let admission = self.services.borrow().as_ref().map(|services| services.admission.clone());
-                join::serve(admission, &mut stream).await
+                join::serve(admission, &mut stream, &address.to_string()).await
             }
             _ => Ok(()),
         }
@@ -291,6 +299,7 @@ impl Listeners {
         self: Arc<Self>,
         mut stream: RemoteStream,
         machine: MachineIdentity,
+        address: IpAddr,
         key_outdated: impl Future<Output = ()> + Send + 'static,
         pass: ConnectionPermit,
     ) -> io::Result<()> {
@@ -331,7 +340,7 @@ impl Listeners {
                     // It counts as the depot's from here on, also if it is passed on to another controller.
                     drop(pass);
                 }
-                self.serve_forwarded(stream, &machine, forwarded, key_outdated).await
+                self.serve_forwarded(stream, &machine, address, forwarded, key_outdated).await
             }
         }
     }
@@ -341,6 +350,7 @@ impl Listeners {
         self: Arc<Self>,
         stream: RemoteStream,
         machine: &MachineIdentity,
+        address: IpAddr,
         forwarded: Forwarded,
         key_outdated: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
@@ -380,7 +390,10 @@ impl Listeners {
             Ok(pass) => {
                 // `gpun_proto::peers::ask` dials with a controller's certificate too, and must reach the leader.
                 let is_passed_on = is_controller && machine.name != gpun_proto::peers::NAME;
-                self.route(UserConnection { stream, destination, pass, is_passed_on }).await;
+                // A controller does not pass on the address of a browser.
+                let origin =
+                    if destination.caller().is_some() { address.to_string() } else { format!("through {address}") };
+                self.route(UserConnection { stream, destination, origin, pass, is_passed_on }).await;
             }
             Err(refused) => refuse(stream, &destination, &refused.to_string()).await,
         }
@@ -549,25 +562,33 @@ impl LeaderServices {
         }
         match &connection.destination {
             Destination::Socket(UserSocket::Relay, caller) => {
-                if let Err(error) = self.relays.serve(connection.stream, caller, connection.pass).await {
+                if let Err(error) =
+                    self.relays.serve(connection.stream, caller, &connection.origin, connection.pass).await
+                {
                     tracing::debug!(%error, "a relay connection failed");
                 }
             }
             Destination::Socket(UserSocket::Calls, caller) => {
                 let Ok(permit) = self.users.reserve().await else { return ControlFlow::Continue(connection) };
                 let stream = IdentifiedStream::new(connection.stream, caller.clone());
-                permit.send(Ok(Connection::new(stream, connection.pass, PATIENCE)));
+                permit.send(Ok(accept(stream, connection.pass, &connection.origin)));
             }
             Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress | Destination::LoginSocket => {
                 let Ok(permit) = self.http.reserve().await else { return ControlFlow::Continue(connection) };
                 let destination = connection.destination.clone();
-                permit.send((Connection::new(connection.stream, connection.pass, PATIENCE), destination));
+                permit.send((accept(connection.stream, connection.pass, &connection.origin), destination));
             }
             // `Listeners::route` never sends these to the leader.
             Destination::Socket(UserSocket::Depot, _) => {}
         }
         ControlFlow::Break(())
     }
+}
+
+fn accept<S>(stream: S, pass: ConnectionPermit, origin: &str) -> Connection<S> {
+    let connection = Connection::new(stream, pass, PATIENCE);
+    connection.handle().set_origin(origin);
+    connection
 }
 
 /// Copies bytes between a user and the leader until the connection ends, or the leader changes.

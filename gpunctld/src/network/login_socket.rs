@@ -61,7 +61,7 @@ async fn accept(listeners: &Arc<Listeners>, settings: Option<&SocketSettings>) {
             continue;
         };
         if stream.peer_cred().is_ok_and(|peer| peer.uid() == socket.proxy_uid || peer.uid() == 0) {
-            tokio::spawn(listeners.clone().serve_http(stream, Destination::LoginSocket));
+            tokio::spawn(listeners.clone().serve_http(stream, Destination::LoginSocket, "login proxy".to_owned()));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use gpun_core::{
     JobId, NodeId,
-    authz::{Call, Caller, Subject, authorize},
+    authz::{Call, Caller, Subject},
 };
 use gpun_proto::{
     admission::ConnectionPermit,
@@ -29,8 +29,9 @@ use tonic::{Status, Streaming};
 
 use super::checkpoint_relay::{CheckpointRelays, node_at, read_object_request};
 use crate::{
+    audit,
     leader::{event::LoopEvent, volatile::VolatileState},
-    log::app::StateMachine,
+    log::{app::StateMachine, propose::Proposer},
 };
 
 /// How long `srun` may take to name the job and the node.
@@ -50,6 +51,7 @@ pub struct RelayCall {
 /// The leader's service behind the relay socket.
 pub struct RelayService {
     pub store: Store<StateMachine>,
+    pub proposer: Proposer,
     /// The inbox of the leader's loop.
     pub events: mpsc::Sender<LoopEvent>,
     pub volatile: Arc<VolatileState>,
@@ -58,12 +60,19 @@ pub struct RelayService {
 
 impl RelayService {
     /// Serves one connection. Holding `_pass` makes it count towards the caller's limit until it ends.
-    pub async fn serve(&self, mut stream: UnixStream, caller: &Caller, _pass: ConnectionPermit) -> io::Result<()> {
+    pub async fn serve(
+        &self,
+        mut stream: UnixStream,
+        caller: &Caller,
+        origin: &str,
+        _pass: ConnectionPermit,
+    ) -> io::Result<()> {
         let request: RelayTo = timeout(REQUEST_TIMEOUT, first_frame(&mut stream, REQUEST_MAX_BYTES)).await??;
         if !request.vault_at.is_empty() {
             return self.relay_checkpoint(stream, caller, &request.vault_at).await;
         }
-        let Some(node) = self.find_node(caller, &request) else {
+        let found = audit::serve(&self.proposer, origin, "", async { self.find_node(caller, &request) }, |_| None);
+        let Some(node) = found.await.map_err(io::Error::other)? else {
             let why = format!("you have no job {} on node {}", request.job_id, request.node);
             return stream.write_all(&refusal(&why)).await;
         };
@@ -97,7 +106,8 @@ impl RelayService {
         let applied = self.store.view();
         let state = &applied.view;
         let job = state.job(JobId(request.job_id))?;
-        authorize(state, caller, Call::EnterJob, Subject::Job(job)).ok()?;
+        audit::name("connect to step");
+        audit::check(state, caller, Call::EnterJob, Subject::Job(job)).ok()?;
         let node = state.node_named(&request.node)?.id;
         job.run.as_ref()?.holds(node).then_some(node)
     }

@@ -493,6 +493,41 @@ impl BlockingClient {
         self.call_streaming("Members/FetchBackup", &pb::BackupRequest {}, Repetition::Harmless, each)
     }
 
+    /// Lists entries of the audit trail, a chunk at a time.
+    pub fn list_audit(
+        &mut self,
+        request: &pb::ListAuditRequest,
+        each: impl FnMut(pb::AuditChunk),
+    ) -> Result<(), CallError> {
+        self.call_streaming("Audit/ListAudit", request, Repetition::Harmless, each)
+    }
+
+    /// Lists the runs of jobs on a machine, a chunk at a time.
+    pub fn list_guests(
+        &mut self,
+        request: &pb::ListAuditRequest,
+        each: impl FnMut(pb::AuditChunk),
+    ) -> Result<(), CallError> {
+        self.call_streaming("Audit/ListGuests", request, Repetition::Harmless, each)
+    }
+
+    /// Lists the periods in which nodes were out of service, a chunk at a time.
+    pub fn list_node_events(
+        &mut self,
+        request: &pb::ListAuditRequest,
+        each: impl FnMut(pb::AuditChunk),
+    ) -> Result<(), CallError> {
+        self.call_streaming("Audit/ListNodeEvents", request, Repetition::Harmless, each)
+    }
+
+    unary!(
+        /// Adds a call that this controller has served to the audit trail.
+        report_call,
+        "Audit/ReportCall",
+        ReportCallRequest,
+        ReportCallReply
+    );
+
     /// Lists the priorities of waiting jobs, a chunk at a time.
     pub fn list_priorities(&mut self, each: impl FnMut(pb::ListPrioritiesReply)) -> Result<(), CallError> {
         self.call_streaming("Queue/ListPriorities", &pb::ListPrioritiesRequest {}, Repetition::Harmless, each)

@@ -28,6 +28,8 @@ use std::cell::RefCell;
 use gpun_core::{
     Command, Digest, JobId, NodeId, RequestId, State, TimeLimit, TimeMs,
     arrival::{Arrival, ExpectedMove},
+    audit::{Action, Actor, AuditPerson, AuditRecord, AuditedCall},
+    authz::Caller,
     command::Identity,
     cron::{CronUser, ZoneOffsets},
     desks::{Binding, DeskAccount, LabJoin, SignIn},
@@ -102,7 +104,17 @@ impl Draw<'_> {
             1 HoldBrokenJob => Command::HoldBrokenJob { job: self.job_id(|_| true), fault: self.text() },
             1 SetUserId => Command::SetUserId { name: self.user(), uid: self.maybe(70, || self.uid()) },
             1 RevokeToken => Command::RevokeToken { user: self.user(), token: self.login() },
+            1 Audit => Command::Audit(Box::new(self.audit_record())),
+            1 ForgetAudit => Command::ForgetAudit(Box::default()),
         })
+    }
+
+    fn audit_record(&self) -> AuditRecord {
+        let actor = Actor::of(self.state, &Caller::User(self.caller()), &self.text());
+        let action = Action::new(&self.text(), self.text()).about(AuditPerson::new(&self.user(), None));
+        let mut record = AuditRecord::new(AuditedCall::new(actor, None), vec![action]);
+        record.is_of_previous_command = self.percent(50);
+        record
     }
 
     fn sign_in(&self) -> SignIn {

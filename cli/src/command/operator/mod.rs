@@ -1,6 +1,7 @@
 //! gpun's commands for those who run a cluster.
 
 pub(super) mod announce;
+pub(super) mod audit;
 pub(super) mod bar;
 pub mod controller;
 pub mod down;

@@ -13,15 +13,20 @@ use gpun_compat::{
         man,
     },
     sacctmgr::{
-        AccountingContext, COMMIT_WAIT_S, DISCARDED, EarlyExit, Proposal, add, delete, dump, load, modify,
+        AccountingContext, COMMIT_WAIT_S, DISCARDED, EarlyExit, Proposal, add, delete, dump,
+        events::EventQuery,
+        load, modify,
+        period::Period,
         show::{self, ControllerAddress, TableOptions},
         table::TableStyle,
-        words::{Verb, verb},
+        transactions::TransactionQuery,
+        words::{Entity, Verb, entity, verb},
     },
     text::{printable::printable_lines, saved},
 };
 use gpun_proto::{
     core::{Outcome, Refusal, accounting::Change, command::Act, preempt::PREEMPTION_LOOP},
+    decode, pb,
     quick::{BlockingClient, CallError},
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -154,14 +159,44 @@ fn run_verb(parsed: &ParsedArgs, options: &Options) -> u8 {
 
 /// Runs `sacctmgr show`.
 fn print_entities(client: &mut BlockingClient, world: &AccountingContext, words: &[String], look: TableOptions) -> u8 {
-    let result = match describe_controller(client) {
-        Ok(controller) => show::show(world, words, look, &controller),
-        Err(error) => Err(EarlyExit::err(format!("sacctmgr: error: {}\n", controller::error_message(&error)))),
-    };
-    match result {
+    match table_of(client, world, words, look) {
         Ok(text) => print(&text, 0),
         Err(stop) => print_stop(&stop),
     }
+}
+
+fn table_of(
+    client: &mut BlockingClient,
+    world: &AccountingContext,
+    words: &[String],
+    look: TableOptions,
+) -> Result<String, EarlyExit> {
+    let stop = |error| EarlyExit::err(format!("sacctmgr: error: {}\n", controller::error_message(&error)));
+    let zone = crate::zone::local();
+    let context = slurm::context(&zone);
+    let mut items = Vec::new();
+    let collect = |chunk: pb::AuditChunk| items.extend(chunk.items);
+    match words.split_first().and_then(|(first, rest)| Some((entity(first)?, rest))) {
+        Some((Entity::Transaction, conditions)) => {
+            let query = TransactionQuery::parse(conditions, &context)?;
+            let request = pb::ListAuditRequest { only_transactions: true, ..request_for(query.period) };
+            client.list_audit(&request, collect).map_err(stop)?;
+            let entries = items.iter().map(|item| decode(item)).collect::<Result<Vec<_>, _>>();
+            Ok(query.print(&entries.map_err(controller::undecodable).map_err(stop)?, &world.cluster, look, &context))
+        }
+        Some((Entity::Event, conditions)) => {
+            let query = EventQuery::parse(conditions, &context)?;
+            client.list_node_events(&request_for(query.period), collect).map_err(stop)?;
+            let events = items.iter().map(|item| decode(item)).collect::<Result<Vec<_>, _>>();
+            Ok(query.print(&events.map_err(controller::undecodable).map_err(stop)?, &world.cluster, look, &context))
+        }
+        _ => show::show(world, words, look, &describe_controller(client).map_err(stop)?),
+    }
+}
+
+fn request_for(period: Period) -> pb::ListAuditRequest {
+    let from_ms = period.start.unwrap_or_default().0;
+    pb::ListAuditRequest { from_ms, until_ms: period.end.map(|end| end.0), ..Default::default() }
 }
 
 /// Returns the changes that `sacctmgr load` proposes. Its file is named by `file=`, or by the first plain word.
@@ -201,7 +236,7 @@ fn usage() -> String {
     format!(
         "Usage: sacctmgr [OPTIONS] add|delete|modify|show|list ENTITY [NAMES] [KEY=VALUE...] [where ...] [set \
          ...]\n                sacctmgr [OPTIONS] dump CLUSTER [file=FILE] | load FILE | ping | version\nEntities: \
-         account, association, cluster, coordinator, problem, qos, runawayjobs, tres, user\nOptions:\n{}",
+         account, association, cluster, coordinator, event, problem, qos, runawayjobs, transaction, tres, user\nOptions:\n{}",
         lines.collect::<String>()
     )
 }

@@ -1,11 +1,14 @@
 //! Checks each request to the depot against the cluster's table of rights.
 
+use gpun_compat::audit::describe;
 use gpun_core::{
     State,
+    audit::{Action, AuditPerson},
     authz::{Call, Denial, Grant, Subject, authorize},
 };
 use gpun_depot::{error::DepotError, list};
-use gpun_proto::pb::depot_ask::Ask;
+use gpun_host::log::Discard as _;
+use gpun_proto::pb::{DepotUsers, depot_ask::Ask};
 
 use super::{Session, SessionScope, upload::Upload};
 use crate::{desks, jobs::JobFiles};
@@ -69,22 +72,59 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
     }
 }
 
+/// Returns the entry that a request gets in the audit trail even if it is allowed.
+fn action_of(state: &State, ask: &Ask, call: Call) -> Option<Action> {
+    let on_users = |name, users: &DepotUsers| match users.uid {
+        Some(uid) => describe::on_user(name, AuditPerson::of_uid(state, uid)),
+        None => Action::new(name, "all users"),
+    };
+    match ask {
+        Ask::HandOver(number) => Some(Action::new("hand depot over", format!("controller {number}"))),
+        Ask::Free(users) if call != Call::UseOwnFiles => Some(on_users("free room in depot", users)),
+        Ask::RemovePerson(person) => {
+            Some(describe::on_user("delete files in depot", AuditPerson::new(&person.name, Some(person.uid))))
+        }
+        Ask::Login(login) => {
+            let name = if login.user.is_empty() { "remove login to registry" } else { "store login to registry" };
+            Some(Action::new(name, format!("registry {}", login.name)))
+        }
+        _ => None,
+    }
+}
+
 impl Session<'_> {
     /// Checks that this kind of caller may make the request at all. The handlers check which job it is about.
+    ///
+    /// The audit trail gets its entry first, so nothing is done without one.
     pub(super) fn permit(&self, ask: &Ask) -> Result<(), DepotError> {
         self.check_open(ask)?;
         let call = call_of(ask, self.scope, self.caller.uid());
         let state = self.depot.cluster.state();
+        let decision = self.decide(&state, ask, call);
+        match (&decision, action_of(&state, ask, call)) {
+            (Ok(()), Some(action)) => self.depot.cluster.audit(&self.caller, call, &action, None)?,
+            (Err(DepotError::Denied(why)), action) => self.audit_refusal(call, action, why),
+            _ => {}
+        }
+        decision
+    }
+
+    pub(super) fn audit_refusal(&self, call: Call, action: Option<Action>, why: &str) {
+        let action = action.unwrap_or_else(|| Action::new(call.description(), "depot"));
+        self.depot.cluster.audit(&self.caller, call, &action, Some(why)).warn_err("cannot record a refusal");
+    }
+
+    fn decide(&self, state: &State, ask: &Ask, call: Call) -> Result<(), DepotError> {
         // Only the leader corrects the records, when the user calls it.
         let is_former_operator = || self.depot.cluster.has_others_rights(self.caller.identity());
-        match authorize(&state, &self.caller, call, Subject::Any) {
+        match authorize(state, &self.caller, call, Subject::Any) {
             Ok(()) if call.rights().user == Grant::Operator && is_former_operator() => {
                 Err(DepotError::Denied(Denial::NotOperator.explain(&self.caller, call)))
             }
             Ok(()) if matches!(call, Call::UseOwnFiles | Call::PinImage) => {
                 self.depot.cluster.require_holder(self.caller.uid())?;
                 if Upload::of_request(ask).is_none() {
-                    self.depot.remove_jobs_of_former_holders(&state, self.caller.uid())?;
+                    self.depot.remove_jobs_of_former_holders(state, self.caller.uid())?;
                 }
                 Ok(())
             }

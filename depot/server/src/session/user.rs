@@ -125,7 +125,13 @@ impl Session<'_> {
             Some(key) if self.depot.jobs.with(key, |files| Ok(!files.label().is_empty() && self.reaches(files)))? => {
                 Ok(key)
             }
-            _ => Err(no_such_job(&job_id.to_string())),
+            _ => {
+                if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid != uid) {
+                    let action = gpun_compat::audit::describe::on_job("reach files in depot", job);
+                    self.audit_refusal(gpun_core::authz::Call::UseOwnFiles, Some(action), "only the job's user may");
+                }
+                Err(no_such_job(&job_id.to_string()))
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use axum::{
     Router,
     body::Body,
     http::{HeaderMap, HeaderValue, StatusCode, header},
-    response::Response,
+    response::{IntoResponse as _, Response},
 };
 use gpun_compat::{format::FormatContext, option::Context, rest::fields, text::moment::Style};
 use gpun_core::authz::Caller;
@@ -46,7 +46,12 @@ use super::{
     read::listing::{Listings, Slot},
     service::Service,
 };
-use crate::{log::propose::clock_now, network::callers::Destination, users::UserDirectory};
+use crate::{
+    audit::{self, Ending},
+    log::propose::{Proposer, clock_now},
+    network::callers::Destination,
+    users::UserDirectory,
+};
 
 /// How long a client may take to send the head of a request, and then again for its body.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,6 +111,7 @@ pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<HttpCon
         large_bodies: Semaphore::new(LARGE_BODIES_MAX),
         page_cache: web::PageCache::default(),
     };
+    let proposer = http.service.proposer().clone();
     let router = web::routes().fallback(rest::answer).with_state(Arc::new(http));
     let mut connections = JoinSet::new();
     let mut anonymous = AnonymousConnections::new(limits.total / 4);
@@ -117,17 +123,28 @@ pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<HttpCon
         }
         let is_login_proxy = destination == Destination::LoginSocket;
         let client = ClientConnection { peer, is_login_proxy, connection, pass: Arc::default() };
-        connections.spawn(serve_connection(stream, client, router.clone()));
+        connections.spawn(serve_connection(stream, client, router.clone(), proposer.clone()));
         while connections.try_join_next().is_some() {}
     }
 }
 
-async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConnection, router: Router) {
+async fn serve_connection(
+    mut stream: Connection<UnixStream>,
+    client: ClientConnection,
+    router: Router,
+    proposer: Proposer,
+) {
     let answer = service_fn(move |mut request: hyper::Request<_>| {
         request.extensions_mut().insert(client.clone());
+        let line = format!("{} {}", request.method(), request.uri().path());
         let answered = router.clone().oneshot(request);
+        let connection = client.connection.clone();
+        let proposer = proposer.clone();
         async move {
-            let mut response = answered.await?;
+            let served = audit::serve(&proposer, connection.origin(), &line, answered, |answer| {
+                ending_of(answer.as_ref().ok()?)
+            });
+            let mut response = served.await.unwrap_or_else(|error| Ok(error.into_response()))?;
             for (name, value) in RESPONSE_HEADERS {
                 response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
             }
@@ -139,6 +156,14 @@ async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConn
     // hyper tells a client that breaks the protocol so. That is not worth a log line.
     server.serve_connection(TokioIo::new(&mut stream), answer).await.log_err();
     close(stream).await;
+}
+
+/// The dashboard's errors are in the response's extensions.
+fn ending_of(response: &Response) -> Option<Ending> {
+    match response.extensions().get::<Error>() {
+        Some(error) => Some(Ending::of_error(error)),
+        None => (response.status().as_u16() >= 400).then(|| Ending::failed(response.status())),
+    }
 }
 
 /// Shuts a connection down, and waits for the client to do so too. Closing it with unread input would reset it, and the

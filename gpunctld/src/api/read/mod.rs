@@ -11,4 +11,5 @@ pub mod lines;
 pub mod listing;
 pub mod records;
 mod selection;
+pub(crate) mod trail;
 pub mod views;

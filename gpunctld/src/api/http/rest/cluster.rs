@@ -9,7 +9,7 @@ use gpun_compat::{
 };
 use gpun_core::{
     Outcome,
-    authz::{Call, Subject, authorize, is_operator},
+    authz::{Call, Subject, is_operator},
     command::Act,
 };
 use serde_json::{Value, json};
@@ -39,7 +39,7 @@ impl Handler<'_> {
         if root == "slurm" {
             return self.build_answer(move |shown| json!({"statistics": objects::diag(&stats, shown)})).await;
         }
-        if authorize(&self.service.view(), &self.request.caller, Call::ManageStats, Subject::Any).is_err() {
+        if crate::audit::check(&self.service.view(), &self.request.caller, Call::ManageStats, Subject::Any).is_err() {
             return Ok(Answer::of(json!({"statistics": {}}))
                 .failed(Problem::new(ACCESS_DENIED, "stats query failed"))
                 .into());

@@ -189,7 +189,12 @@ pub(super) async fn answer(
     };
     let (_slot, caller, render) = match admit(&http, &client, caller).await {
         Ok(admitted) => admitted,
-        Err(error) => return format.whole(Problem::from(error).into()).await,
+        Err(error) => {
+            if matches!(error, Error::Unauthenticated(_)) {
+                crate::audit::refuse(&error);
+            }
+            return format.whole(Problem::from(error).into()).await;
+        }
     };
     match route {
         Route::OpenApi => return ([(CONTENT_TYPE, "application/json")], OPENAPI.as_str()).into_response(),

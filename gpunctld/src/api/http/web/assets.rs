@@ -20,7 +20,7 @@ const FILES: &[(&str, &str, &str)] = &files! {
     "image/svg+xml": "icon.svg";
     "text/javascript; charset=utf-8": "api.js" "campus.js" "chart.js" "dom.js" "files.js" "format.js" "gpus.js" "job.js"
         "jobs.js" "login.js" "machine.js" "main.js" "notebook.js" "output.js" "parts.js" "reasons.js" "stays.js"
-        "desks.js" "health.js" "notices.js" "shell.js" "ssh.js" "submit.js" "usage.js" "uplot/uPlot.esm.js";
+        "audit.js" "desks.js" "health.js" "notices.js" "shell.js" "ssh.js" "submit.js" "usage.js" "uplot/uPlot.esm.js";
 };
 
 /// Returns the routes of the files. All but the first page are in a folder that is named after their contents, so a

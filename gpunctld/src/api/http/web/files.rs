@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
 
+use crate::audit;
 use axum::{
     body::Body,
     extract::{Extension, Path, RawQuery, State},
@@ -13,6 +14,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use gpun_compat::audit::describe;
 use gpun_core::{
     authz::Call,
     command::Identity,
@@ -112,6 +114,7 @@ fn job_file(entry: &pb::FileEntry, run_s: &RangeInclusive<u64>) -> JobFile {
 }
 
 pub async fn list(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
+    audit::name("list files");
     let browser = request.permit(Call::ReadOutput)?;
     let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
@@ -162,10 +165,14 @@ impl DownloadRequest {
 
 /// Opens a file or an archive, and returns the link to it.
 pub async fn open(request: LoggedIn, Path(id): Path<u32>, JsonBody(wanted): JsonBody<DownloadRequest>) -> JsonResult {
+    audit::name("download file");
     let browser = request.permit(Call::ReadOutput)?;
     let (_, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
     browser.require_output_of(job)?;
+    if !browser.service.view().owns(browser.caller.uid(), job) {
+        audit::note(describe::on_job("download file", job).with_change(&wanted.path));
+    }
     let disposition = wanted.disposition(id);
     let DownloadRequest { path, is_in_depot, is_archive } = wanted;
     let task = Task::Download(pb::JobDownload { of: Some(job_path(job, path)), is_in_depot, is_archive });

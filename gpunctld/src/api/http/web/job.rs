@@ -120,7 +120,8 @@ pub async fn script(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
 pub async fn gpus(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::InspectJob)?;
     let (records, view) = browser.find_attempts(id).await?;
-    if !browser.may(Call::InspectJob, &view.job) {
+    crate::audit::name("read use of GPUs");
+    if !browser.is_allowed(Call::InspectJob, &view.job) {
         return Err(Error::Denied(format!("Job {id} belongs to {}.", view.job.owner.user)));
     }
     let mut attempts = Vec::new();

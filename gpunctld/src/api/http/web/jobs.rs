@@ -29,6 +29,7 @@ use serde_json::json;
 use super::{super::RenderContext, Browser, Json, JsonBody, JsonResult, LoggedIn, campus::gpus_of, types};
 use crate::{
     api::{Error, blocking, web_proxies::submitted_on},
+    audit,
     log::propose::clock_now,
 };
 
@@ -89,8 +90,13 @@ impl Browser {
         authorize(&self.service.view(), &self.caller, call, Subject::Job(job)).is_ok()
     }
 
+    /// Unlike [`Self::may`], this tells the audit trail.
+    pub(super) fn is_allowed(&self, call: Call, job: &Job) -> bool {
+        audit::check(&self.service.view(), &self.caller, call, Subject::Job(job)).is_ok()
+    }
+
     pub(super) fn require_output_of(&self, job: &Job) -> Result<(), Error> {
-        if !self.may(Call::ReadOutput, job) {
+        if !self.is_allowed(Call::ReadOutput, job) {
             return Err(Error::Denied(format!("Job {} belongs to {}.", job.id, job.owner.user)));
         }
         Ok(())
@@ -153,7 +159,8 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     } else {
         browser.explain(&view).await?
     };
-    let is_yours = browser.may(Call::InspectJob, job);
+    audit::name("open page of job");
+    let is_yours = browser.may(Call::InspectJob, job) && browser.is_allowed(Call::InspectJob, job);
     let gpus = browser.held_gpus(&state, job, is_yours);
     let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job).await, Ok(Some(_)));
     let render = browser.render_context();
@@ -185,6 +192,7 @@ fn stay_of(view: &JobView) -> Option<types::Stay> {
 
 /// Reads a part of a job's standard output through a node that can reach the file.
 pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
+    audit::name("read output");
     let browser = request.permit(Call::ReadOutput)?;
     let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;

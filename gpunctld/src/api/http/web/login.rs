@@ -81,14 +81,15 @@ pub async fn log_in(
     JsonBody(request): JsonBody<LoginRequest>,
 ) -> Result<impl IntoResponse, Error> {
     let authenticator = http.service.authenticator();
-    let Credentials { cookie, proof } = match (request.link, named_person(&http, &client, &headers)) {
-        (Some(link), _) => authenticator.log_in(&link)?,
-        (None, Some(person)) if request.campus => authenticator.log_in_person(person).await?,
+    let credentials = match (request.link, named_person(&http, &client, &headers)) {
+        (Some(link), _) => authenticator.log_in(&link),
+        (None, Some(person)) if request.campus => authenticator.log_in_person(person).await,
         (None, _) => {
             let why = "There is neither a link nor a campus login: run `gpun web`, or open the campus's address.";
             return Err(Error::Unauthenticated(why.to_owned()));
         }
     };
+    let Credentials { cookie, proof } = credentials.inspect_err(|error| crate::audit::refuse(error))?;
     Ok((set_cookie(&http, &cookie, LOGIN_LIFETIME_S), Json::of(&types::Login { proof: &proof })))
 }
 

@@ -5,7 +5,7 @@
 
 use axum::extract::Path;
 use gpun_compat::policy;
-use gpun_core::{JobId, State, authz::Call, lending::ActivePolicy};
+use gpun_core::{JobId, State, audit::Action, authz::Call, lending::ActivePolicy};
 use gpun_proto::{
     EVICTION_GRACE_S, decode, encode,
     pb::{self, node_answer, node_ask, owner_ask::Ask},
@@ -15,11 +15,13 @@ use serde::Deserialize;
 
 use super::{
     Browser, Json, JsonBody, JsonResult, LoggedIn,
+    audit::{ENTRIES_SHOWN_MAX, Trail},
     campus::gpus_of,
     types::{self, GuestStage},
 };
 use crate::{
     api::{Error, blocking},
+    audit,
     log::propose::clock_now,
 };
 
@@ -136,7 +138,15 @@ pub async fn show(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     browser.machine_page(name, Ask::Look(pb::OwnerLook {})).await
 }
 
+pub async fn past_guests(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+    let browser = request.permit(Call::ListGuests)?;
+    browser.ask_as_owner(&name, Ask::Look(pb::OwnerLook {})).await?;
+    let request = pb::ListAuditRequest { machine: name, last: Some(ENTRIES_SHOWN_MAX), ..Default::default() };
+    Ok(Json::of(&Trail::of(&browser.service.guests(&browser.caller, request).await?)))
+}
+
 pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+    audit::note(Action::new("order node back", format!("node {name}")));
     let browser = request.permit(Call::OrderMachine)?;
     let drain =
         pb::OwnerDrain { leave: pb::OwnerLeave::Saved.into(), within_s: EVICTION_GRACE_S, ..Default::default() };
@@ -144,6 +154,7 @@ pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> JsonResul
 }
 
 pub async fn lend(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+    audit::note(Action::new("order node to be lent", format!("node {name}")));
     let browser = request.permit(Call::OrderMachine)?;
     browser.machine_page(name, Ask::Resume(pb::OwnerResume {})).await
 }
@@ -158,6 +169,7 @@ pub async fn set_hours(
     Path(name): Path<String>,
     JsonBody(HoursRequest { hours }): JsonBody<HoursRequest>,
 ) -> JsonResult {
+    audit::note(Action::new("set lending hours", format!("node {name}")).with_change(hours.join(", ")));
     let browser = request.permit(Call::OrderMachine)?;
     let (_, in_force) = browser.ask_as_owner(&name, Ask::Look(pb::OwnerLook {})).await?;
     let policy = policy::with_hours(&in_force.policy, &hours).map_err(|error| Error::Invalid(error.to_string()))?;

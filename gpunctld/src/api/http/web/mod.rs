@@ -3,6 +3,7 @@
 //! A handler takes a [`LoggedIn`] request, names its row in the table of rights, and answers with one of the [`types`].
 
 mod assets;
+mod audit;
 mod cache;
 mod campus;
 mod changes;
@@ -72,6 +73,8 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/campus", get(campus::campus))
         .route("/notices", get(notices::show))
         .route("/health", get(health::show))
+        .route("/audit", get(audit::show))
+        .route("/people", get(audit::people))
         .route("/usage", get(last_day::usage))
         .route("/report", get(report::show))
         .route("/jobs", get(list::own_jobs).post(submit::submit))
@@ -97,6 +100,7 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/notebooks/{id}/wake", post(notebook::wake))
         .route("/machines/{name}", get(machine::show))
         .route("/machines/{name}/take-back", post(machine::take_back))
+        .route("/machines/{name}/guests", get(machine::past_guests))
         .route("/machines/{name}/lend", post(machine::lend))
         .route("/machines/{name}/hours", post(machine::set_hours));
     assets::routes().route("/help/{*file}", get(help::serve)).nest("/gpunion/v1", api)
@@ -140,7 +144,9 @@ impl IntoResponse for Error {
             Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Uncertain(_) | Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        failure(status, self.to_string())
+        let mut response = failure(status, self.to_string());
+        response.extensions_mut().insert(self);
+        response
     }
 }
 

@@ -332,7 +332,7 @@ pub async fn wake(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let state = browser.service.fresh_view().await?;
     let job = state.job(JobId(id)).ok_or(Refusal::UnknownJob)?;
     // The refusal does not name the job's user, because the job may be private.
-    if !browser.may(Call::ReadOutput, job) {
+    if !browser.is_allowed(Call::ReadOutput, job) {
         return Err(Refusal::AccessDenied.into());
     }
     if job.is_asleep()

@@ -27,7 +27,7 @@ pub async fn shorten(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let _slot = browser.service.listings.slot(browser.caller.uid()).await?;
     let state = browser.service.fresh_view().await?;
     let job = state.job(JobId(id)).ok_or(Refusal::UnknownJob)?.clone();
-    if !browser.may(Call::ControlJob, &job) {
+    if !browser.is_allowed(Call::ControlJob, &job) {
         return Err(Refusal::AccessDenied.into());
     }
     if !job.is_ready() {

@@ -113,5 +113,8 @@ pub async fn open(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
         }
         _ => Some(browser.link_to_published(job).await?),
     };
+    if published.is_some() {
+        crate::audit::note(gpun_compat::audit::describe::on_job("issue link to notebook", job));
+    }
     Ok(Json::of(&types::Notebook { link: published.as_ref().map(|published| published.link.as_str()) }))
 }
