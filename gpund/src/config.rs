@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Parser;
+use gpun_host::distribution::{Distribution, Package};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use thiserror::Error;
@@ -315,7 +316,8 @@ pub enum MachineError {
     #[error("{path} holds a secret of the vault, but users other than root can read it: run chmod 600 {path}")]
     Open { path: PathBuf },
     #[error(
-        "runc is not installed; install it (Debian: apt-get install runc) or name it in gpund.toml: runc = \"/path\""
+        "runc is not installed; {}, or name it in gpund.toml: runc = \"/path\"",
+        Distribution::current().install_advice(&[Package::RUNC])
     )]
     NoRuntime,
 }

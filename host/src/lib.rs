@@ -6,6 +6,7 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod awaited_copies;
+pub mod distribution;
 pub mod file;
 pub mod folders;
 pub mod gres;

@@ -56,7 +56,8 @@ pub(crate) fn start(
 
 /// Feeds [`START_SCRIPT`] to a command that runs a shell in the job.
 fn run_script(mut command: Command, job_id: u32, patience: Duration) -> anyhow::Result<AppStart> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context(ssh::MISSING_SSH_MESSAGE)?;
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().with_context(ssh::missing_ssh_message)?;
     if let Some(mut input) = child.stdin.take() {
         #[expect(
             clippy::let_underscore_must_use,

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::Context;
 pub use gpun_compat::ssh_config::CIPHERS;
+use gpun_host::distribution::{Distribution, Package};
 
 use crate::cluster;
 
@@ -37,5 +38,7 @@ pub fn command(id: u32, node: Option<&str>, options: &[&str]) -> anyhow::Result<
     Ok(ssh)
 }
 
-/// The error message for an `ssh` that cannot be started.
-pub const MISSING_SSH_MESSAGE: &str = "cannot run `ssh`: install the package openssh-client";
+/// Returns the error message for an `ssh` that cannot be started.
+pub fn missing_ssh_message() -> String {
+    format!("cannot run `ssh`: as root, {}", Distribution::current().install_advice(&[Package::SSH_CLIENT]))
+}

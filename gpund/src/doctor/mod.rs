@@ -13,6 +13,7 @@ mod trial;
 use std::path::Path;
 use std::time::Instant;
 
+use gpun_host::distribution::{Distribution, Package};
 use serde::Serialize;
 
 use crate::config::{MachineConfig, locate_program};
@@ -31,16 +32,10 @@ const RUNC_SUPPORTED: Version = (1, 4);
 /// Older versions of CRIU fail on current kernels.
 const CRIU_MIN: Version = (4, 0);
 
-const INSTALL_CRIU: &str = "run /usr/lib/gpunion/install-criu (packaging/install-criu in the sources) and follow \
-                            it, then `gpun down --keep-jobs && gpun up`";
-
-const REPAIR_RUNC: &str = "correct or remove `runc` in gpund.toml, or run `apt-get install runc`; then run \
-                           `gpun down --keep-jobs && gpun up`";
+const RESTART: &str = "`gpun down --keep-jobs && gpun up`";
 
 const OLD_KERNEL_WARNING: &str = "before Linux 5.19, each start or move of a job with an image sets the owner of all \
-                                  its files, which takes up to a minute, and such jobs may not be saved; on Ubuntu \
-                                  22.04, install the HWE kernel with `apt-get install linux-generic-hwe-22.04`, and \
-                                  reboot";
+                                  its files, which takes up to a minute, and such jobs may not be saved";
 
 const OLD_RUNC_WARNING: &str = "runc before 1.4 may lack security fixes; on x86-64 the package brings a current one, \
                                 which is used unless gpund.toml names another";
@@ -101,12 +96,28 @@ fn names_full_disk(error: &str) -> bool {
 /// The properties of the machine that the basic checks judge.
 #[derive(Clone, Debug)]
 struct MachineFacts {
+    distribution: Distribution,
     kernel: String,
     user_namespaces: bool,
     cgroup_v2: bool,
     lacking_controllers: Vec<&'static str>,
     runc: Option<InstalledProgram>,
     criu: Option<InstalledProgram>,
+}
+
+/// Says how to get a current CRIU. The package's script takes it from the archive of Debian or Ubuntu.
+fn criu_advice(distribution: Distribution) -> String {
+    if matches!(distribution, Distribution::Debian | Distribution::Ubuntu) {
+        let script = "/usr/lib/gpunion/install-criu (packaging/install-criu in the sources)";
+        return format!("run {script} and follow it, then {RESTART}");
+    }
+    let (major, minor) = CRIU_MIN;
+    format!("install the latest CRIU, at least {major}.{minor}, and name it in gpund.toml; then run {RESTART}")
+}
+
+fn repair_runc_advice() -> String {
+    let install = Distribution::current().install_advice(&[Package::RUNC]);
+    format!("correct or remove `runc` in gpund.toml, or {install}; then run {RESTART}")
 }
 
 fn find_runc(machine: &MachineConfig) -> Option<InstalledProgram> {
@@ -120,6 +131,7 @@ pub fn examine(machine: &MachineConfig) -> Vec<Finding> {
     let cgroups = Cgroups::detect(&Linux).unwrap_or_else(|_| Cgroups::parse(""));
     let kernel = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
     let facts = MachineFacts {
+        distribution: Distribution::current(),
         kernel: kernel.unwrap_or_default(),
         user_namespaces: allows_user_namespaces(&Linux),
         cgroup_v2: cgroups.is_v2(),
@@ -130,9 +142,9 @@ pub fn examine(machine: &MachineConfig) -> Vec<Finding> {
     let mut findings = judge(&facts);
     findings.push(check_job_start(machine, facts.runc.as_ref()));
     findings.push(check_sealing_tools(machine));
-    let advice = "correct gpund.toml or create what it names, then run `gpun down --keep-jobs && gpun up`";
+    let advice = format!("correct gpund.toml or create what it names, then run {RESTART}");
     for missing in machine.missing() {
-        findings.push(Finding::failed(CONFIG_CHECK, missing, advice));
+        findings.push(Finding::failed(CONFIG_CHECK, missing, &advice));
     }
     findings
 }
@@ -160,7 +172,7 @@ pub fn try_sealed(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> V
     }
     let began = Instant::now();
     if let Err(error) = sealing::try_start(machine, cluster_dir, shim, sealing::RepeatTrial::Always) {
-        let advice = "fix the cause; `journalctl -k -g DENIED` shows what AppArmor has denied";
+        let advice = "fix the cause that the error names";
         return vec![failed_trial(machine, START, &error, advice).lasted_since(began)];
     }
     let started = match network::default_route_interface() {
@@ -176,7 +188,10 @@ pub fn try_sealed(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> V
         Ok(Some(why)) => Finding::failed(
             MOVE,
             format!("a job's folders list in another order than on other machines, because this one {why}"),
-            "install e2fsprogs, and allow the kernel's modules loop, ext4 and erofs",
+            &format!(
+                "{}, and allow the kernel's modules loop, ext4 and erofs",
+                Distribution::current().install_advice(&[Package::E2FSPROGS])
+            ),
         ),
         moved => move_finding(machine, MOVE, "a sealed job was saved, and continued", moved.map(drop)),
     };
@@ -187,7 +202,8 @@ fn move_finding(machine: &MachineConfig, check: &'static str, success: &str, mov
     let Err(error) = moved else { return Finding::passed(check, success) };
     let advice = format!(
         "fix the other problems that `gpun doctor` reports; if CRIU fails, a newer version may support this \
-             kernel: {INSTALL_CRIU}"
+             kernel: {}",
+        criu_advice(Distribution::current())
     );
     failed_trial(machine, check, &error, &advice)
 }
@@ -195,7 +211,8 @@ fn move_finding(machine: &MachineConfig, check: &'static str, success: &str, mov
 /// Returns the finding of a failed trial. No trial passes without runc, so `advice` applies only if runc runs.
 fn failed_trial(machine: &MachineConfig, check: &'static str, error: &anyhow::Error, advice: &str) -> Finding {
     let has_runc = find_runc(machine).is_some_and(|runc| runc.runs());
-    Finding::failed(check, format!("{error:#}"), if has_runc { advice } else { REPAIR_RUNC })
+    let advice = if has_runc { advice.to_owned() } else { repair_runc_advice() };
+    Finding::failed(check, format!("{error:#}"), &advice)
 }
 
 /// Says how jobs are started, or which jobs cannot start because runc does not run.
@@ -203,7 +220,7 @@ fn check_job_start(machine: &MachineConfig, runc: Option<&InstalledProgram>) -> 
     const CHECK: &str = "job start";
     // The daemon does not start without runc, even with `direct_start`.
     let Some(runc) = runc else {
-        return Finding::failed(CHECK, "no job can start, because runc is not installed", REPAIR_RUNC);
+        return Finding::failed(CHECK, "no job can start, because runc is not installed", &repair_runc_advice());
     };
     let is_direct = machine.direct_start.unwrap_or(false);
     if runc.runs() {
@@ -221,25 +238,32 @@ fn check_job_start(machine: &MachineConfig, runc: Option<&InstalledProgram>) -> 
     };
     let origin = if machine.runc.is_some() { " (`runc` in gpund.toml)" } else { "" };
     let found = format!("{consequence}, because {}{origin} cannot be run", runc.path.display());
-    Finding::failed(CHECK, found, REPAIR_RUNC)
+    Finding::failed(CHECK, found, &repair_runc_advice())
 }
 
 fn judge(facts: &MachineFacts) -> Vec<Finding> {
     vec![
-        check_kernel(&facts.kernel),
+        check_kernel(&facts.kernel, facts.distribution),
         check_user_namespaces(facts),
         check_cgroups(facts),
-        check_runc(facts.runc.as_ref()),
-        check_program("CRIU", facts.criu.as_ref(), CRIU_MIN, INSTALL_CRIU),
+        check_runc(facts.runc.as_ref(), facts.distribution),
+        check_program("CRIU", facts.criu.as_ref(), CRIU_MIN, &criu_advice(facts.distribution)),
     ]
 }
 
-fn check_kernel(release: &str) -> Finding {
+fn check_kernel(release: &str, distribution: Distribution) -> Finding {
     const CHECK: &str = "kernel";
     match find_version(release) {
         Some((_, version)) if version >= KERNEL_FOR_IMAGES => Finding::passed(CHECK, release),
         Some((_, version)) if version >= KERNEL_MIN => {
-            Finding { warning: Some(OLD_KERNEL_WARNING.to_owned()), ..Finding::passed(CHECK, release) }
+            let remedy = match distribution {
+                Distribution::Ubuntu => {
+                    "on Ubuntu 22.04, install the HWE kernel with `apt-get install linux-generic-hwe-22.04`, and reboot"
+                }
+                Distribution::RedHat => "Red Hat's kernels have many later features, so this may not apply",
+                _ => "boot a later kernel",
+            };
+            Finding { warning: Some(format!("{OLD_KERNEL_WARNING}; {remedy}")), ..Finding::passed(CHECK, release) }
         }
         _ => Finding::failed(CHECK, release, &format!("boot Linux {}.{} or later", KERNEL_MIN.0, KERNEL_MIN.1)),
     }
@@ -265,8 +289,9 @@ fn check_cgroups(facts: &MachineFacts) -> Finding {
     Finding::failed(CHECK, format!("{version}, without {}", facts.lacking_controllers.join(", ")), advice)
 }
 
-fn check_runc(runc: Option<&InstalledProgram>) -> Finding {
-    let finding = check_program("runc", runc, RUNC_MIN, "run `apt-get install runc`, or name one in gpund.toml");
+fn check_runc(runc: Option<&InstalledProgram>, distribution: Distribution) -> Finding {
+    let advice = format!("{}, or name one in gpund.toml", distribution.install_advice(&[Package::RUNC]));
+    let finding = check_program("runc", runc, RUNC_MIN, &advice);
     let unpatched = runc.map(|runc| &runc.version_output).filter(|output| !runc::is_patched(output));
     let Some([major, minor, _]) = unpatched.and_then(|output| runc::version(output)) else { return finding };
     let is_old = (RUNC_MIN..RUNC_SUPPORTED).contains(&(major, minor));
@@ -294,7 +319,7 @@ fn check_sealing_tools(machine: &MachineConfig) -> Finding {
     let found = format!("none can run here: {lacking}");
     // A machine that is apart runs only sealed jobs. Any other is useful without them.
     if machine.apart {
-        Finding::failed(CHECK, found, "run `apt-get install passt nftables`")
+        Finding::failed(CHECK, found, &Distribution::current().install_advice(&[Package::PASST, Package::NFTABLES]))
     } else {
         Finding::passed(CHECK, found)
     }
@@ -326,9 +351,13 @@ mod tests {
     fn a_kernel_without_mapped_overlays_passes_with_a_warning() {
         for (release, warns) in [("5.12.0", true), ("5.15.0-130-generic", true), ("5.19.0", false), ("6.8.0-51", false)]
         {
-            let finding = check_kernel(release);
+            let finding = check_kernel(release, Distribution::Ubuntu);
             assert_eq!(finding.advice, None, "{release}");
             assert_eq!(finding.warning.is_some_and(|text| text.contains("linux-generic-hwe")), warns, "{release}");
+        }
+        for distribution in [Distribution::Debian, Distribution::RedHat, Distribution::Other] {
+            let warning = check_kernel("5.14.0-503.el9.x86_64", distribution).warning.unwrap();
+            assert!(!warning.contains("apt-get"), "{warning}");
         }
     }
 
@@ -337,7 +366,8 @@ mod tests {
         let rows = [("1.1.5+ds1", true, true), ("1.3.3", true, true), ("1.3.6", false, false), ("1.4.1", false, true)];
         for (version, warns, lacks_fix) in rows {
             let output = format!("runc version {version}");
-            let finding = check_runc(Some(&InstalledProgram { path: "/x".into(), version_output: output }));
+            let finding =
+                check_runc(Some(&InstalledProgram { path: "/x".into(), version_output: output }), Distribution::Debian);
             assert_eq!((finding.advice, finding.warning.is_some()), (None, warns), "{version}");
             assert_eq!(finding.found.contains("CVE-2026-41579"), lacks_fix, "{version}");
         }
@@ -349,6 +379,7 @@ mod tests {
             Some(InstalledProgram { path: "/x".into(), version_output: output.to_owned() })
         }
         let debian = MachineFacts {
+            distribution: Distribution::Debian,
             kernel: "6.12.48+deb13-cloud-amd64".into(),
             user_namespaces: true,
             cgroup_v2: true,
@@ -356,7 +387,7 @@ mod tests {
             runc: installed("runc version 1.1.15+ds1\nspec: 1.0.2-dev\n"),
             criu: installed("Version: 4.1.1\n"),
         };
-        let rows: [(fn(&mut MachineFacts), &[&str]); 8] = [
+        let rows: [(fn(&mut MachineFacts), &[&str]); 9] = [
             (|_| {}, &[]),
             (|facts| facts.kernel = "5.4.0-216-generic".into(), &["5.4.0-216-generic: boot Linux 5.12"]),
             (|facts| facts.user_namespaces = false, &["only root's jobs can start: run `sysctl"]),
@@ -365,6 +396,10 @@ mod tests {
             (|facts| facts.criu = installed("Version: 3.17.1"), &["3.17.1 at /x is older than 4.0: run /usr/lib"]),
             (|facts| facts.criu = installed(""), &["cannot run /x"]),
             (|facts| (facts.runc, facts.criu) = (None, None), &["not installed: run `apt", "not installed: run /usr"]),
+            (
+                |facts| (facts.distribution, facts.runc, facts.criu) = (Distribution::RedHat, None, None),
+                &["not installed: run `dnf install runc`", "not installed: install the latest CRIU"],
+            ),
         ];
         for (change, expected) in rows {
             let mut facts = debian.clone();

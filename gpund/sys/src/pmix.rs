@@ -10,6 +10,8 @@ use std::io;
 use std::ptr;
 use std::sync::OnceLock;
 
+use gpun_host::distribution::{Distribution, Package};
+
 #[doc(hidden)]
 pub use crate::former::pmix::*;
 
@@ -234,7 +236,8 @@ impl Library {
         unsafe {
             let library = libc::dlopen(c"libpmix.so.2".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL);
             if library.is_null() {
-                return Err(io::Error::other("there is no libpmix.so.2; install the package libpmix2"));
+                let advice = Distribution::current().install_advice(&[Package::PMIX]);
+                return Err(io::Error::other(format!("there is no libpmix.so.2; on this node, {advice}")));
             }
             Ok(Self {
                 server_init: function!(library, c"PMIx_server_init"),

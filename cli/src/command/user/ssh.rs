@@ -64,7 +64,7 @@ pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     }
     let options: &[&str] = if args.tty { &["-t", "--"] } else { &["--"] };
     let exec_error = ssh::command(id, node, options)?.args(&args.command).exec();
-    Err(exec_error).context(ssh::MISSING_SSH_MESSAGE)
+    Err(exec_error).with_context(ssh::missing_ssh_message)
 }
 
 /// Carries an SSH connection on the standard streams. A job that cannot be entered has an exit status of its own.
