@@ -37,9 +37,7 @@ fn present(config: &str, table: &str, key: &str) -> anyhow::Result<Option<toml::
 /// Returns a configuration whose controller listens on the network.
 pub(crate) fn with_address(config: &str, address: Option<&str>, host: &str) -> anyhow::Result<String> {
     let mut text = config.to_owned();
-    let address =
-        address.map(|address| if address.contains(':') { address.to_owned() } else { format!("{address}:{PORT}") });
-    match (present(config, "controller", "link_address")?, address) {
+    match (present(config, "controller", "link_address")?, address.map(with_port)) {
         (Some(written), Some(address)) => {
             ensure!(
                 written.as_str() == Some(&address),
@@ -53,6 +51,11 @@ pub(crate) fn with_address(config: &str, address: Option<&str>, host: &str) -> a
         }
     }
     Ok(text)
+}
+
+/// Adds the default port to an address that has none.
+pub(crate) fn with_port(address: &str) -> String {
+    if address.contains(':') { address.to_owned() } else { format!("{address}:{PORT}") }
 }
 
 /// Returns a configuration whose job ids begin at `first` or later.

@@ -118,6 +118,19 @@ fn machine_memory_mib() -> Option<u64> {
     Some(kib / 1024)
 }
 
+/// Says how a machine gets a name that its node can have.
+pub(crate) const RENAME_ADVICE: &str = "name this machine with `hostnamectl set-hostname NAME`";
+
+/// Fails with `remedy` if a new node would be named `localhost`, as a freshly installed Rocky Linux is.
+pub(crate) fn refuse_localhost(name: &str, remedy: &str) -> anyhow::Result<()> {
+    let first_label = name.split('.').next().unwrap_or_default();
+    ensure!(
+        !first_label.eq_ignore_ascii_case("localhost"),
+        "a node cannot be named {name}, because every machine takes that name for itself: {remedy}"
+    );
+    Ok(())
+}
+
 /// Returns whether a configuration says which nodes run on this machine. Fails if `text` is not valid TOML.
 pub fn names_nodes(text: &str) -> anyhow::Result<bool> {
     Ok(text.parse::<Table>()?.contains_key("node"))
@@ -309,6 +322,15 @@ mod tests {
 
     fn lines(text: &str) -> anyhow::Result<Vec<String>> {
         Ok(parse(text, "vm")?.into_iter().map(|node| format!("{} {}", node.name, node.args.join(" "))).collect())
+    }
+
+    #[test]
+    fn a_new_node_is_not_named_localhost() {
+        let rows =
+            [("localhost", true), ("LocalHost.localdomain", true), ("localhost2", false), ("a.localhost", false)];
+        for (name, is_refused) in rows {
+            assert_eq!(refuse_localhost(name, "").is_err(), is_refused, "{name}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
         first_policy,
         folder::{self, Folder, write_programs},
         imported_keys, lab_cluster, membership,
-        nodefile::{self, NodeSize, NodeTemplate, split_files},
+        nodefile::{self, NodeSize, NodeTemplate, RENAME_ADVICE, split_files},
         own_cluster, service, settings, slurmconf,
         start::{self, start_locked},
         stop,
@@ -99,6 +99,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         !listens || membership::controllers(&dir)?.is_none(),
         "this machine has joined a cluster: run `gpun leave` first"
     );
+    if makes_node_of_host(&dir, &template) {
+        nodefile::refuse_localhost(&host, &format!("{RENAME_ADVICE}, or try gpunion with `gpun up --nodes 1`"))?;
+    }
     prepare_folder(&dir, &template, &host)?;
     if listens {
         prepare_network(&dir, args, &host)?;
@@ -127,8 +130,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.lab.is_some() {
         lab_cluster::install_commands(&dir, &crate::command::SLURM_NAMES);
         super::invite::invite_lab(&dir, out)?;
+    } else if let Some(address) = &args.address {
+        lab_cluster::warn_of_firewall(&lab_cluster::with_port(address));
     }
     Ok(status)
+}
+
+/// Returns whether this call makes a new node that is named after the machine.
+fn makes_node_of_host(dir: &Path, template: &NodeTemplate) -> bool {
+    let config = fs::read_to_string(dir.join(cluster::CONFIG_FILE)).unwrap_or_default();
+    template.nodes.is_none() && !dir.join("state").exists() && matches!(nodefile::names_nodes(&config), Ok(false))
 }
 
 /// Applies `--lab` and `--address` to the configuration in `dir`. Daemons that run with another one are stopped; their

@@ -38,7 +38,7 @@ use crate::{
         imported_keys::{self, ImportedKey},
         lab, lab_cluster,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
-        nodefile::{self, NodeSize, NodeTemplate, split_files},
+        nodefile::{self, NodeSize, NodeTemplate, RENAME_ADVICE, split_files},
         own_cluster::{self, OwnCluster},
         reach, service, settings, slurmconf, start, stop,
     },
@@ -194,6 +194,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         check_repeated_join(&dir, kind, &invitation)?;
     } else if own.is_none() {
         check_first_join(&dir, kind)?;
+    }
+    if !has_joined {
+        let is_host_name = args.name.is_none() && own.is_none();
+        let alternative = if is_host_name { format!(", or {RENAME_ADVICE}") } else { String::new() };
+        nodefile::refuse_localhost(&name, &format!("choose another with `--name NAME`{alternative}"))?;
     }
     // A repeated join keeps the owner's policy.
     let becomes_plain_node = !has_joined && kind != InvitationKind::Controller;
