@@ -30,6 +30,7 @@ use self::user::{
 };
 use crate::{
     catalog::{Catalog, SlurmCommand},
+    machine::trials,
     out::{Out, complain},
 };
 
@@ -219,6 +220,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> u8 {
     match name.as_str() {
         "help" | "--help" | "-h" => help::run(rest, 0),
         "version" | "--version" | "-V" => help::version(rest),
+        trials::ENTRY_COMMAND => trials::enter(rest),
         _ if OwnCommand::has_subcommand(name) => run_own(name, &args),
         _ => help::refuse_unknown(name),
     }

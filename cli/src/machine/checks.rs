@@ -6,7 +6,11 @@ use anyhow::Context;
 use gpun_compat::text::printable::printable;
 use serde_json::Value;
 
-use super::{daemon, progress::Progress};
+use super::{
+    daemon,
+    progress::Progress,
+    trials::{self, Trials},
+};
 use crate::out::complain;
 
 /// Warns the user of `command` if this machine cannot start or save jobs, cannot run sealed jobs, or lacks something
@@ -27,6 +31,8 @@ pub fn warn(command: &str, dir: &Path, trial: bool) {
         }
         if is_about_config(&finding) {
             complain(&format!("{command}: {}", describe_finding(&finding)));
+        } else if is_about_service(&finding) {
+            warn_of_first_problem(command, "cannot start its service", &[finding]);
         } else if is_about_starting(&finding) {
             about_starting.push(finding);
         } else if is_about_sealing(&finding) {
@@ -47,7 +53,9 @@ pub fn warn(command: &str, dir: &Path, trial: bool) {
 fn warn_of_first_problem(command: &str, consequence: &str, findings: &[Value]) {
     for finding in findings {
         let Some(advice) = advice(finding) else { continue };
-        let found = describe_finding(finding);
+        let mut lines = vec![describe_finding(finding)];
+        lines.extend(denials(finding));
+        let found = lines.join("\n  ");
         complain(&format!(
             "{command}: this machine {consequence}.\n  {found}\n  What to do: {advice}. Then check again with `gpun \
              doctor`."
@@ -60,8 +68,20 @@ fn warn_of_first_problem(command: &str, consequence: &str, findings: &[Value]) {
 pub(crate) fn run_checks(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
     let progress = Progress::begin();
     progress.say("checking whether jobs can be saved");
-    let json = daemon::chore("doctor", dir, trial.then_some("--trial"))?;
-    serde_json::from_slice(&json).context("gpund and gpun are different versions")
+    let parse = |json: &[u8]| serde_json::from_slice(json).context("gpund and gpun are different versions");
+    if !trial {
+        return parse(&daemon::chore("doctor", dir, None)?);
+    }
+    let mut json = String::new();
+    let run = trials::run(Trials::Machine, dir, &["--trial".to_owned()], |line| {
+        json.push_str(line);
+        Ok(())
+    })?;
+    let mut findings: Vec<Value> = parse(json.as_bytes())?;
+    if !findings.iter().any(is_skipped) {
+        run.add_to(&mut findings);
+    }
+    Ok(findings)
 }
 
 /// Returns a line with the name of a finding's check, the node and GPU if it has them, and its result.
@@ -81,6 +101,16 @@ pub(crate) fn advice(finding: &Value) -> Option<&str> {
 /// Returns the drawback that remains although a check has passed.
 pub(crate) fn warning(finding: &Value) -> Option<&str> {
     finding["warning"].as_str()
+}
+
+/// Returns a sentence for each access that SELinux or AppArmor has denied during a failed trial.
+pub(crate) fn denials(finding: &Value) -> impl Iterator<Item = String> {
+    finding["denials"].as_array().into_iter().flatten().filter_map(Value::as_str).map(|denial| format!("{denial}."))
+}
+
+/// Returns whether a finding is about how the trials ran. It is a problem if the service cannot start.
+pub(crate) fn is_about_service(finding: &Value) -> bool {
+    finding["check"] == trials::CHECK
 }
 
 /// Returns whether a finding is about how jobs are started. It is a problem if runc does not run.

@@ -49,7 +49,11 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
 /// Runs the subcommand `name` of `gpund` for the cluster in `dir`, and returns its standard output. If it fails, the
 /// error has its standard error.
 pub fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
-    let output = chore_command(name, dir)?.args(argument).output().context("cannot start gpund")?;
+    output_of(chore_command(name, dir)?.args(argument))
+}
+
+pub(crate) fn output_of(chore: &mut Command) -> anyhow::Result<Vec<u8>> {
+    let output = chore.output().context("cannot start gpund")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(output.stdout)
 }

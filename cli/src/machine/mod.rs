@@ -26,3 +26,4 @@ pub(crate) mod settings;
 pub mod slurmconf;
 pub mod start;
 pub mod stop;
+pub(crate) mod trials;

@@ -24,6 +24,13 @@ pub fn exists(dir: &Path) -> bool {
     dir == Path::new(DEFAULT_DIR) && Path::new("/run/systemd/system").is_dir() && control_unit(&["cat"]).is_ok()
 }
 
+/// Returns the unit's file, followed by the site's drop-ins.
+pub(crate) fn text() -> anyhow::Result<String> {
+    let output = systemctl(&["cat", UNIT])?;
+    ensure!(output.status.success(), "`systemctl cat {UNIT}`: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 /// Adds the variables of the unit's environment file to the command of a daemon, if `dir` is the service's folder. The
 /// service adopts the daemons that a shell has started, so they would lack the variables otherwise. A variable that
 /// this process has stays as it is.

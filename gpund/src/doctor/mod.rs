@@ -156,6 +156,8 @@ pub fn try_move(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Fin
         // `gpun doctor` recognises the skipped trial by this text.
         return Finding::failed(CHECK, "only root can start containers", "run `sudo gpun doctor`");
     }
+    // The first call notes which process has asked. In the service's unit, Ctrl-C ends only that one.
+    trial::is_abandoned();
     let began = Instant::now();
     let moved = trial::run(machine, cluster_dir, shim);
     move_finding(machine, CHECK, "a user's job was saved, and continued under its memory limit", moved)
@@ -163,11 +165,12 @@ pub fn try_move(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Fin
 }
 
 /// Starts a sealed job, and then moves one. The first result decides whether the machine's nodes offer to run sealed
-/// jobs. Returns no findings if something is missing that [`examine`] or [`try_move`] reports.
+/// jobs. Returns no findings if something is missing that [`examine`] or [`try_move`] reports, or nobody waits
+/// for them.
 pub fn try_sealed(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Vec<Finding> {
     const START: &str = "sealed start";
     const MOVE: &str = "sealed move";
-    if !nix::unistd::geteuid().is_root() || network::lacking().is_some() {
+    if !nix::unistd::geteuid().is_root() || network::lacking().is_some() || trial::is_abandoned() {
         return Vec::new();
     }
     let began = Instant::now();

@@ -21,7 +21,11 @@ use self::{cluster_move::MoveRequest, report_file::ReportFile};
 use crate::{
     catalog::examples,
     cluster,
-    machine::{checks, daemon, folder::Folder},
+    machine::{
+        checks,
+        folder::Folder,
+        trials::{self, Trials},
+    },
     out::{Out, complain},
 };
 
@@ -30,6 +34,9 @@ use crate::{
 /// Examines the kernel, control groups, runc and CRIU. Then it saves a small job of an ordinary user and restores it as
 /// another node would, and does the same with a sealed job. It must run as root, needs no cluster and disturbs no job.
 /// The exit status is 1 if a check fails, or is skipped because the user is not root.
+///
+/// Where gpunion.service is installed, the trials run with its settings and its confinement, even if it is stopped. A
+/// failed trial lists what SELinux or AppArmor has denied meanwhile.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun doctor", "before lending a machine, and after a kernel update"),
@@ -127,6 +134,9 @@ fn print_finding(finding: &Value, out: &mut Out) {
         Some(_) if checks::is_skipped(finding) => out.line(&format!("SKIP   {description}")),
         Some(advice) => {
             out.line(&format!("FAILED {description}"));
+            for denial in checks::denials(finding) {
+                out.line(&format!("       {denial}"));
+            }
             out.line(&format!("       What to do: {advice}."));
         }
     }
@@ -145,6 +155,10 @@ fn print_verdicts(args: &Options, failures: &[&Value], out: &mut Out) {
 }
 
 fn print_machine_verdict(args: &Options, failures: &[&Value], out: &mut Out) {
+    if failures.iter().any(|failure| checks::is_about_service(failure)) {
+        out.line("The service cannot start on this machine.");
+        return;
+    }
     // Without runc the trials fail too, and verdicts about them would hide the cause.
     if let Some(failure) = failures.iter().find(|failure| checks::is_about_starting(failure)) {
         let found = failure["found"].as_str().unwrap_or_default();
@@ -196,10 +210,11 @@ fn check_gpus(dir: &Path, args: &Options) -> anyhow::Result<Value> {
     let mut patience = Duration::ZERO;
     if args.tries_own_gpus() {
         patience = REGISTRATION_PATIENCE;
-        daemon::long_chore("try-gpus", dir, &trial_options, |line| {
+        let run = trials::run(Trials::Gpus, dir, &trial_options, |line| {
             report = serde_json::from_str(line).context("gpund and gpun are different versions")?;
             file.as_ref().map_or(Ok(()), |file| file.update(&report))
         })?;
+        run.add_to(report["checks"].as_array_mut().context("gpund and gpun are different versions")?);
     }
     if let Some(request) = request {
         let finding = request.prove(patience);
