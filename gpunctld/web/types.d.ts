@@ -241,6 +241,34 @@ room: number, };
 export type Fault = { name: string, state: string, reason: string, };
 
 /**
+ * The answer to `GET audit` and `GET machines/NAME/guests`.
+ */
+export type Trail = {
+/**
+ * The latest is first.
+ */
+entries: Array<TrailEntry>,
+/**
+ * There may be earlier entries.
+ */
+is_cut: boolean, };
+
+export type TrailEntry = { time: number, user: string | null, origin: string, outcome: string, what: string, };
+
+/**
+ * A row of the answer to `GET people`.
+ */
+export type Person = { name: string, uid: number, accounts: Array<string>, jobs: number,
+/**
+ * This is null if the depot has not answered in time.
+ */
+depot_bytes: number | null, is_barred: boolean,
+/**
+ * The directory of users no longer has her name for the id.
+ */
+is_gone: boolean, };
+
+/**
  * The answer to `GET usage`: the mean number of GPUs and CPUs that jobs held in each step of the last day. It changes
  * once a minute.
  */

@@ -29,29 +29,43 @@ use crate::{audit, log::propose::clock_now};
 enum Scope {
     All,
     Transactions,
-    Own(u32),
+    Own { uid: u32, names: Vec<String>, are_jobs_private: bool },
 }
 
 impl Scope {
     fn of(state: &State, caller: &Caller, request: &pb::ListAuditRequest) -> Self {
-        if request.only_transactions && !Viewer::new(state, caller).is_barred_from(PrivateData::Accounts) {
+        let viewer = Viewer::new(state, caller);
+        if request.only_transactions && !viewer.is_barred_from(PrivateData::Accounts) {
             Self::Transactions
         } else if authorize(state, caller, Call::ReadAudit, Subject::Any).is_ok() {
             Self::All
         } else {
-            Self::Own(caller.uid())
+            let names = state.names_of_person(&AuditPerson::of_uid(state, caller.uid()).name);
+            Self::Own { uid: caller.uid(), names, are_jobs_private: viewer.is_barred_from(PrivateData::Jobs) }
         }
     }
 
-    /// A name or an id may have been somebody else's at the time of the entry.
+    /// A name or an id may have been somebody else's at the time of an entry.
+    fn covers(&self, state: &State, person: &AuditPerson, time: TimeMs) -> bool {
+        let Self::Own { uid, names, .. } = self else { return true };
+        names.iter().any(|name| name.eq_ignore_ascii_case(&person.name))
+            && person.uid.is_none_or(|id| id == *uid && state.is_of_present_person(id, Some(&person.name), time))
+    }
+
     fn includes(&self, state: &State, entry: &AuditEntry) -> bool {
-        let Self::Own(uid) = *self else { return true };
-        let is_hers = |person: &AuditPerson| match person.uid {
-            Some(id) => id == uid && state.is_of_present_person(uid, Some(&person.name), entry.time),
-            None => true,
-        };
-        let names = state.names_of_person(&AuditPerson::of_uid(state, uid).name);
-        entry.people().any(|person| is_hers(person) && names.iter().any(|name| name.eq_ignore_ascii_case(&person.name)))
+        !matches!(self, Self::Own { .. }) || entry.people().any(|person| self.covers(state, person, entry.time))
+    }
+
+    fn redact(&self, state: &State, mut entry: AuditEntry) -> AuditEntry {
+        match self {
+            Self::Transactions => entry.call.actor.machine.clear(),
+            // Her refused attempt must not tell her whose job it is.
+            Self::Own { are_jobs_private: true, .. } => {
+                entry.action.person.take_if(|person| !self.covers(state, person, entry.time));
+            }
+            Self::All | Self::Own { .. } => {}
+        }
+        entry
     }
 }
 
@@ -63,32 +77,24 @@ impl Service {
     ) -> Result<Listing<pb::AuditChunk>, Error> {
         let state = self.fresh_view().await?;
         let scope = Scope::of(&state, caller, &request);
-        let own_name = AuditPerson::of_uid(&state, caller.uid()).name;
-        let names = match scope {
+        let names = match &scope {
             Scope::Transactions => vec![TRANSACTIONS.to_owned()],
-            Scope::Own(_) if request.user.is_empty() || request.user == own_name => state.names_of_person(&own_name),
-            Scope::All | Scope::Own(_) => {
+            Scope::Own { names, .. } if request.user.is_empty() || names.contains(&request.user) => names.clone(),
+            Scope::All | Scope::Own { .. } => {
                 audit::name("read audit trail");
                 require(&state, caller, Call::ReadAudit, Subject::Any)?;
                 if request.user.is_empty() { Vec::new() } else { state.names_of_person(&request.user) }
             }
         };
         let slot = self.listings.slot(caller.uid()).await?;
-        let is_own = matches!(scope, Scope::Own(_));
-        let hides_origin = matches!(scope, Scope::Transactions);
+        let is_own = matches!(scope, Scope::Own { .. });
         let mirror = self.store.mirror();
-        let reader = mirror.clone();
-        let numbers =
-            blocking(move || trail::select(&*reader, &request, &names, |entry| scope.includes(&state, entry)));
-        let entries = numbers.await??.into_iter().filter_map(move |number| trail::entry(&*mirror, number).transpose());
-        let encoded = entries.map(move |entry| {
-            let mut entry = entry?;
-            if hides_origin {
-                entry.call.actor.machine.clear();
-            }
-            Ok(encode(&entry))
+        let encoded = blocking(move || {
+            let numbers = trail::select(&*mirror, &request, &names, |entry| scope.includes(&state, entry))?;
+            let entries = numbers.into_iter().filter_map(move |number| trail::entry(&*mirror, number).transpose());
+            Ok::<_, Error>(entries.map(move |entry| Ok(encode(&scope.redact(&state, entry?)))))
         });
-        Ok(in_chunks(slot, is_own, encoded))
+        Ok(in_chunks(slot, is_own, encoded.await??))
     }
 
     /// Returns the runs on the request's machine. The caller's right to see them must have been checked.
@@ -211,4 +217,37 @@ fn in_chunks(
         }
         Ok(Chunk::Part(chunk))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::command::Identity;
+
+    use super::*;
+
+    #[test]
+    fn a_user_sees_her_own_entries_and_not_whose_private_job_she_has_tried() {
+        let state = State::default();
+        let scope = |are_jobs_private| Scope::Own { uid: 7, names: vec!["7".to_owned()], are_jobs_private };
+        let entry = |actor: u32, owner: AuditPerson| {
+            let mut entry = AuditEntry::default();
+            entry.call.actor = Actor::of(&state, &Caller::User(Identity { uid: actor, gid: 0 }), "");
+            entry.action.person = Some(owner);
+            entry
+        };
+        let person = |uid| AuditPerson::of_uid(&state, uid);
+        let rows = [
+            (7, person(8), true),
+            (8, person(7), true),
+            (8, person(9), false),
+            (8, AuditPerson::new("7", Some(9)), false),
+        ];
+        for (actor, owner, is_seen) in rows {
+            assert_eq!(scope(false).includes(&state, &entry(actor, owner.clone())), is_seen, "{actor} {owner:?}");
+        }
+        for (is_private, owner, is_named) in [(false, 8, true), (true, 8, false), (true, 7, true)] {
+            let shown = scope(is_private).redact(&state, entry(7, person(owner)));
+            assert_eq!(shown.action.person.is_some(), is_named, "{is_private} {owner}");
+        }
+    }
 }

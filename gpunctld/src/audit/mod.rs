@@ -213,17 +213,21 @@ impl Change {
             return None;
         }
         let of_call = with_call(|call| {
+            // Only a machine that joins needs no caller. What else precedes one is the controller's own work.
+            if call.caller.is_none() && !matches!(command, Command::Join { .. } | Command::SignIn(_)) {
+                return None;
+            }
             let mut record = call.record(state, actions.clone());
             record.call.outcome = AuditOutcome::Done;
             record.call.reason.clear();
             let caller = call.caller.as_ref();
-            Self {
+            Some(Self {
                 source: Source::of(state, caller, &record.call),
                 is_own_business: caller.is_some_and(|who| describe::is_own_business(state, who.identity(), command)),
                 record,
-            }
+            })
         });
-        of_call.or_else(|| {
+        of_call.flatten().or_else(|| {
             let node = if let Command::RegisterNode { name, .. } = command { Some(name.as_str()) } else { None };
             let actor = Actor::without_person(if node.is_some() { "node" } else { "controller" }, node.unwrap_or(""));
             let record = AuditRecord::new(AuditedCall::new(actor, None), actions);

@@ -50,7 +50,7 @@ pub const STEP: Texts = &[
     ("kill-on-bad-exit", "The others get SIGTERM, and SIGKILL 30 seconds later. `0` switches it off. Default: each task ends by itself."),
     ("label", "Lines are held back until they are whole. The number is padded to the same width in all lines."),
     ("mem", "In a job: what the tasks of this step may take on each node. Default: as much as the job."),
-    ("mpi", "`pmix` needs the host's `libpmix2`. `list` prints what there is."),
+    ("mpi", "`pmix` needs the host's PMIx library. `list` prints what there is."),
     ("multi-prog", "Each line of the file holds numbers of tasks (`0`, `1-3`, `5,7`, or `*` for those in no other line), a program and its arguments, in which `%t` \
         is the task's number and `%o` its place in the line's list. `#` begins a comment."),
     ("no-container-mount-home", "Of the two the last one counts."),

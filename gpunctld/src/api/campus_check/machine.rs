@@ -3,6 +3,7 @@
 use std::{fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use gpun_core::job::Owner;
+use gpun_host::distribution::{Distribution, Package};
 use gpun_proto::{
     MESSAGE_MAX_BYTES, decode,
     pb::{self, CampusFinding, as_user::Task},
@@ -130,7 +131,8 @@ fn check_ssh() -> CampusFinding {
     if USERS_PATH.split(':').any(|folder| is_program(&Path::new(folder).join("ssh"))) {
         passed("ssh", "it is installed")
     } else {
-        failed("ssh", "it is missing, and is needed to start a notebook's app", "install the package openssh-client")
+        let advice = Distribution::current().install_advice(&[Package::SSH_CLIENT]);
+        failed("ssh", "it is missing, and is needed to start a notebook's app", &advice)
     }
 }
 
