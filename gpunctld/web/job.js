@@ -125,7 +125,7 @@ export function jobPage(id) {
       gpus.update(detail);
       actions.hidden = !detail.is_yours || detail.job.is_over;
       notebook.hidden = !detail.has_notebook;
-      outputCard.hidden = !detail.is_yours || (waits(detail.job) && detail.stays.length === 0);
+      outputCard.hidden = !detail.may_read_output || (waits(detail.job) && detail.stays.length === 0);
       if (detail.job.is_over && !wasOver && files.offsetWidth > 0) files.dispatchEvent(new Event("reload"));
       wasOver = detail.job.is_over;
       files.hidden = outputCard.hidden;

@@ -305,9 +305,13 @@ why: Array<string>, setup: JobSetup,
  */
 stays: Array<Stay>, checkpoints: Array<KeptCheckpoint>, last_save: string | null, has_had_gpus: boolean, gpus: Array<JobGpu>,
 /**
- * The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
+ * The caller may extend the job, read its script, and cancel it with `POST jobs/ID/cancel`.
  */
-is_yours: boolean, has_notebook: boolean, };
+is_yours: boolean,
+/**
+ * An operator may not, unless it is her own job.
+ */
+may_read_output: boolean, has_notebook: boolean, };
 
 /**
  * The folder, image, environment and data of a job.

@@ -103,6 +103,10 @@ fn is_by(entry: &AuditEntry, caller: &Caller) -> bool {
 
 /// Says from the table's last column, and from what the test's requests change, whether one must be in the trail.
 fn needs_entry(caller: &Caller, request: &str, call: Call, job: Option<&Job>, was_allowed: bool) -> bool {
+    // A lent machine's connection for REST is closed before any request is read.
+    if call == Call::UseRest && caller.kind == CallerKind::LentMachine {
+        return false;
+    }
     if !was_allowed {
         return !FILTERED.contains(&request) || (call != Call::ListJobs && request != "is_yours");
     }

@@ -162,7 +162,9 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     audit::name("open page of job");
     let is_yours = browser.may(Call::InspectJob, job) && browser.is_allowed(Call::InspectJob, job);
     let gpus = browser.held_gpus(&state, job, is_yours);
-    let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job).await, Ok(Some(_)));
+    let may_read_output = browser.may(Call::ReadOutput, job);
+    let has_notebook =
+        may_read_output && !job.state.is_final() && matches!(browser.find_notebook(job).await, Ok(Some(_)));
     let render = browser.render_context();
     let mut stays: Vec<_> = attempts.iter().filter_map(|record| stay_of(&record.view)).collect();
     stays.sort_by_key(|stay| stay.start);
@@ -178,6 +180,7 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
         has_had_gpus: super::job::has_had_gpus(&attempts),
         gpus,
         is_yours,
+        may_read_output,
         has_notebook,
     }))
 }

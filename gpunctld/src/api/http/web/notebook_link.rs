@@ -57,9 +57,9 @@ impl Browser {
         }
     }
 
-    /// Returns the machine at whose web proxy a job's notebook is published.
+    /// Returns the machine at whose web proxy a job's notebook is published. The caller must have the right to
+    /// read its output.
     pub(super) async fn find_notebook(&self, job: &Job) -> Result<Option<ProxyHost>, Error> {
-        self.require_output_of(job)?;
         let proxies =
             RECENT_PROXIES.get((), PROXIES_CACHE_TIME, async { Ok(self.service.web_proxies().await) }).await?;
         let mut hosts = vec![ProxyHost::Own];

@@ -198,8 +198,10 @@ pub struct JobDetail<'a> {
     pub last_save: Option<String>,
     pub has_had_gpus: bool,
     pub gpus: Vec<JobGpu>,
-    /// The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
+    /// The caller may extend the job, read its script, and cancel it with `POST jobs/ID/cancel`.
     pub is_yours: bool,
+    /// An operator may not, unless it is her own job.
+    pub may_read_output: bool,
     pub has_notebook: bool,
 }
 
