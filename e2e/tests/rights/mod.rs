@@ -135,7 +135,9 @@ fn users_and_owners_see_their_part_of_the_trail(scene: &Scene) {
     let own = scene.home().sh(User::Guest(ALICE), "gpun audit");
     let has_line = |words: &[&str]| own.lines().any(|line| words.iter().all(|word| line.contains(word)));
     assert!(has_line(&["rights-operator", &format!("read script, job {alices} of rights-user")]), "{own}");
-    assert!(!has_line(&["rights-operator", &format!("job {roots} of root")]) && !has_line(&[" newcomer  "]), "{own}");
+    assert!(!has_line(&["rights-operator", &format!("job {roots} of root")]), "{own}");
+    // Of the person who had her id for a while, she sees only the attempts on her jobs.
+    assert!(has_line(&["newcomer", "refused", "read script"]) && !has_line(&["newcomer", "issue token"]), "{own}");
 
     let guests = scene.lab().sh(User::Root, "gpun audit --guests");
     assert!(guests.contains(&format!("run job {on_lab}:")) && !guests.contains(&format!("job {alices}:")), "{guests}");

@@ -78,8 +78,8 @@ impl Trail {
 
 /// A request may be refused by another row than the one that the test names, before it gets to that.
 fn is_same_request(entry: &AuditEntry, request: &str, call: Call) -> bool {
-    entry.call.row == call.name()
-        || request.split(' ').next_back().is_some_and(|path| entry.action.change.ends_with(path))
+    let last_word = |text: &str| text.rsplit('/').next().unwrap().replace(' ', "").to_lowercase();
+    entry.call.row == call.name() || last_word(&entry.action.name) == last_word(request.rsplit(' ').next().unwrap())
 }
 
 /// Returns whether an entry names the caller's person, kind and machine.

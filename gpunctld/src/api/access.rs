@@ -299,7 +299,6 @@ impl Service {
 
     /// Revokes a token, which anybody who has it may do. Returns the name of its user.
     pub async fn revoke_token(&self, text: &str) -> Result<String, Error> {
-        audit::name("revoke token");
         let VerifiedToken { user, id, .. } =
             self.verify_token(text).await.map_err(|error| Error::Invalid(error.to_string()))?;
         match self.proposer.propose(Command::RevokeToken { user: user.clone(), token: id }).await? {

@@ -288,7 +288,6 @@ impl Members for GrpcService {
         request: Request<pb::CompareSettingsRequest>,
     ) -> GrpcResult<pb::CompareSettingsReply> {
         let (service, _) = self.permit(&request, Call::ReadLogs)?;
-        audit::name("compare settings of controllers");
         let problems = service.access.config.compare_controllers(&service.keys.tls).await;
         Ok(Response::new(pb::CompareSettingsReply { problems }))
     }
@@ -325,7 +324,6 @@ impl Members for GrpcService {
 
     async fn check_campus(&self, request: Request<pb::CheckCampusRequest>) -> GrpcResult<pb::CampusFindings> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
-        audit::name("check campus");
         Ok(Response::new(pb::CampusFindings { findings: service.check_campus(request.into_inner().user).await? }))
     }
 
@@ -465,7 +463,6 @@ impl Web for GrpcService {
 
     async fn list_people(&self, request: Request<pb::ListPeopleRequest>) -> GrpcResult<pb::ListPeopleReply> {
         let (service, _) = self.permit(&request, Call::BarUsers)?;
-        audit::name("list people");
         Ok(Response::new(service.people(request.into_inner().name).await?))
     }
 
@@ -477,7 +474,6 @@ impl Web for GrpcService {
 
     async fn list_barred(&self, request: Request<pb::ListBarredRequest>) -> GrpcResult<pb::ListBarredReply> {
         let (service, _) = self.permit(&request, Call::BarUsers)?;
-        audit::name("list barred users");
         let users = service.fresh_view().await?.barred_users().map(str::to_owned).collect();
         Ok(Response::new(pb::ListBarredReply { users }))
     }

@@ -51,11 +51,23 @@ where
         let work = self.service.call(request);
         Box::pin(async move {
             let origin = connection.as_ref().map_or("", |connection| connection.origin());
-            let method = uri.path().trim_start_matches("/gpunion.v1.");
-            let served = super::serve(&proposer, origin, method, work, |answer| ending_of(answer.as_ref().ok()?));
+            let method = in_words(uri.path());
+            let served = super::serve(&proposer, origin, &method, work, |answer| ending_of(answer.as_ref().ok()?));
             served.await.unwrap_or_else(|error| Ok(Status::from(error).into_http()))
         })
     }
+}
+
+/// Turns `/gpunion.v1.Members/SetLogLevel` into `set log level`.
+fn in_words(path: &str) -> String {
+    let mut words = String::new();
+    for letter in path.rsplit('/').next().unwrap_or_default().chars() {
+        if letter.is_ascii_uppercase() && !words.is_empty() {
+            words.push(' ');
+        }
+        words.push(letter.to_ascii_lowercase());
+    }
+    words
 }
 
 /// An error that comes before any message is in the answer's head.

@@ -40,7 +40,7 @@ enum Due {
 #[derive(Debug, Default)]
 pub(super) struct OpenCall {
     pub(super) origin: String,
-    /// The method or the path, which stands in for an action without a name.
+    /// Stands in for the name of an action, unless the handler has one.
     request: String,
     /// The first caller who was named. Root stays the caller when it acts as somebody else.
     pub(super) caller: Option<Caller>,
@@ -134,8 +134,7 @@ impl OpenCall {
         }
         let mut action = self.action.clone();
         if action.name.is_empty() {
-            self.row.map_or("authenticate", Call::description).clone_into(&mut action.name);
-            action.change.clone_from(&self.request);
+            action.name.clone_from(&self.request);
         }
         Some(action)
     }

@@ -47,7 +47,7 @@ pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut RemoteStream,
     let answer = match admission {
         Some(admission) => {
             let ending_of = |joined: &Result<_, String>| joined.as_ref().err().map(Ending::failed);
-            let served = audit::serve(&admission.proposer, origin, "", admission.join(request), ending_of).await;
+            let served = audit::serve(&admission.proposer, origin, "join", admission.join(request), ending_of).await;
             let joined = served.unwrap_or_else(|error| Err(error.to_string()));
             joined.unwrap_or_else(|refusal| pb::Joined { refusal, ..pb::Joined::default() })
         }

@@ -71,7 +71,10 @@ impl RelayService {
         if !request.vault_at.is_empty() {
             return self.relay_checkpoint(stream, caller, &request.vault_at).await;
         }
-        let found = audit::serve(&self.proposer, origin, "", async { self.find_node(caller, &request) }, |_| None);
+        let found =
+            audit::serve(&self.proposer, origin, "connect to step", async { self.find_node(caller, &request) }, |_| {
+                None
+            });
         let Some(node) = found.await.map_err(io::Error::other)? else {
             let why = format!("you have no job {} on node {}", request.job_id, request.node);
             return stream.write_all(&refusal(&why)).await;
@@ -106,7 +109,6 @@ impl RelayService {
         let applied = self.store.view();
         let state = &applied.view;
         let job = state.job(JobId(request.job_id))?;
-        audit::name("connect to step");
         audit::check(state, caller, Call::EnterJob, Subject::Job(job)).ok()?;
         let node = state.node_named(&request.node)?.id;
         job.run.as_ref()?.holds(node).then_some(node)
