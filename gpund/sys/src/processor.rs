@@ -7,6 +7,7 @@ use std::fs;
 use std::sync::LazyLock;
 
 use gpun_core::processor::{CPUID_PREFIX, REGISTER_LAYOUT_PREFIX};
+use nix::unistd::{SysconfVar, sysconf};
 
 /// The sets of instructions and registers, by Linux's names for x86-64 and Arm, sorted. Features that affect only speed
 /// or safety are left out.
@@ -155,7 +156,15 @@ impl Cpuid {
 
 /// Returns the features that all of this machine's processors have, sorted.
 pub fn features() -> Vec<String> {
-    common_features(&CPUINFO)
+    let mut features = common_features(&CPUINFO);
+    // Arm's kernels differ in their page size, and CRIU restores only with that of the checkpoint.
+    if cfg!(target_arch = "aarch64")
+        && let Ok(Some(bytes)) = sysconf(SysconfVar::PAGE_SIZE)
+    {
+        features.push(format!("pages_{}k", bytes >> 10));
+        features.sort();
+    }
+    features
 }
 
 /// Returns the names for [`gpun_core::node::Inventory::cpuid`], sorted.
@@ -163,8 +172,15 @@ pub(crate) fn cpuid_features() -> Vec<String> {
     Cpuid::read().map(|cpuid| cpuid.names()).unwrap_or_default()
 }
 
-/// Returns the reason if programs may use registers that CRIU does not save. They need no permission for those of APX.
+/// Returns the reason if programs may use registers that CRIU does not save. They need no permission for those of APX,
+/// SVE or Arm's SME.
 pub fn why_unsavable() -> Option<&'static str> {
+    if cfg!(target_arch = "aarch64") && features().iter().any(|name| name == "sve" || name == "sme") {
+        return Some(
+            "CRIU does not save the SVE or SME registers of this node's processor; an owner can boot with arm64.nosve \
+             and arm64.nosme",
+        );
+    }
     let why = "CRIU does not save the APX registers of this node's processor; an owner can boot with clearcpuid=apx";
     Cpuid::read().is_some_and(|cpuid| cpuid.has_apx()).then_some(why)
 }
