@@ -78,7 +78,8 @@ fn build(folder: &str, file: &str, flags: &str) -> Result<(), String> {
             || text.starts_with("CARGO_REGISTR")
             || text.starts_with("CARGO_SOURCE")
             || text.starts_with("CARGO_HTTP")
-            || text.starts_with("CARGO_NET");
+            || text.starts_with("CARGO_NET")
+            || (text.starts_with("CARGO_TARGET_") && text.ends_with("_LINKER"));
         if own && !keep {
             cargo.env_remove(&name);
         }
