@@ -4,9 +4,10 @@ use std::{
     fs, io,
     os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink},
     path::Path,
+    process::Command,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use gpun_host::folders::{GPUN_COPY, KEY_GROUP, KEY_SHELL, earlier_gpun};
 
 /// The programs that `gpun up` looks for in the folder of its own program.
@@ -51,7 +52,19 @@ fn install_key_shell(program: &Path, shell: &Path, group: Option<u32>) -> anyhow
     let earlier_group = fs::symlink_metadata(shell).ok().filter(fs::Metadata::is_file).map(|copy| copy.gid());
     let Some(group) = group.or(earlier_group) else { return ensure_link(shell, Path::new("gpun")).map(drop) };
     copy_with_mode(program, shell, 0o750)?;
-    Ok(chown(shell, None, Some(group))?)
+    chown(shell, None, Some(group))?;
+    label_as_shell(shell)
+}
+
+/// Gives a program the SELinux label of the system's shell. sshd may not run a file with the label of `/var/lib`.
+fn label_as_shell(program: &Path) -> anyhow::Result<()> {
+    if !Path::new("/sys/fs/selinux/enforce").exists() {
+        return Ok(());
+    }
+    let output =
+        Command::new("chcon").arg("--reference=/bin/sh").arg(program).output().context("cannot start chcon")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 /// Keeps the `gpun` in `bin` if it is a copy of another version, which is about to be replaced. Versions are told apart
