@@ -37,7 +37,7 @@ enum Task {
     Man(commands::man::Options),
     /// Make a book with search of the manual, and print the path of its first page
     Book,
-    /// Make a Debian package and a tarball for the machines of a cluster
+    /// Make a Debian package, an RPM and a tarball for the machines of a cluster
     Package(commands::package::Options),
     /// Install the package on emulated Debian machines, follow the manual there, and move jobs between them
     Vm(commands::vm::Options),

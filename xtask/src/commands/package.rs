@@ -1,8 +1,9 @@
-//! `cargo xtask package` builds the Debian package, which is the same for every machine of a cluster, and a tarball
-//! with the same files for systems without dpkg.
+//! `cargo xtask package` builds the Debian package, which is the same for every machine of a cluster, and an RPM and a
+//! tarball with the same files and scripts.
 
 mod notices;
 mod portability;
+mod rpm;
 #[cfg(test)]
 mod tests;
 mod toolchain;
@@ -30,8 +31,15 @@ pub struct Options {
     profile: String,
 }
 
-/// The folder in the package that holds all programs side by side.
-const PROGRAM_DIR: &str = "usr/lib/gpunion";
+/// The folder in the package for gpunion's own programs. SELinux would confine a service from below `/usr/lib` as if it
+/// were systemd itself (ADR 0084).
+const PROGRAM_DIR: &str = "usr/libexec/gpunion";
+
+/// The folder in the package for the rest, with a link to each program.
+const LIBRARY_DIR: &str = "usr/lib/gpunion";
+
+/// The entries of [`LIBRARY_DIR`] that the programs look for in their own folder. Only x86-64 has all of them.
+const BESIDE_PROGRAMS: [&str; 4] = ["book", "criu", "pasta", "runc"];
 
 /// The folder in the package for the files with Slurm's names, laid out like `/usr`. `packaging/slurm-names` links them
 /// into `/usr` unless Slurm is installed.
@@ -62,18 +70,16 @@ const FILES: &[(&str, &str, u32)] = &[
     ("LICENSE", "usr/share/doc/gpunion/copyright", 0o644),
 ];
 
-/// The library that gpund embeds and loads into CRIU, below the target folder. The other embedded programs are static.
-const PRELOAD_LIBRARY: &str = "embedded/preload/x86_64-unknown-linux-gnu/init/libgpun_preload.so";
-
 /// The files that a build leaves.
 pub struct Packages {
     pub debian: PathBuf,
+    pub rpm: PathBuf,
     pub tarball: PathBuf,
 }
 
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let packages = build(context, &options.profile)?;
-    println!("{}\n{}", packages.tarball.display(), packages.debian.display());
+    println!("{}\n{}\n{}", packages.tarball.display(), packages.rpm.display(), packages.debian.display());
     Ok(())
 }
 
@@ -84,6 +90,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     // Files of an earlier build must not get into the package. The first build finds no folder.
     let _ = fs::remove_dir_all(&root);
 
+    setup::install_rpmbuild()?;
     let version = version::of_clone(&context.root, env!("CARGO_PKG_VERSION"))?;
     let libraries = if std::env::consts::ARCH == conda::ARCH {
         install_portable_programs(context, profile, &version, &root)?
@@ -91,8 +98,8 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
         install_native_programs(context, profile, &version, &root)?
     };
     let completion = shell::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
-    install_other_files(&context.root, &root, &completion)?;
     install_manual(context, &root)?;
+    install_other_files(&context.root, &root, &completion)?;
     let mut dependencies = Metadata::load(context)?.dependencies();
     let folder_of_uplot = context.root.join("gpunctld/web/uplot");
     dependencies.push(Dependency { name: "uPlot".to_owned(), license: "MIT".to_owned(), folder: folder_of_uplot });
@@ -101,13 +108,14 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
 
     // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.
     let (compression, extension) = if profile == "release" { ("-Zxz", "tar.xz") } else { ("-Znone", "tar") };
-    let debian = folder.join(write_control_file(context, &root, &version::for_debian(&version), &libraries)?);
+    let debian = folder.join(write_control_file(context, &root, &version::for_packages(&version), &libraries)?);
     let mut command = Command::new("dpkg-deb");
     shell::run(command.args(["--build", "--root-owner-group", compression]).arg(&root).arg(&debian))?;
+    let rpm = rpm::pack(&context.root, &root, &version::for_packages(&version), profile == "release")?;
     let name = format!("gpunion-{version}-{}", std::env::consts::ARCH);
     let tarball = folder.join(format!("{name}.{extension}"));
     write_tarball(context, &root, &name, &tarball)?;
-    Ok(Packages { debian, tarball })
+    Ok(Packages { debian, rpm, tarball })
 }
 
 /// Builds the programs with the pinned toolchain, and puts them into the package together with CRIU, runc and pasta.
@@ -119,7 +127,9 @@ fn install_portable_programs(context: &Context, profile: &str, version: &str, ro
     rocksdb::prepare(&mut portable, Archive::of(profile == "release"))?;
     install_programs(&portable, profile, version, root)?;
     shell::run(Command::new("cp").arg("-R").arg(tools.join("usr")).arg(root))?;
-    portability::check(&root.join(PROGRAM_DIR), &portable.target.join(PRELOAD_LIBRARY))?;
+    // gpund embeds this library and loads it into CRIU. The other embedded programs are static.
+    let preload = format!("embedded/preload/{}-unknown-linux-gnu/init/libgpun_preload.so", conda::ARCH);
+    portability::check(&root.join("usr"), &portable.target.join(preload))?;
     Ok(format!("libc6 (>= {}), libuuid1", portability::GLIBC_MAX))
 }
 
@@ -161,13 +171,14 @@ fn install_other_files(clone: &Path, root: &Path, completion: &str) -> Result<()
         install_file(&clone.join(from), &root.join(to), *mode)?;
     }
     let slurm_names = install_manual_pages(clone, root)?;
+    link_folders(root)?;
     link_commands(root, &slurm_names)?;
     install_completions(root, &slurm_names, completion)
 }
 
 /// Puts the book into the package, and beside the README the pages and examples that it links to.
 fn install_manual(context: &Context, root: &Path) -> Result<()> {
-    book::build_beside(context, &root.join(PROGRAM_DIR))?;
+    book::build_beside(context, &root.join(LIBRARY_DIR))?;
     let documents = root.join("usr/share/doc/gpunion");
     symlink("../../../lib/gpunion/book", documents.join("html"))?;
     for path in
@@ -178,9 +189,21 @@ fn install_manual(context: &Context, root: &Path) -> Result<()> {
     Ok(())
 }
 
+fn link_folders(root: &Path) -> Result<()> {
+    for program in build::PROGRAMS {
+        symlink(format!("../../libexec/gpunion/{program}"), root.join(LIBRARY_DIR).join(program))?;
+    }
+    for name in BESIDE_PROGRAMS {
+        if root.join(LIBRARY_DIR).join(name).exists() {
+            symlink(format!("../../lib/gpunion/{name}"), root.join(PROGRAM_DIR).join(name))?;
+        }
+    }
+    Ok(())
+}
+
 fn link_commands(root: &Path, slurm_names: &[String]) -> Result<()> {
     fs::create_dir_all(root.join("usr/bin"))?;
-    symlink("../lib/gpunion/gpun", root.join("usr/bin/gpun"))?;
+    symlink("../libexec/gpunion/gpun", root.join("usr/bin/gpun"))?;
     let bin = root.join(SLURM_NAMES_DIR).join("bin");
     fs::create_dir_all(&bin)?;
     for name in slurm_names {

@@ -190,6 +190,11 @@ pub fn install_real_programs() -> Result<()> {
     ])
 }
 
+/// Installs `rpmbuild` for `cargo xtask package`.
+pub fn install_rpmbuild() -> Result<()> {
+    install_missing(&[Package { name: "rpm", presence: Presence::Program("rpmbuild"), purpose: "packs the RPM" }])
+}
+
 /// Installs pdsh for `cargo xtask survive`.
 pub fn install_pdsh() -> Result<()> {
     install_missing(&[Package { name: "pdsh", presence: Presence::Program("pdsh"), purpose: "DeepSpeed calls it" }])

@@ -182,7 +182,7 @@ fn install_package(machine: &Machine, package: &Path) -> Result<()> {
     machine.put(package, "/var/tmp/gpunion.deb")?;
     let report = machine
         .run("DEBIAN_FRONTEND=noninteractive apt-get -qq install /var/tmp/gpunion.deb > /dev/null; gpun doctor")?;
-    ensure!(report.contains("/usr/lib/gpunion/criu/criu"), "the doctor should have used the package's CRIU");
+    ensure!(report.contains("/usr/libexec/gpunion/criu/criu"), "the doctor should have used the package's CRIU");
     Ok(())
 }
 

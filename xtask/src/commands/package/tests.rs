@@ -38,7 +38,7 @@ fn pack_gpunion(root: &Path) {
 
 /// Packs what the released versions had of Slurm's names: they owned the paths.
 fn pack_released(root: &Path) {
-    write(&root.join(PROGRAM_DIR).join("gpun"), "released");
+    write(&root.join(LIBRARY_DIR).join("gpun"), "released");
     write(&root.join("usr/share/man/man1/sbatch.1"), "released");
     fs::create_dir_all(root.join("usr/bin")).unwrap();
     symlink("../lib/gpunion/gpun", root.join("usr/bin/sbatch")).unwrap();
@@ -110,5 +110,25 @@ fn runcs_profile_is_installed_only_for_an_apparmor_that_can_read_it() {
         assert_eq!(read_in(&system, "etc/apparmor.d/gpunion-runc").is_some(), is_installed, "{version}");
         run_dpkg(temp.path(), &system, "-r gpunion");
         assert_eq!(read_in(&system, "etc/apparmor.d/gpunion-runc"), None);
+    }
+}
+
+#[test]
+fn an_upgrade_keeps_the_earlier_program_and_its_released_path() {
+    let temp = tempfile::tempdir().unwrap();
+    pack_gpunion(&temp.path().join("new"));
+    pack_released(&temp.path().join("released"));
+    let system = temp.path().join("system");
+    fs::create_dir_all(system.join("var/lib/gpunion")).unwrap();
+    for package in ["released", "new", "new"] {
+        run_dpkg(temp.path(), &system, &format!("-i {package}.deb"));
+    }
+    for (file, text) in [
+        ("var/lib/gpunion/earlier/gpun-8", "released"),
+        ("var/lib/gpunion/earlier/gpun-7", "gpunion"),
+        ("usr/lib/gpunion/gpun", "gpunion"),
+        ("usr/bin/gpun", "gpunion"),
+    ] {
+        assert_eq!(fs::read_to_string(system.join(file)).unwrap(), text, "{file}");
     }
 }

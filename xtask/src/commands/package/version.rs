@@ -37,8 +37,8 @@ fn is_dated(changelog: &str, number: &str) -> bool {
     changelog.lines().filter_map(|line| line.strip_prefix(&heading)).any(|rest| rest.starts_with(char::is_numeric))
 }
 
-/// Returns a version in Debian's notation, in which only a tilde sorts before the release.
-pub fn for_debian(version: &str) -> String {
+/// Returns a version in the notation of dpkg and rpm, in which only a tilde sorts before the release.
+pub fn for_packages(version: &str) -> String {
     version.replace('-', "~")
 }
 
@@ -72,7 +72,7 @@ mod tests {
             }
             let version = of_clone(clone.path(), number).unwrap();
             assert_eq!(version, expected.replace('C', git("rev-parse --short=8 HEAD").trim()));
-            let debian = for_debian(&version);
+            let debian = for_packages(&version);
             shell::run(Command::new("dpkg").args(["--compare-versions", &previous, "lt", &debian])).unwrap();
             previous = debian;
         }

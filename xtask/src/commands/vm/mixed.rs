@@ -49,7 +49,7 @@ fn check_moves(n1: &Machine, n2: &Machine) -> Result<()> {
          until [ -e /tmp/stop ]; do echo $((i += 1)); sleep 0.5; done; echo new >&4; cat - ../hub/file <&3 > result'",
     )?;
     wait_until_counting_on(n1, n2)?;
-    n2.run("pgrep -f '^/usr/lib/gpunion/pasta '")?;
+    n2.run("pgrep -f '^/usr/libexec/gpunion/pasta '")?;
     move_job(n1, n2, n1)?;
     ensure!(n1.run(PRINT_LABEL)?.starts_with("gpunion-runc"), "the job should have the label of n1's runc");
     move_job(n1, n1, n2)?;
@@ -85,6 +85,6 @@ fn check_tarball(n2: &Machine, packages: &Packages) -> Result<()> {
     n2.put(&packages.tarball, "/var/tmp/gpunion.tar")?;
     n2.run("cd /var/tmp; tar -xf gpunion.tar; cd gpunion-*/; ./install; ./install; gpun doctor")?;
     n2.run("sbatch --version | grep gpunion; cd /var/tmp/gpunion-*/; ./install --remove")?;
-    n2.run("test ! -e /usr/lib/gpunion; test ! -L /usr/bin/sbatch")?;
+    n2.run("test ! -e /usr/lib/gpunion; test ! -e /usr/libexec/gpunion; test ! -L /usr/bin/sbatch")?;
     Ok(())
 }
