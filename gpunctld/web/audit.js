@@ -4,8 +4,10 @@
 /** @import { Page } from "./parts.js" */
 import { get } from "./api.js";
 import { fill, h } from "./dom.js";
-import { NONE, number, size, time } from "./format.js";
+import { NONE, number, size } from "./format.js";
 import { badge, button, card, failure, field, form, note, table } from "./parts.js";
+
+const MOMENT = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
 
 /**
  * A part that is loaded on request. Reading the trail adds to it, and the depot counts slowly, so neither is repeated
@@ -31,7 +33,7 @@ function trailTable({ entries, is_cut }) {
     entries,
     (entry) => entries.indexOf(entry),
     {
-      Time: (entry) => time(entry.time),
+      Time: (entry) => MOMENT.format(entry.time * 1000),
       Person: (entry) => entry.user ?? NONE,
       From: (entry) => entry.origin,
       Outcome: (entry) => (entry.outcome === "done" ? "done" : badge(entry.outcome, "ill")),
@@ -74,19 +76,21 @@ export function peoplePage() {
 export function auditPage(me) {
   const trail = loaded(trailTable);
   const asked = new URLSearchParams(location.hash.split("?")[1]).get("user");
-  const user = h("input", { spellcheck: "false", value: me.is_operator && asked });
+  const user = h("input", { spellcheck: "false", value: asked });
+  const job = h("input", { inputmode: "numeric" });
   const action = h("input", { spellcheck: "false" });
   const until = h("input", { type: "datetime-local" });
   const outcome = h("select", {}, h("option", { value: "" }, "Any"), h("option", { value: "refused" }, "Refused"));
   function search() {
-    const query = new URLSearchParams({ user: user.value, action: action.value });
+    const query = new URLSearchParams({ user: user.value, job: job.value, action: action.value });
     if (outcome.value) query.set("refused", "");
     if (until.value) query.set("until_ms", String(new Date(until.value).getTime() + 59_999));
     trail.load(`audit?${query}`);
   }
   search();
   const fields = [
-    me.is_operator && field("Person", user),
+    field("Person", user),
+    field("Job", job),
     field("Action contains", action),
     field("Outcome", outcome),
     field("Until", until),

@@ -32,6 +32,8 @@ const RELOAD: u8 = 41;
 const CAMPUS_CHECK: u8 = 40;
 /// The first byte of [`Opening::OwnUser`].
 const OWN_USER: u8 = 42;
+/// Begins the name of a connection's origin, which precedes its opening.
+const ORIGIN: u8 = 43;
 
 /// The options of `gpun reload`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -147,6 +149,20 @@ impl Opening {
 
     async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let kind = from.read_u8().await?;
+        Self::read_rest(kind, from).await
+    }
+
+    async fn read_with_origin(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(Self, Option<String>)> {
+        let kind = from.read_u8().await?;
+        if kind != ORIGIN {
+            return Ok((Self::read_rest(kind, from).await?, None));
+        }
+        let mut origin = vec![0; from.read_u8().await?.into()];
+        from.read_exact(&mut origin).await?;
+        Ok((Self::read(from).await?, Some(String::from_utf8_lossy(&origin).into_owned())))
+    }
+
+    async fn read_rest(kind: u8, from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         if kind == LOGIN_SOCKET {
             return Ok(Self::LoginSocket);
         }
@@ -184,13 +200,28 @@ impl Opening {
         timeout(PREAMBLE_TIMEOUT, Self::read(stream)).await?
     }
 
+    /// Like [`Self::receive`], and also returns the origin that [`Self::dial_for`] has sent.
+    pub async fn receive_with_origin(stream: &mut RemoteStream) -> io::Result<(Self, Option<String>)> {
+        timeout(PREAMBLE_TIMEOUT, Self::read_with_origin(stream)).await?
+    }
+
     /// Dials a controller, and sends the opening.
     pub async fn dial(&self, address: &str, tls: &Tls) -> io::Result<RemoteStream> {
+        self.dial_for(None, address, tls).await
+    }
+
+    /// Like [`Self::dial`], for a connection from the machine `origin`. Naming one needs version 34.
+    pub async fn dial_for(&self, origin: Option<&str>, address: &str, tls: &Tls) -> io::Result<RemoteStream> {
         let mut stream = tls.dial(address, Purpose::Peer).await?;
-        stream.write_all(&self.to_bytes()).await?;
+        stream.write_all(&[origin.map(origin_to_bytes).unwrap_or_default(), self.to_bytes()].concat()).await?;
         stream.flush().await?;
         Ok(stream)
     }
+}
+
+fn origin_to_bytes(origin: &str) -> Vec<u8> {
+    let length = origin.floor_char_boundary(u8::MAX.into());
+    [&[ORIGIN, length as u8], &origin.as_bytes()[..length]].concat()
 }
 
 #[cfg(test)]
@@ -205,7 +236,11 @@ mod tests {
         for opening in
             [Opening::LoginSocket, Opening::JobLog(JobId(1)), Opening::CampusCheck, Opening::MachineSettings, reload]
         {
-            assert_eq!(Opening::read(&mut &*opening.to_bytes()).await.unwrap(), opening);
+            for origin in [None, Some("head3")] {
+                let bytes = [origin.map(origin_to_bytes).unwrap_or_default(), opening.to_bytes()].concat();
+                let read = Opening::read_with_origin(&mut &*bytes).await.unwrap();
+                assert_eq!(read, (opening.clone(), origin.map(str::to_owned)));
+            }
         }
     }
 

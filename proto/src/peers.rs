@@ -28,6 +28,9 @@ use crate::{
 /// A controller passes calls under this name on to the leader, which it does not do for those from another controller.
 pub const NAME: &str = "gpun";
 
+/// The header in which a client names its machine for the audit trail. Only root of a controller is believed.
+pub const HOST_HEADER: &str = "gpunion-host";
+
 /// How long connecting to one controller may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a controller may take to answer, unless the call sets another timeout.

@@ -150,6 +150,17 @@ pub fn act(state: &State, act: &Act) -> Vec<Action> {
     vec![action]
 }
 
+/// Returns the first action, with the next few in its change. A call that is refused gets only one entry.
+pub fn as_one(actions: &[Action]) -> Option<Action> {
+    let (first, others) = actions.split_first()?;
+    let mut action = first.clone();
+    for other in others.iter().take(10) {
+        let separator = if action.change.is_empty() { "" } else { "; " };
+        action.change += format!("{separator}then {}, {} {}", other.name, other.subject, other.change).trim_end();
+    }
+    Some(action)
+}
+
 /// Returns an action on a job. The tasks of an array count as one subject.
 pub fn on_job(name: &str, job: &Job) -> Action {
     Action::new(name, format!("job {}", job.array_id().unwrap_or(job.id))).about(AuditPerson::of_owner(&job.owner))
@@ -229,11 +240,14 @@ fn owners_changes(state: &State, node: &str, new: &Inventory) -> Vec<Action> {
         let LendingTerms { users, accounts, not_users, .. } = inventory.terms.as_deref().cloned().unwrap_or_default();
         list(&[("lab", &inventory.lab), ("users", &users), ("accounts", &accounts), ("not_users", &not_users)])
     };
-    if old.is_none() {
-        actions.push(action("add node").with_change(lending(new)));
-    } else if old.map(lending) != Some(lending(new)) {
-        let terms = Some(lending(new)).filter(|terms| !terms.is_empty());
-        actions.push(action("change who may use node").with_change(terms.unwrap_or_else(|| "everybody".to_owned())));
+    let or_everybody = |terms: String| if terms.is_empty() { "everybody".to_owned() } else { terms };
+    match old.map(lending) {
+        None => actions.push(action("add node").with_change(lending(new))),
+        Some(before) if before != lending(new) => {
+            let change = format!("{} -> {}", or_everybody(before), or_everybody(lending(new)));
+            actions.push(action("change who may use node").with_change(change));
+        }
+        Some(_) => {}
     }
     match (old.and_then(|old| old.taken_back.as_deref()), new.taken_back.as_deref()) {
         (Some(_), None) => actions.push(action("lend node")),
@@ -299,7 +313,7 @@ fn person_change(state: &State, uid: u32, name: &str, change: &PersonChange) -> 
         // A removal repeats this each second.
         PersonChange::EndJobs if is_leaving() => return None,
         PersonChange::EndJobs => action("end all jobs"),
-        PersonChange::Forget => action("remove person"),
+        PersonChange::Forget => action("forget person"),
         PersonChange::SetSshKey(key) if key.expires <= state.now() => {
             action("remove SSH key").with_change(&key.fingerprint)
         }

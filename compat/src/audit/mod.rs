@@ -59,8 +59,8 @@ pub fn summary(entry: &AuditEntry) -> String {
     }
     match call.repeats {
         0 => text,
-        1 => format!("{text} [1 more time]"),
-        repeats => format!("{text} [{repeats} more times]"),
+        1 => format!("{text} [and 1 more call]"),
+        repeats => format!("{text} [and {repeats} more calls]"),
     }
 }
 

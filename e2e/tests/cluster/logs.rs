@@ -45,6 +45,8 @@ fn an_operator_follows_a_job_through_a_move_and_a_change_of_leader() {
     assert!(!trail.contains(token.trim().rsplit('.').next().unwrap()), "{trail}");
     let entries: Vec<serde_json::Value> = trail.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(entries.iter().zip(1..).all(|(entry, number)| entry["number"] == number), "{trail}");
+    let host = gpun_proto::host_name();
+    assert!(entries.iter().all(|entry| entry["via"] != "command" || entry["machine"] == host), "{trail}");
     let mut entries = entries.iter();
     for (action, user, subject_uid, outcome) in [
         ("drain node", Some("root"), None, "done"),
@@ -61,6 +63,8 @@ fn an_operator_follows_a_job_through_a_move_and_a_change_of_leader() {
             |entry: &serde_json::Value| ["action", "user", "subject_uid", "outcome"].map(|name| entry[name].clone());
         assert!(entries.any(|entry| serde_json::json!(fields(entry)) == wanted), "{wanted}:\n{trail}");
     }
+    let guests = cluster.sh(User::Root, "gpun audit --guests --machine n1");
+    assert!(guests.contains(&format!("run job {job}_3: for ")), "{guests}");
     let events = cluster.sh(ALICE, "sacctmgr -Pn show events format=nodename,state,user");
     assert_eq!(events, "n2|DRAIN|root(0)\nn1|DRAIN|owner\n");
 

@@ -97,8 +97,8 @@ pub fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     }
     let own_machine = pb::ShowDeskRequest { machine: LAB.to_owned() };
     client.probe("Desks/ShowDesk", Call::RemoveMachine, None, own_machine, any_reply);
-    let of_another = pb::ListAuditRequest { user: "daemon".to_owned(), ..Default::default() };
-    client.probe("Audit/ListAudit", Call::ReadAudit, None, of_another, any_reply);
+    let latest = pb::ListAuditRequest { last: Some(1), ..Default::default() };
+    client.probe("Audit/ListAudit", Call::ReadAudit, None, latest, |chunk: pb::AuditChunk| !chunk.is_own);
     let of_lab = pb::ListAuditRequest { machine: LAB.to_owned(), ..Default::default() };
     client.probe("Audit/ListGuests", Call::ListGuests, None, of_lab, any_reply);
     client.try_acts_on_cluster();

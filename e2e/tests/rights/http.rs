@@ -153,7 +153,7 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         Probe::new("POST sign-ins/remove", Call::ManageSignIns).with_body(json!({"machine": ""})),
         Probe::new("GET health", Call::ShowHealth),
         Probe::new("GET people", Call::ShowHealth),
-        Probe::new("GET audit?user=daemon", Call::ReadAudit),
+        Probe::new("GET audit", Call::ShowRecords),
         Probe::new(&format!("GET machines/{LAB}/guests"), Call::ListGuests),
         Probe::new("GET usage", Call::UseDashboard),
         Probe::new("GET jobs", Call::ShowRecords),

@@ -107,6 +107,10 @@ fn needs_entry(caller: &Caller, request: &str, call: Call, job: Option<&Job>, wa
     if call == Call::UseRest && caller.kind == CallerKind::LentMachine {
         return false;
     }
+    // Who is no operator gets her own entries instead.
+    if call == Call::ReadAudit && !was_allowed {
+        return !super::table_allows(caller, Call::ShowRecords, None);
+    }
     if !was_allowed {
         return !FILTERED.contains(&request) || (call != Call::ListJobs && request != "is_yours");
     }
@@ -121,6 +125,8 @@ fn needs_entry(caller: &Caller, request: &str, call: Call, job: Option<&Job>, wa
         Call::ChangeCluster => !request.contains("Usage"),
         Call::RemoveMachine => request.contains("Act"),
         Call::SuspendJob => true,
+        // This only records root's own name.
+        Call::ActAsAnother if request.contains("ChangePer") => false,
         Call::OrderMachine => request.starts_with("POST"),
         _ => match call.audited() {
             Audited::Each | Audited::Looks => true,

@@ -388,6 +388,7 @@ impl<'a> Authenticator<'a> {
     /// Returns the caller that a valid token names.
     pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
         let VerifiedToken { user, uid, issued, id, lifespan_s, ssh_keys } = self.0.verify_token(text).await?;
+        audit::add_field(format!("{} token_of={user}", describe::credential_id("by_token", id)));
         // The limit also holds for tokens that a service has signed, or that were made before it was set.
         self.0.access.check_lifespan(lifespan_s).map_err(Error::Unauthenticated)?;
         let state = self.0.view();
@@ -422,7 +423,9 @@ impl<'a> Authenticator<'a> {
         }
         audit::acts_as(AuditPerson::new(name, None));
         if audit::check(&self.0.view(), &caller, Call::ActAsAnother, Subject::Any).is_ok() {
-            return Ok(Caller::Token(self.0.user_of_token(name).await?));
+            let user = self.0.user_of_token(name).await?;
+            audit::add_field(format!("as_user={name}"));
+            return Ok(Caller::Token(user));
         }
         Err(Error::Unauthenticated(format!("only root may act as another user, such as {name:.80}")))
     }

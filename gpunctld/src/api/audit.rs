@@ -25,6 +25,8 @@ use super::{
 };
 use crate::{audit, log::propose::clock_now};
 
+const PEOPLE_MAX: usize = 100;
+
 /// The entries that a caller may read.
 enum Scope {
     All,
@@ -75,22 +77,29 @@ impl Service {
         caller: &Caller,
         request: pb::ListAuditRequest,
     ) -> Result<Listing<pb::AuditChunk>, Error> {
+        if request.user.split(',').count() > PEOPLE_MAX {
+            return Err(Error::Invalid(format!("name at most {PEOPLE_MAX} people at a time")));
+        }
         let state = self.fresh_view().await?;
         let scope = Scope::of(&state, caller, &request);
+        let wanted = names_in(&state, &request.user);
         let names = match &scope {
             Scope::Transactions => vec![TRANSACTIONS.to_owned()],
-            Scope::Own { names, .. } if request.user.is_empty() || names.contains(&request.user) => names.clone(),
-            Scope::All | Scope::Own { .. } => {
+            Scope::Own { names, .. } => names.clone(),
+            Scope::All => {
                 audit::name("read audit trail");
                 require(&state, caller, Call::ReadAudit, Subject::Any)?;
-                if request.user.is_empty() { Vec::new() } else { state.names_of_person(&request.user) }
+                wanted.clone()
             }
         };
         let slot = self.listings.slot(caller.uid()).await?;
         let is_own = matches!(scope, Scope::Own { .. });
         let mirror = self.store.mirror();
         let encoded = blocking(move || {
-            let numbers = trail::select(&*mirror, &request, &names, |entry| scope.includes(&state, entry))?;
+            // What is hidden from her must not decide what matches.
+            let numbers = trail::select(&*mirror, &request, &names, |entry| {
+                scope.includes(&state, entry) && is_about_any(&scope.redact(&state, entry.clone()), &wanted)
+            })?;
             let entries = numbers.into_iter().filter_map(move |number| trail::entry(&*mirror, number).transpose());
             Ok::<_, Error>(entries.map(move |entry| Ok(encode(&scope.redact(&state, entry?)))))
         });
@@ -110,12 +119,12 @@ impl Service {
         // An earlier machine of the same name may have been another owner's.
         let joined = caller.confined_to().and_then(|name| state.machines().members.get(name));
         let joined = joined.map(|member| member.since).unwrap_or_default();
+        let wanted = names_in(&state, &request.user);
         let of_node = pb::ListRecordsRequest {
             nodes: vec![request.machine.clone()],
             from_ms: request.from_ms.max(joined.0),
             until_ms: request.until_ms.unwrap_or(clock_now().0),
             duplicates: true,
-            requeued: true,
             ..Default::default()
         };
         let (slot, mut records) = self.open_records(caller, of_node, Visibility::All).await?;
@@ -124,8 +133,7 @@ impl Service {
             let mut runs = Vec::new();
             for record in records {
                 let Some(run) = run_entry(&record?, &request.machine) else { continue };
-                let is_of_user = request.user.is_empty() || run.people().any(|person| person.name == request.user);
-                runs.extend((is_of_user && trail::matches(&request, &run)).then_some(run));
+                runs.extend((is_about_any(&run, &wanted) && trail::matches(&request, &run)).then_some(run));
             }
             runs.sort_by_key(|run| run.time);
             Ok(runs.split_off(request.last.map_or(0, |last| runs.len().saturating_sub(last as usize))))
@@ -177,12 +185,25 @@ impl Service {
     }
 }
 
+/// Returns the present and earlier names of the people in a list of names and ids.
+fn names_in(state: &State, list: &str) -> Vec<String> {
+    let words = list.split(',').map(str::trim).filter(|word| !word.is_empty()).take(PEOPLE_MAX);
+    let names =
+        words.map(|word| word.parse().map_or_else(|_| word.to_owned(), |uid| AuditPerson::of_uid(state, uid).name));
+    names.flat_map(|name| state.names_of_person(&name)).collect()
+}
+
+fn is_about_any(entry: &AuditEntry, names: &[String]) -> bool {
+    names.is_empty()
+        || entry.people().any(|person| names.iter().any(|name| name.to_lowercase() == person.name.to_lowercase()))
+}
+
 /// Records a call that another controller has served.
 pub(super) fn report_call(request: &pb::ReportCallRequest) -> Result<(), Error> {
     let row = Call::ALL.iter().find(|row| row.name() == request.row);
     let row = row.ok_or_else(|| Error::unreadable("the table of rights has no such row"))?;
     let action: Action = decode(&request.action).map_err(Error::unreadable)?;
-    audit::stand_for(&decode(&request.caller).map_err(Error::unreadable)?, *row, action);
+    audit::stand_for(&decode(&request.caller).map_err(Error::unreadable)?, *row, &request.origin, action);
     if !request.refusal.is_empty() {
         audit::refuse(&request.refusal);
     }

@@ -117,7 +117,7 @@ impl Service {
         messages: &mut Vec<String>,
     ) -> Result<Outcome, Error> {
         audit::identify(caller, Call::of_act(&act));
-        let asked = describe::act(&self.view(), &act).into_iter().next();
+        let asked = describe::as_one(&describe::act(&self.view(), &act));
         let result = self.try_act(caller, act, messages).await;
         let refusal = match &result {
             Err(error @ (Error::Denied(_) | Error::Refused(Refusal::AccessDenied))) => error.to_string(),
@@ -138,7 +138,7 @@ impl Service {
             return Ok(Outcome::Refused(Refusal::AccessDenied));
         }
         if let Act::ChangePerson { uid, name, .. } = &act {
-            require(&self.view(), caller, Call::of_act(&act), Subject::Any)?;
+            authorize(&self.view(), caller, Call::of_act(&act), Subject::Any).map_err(|_| Refusal::AccessDenied)?;
             self.record_holder(*uid, name).await?;
         }
         let act = if names::need_lookup(&act) {

@@ -4,7 +4,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use gpun_core::{Refusal, authz::Caller};
-use gpun_proto::admission::Peer;
+use gpun_proto::{admission::Peer, peers::HOST_HEADER};
 use tonic::{
     Code, Status,
     body::Body,
@@ -46,16 +46,22 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let proposer = self.proposer.clone();
-        let connection = request.extensions().get::<Peer<Caller>>().map(|peer| peer.connection.clone());
+        let origin = origin_of(&request).unwrap_or_default().to_owned();
         let uri = request.uri().clone();
         let work = self.service.call(request);
         Box::pin(async move {
-            let origin = connection.as_ref().map_or("", |connection| connection.origin());
             let method = in_words(uri.path());
-            let served = super::serve(&proposer, origin, &method, work, |answer| ending_of(answer.as_ref().ok()?));
+            let served = super::serve(&proposer, &origin, &method, work, |answer| ending_of(answer.as_ref().ok()?));
             served.await.unwrap_or_else(|error| Ok(Status::from(error).into_http()))
         })
     }
+}
+
+/// Root's commands dial any controller with the cluster's key, so their connection has only an address.
+fn origin_of(request: &Request<Body>) -> Option<&str> {
+    let peer = request.extensions().get::<Peer<Caller>>()?;
+    let stated = request.headers().get(HOST_HEADER).filter(|_| matches!(&peer.info, Caller::User(who) if who.uid == 0));
+    Some(stated.and_then(|host| host.to_str().ok()).unwrap_or(peer.connection.origin()))
 }
 
 /// Turns `/gpunion.v1.Members/SetLogLevel` into `set log level`.

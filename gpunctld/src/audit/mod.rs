@@ -70,6 +70,11 @@ pub(crate) fn acts_as(person: AuditPerson) {
     with_call(|call| call.action = describe::on_user(&call.action.name, person));
 }
 
+/// Adds a field to each of the call's entries, such as the token that it shows.
+pub(crate) fn add_field(field: String) {
+    with_call(|call| call.fields.push(field));
+}
+
 /// Gives the call an entry with this action, whatever its row says.
 pub(crate) fn note(action: Action) {
     with_call(|call| call.note(action));
@@ -81,9 +86,14 @@ pub(crate) fn refuse(why: impl ToString) {
 }
 
 /// Describes a call that this controller has served, for a leader that may be another.
-pub(crate) fn report(caller: &Caller, row: Call, action: &Action, refusal: Option<&str>) -> pb::ReportCallRequest {
-    let refusal = refusal.unwrap_or_default().to_owned();
-    pb::ReportCallRequest { caller: encode(caller), row: row.name().to_owned(), action: encode(action), refusal }
+pub(crate) fn report(caller: &Caller, row: Call, origin: &str, action: &Action) -> pb::ReportCallRequest {
+    pb::ReportCallRequest {
+        caller: encode(caller),
+        row: row.name().to_owned(),
+        origin: origin.to_owned(),
+        action: encode(action),
+        refusal: String::new(),
+    }
 }
 
 /// A leader of an earlier version has no trail, which is no error.
@@ -95,9 +105,9 @@ pub(crate) fn send_report(client: &mut BlockingClient, request: &pb::ReportCallR
 }
 
 /// Makes the present call stand for one that another controller has served.
-pub(crate) fn stand_for(caller: &Caller, row: Call, action: Action) {
+pub(crate) fn stand_for(caller: &Caller, row: Call, origin: &str, action: Action) {
     with_call(|call| {
-        *call = OpenCall::new(&call.origin, "");
+        *call = OpenCall::new(origin, "");
         call.identify(caller, row);
         call.note(action);
     });
@@ -176,7 +186,7 @@ pub(crate) fn log_unstored(record: &AuditRecord, why: &dyn std::fmt::Display) {
 
 /// Proposes a command together with its record, if it has one.
 pub(crate) async fn propose(proposer: &Proposer, command: Command) -> Result<Outcome, ProposeError> {
-    let Some(Change { record, source, is_own_business }) = Change::of(proposer, &command) else {
+    let Some(Change { actions, record, source, is_own_business }) = Change::of(proposer, &command) else {
         return proposer.propose_with_record(command, None).await;
     };
     let is_stored = !is_own_business && proposer.audit_limiter().has_room(source.as_ref());
@@ -185,7 +195,7 @@ pub(crate) async fn propose(proposer: &Proposer, command: Command) -> Result<Out
         Outcome::Refused(refusal) | Outcome::EntryRefused { refusal, .. } => {
             let ending = Ending::of_refusal(refusal);
             if !is_own_business || ending.outcome == AuditOutcome::Refused {
-                with_call(|call| call.change_failed(record.actions, ending));
+                with_call(|call| call.change_failed(describe::as_one(&actions), ending));
             }
         }
         _ if is_own_business => {}
@@ -199,6 +209,7 @@ pub(crate) async fn propose(proposer: &Proposer, command: Command) -> Result<Out
 
 /// A command as the trail would have it.
 struct Change {
+    actions: Vec<Action>,
     record: AuditRecord,
     source: Option<Source>,
     /// It gets an entry only if it is refused.
@@ -225,14 +236,18 @@ impl Change {
                 source: Source::of(state, caller, &record.call),
                 is_own_business: caller.is_some_and(|who| describe::is_own_business(state, who.identity(), command)),
                 record,
+                actions: actions.clone(),
             })
         });
         of_call.flatten().or_else(|| {
             let node = if let Command::RegisterNode { name, .. } = command { Some(name.as_str()) } else { None };
-            let actor = Actor::without_person(if node.is_some() { "node" } else { "controller" }, node.unwrap_or(""));
-            let record = AuditRecord::new(AuditedCall::new(actor, None), actions);
+            let actor = match node {
+                Some(name) => Actor::without_person("node", name),
+                None => Actor::without_person("controller", &gpun_proto::host_name()),
+            };
+            let record = AuditRecord::new(AuditedCall::new(actor, None), actions.clone());
             let source = node.and_then(|_| Source::of(state, None, &record.call));
-            Some(Self { record, source, is_own_business: false })
+            Some(Self { actions, record, source, is_own_business: false })
         })
     }
 }

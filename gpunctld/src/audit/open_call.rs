@@ -2,7 +2,7 @@
 
 use gpun_compat::audit::describe;
 use gpun_core::{
-    State,
+    Refusal, State,
     audit::{Action, Actor, AuditOutcome, AuditRecord, AuditedCall},
     authz::{Audited, Call, Caller, Denial, Subject},
 };
@@ -39,13 +39,14 @@ enum Due {
 
 #[derive(Debug, Default)]
 pub(super) struct OpenCall {
-    pub(super) origin: String,
+    origin: String,
     /// Stands in for the name of an action, unless the handler has one.
     request: String,
     /// The first caller who was named. Root stays the caller when it acts as somebody else.
     pub(super) caller: Option<Caller>,
     row: Option<Call>,
     pub(super) action: Action,
+    pub(super) fields: Vec<String>,
     due: Due,
     ending: Option<Ending>,
 }
@@ -90,8 +91,13 @@ impl OpenCall {
         if is_due && self.due == Due::No {
             self.due = Due::ByRow;
         }
-        if let Err(denial) = decision {
-            self.end(Ending::refused(denial.explain(caller, row)));
+        match decision {
+            // That is all that the caller is told, because operators and coordinators may be allowed too.
+            Err(Denial::WrongSubject) if caller.confined_to().is_none() => {
+                self.end(Ending::refused(Refusal::AccessDenied))
+            }
+            Err(denial) => self.end(Ending::refused(denial.explain(caller, row))),
+            Ok(()) => {}
         }
     }
 
@@ -107,9 +113,9 @@ impl OpenCall {
         }
     }
 
-    pub(super) fn change_failed(&mut self, actions: Vec<Action>, ending: Ending) {
+    pub(super) fn change_failed(&mut self, action: Option<Action>, ending: Ending) {
         if self.due != Due::Noted {
-            self.action = actions.into_iter().next().unwrap_or_default();
+            self.action = action.unwrap_or_default();
             self.due = Due::ByRow;
         }
         self.end(ending);
@@ -144,7 +150,11 @@ impl OpenCall {
         if is_each { Repeats::Stored } else { Repeats::Counted }
     }
 
-    pub(super) fn record(&self, state: &State, actions: Vec<Action>) -> AuditRecord {
+    pub(super) fn record(&self, state: &State, mut actions: Vec<Action>) -> AuditRecord {
+        for action in actions.iter_mut().filter(|_| !self.fields.is_empty()) {
+            // They come first, where the limit on the length does not cut them off.
+            action.change = format!("{} {}", self.fields.join(" "), action.change).trim_end().to_owned();
+        }
         let actor = match &self.caller {
             Some(caller) => Actor::of(state, caller, &self.origin),
             None => Actor::without_person("network", &self.origin),

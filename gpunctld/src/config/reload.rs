@@ -93,7 +93,7 @@ impl LiveConfig {
             return Ok(());
         }
         let action = Action::new("change setting", format!("machine {}", host_name())).with_change(keys.join(", "));
-        let request = audit::report(&Caller::User(Identity::ROOT), Call::ManageCluster, &action, None);
+        let request = audit::report(&Caller::User(Identity::ROOT), Call::ManageCluster, &host_name(), &action);
         let sent = ask_leader(&self.dir, addresses(&self.store), move |client| audit::send_report(client, &request));
         sent.await.context("this machine's own keys are not applied; run `gpun reload` again")
     }

@@ -69,7 +69,8 @@ impl ClusterLink for RaftLink {
     }
 
     fn audit(&self, caller: &Caller, row: Call, action: &Action, refusal: Option<&str>) -> Result<(), DepotError> {
-        let request = audit::report(caller, row, action, refusal);
+        let refusal = refusal.unwrap_or_default().to_owned();
+        let request = pb::ReportCallRequest { refusal, ..audit::report(caller, row, "a controller", action) };
         let own = std::slice::from_ref(&self.own.addr);
         let sent = gpun_proto::peers::ask(&self.cluster_folder, own, |client| audit::send_report(client, &request));
         sent.map_err(|error| DepotError::Unavailable(format!("cannot add to the audit trail: {error}")))

@@ -304,7 +304,9 @@ impl Listeners {
         pass: ConnectionPermit,
     ) -> io::Result<()> {
         let is_controller = machine.role == Role::Controller;
-        match Opening::receive(&mut stream).await? {
+        let (opening, origin) = Opening::receive_with_origin(&mut stream).await?;
+        let origin = origin.filter(|_| is_controller).unwrap_or_else(|| address.to_string());
+        match opening {
             Opening::Errand(preamble @ (Preamble::Messages | Preamble::Snapshot | Preamble::Keys)) if is_controller => {
                 tokio::select! {
                     served = self.serve_controller(preamble, stream) => served,
@@ -340,7 +342,7 @@ impl Listeners {
                     // It counts as the depot's from here on, also if it is passed on to another controller.
                     drop(pass);
                 }
-                self.serve_forwarded(stream, &machine, address, forwarded, key_outdated).await
+                self.serve_forwarded(stream, &machine, origin, forwarded, key_outdated).await
             }
         }
     }
@@ -350,7 +352,7 @@ impl Listeners {
         self: Arc<Self>,
         stream: RemoteStream,
         machine: &MachineIdentity,
-        address: IpAddr,
+        origin: String,
         forwarded: Forwarded,
         key_outdated: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
@@ -390,9 +392,6 @@ impl Listeners {
             Ok(pass) => {
                 // `gpun_proto::peers::ask` dials with a controller's certificate too, and must reach the leader.
                 let is_passed_on = is_controller && machine.name != gpun_proto::peers::NAME;
-                // A controller does not pass on the address of a browser.
-                let origin =
-                    if destination.caller().is_some() { address.to_string() } else { format!("through {address}") };
                 self.route(UserConnection { stream, destination, origin, pass, is_passed_on }).await;
             }
             Err(refused) => refuse(stream, &destination, &refused.to_string()).await,
@@ -498,8 +497,10 @@ impl Listeners {
                     Ok(opening) => opening,
                     Err(why) => return refuse(connection.stream, &connection.destination, &why).await,
                 };
+                let knows_origins = self.store.view().view.entry_version() >= version::AUDIT;
+                let origin = knows_origins.then_some(connection.origin.as_str());
                 let dialled = tokio::select! {
-                    dialled = opening.dial(&leader.addr, &self.keys.tls) => dialled,
+                    dialled = opening.dial_for(origin, &leader.addr, &self.keys.tls) => dialled,
                     // Dialling a leader that hangs takes long, and another may be elected meanwhile.
                     changed = role.changed() => if changed.is_ok() { continue } else { return },
                 };

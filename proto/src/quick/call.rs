@@ -4,6 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use gpun_host::log::Discard as _;
 use h2::{RecvStream, client::SendRequest};
 use prost::Message;
+use tonic::codegen::http::HeaderName;
 use tonic::{
     Code, Status,
     codegen::http::{HeaderMap, Request},
@@ -34,11 +35,14 @@ impl Call {
     /// method of the service `Controller`.
     pub(super) async fn start(sender: SendRequest<Bytes>, method: &str, body: Bytes) -> Result<Self, CallError> {
         let service = if method.contains('/') { "" } else { "Controller/" };
-        let request = Request::post(format!("http://controller/gpunion.v1.{service}{method}"))
+        let mut request = Request::post(format!("http://controller/gpunion.v1.{service}{method}"))
             .header("te", "trailers")
             .header("content-type", "application/grpc")
             .body(())
             .map_err(CallError::unreadable)?;
+        request.headers_mut().extend(
+            crate::host_name().parse().ok().map(|host| (HeaderName::from_static(crate::peers::HOST_HEADER), host)),
+        );
         let mut sender = sender.ready().await.map_err(CallError::of_http2)?;
         let (answer, mut stream) = sender.send_request(request, false).map_err(CallError::of_http2)?;
         // If the stream is closed already, the answer says why.

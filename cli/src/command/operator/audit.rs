@@ -1,13 +1,19 @@
 //! `gpun audit` prints the audit trail, or who has run jobs on a machine.
 
+use std::ops::RangeInclusive;
+
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use gpun_compat::{audit, text::moment};
+use gpun_compat::{
+    audit,
+    text::{jobid, moment},
+};
 use gpun_proto::{
     core::{Refusal, audit::AuditEntry},
     decode, pb,
     quick::{CallError, Code},
 };
+use jiff::{Timestamp, Zoned, civil::Date};
 
 use crate::{
     catalog::examples,
@@ -28,11 +34,11 @@ use crate::{
     ("sudo gpun audit --guests", "who has run jobs on this machine; for its owner"),
 ]))]
 pub struct Options {
-    /// Only what this person did, or what concerns her
-    #[arg(short, long, value_name = "NAME")]
+    /// Only what these people did, or what concerns them; names or ids
+    #[arg(short, long, value_name = "NAME,...")]
     user: Option<String>,
-    /// Only what concerns this job or array
-    #[arg(short, long, value_name = "NUMBER")]
+    /// Only what concerns this job, or its array
+    #[arg(short, long, value_name = "JOB")]
     job: Option<String>,
     /// Only calls from this machine, or about it
     #[arg(long, value_name = "NAME")]
@@ -46,7 +52,7 @@ pub struct Options {
     /// The beginning of the period, such as 2026-01-31, today or now-2hours
     #[arg(short = 'S', long, value_name = "TIME")]
     start: Option<String>,
-    /// The end of the period
+    /// The end of the period; a day counts whole
     #[arg(short = 'E', long, value_name = "TIME")]
     end: Option<String>,
     /// Only so many of the latest entries
@@ -62,36 +68,49 @@ pub struct Options {
 
 impl Options {
     fn request(&self) -> anyhow::Result<pb::ListAuditRequest> {
-        let zone = crate::zone::local();
-        let now_s = jiff::Timestamp::now().as_second();
-        let time_ms = |option: &str, text: &String| {
-            let seconds = moment::parse_past(text, now_s, &zone).ok();
-            let advice = "use a form such as 2026-01-31, 2026-01-31T14:00 or now-2hours";
-            let seconds = seconds.with_context(|| format!("{option}: {text:?} is not a time: {advice}"))?;
-            anyhow::Ok(seconds.max(0).cast_unsigned().saturating_mul(1000))
+        let now = Timestamp::now().to_zoned(crate::zone::local());
+        let span = |option: &str, text: &Option<String>| {
+            let advice = "use a form such as 2026-01-31, 2026-01-31T14:00, yesterday or now-2hours";
+            let parse =
+                |text| span_ms(text, &now).with_context(|| format!("{option}: {text:?} is not a time: {advice}"));
+            text.as_deref().map(parse).transpose()
         };
-        let number = |option: &str, text: &String| {
-            text.parse::<u32>().ok().with_context(|| format!("{option}: {text:?} is not a number"))
-        };
+        let job = |text| jobid::parse(text).with_context(|| format!("--job: {text:?} is not a job id such as 17"));
+        let count = |text: &str| text.parse().ok().with_context(|| format!("--last: {text:?} is not a number"));
         let request = pb::ListAuditRequest {
-            from_ms: self.start.as_ref().map(|text| time_ms("--start", text)).transpose()?.unwrap_or(0),
-            until_ms: self
-                .end
-                .as_ref()
-                .map(|text| time_ms("--end", text))
-                .transpose()?
-                .map(|ms| ms.saturating_add(999)),
+            from_ms: span("--start", &self.start)?.map_or(0, |span| *span.start()),
+            until_ms: span("--end", &self.end)?.map(|span| *span.end()),
             user: self.user.clone().unwrap_or_default(),
             machine: self.machine.clone().unwrap_or_default(),
-            job_id: self.job.as_ref().map(|text| number("--job", text)).transpose()?,
+            job_id: self.job.as_deref().map(job).transpose()?.map(|selector| selector.job),
             action: self.action.clone().unwrap_or_default(),
             only_refused: self.refused,
             only_transactions: false,
-            last: self.last.as_ref().map(|text| number("--last", text)).transpose()?,
+            last: self.last.as_deref().map(count).transpose()?,
         };
         ensure!(request.until_ms.is_none_or(|until| request.from_ms <= until), "--end is before --start");
         Ok(request)
     }
+}
+
+/// Returns the milliseconds of the day or the second that `text` names, in Slurm's notation or as `--json` prints it.
+fn span_ms(text: &str, now: &Zoned) -> Option<RangeInclusive<u64>> {
+    let day = match text.to_lowercase().as_str() {
+        "today" => Some(now.date()),
+        "yesterday" => now.date().yesterday().ok(),
+        _ => Date::strptime("%Y-%m-%d", text).ok(),
+    };
+    let start_s = |day: Date| Some(day.to_zoned(now.time_zone().clone()).ok()?.timestamp().as_second());
+    let seconds = match (day, text.parse::<Timestamp>()) {
+        (Some(day), _) => start_s(day)?..start_s(day.tomorrow().ok()?)?,
+        (None, exact) => {
+            let in_slurms_notation = || moment::parse_past(text, now.timestamp().as_second(), now.time_zone()).ok();
+            let second = exact.ok().map(Timestamp::as_second).or_else(in_slurms_notation)?;
+            second..second.saturating_add(1)
+        }
+    };
+    let to_ms = |second: i64| second.max(0).cast_unsigned().saturating_mul(1000);
+    Some(to_ms(seconds.start)..=to_ms(seconds.end).saturating_sub(1))
 }
 
 /// Runs the command and returns its exit status.
@@ -116,10 +135,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     };
     let listed = if args.guests { client.list_guests(&request, print) } else { client.list_audit(&request, print) };
     match listed {
-        Err(CallError::Status { message, .. }) if message == Refusal::AccessDenied.to_string() => match args.guests {
-            true => bail!("only operators and a machine's root can list its guests; try `sacct --allusers --nodelist`"),
-            false => bail!("only operators can read about other people: leave out --user"),
-        },
+        Err(CallError::Status { code, message })
+            if args.guests
+                && (code == Code::PermissionDenied as u32 || message == Refusal::AccessDenied.to_string()) =>
+        {
+            bail!("only operators and a machine's own root can list its guests: run this with sudo on that machine")
+        }
         Err(CallError::Status { code, message }) if code == Code::NotFound as u32 => {
             bail!("{message}: name one of those that `sinfo --Node` lists with --machine")
         }
@@ -130,4 +151,26 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         complain(if is_own { "gpun audit: no entry about you matches" } else { "gpun audit: no entry matches" });
     }
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_counts_whole_and_a_printed_time_can_be_given() {
+        const DAY_MS: u64 = 86_400_000;
+        let now = Timestamp::from_second(2 * 86_400 + 60).unwrap().to_zoned(jiff::tz::TimeZone::UTC);
+        let rows = [
+            ("1970-01-02", Some(DAY_MS..=2 * DAY_MS - 1)),
+            ("Yesterday", Some(DAY_MS..=2 * DAY_MS - 1)),
+            ("now-60seconds", Some(2 * DAY_MS..=2 * DAY_MS + 999)),
+            ("1970-01-01T00:00:07.250Z", Some(7000..=7999)),
+            ("1970-01-01T00:01", Some(60_000..=60_999)),
+            ("soon", None),
+        ];
+        for (text, wanted) in rows {
+            assert_eq!(span_ms(text, &now), wanted, "{text}");
+        }
+    }
 }

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use axum::extract::RawQuery;
-use gpun_compat::audit::{origin, summary};
+use gpun_compat::{
+    audit::{origin, summary},
+    text::jobid,
+};
 use gpun_core::{audit::AuditEntry, authz::Call};
 use gpun_proto::{
     DEPOT_SOCKET,
@@ -12,7 +15,7 @@ use gpun_proto::{
 use serde::Serialize;
 
 use super::{Json, JsonResult, LoggedIn};
-use crate::api::{blocking, health::ask_depot};
+use crate::api::{Error, blocking, health::ask_depot};
 
 /// A page shows only so many of the latest entries.
 pub(super) const ENTRIES_SHOWN_MAX: u32 = 200;
@@ -71,9 +74,14 @@ pub async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let query: BTreeMap<_, _> = form_urlencoded::parse(query.unwrap_or_default().as_bytes()).into_owned().collect();
     let text = |name: &str| query.get(name).map(|value| value.trim().to_owned()).unwrap_or_default();
+    let job = jobid::parse(&text("job"));
+    if job.is_none() && !text("job").is_empty() {
+        return Err(Error::Invalid("A job's number has a form such as 17.".to_owned()));
+    }
     let request = pb::ListAuditRequest {
         user: text("user"),
         action: text("action"),
+        job_id: job.map(|job| job.job),
         only_refused: query.contains_key("refused"),
         until_ms: text("until_ms").parse().ok(),
         last: Some(ENTRIES_SHOWN_MAX),
