@@ -293,3 +293,9 @@ fn wait_gives_the_jobs_exit_code() {
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(7));
 }
+
+#[test]
+fn a_tilde_without_a_home_does_not_crash() {
+    let result = MockCluster::start().run(&["sbatch", "--container-image=~/image.tar", "--wrap", "true"]);
+    assert_ne!(result.status, -1, "a signal ended it");
+}
