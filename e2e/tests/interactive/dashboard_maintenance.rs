@@ -83,7 +83,7 @@ fn a_maintenance_is_announced_and_explained() {
     browser.open(&login_link(&cluster.sh(User::Root, "gpun web")));
     browser.until(&["Health", MARKUP]);
     view(&browser, "health", &["leader", "In service", "Room on its disk", "broken fan"]);
-    view(&browser, "people", &["In the depot"]);
+    view(&browser, "people", &["alice", "61001"]);
     view(&browser, "audit", &["create reservation drivers", "log in"]);
     cluster.sh(User::Root, "gpun announce --clear && scancel 2 && scontrol delete reservation=drivers");
     cluster.wait("the notices are removed", || {

@@ -203,6 +203,9 @@ pub fn try_sealed(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> V
 
 fn move_finding(machine: &MachineConfig, check: &'static str, success: &str, moved: anyhow::Result<()>) -> Finding {
     let Err(error) = moved else { return Finding::passed(check, success) };
+    if let Some(why) = crate::sys::processor::why_unsavable() {
+        return failed_trial(machine, check, &error, why);
+    }
     let advice = format!(
         "fix the other problems that `gpun doctor` reports; if CRIU fails, a newer version may support this \
              kernel: {}",

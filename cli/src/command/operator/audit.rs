@@ -13,7 +13,7 @@ use gpun_proto::{
     decode, pb,
     quick::{CallError, Code},
 };
-use jiff::{Timestamp, Zoned, civil::Date};
+use jiff::{Timestamp, ZonedDateTime, civil::Date};
 
 use crate::{
     catalog::examples,
@@ -68,7 +68,7 @@ pub struct Options {
 
 impl Options {
     fn request(&self) -> anyhow::Result<pb::ListAuditRequest> {
-        let now = Timestamp::now().to_zoned(crate::zone::local());
+        let now = Timestamp::now().to_zoned_datetime(crate::zone::local());
         let span = |option: &str, text: &Option<String>| {
             let advice = "use a form such as 2026-01-31, 2026-01-31T14:00, yesterday or now-2hours";
             let parse =
@@ -94,13 +94,13 @@ impl Options {
 }
 
 /// Returns the milliseconds of the day or the second that `text` names, in Slurm's notation or as `--json` prints it.
-fn span_ms(text: &str, now: &Zoned) -> Option<RangeInclusive<u64>> {
+fn span_ms(text: &str, now: &ZonedDateTime) -> Option<RangeInclusive<u64>> {
     let day = match text.to_lowercase().as_str() {
         "today" => Some(now.date()),
         "yesterday" => now.date().yesterday().ok(),
         _ => Date::strptime("%Y-%m-%d", text).ok(),
     };
-    let start_s = |day: Date| Some(day.to_zoned(now.time_zone().clone()).ok()?.timestamp().as_second());
+    let start_s = |day: Date| Some(day.to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp().as_second());
     let seconds = match (day, text.parse::<Timestamp>()) {
         (Some(day), _) => start_s(day)?..start_s(day.tomorrow().ok()?)?,
         (None, exact) => {
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn a_day_counts_whole_and_a_printed_time_can_be_given() {
         const DAY_MS: u64 = 86_400_000;
-        let now = Timestamp::from_second(2 * 86_400 + 60).unwrap().to_zoned(jiff::tz::TimeZone::UTC);
+        let now = Timestamp::from_second(2 * 86_400 + 60).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let rows = [
             ("1970-01-02", Some(DAY_MS..=2 * DAY_MS - 1)),
             ("Yesterday", Some(DAY_MS..=2 * DAY_MS - 1)),

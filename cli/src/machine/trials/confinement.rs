@@ -19,11 +19,15 @@ pub(super) fn own_label() -> String {
     label.trim_end_matches(['\0', '\n']).to_owned()
 }
 
+/// Returns `None` on a machine without SELinux.
+pub(super) fn is_selinux_enforcing() -> Option<bool> {
+    fs::read_to_string("/sys/fs/selinux/enforce").ok().map(|mode| mode.trim() != "0")
+}
+
 impl Confinement {
     /// Returns what is enforced on a process with this label.
     pub(super) fn of(label: &str) -> Option<Self> {
-        let is_permissive = fs::read_to_string("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.trim() == "0");
-        if is_permissive { None } else { Self::parse(label) }
+        if is_selinux_enforcing() == Some(false) { None } else { Self::parse(label) }
     }
 
     /// Parses `PROFILE (MODE)` or `USER:ROLE:DOMAIN:LEVEL`.

@@ -43,13 +43,17 @@ pub(super) struct Denial {
 
 /// Collects the audit records during the trials.
 pub(super) struct DenialWatch {
-    /// `None` for an ordinary user, in a container, and under a kernel without auditing.
+    /// `None` for an ordinary user, in a container, under a kernel without auditing, and under Debian's policy of SELinux.
     socket: Option<OwnedFd>,
 }
 
 impl DenialWatch {
     pub(super) fn begin() -> Self {
         Self { socket: subscribe().ok() }
+    }
+
+    pub(super) fn is_listening(&self) -> bool {
+        self.socket.is_some()
     }
 
     /// Returns the first denials since the beginning. `confinement` is that of the trials.

@@ -24,6 +24,10 @@ use super::{daemon, service};
 /// The name of the finding that says how the trials ran.
 pub(crate) const CHECK: &str = "service";
 
+const UNSEEN_DENIALS: &str = "SELinux is enforcing, and does not let the doctor read its denials. Debian's policy also \
+    denies what CRIU needs: add the rules of the section SELinux in the manual's page \"Install gpunion\", or find the \
+    denials with `ausearch -m avc -ts recent`";
+
 /// A subcommand of `gpund` that runs trial jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trials {
@@ -115,7 +119,9 @@ impl TrialRun {
             let position = findings.iter().position(|finding| finding["check"] == "trial").unwrap_or(findings.len());
             findings.insert(position, describe(&self.place, self.confinement.as_ref()));
         }
-        if findings.iter().any(is_failed_trial) {
+        if !self.watch.is_listening() && confinement::is_selinux_enforcing() == Some(true) {
+            advise(findings, UNSEEN_DENIALS);
+        } else if findings.iter().any(is_failed_trial) {
             blame(findings, &self.watch.finish(self.confinement.as_ref()));
         }
     }
@@ -150,12 +156,19 @@ fn is_failed_trial(finding: &Value) -> bool {
     finding["advice"].is_string() && (finding["duration_ms"].is_u64() || finding["check"] == CHECK)
 }
 
-/// Adds the denials to each failed trial. Its own advice stays, because a denial may be harmless.
-fn blame(findings: &mut [Value], denials: &[Denial]) {
-    let Some(first) = denials.first() else { return };
+/// Puts a remedy before the advice of each failed trial. That stays, because a denial may be harmless.
+fn advise(findings: &mut [Value], remedy: &str) {
     for finding in findings.iter_mut().filter(|finding| is_failed_trial(finding)) {
         let own_advice = finding["advice"].as_str().unwrap_or_default();
-        finding["advice"] = format!("{}. If it still fails, {own_advice}", first.remedy()).into();
+        finding["advice"] = format!("{remedy}. If it still fails, {own_advice}").into();
+    }
+}
+
+/// Adds the denials to each failed trial.
+fn blame(findings: &mut [Value], denials: &[Denial]) {
+    let Some(first) = denials.first() else { return };
+    advise(findings, &first.remedy());
+    for finding in findings.iter_mut().filter(|finding| is_failed_trial(finding)) {
         finding["denials"] = denials.iter().map(Denial::to_string).collect();
     }
 }
