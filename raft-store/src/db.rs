@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, ErrorKind, IteratorMode, Options,
-    Range, ReadOptions, WriteBatch, WriteOptions,
+    BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, ErrorKind,
+    IteratorMode, Options, Range, ReadOptions, WriteBatch, WriteOptions,
 };
 use tokio::time::Instant;
 
@@ -632,6 +632,12 @@ fn open_rocksdb(config: &Config, path: &Path, mode: OpenMode) -> Result<(DB, Opt
         family.set_disable_auto_compactions(mode == OpenMode::WithoutCompactions && name != "default");
         family.set_level_compaction_dynamic_level_bytes(true);
         family.set_compression_type(if name == STATE { DBCompressionType::Lz4 } else { DBCompressionType::None });
+        if name == STATE {
+            // Each flush spans all tables, so without a filter a read of one key searches every recent file.
+            let mut table = BlockBasedOptions::default();
+            table.set_bloom_filter(10.0, false);
+            family.set_block_based_table_factory(&table);
+        }
         ColumnFamilyDescriptor::new(name, family)
     });
     let db = DB::open_cf_descriptors(&options, path, families).map_err(|error| open_error(path, error))?;
