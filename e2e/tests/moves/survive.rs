@@ -44,11 +44,14 @@ fn start_program(cluster: &Cluster, kind: &str, options: &[&str]) -> u32 {
 
 /// Drains and resumes n1 and then n2, and checks that `jobs` jobs continue on the other node each time.
 fn move_there_and_back(cluster: &Cluster, jobs: usize) {
-    for (from, to) in [("n1", "n2"), ("n2", "n1")] {
-        let said = gpun(cluster, &format!("drain --now --node {from}"));
-        assert_eq!(said.matches(&format!(" continues on {to}.\n")).count(), jobs, "{said}{}", cluster.logs());
-        gpun(cluster, &format!("resume --node {from}"));
-    }
+    move_jobs(cluster, jobs, "n1", "n2");
+    move_jobs(cluster, jobs, "n2", "n1");
+}
+
+fn move_jobs(cluster: &Cluster, jobs: usize, from: &str, to: &str) {
+    let said = gpun(cluster, &format!("drain --now --node {from}"));
+    assert_eq!(said.matches(&format!(" continues on {to}.\n")).count(), jobs, "{said}{}", cluster.logs());
+    gpun(cluster, &format!("resume --node {from}"));
 }
 
 /// The output of a small program, in two parts.
@@ -349,21 +352,28 @@ fn srun_and_salloc_follow_their_jobs() {
         // This job starts one step after another, so that steps begin at any moment of a move.
         "salloc --mem=100 sh -c 'i=0; until [ -e stop ]; do i=$((i+1)); srun echo $i || exit; done > many; echo last $i >> many'",
     ];
-    let clients = lines.map(|line| cluster.shell(ALICE, line).stdout(Stdio::null()).stderr(Stdio::piped()).spawn());
     let files = ["alone", "first", "many"];
+    let said = |file: &str| cluster.read(&format!("{file}.err"));
+    let mut clients = Vec::new();
+    for (line, file) in lines.into_iter().zip(files) {
+        clients.push(cluster.shell(ALICE, &format!("{line} 2> {file}.err")).stdout(Stdio::null()).spawn().unwrap());
+    }
     for file in files {
         cluster.wait_more_lines(file, 3);
     }
-    move_there_and_back(&cluster, lines.len());
+    move_jobs(&cluster, lines.len(), "n1", "n2");
+    // A client reports the job's latest state, so it would miss a stay that ends at once.
+    for file in files {
+        cluster.wait("the client reports the move", || said(file).contains("continues on n2").then_some(()));
+    }
+    move_jobs(&cluster, lines.len(), "n2", "n1");
     for file in files {
         cluster.wait_more_lines(file, 3);
     }
 
     cluster.touch("stop");
-    for (client, file) in clients.into_iter().zip(files) {
-        let ran = client.unwrap().wait_with_output().unwrap();
-        assert!(ran.status.success(), "{file}: {ran:?}");
-        assert_contains_in_order(&String::from_utf8_lossy(&ran.stderr), &["continues on n2"]);
+    for (mut client, file) in clients.into_iter().zip(files) {
+        assert!(client.wait().unwrap().success(), "{file}: {}", said(file));
         assert_counted(&cluster.read(file));
     }
     assert_eq!(cluster.read("next"), "2\n");
