@@ -39,8 +39,8 @@ find usr -type d -path '*/gpunion*' -printf '%%%%dir "/%%p"\n' -o ! -type d -pri
 [ "$1" = 1 ] || set -- upgrade
 @PREINST@
 
-# This runs when the files of an earlier version have been removed, as dpkg's script does.
 %posttrans
+# This runs when the files of an earlier version have been removed.
 set -- configure
 @POSTINST@
 

@@ -5,14 +5,20 @@ use std::{
     fs,
     path::Path,
     process::{Command, Output, Stdio},
+    thread,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, ensure};
 use nix::unistd::Pid;
 
+use super::daemon::{Daemon, POLL_INTERVAL};
 use crate::cluster::DEFAULT_DIR;
 
 const UNIT: &str = "gpunion.service";
+
+/// How long the service may take to start the daemons.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The unit's optional file of environment variables, such as `HTTPS_PROXY`.
 const ENVIRONMENT_FILE: &str = "/etc/default/gpunion";
@@ -77,6 +83,24 @@ pub(crate) fn begin_start() -> anyhow::Result<()> {
 /// Starts the service if it is enabled. It ends by itself whenever `gpun down` stops the daemons.
 pub fn start_if_enabled() -> anyhow::Result<()> {
     if control_unit(&["is-enabled"]).is_ok() { control_unit(&["start"]) } else { Ok(()) }
+}
+
+/// Has an enabled service start the daemons in `dir` if none runs, and waits until it has done that or failed. Daemons that
+/// a shell starts lack the service's confinement, although it adopts them.
+pub(crate) fn start_daemons_if_enabled(dir: &Path) -> anyhow::Result<()> {
+    let has_daemon =
+        || Daemon::controllers(dir).iter().chain(&super::stop::node_daemons(dir)).any(|daemon| daemon.pid().is_some());
+    if has_daemon() || !exists(dir) || control_unit(&["is-enabled"]).is_err() {
+        return Ok(());
+    }
+    // The service outlasts its daemons by a moment.
+    control_unit(&["restart"])?;
+    let begun = Instant::now();
+    let has_started = || has_daemon() && super::daemon::lock(dir).is_ok();
+    while !has_started() && begun.elapsed() < START_TIMEOUT && control_unit(&["is-active"]).is_ok() {
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Returns, in `ExecStop`, whether systemd is stopping the service. If the service has ended by itself instead, any

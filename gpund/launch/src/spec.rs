@@ -424,7 +424,7 @@ impl LaunchSpec {
 
     /// Connects to the depot for this attempt.
     pub fn open_depot(&self) -> std::io::Result<gpun_depot::client::Depot> {
-        gpun_depot::client::Depot::for_job(&self.depot, self.job_id, self.attempt)
+        gpun_depot::client::Depot::for_node(&self.depot, self.job_id, self.attempt)
     }
 
     /// Returns the job's GPUs, if its container is [equipped](JobGpus::is_equipped) for them.

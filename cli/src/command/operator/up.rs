@@ -112,6 +112,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if has_real_node && !dir.join("nodes").join(&host).exists() {
         first_policy::write(&dir, &host, first_policy::with_lab(None)?)?;
     }
+    if !args.stay {
+        service::start_daemons_if_enabled(&dir)?;
+    }
     let status = start::start(&dir, controller_count, &host, args.json, out)?;
     out.flush();
     checks::warn("gpun up", &dir, has_real_node && !args.stay);

@@ -1,4 +1,4 @@
-//! Tells from a process's security label whether SELinux or AppArmor confines it.
+//! Tells what restricts a process: SELinux or AppArmor, and the settings of a service.
 
 use std::{fmt, fs, path::Path};
 
@@ -13,10 +13,23 @@ pub(super) enum Confinement {
     AppArmor { profile: String },
 }
 
-/// Returns this process's label, which is empty on a machine without a security module.
-pub(super) fn own_label() -> String {
-    let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
+/// The lines of a process's status that the settings of a service change.
+const RESTRICTING_FIELDS: [&str; 4] = ["CapBnd:", "NoNewPrivs:", "Seccomp:", "Seccomp_filters:"];
+
+/// Returns the label of a process, which is named as in `/proc`. It is empty on a machine without a security module.
+pub(super) fn label_of(process: &str) -> String {
+    let label = fs::read_to_string(format!("/proc/{process}/attr/current")).unwrap_or_default();
     label.trim_end_matches(['\0', '\n']).to_owned()
+}
+
+/// Returns a line that is the same for processes that are restricted alike. It begins with the label and a tab.
+pub(super) fn restrictions_of(process: &str) -> String {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    let fields = status.lines().filter(|line| RESTRICTING_FIELDS.iter().any(|field| line.starts_with(field)));
+    let mounts = fs::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
+    // systemd hides a folder from a service by mounting one of these over it.
+    let hidden = mounts.lines().filter(|mount| mount.contains("/systemd/inaccessible/")).count();
+    format!("{}\t{} {hidden}", label_of(process), Vec::from_iter(fields).join(" "))
 }
 
 /// Returns `None` on a machine without SELinux.

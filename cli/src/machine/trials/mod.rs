@@ -28,6 +28,9 @@ const UNSEEN_DENIALS: &str = "SELinux is enforcing, and does not let the doctor 
     denies what CRIU needs: add the rules of the section SELinux in the manual's page \"Install gpunion\", or find the \
     denials with `ausearch -m avc -ts recent`";
 
+const OTHER_RESTRICTIONS: &str = "the running daemons were started with other restrictions, so the trials' results hold \
+    only after `systemctl restart gpunion`, which disturbs no job";
+
 /// A subcommand of `gpund` that runs trial jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trials {
@@ -48,7 +51,12 @@ impl Trials {
 /// Where the trials ran.
 #[derive(Debug)]
 enum TrialPlace {
-    Unit,
+    Unit {
+        /// The keys that drop-ins add to the service.
+        site_settings: Vec<String>,
+        /// A node's daemon that is running is restricted in another way.
+        differs_from_daemon: bool,
+    },
     /// In the shell, because there is no service.
     Shell,
     /// In the shell, for this reason, which says nothing about the service.
@@ -78,13 +86,16 @@ pub(crate) fn run(
         None => TrialPlace::Shell,
         Some(UnitOutcome::NotMade(why)) => TrialPlace::ShellWithoutUnit(why),
         Some(UnitOutcome::NotStarted(end)) => TrialPlace::ShellAfterFailure(end),
-        Some(UnitOutcome::Ran { label, result }) => {
-            return TrialRun { trials, place: TrialPlace::Unit, confinement: Confinement::of(&label), watch }
-                .unless(result);
+        Some(UnitOutcome::Ran { restrictions, site_settings, result }) => {
+            let mut running = super::stop::node_daemons(dir).into_iter().filter_map(|daemon| daemon.pid());
+            let differs_from_daemon = running.any(|pid| confinement::restrictions_of(&pid.to_string()) != restrictions);
+            let confinement = Confinement::of(restrictions.split('\t').next().unwrap_or_default());
+            let place = TrialPlace::Unit { site_settings, differs_from_daemon };
+            return TrialRun { trials, place, confinement, watch }.unless(result);
         }
     };
     let result = run_in_shell(trials, dir, options, on_line);
-    TrialRun { trials, place, confinement: Confinement::of(&confinement::own_label()), watch }.unless(result)
+    TrialRun { trials, place, confinement: Confinement::of(&confinement::label_of("self")), watch }.unless(result)
 }
 
 fn run_in_shell(
@@ -119,6 +130,17 @@ impl TrialRun {
             let position = findings.iter().position(|finding| finding["check"] == "trial").unwrap_or(findings.len());
             findings.insert(position, describe(&self.place, self.confinement.as_ref()));
         }
+        if let TrialPlace::Unit { site_settings, .. } = &self.place
+            && !site_settings.is_empty()
+        {
+            advise(
+                findings,
+                &format!(
+                    "try without the service's {}; `systemctl cat gpunion` shows their files",
+                    site_settings.join(", ")
+                ),
+            );
+        }
         if !self.watch.is_listening() && confinement::is_selinux_enforcing() == Some(true) {
             advise(findings, UNSEEN_DENIALS);
         } else if findings.iter().any(is_failed_trial) {
@@ -130,7 +152,22 @@ impl TrialRun {
 fn describe(place: &TrialPlace, confinement: Option<&Confinement>) -> Value {
     let mut finding = json!({ "check": CHECK, "advice": null });
     let mut found = match place {
-        TrialPlace::Unit => "the trials ran in a unit with the settings of gpunion.service".to_owned(),
+        TrialPlace::Unit { site_settings, differs_from_daemon } => {
+            let of_site = format!(
+                "jobs inherit its {}, and the trials use no home folder or file server",
+                site_settings.join(", ")
+            );
+            let warnings = [
+                differs_from_daemon.then(|| OTHER_RESTRICTIONS.to_owned()),
+                (!site_settings.is_empty()).then_some(of_site),
+                confinement.map(Confinement::warning),
+            ];
+            let warnings: Vec<String> = warnings.into_iter().flatten().collect();
+            if !warnings.is_empty() {
+                finding["warning"] = warnings.join(". Also, ").into();
+            }
+            "the trials ran in a unit with the settings of gpunion.service".to_owned()
+        }
         TrialPlace::Shell => "there is none for this folder, so the trials ran in this shell".to_owned(),
         TrialPlace::ShellWithoutUnit(why) => {
             finding["warning"] = format!("they may fail in the service, which was not tested: {why}").into();
@@ -143,9 +180,6 @@ fn describe(place: &TrialPlace, confinement: Option<&Confinement>) -> Value {
     };
     if let Some(confinement) = confinement {
         found += &format!(", confined by {confinement}");
-        if matches!(place, TrialPlace::Unit) {
-            finding["warning"] = confinement.warning().into();
-        }
     }
     finding["found"] = found.into();
     finding
@@ -180,10 +214,16 @@ mod tests {
     #[test]
     fn the_report_says_how_the_trials_ran() {
         // The place and the label → words of the finding, whether it warns, and whether it fails.
+        let unit = |settings: &[&str], differs_from_daemon| TrialPlace::Unit {
+            site_settings: settings.iter().map(|key| (*key).to_owned()).collect(),
+            differs_from_daemon,
+        };
         let rows = [
+            (unit(&[], true), "unconfined", "with the settings", true, false),
+            (unit(&["ProtectHome"], false), "unconfined", "with the settings", true, false),
             (TrialPlace::Shell, "", "there is none for this folder", false, false),
-            (TrialPlace::Unit, "unconfined", "with the settings of gpunion.service", false, false),
-            (TrialPlace::Unit, "system_u:system_r:init_t:s0", "confined by SELinux's domain init_t", true, false),
+            (unit(&[], false), "unconfined", "with the settings of gpunion.service", false, false),
+            (unit(&[], false), "system_u:system_r:init_t:s0", "confined by SELinux's domain init_t", true, false),
             (TrialPlace::Shell, "docker-default (enforce)", "shell, confined by AppArmor's profile", false, false),
             (TrialPlace::ShellWithoutUnit("why".into()), "", "ran in this shell", true, false),
             (TrialPlace::ShellAfterFailure("status 203".into()), "", "(status 203), so the trials ran", false, true),

@@ -1,12 +1,13 @@
 //! Runs trials in a transient unit that has the settings of the service, whether that is running or not.
 //!
 //! The unit starts the service's own program, because SELinux and AppArmor choose a process's confinement by that
-//! file. There, [`enter`] prints its label as the first line, and runs `gpund`.
+//! file. There, [`enter`] prints its restrictions as the first line, and runs `gpund`.
 //!
 //! The output goes through files that systemd opens. `systemd-run --pipe` would pass the shell's pipes through D-Bus,
 //! which a policy of SELinux may refuse.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, Permissions},
     io::{self, BufRead, BufReader, Write},
     os::{fd::AsFd, unix::fs::PermissionsExt},
@@ -18,7 +19,7 @@ use std::{
 use anyhow::{Context, anyhow, bail, ensure};
 use tempfile::TempDir;
 
-use super::{Trials, confinement::own_label};
+use super::{Trials, confinement::restrictions_of};
 use crate::{
     cluster::DEFAULT_DIR,
     machine::{daemon, service},
@@ -56,13 +57,19 @@ const LIFE_CYCLE_SETTINGS: [&str; 20] = [
     "Watchdog",
 ];
 
+/// The beginnings of the settings that the package has, and of those like them.
+const HARMLESS_SETTINGS: [&str; 4] = ["Delegate", "Environment", "Limit", "TasksMax"];
+
 pub(super) enum UnitOutcome {
     /// There was no unit, for this reason.
     NotMade(String),
     /// The unit ended, as the text says, before `gpun` reported.
     NotStarted(String),
     Ran {
-        label: String,
+        /// See [`restrictions_of`].
+        restrictions: String,
+        /// See [`ServiceSettings::added_by_site`].
+        site_settings: Vec<String>,
         result: anyhow::Result<()>,
     },
 }
@@ -96,6 +103,13 @@ impl ServiceSettings {
         }
         settings
     }
+
+    /// Returns the keys that the package does not set, and that may restrict jobs.
+    fn added_by_site(&self) -> Vec<String> {
+        let keys = self.properties.iter().filter_map(|property| Some(property.split_once('=')?.0));
+        let added = keys.filter(|key| !HARMLESS_SETTINGS.iter().any(|beginning| key.starts_with(beginning)));
+        BTreeSet::from_iter(added).into_iter().map(str::to_owned).collect()
+    }
 }
 
 /// Runs the trials in a unit, and passes each line that `gpund` prints to `on_line`.
@@ -108,12 +122,12 @@ pub(super) fn run(
         Ok(unit) => unit,
         Err(error) => return UnitOutcome::NotMade(format!("{error:#}")),
     };
-    let mut label = None;
+    let mut restrictions = None;
     let followed = unit.follow(trials, |line| {
-        if label.is_some() {
+        if restrictions.is_some() {
             return on_line(line);
         }
-        label = Some(line.to_owned());
+        restrictions = Some(line.to_owned());
         Ok(())
     });
     let end = match unit.systemd_run.wait_with_output() {
@@ -122,7 +136,7 @@ pub(super) fn run(
     };
     let errors = io::read_to_string(unit.errors).unwrap_or_default();
     let errors = errors.trim();
-    let Some(label) = label else {
+    let Some(restrictions) = restrictions else {
         // systemd-run passes the unit's status on, and says nothing unless it has failed itself.
         let refusal = String::from_utf8_lossy(&end.stderr);
         return match (refusal.trim(), errors) {
@@ -136,7 +150,7 @@ pub(super) fn run(
         "" => Err(anyhow!("it did not finish")),
         errors => Err(anyhow!("{errors}")),
     };
-    UnitOutcome::Ran { label, result }
+    UnitOutcome::Ran { restrictions, site_settings: unit.site_settings, result }
 }
 
 fn unit_name() -> String {
@@ -145,6 +159,7 @@ fn unit_name() -> String {
 
 struct TrialUnit {
     systemd_run: Child,
+    site_settings: Vec<String>,
     /// It is locked, which tells [`enter`] that somebody still waits for the trials.
     output: BufReader<File>,
     errors: File,
@@ -154,7 +169,9 @@ struct TrialUnit {
 
 impl TrialUnit {
     fn start(trials: Trials, options: &[String]) -> anyhow::Result<Self> {
-        let ServiceSettings { program, mut properties } = ServiceSettings::parse(&service::text()?);
+        let settings = ServiceSettings::parse(&service::text()?);
+        let site_settings = settings.added_by_site();
+        let ServiceSettings { program, mut properties } = settings;
         let gpun = std::env::current_exe().context("cannot find this program's executable")?;
         ensure!(
             fs::canonicalize(&program).is_ok_and(|path| path == gpun),
@@ -183,7 +200,7 @@ impl TrialUnit {
         command.args(["--", &program, ENTRY_COMMAND, trials.subcommand()]).args(options);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let systemd_run = command.spawn().context("cannot start systemd-run")?;
-        Ok(Self { systemd_run, output: BufReader::new(output), errors, folder: Some(folder) })
+        Ok(Self { systemd_run, site_settings, output: BufReader::new(output), errors, folder: Some(folder) })
     }
 
     /// Passes each line of the output to `on_line`, until the unit has ended.
@@ -222,7 +239,7 @@ fn run_gpund(args: &[String]) -> anyhow::Result<u8> {
         bail!("gpun {ENTRY_COMMAND} is internal: run `gpun doctor`");
     };
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    writeln!(output, "{}", own_label())?;
+    writeln!(output, "{}", restrictions_of("self"))?;
     let mut command = daemon::chore_command(subcommand, Path::new(DEFAULT_DIR))?;
     let mut gpund = command.args(options).spawn().context("cannot start gpund with the settings of gpunion.service")?;
     // The lock is free once `gpun doctor` has exited. `gpund` ends its trials when this process exits.
@@ -252,6 +269,10 @@ mod tests {
             "LimitMEMLOCK=infinity",
         ];
         assert_eq!(settings.properties, expected);
+        assert!(settings.added_by_site().is_empty());
+        let hardened =
+            ServiceSettings::parse(&format!("{UNIT}[Service]\nEnvironment=A=1\nProtectHome=yes\nRestart=no\n"));
+        assert_eq!(hardened.added_by_site(), ["ProtectHome"]);
     }
 
     #[test]
