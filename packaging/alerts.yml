@@ -32,6 +32,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The depot's disk is full. Run gpun workspace usage --all.
+      - alert: GpunionDepotStoreFailing
+        expr: gpunion_depot_store_failing == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: The depot's store cannot be used. Run gpun status as root.
       - alert: GpunionDepotCopyFailing
         expr: gpunion_depot_copy_failing == 1
         for: 10m

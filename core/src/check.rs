@@ -183,6 +183,7 @@ impl State {
         write_encoded(write, self.spent.iter());
         write_encoded(write, self.ledgers.iter());
         write_encoded(write, self.crontabs.iter());
+        write_encoded(write, self.depot_catalogs.iter());
         write(&encode(&*self.machines));
         write(&encode(&self.book.view("")));
         write_encoded(write, self.steps.values());

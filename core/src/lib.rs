@@ -74,7 +74,7 @@ pub mod training;
 mod values;
 
 // The folders group the files by subject. A module's path does not name its folder: it is `gpun_core::job`.
-use cluster::{access, primary};
+use cluster::{access, depot_store, primary};
 pub use cluster::{
     cpus, cuda, desired, desks, gpu, lending, logins, machine, node, partition, people, processor, reboot, reservation,
     settings, topology,

@@ -9,6 +9,7 @@ mod arrivals;
 mod audit;
 mod changes;
 mod departures;
+mod depot_store;
 mod desks;
 mod files;
 mod gpu_histories;
@@ -664,6 +665,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, desks::commands(&submit)),
         entry(5002, maps::commands()),
         entry(5002, audit::commands()),
+        entry(5002, depot_store::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -862,11 +864,8 @@ fn every_command_is_in_it() {
 fn used_by(command: &Command) -> Vec<String> {
     let text = format!("{command:#?}");
     let mut names = Vec::new();
-    for line in text.lines().map(str::trim) {
-        let is_unset = [": None,", ": false,", ": [],"].iter().any(|end| line.ends_with(end));
-        if is_unset {
-            continue;
-        }
+    let is_set = |line: &&str| ![": None,", ": false,", ": [],"].iter().any(|end| line.ends_with(end));
+    for line in text.lines().map(str::trim).filter(is_set) {
         let before_strings = line.split('"').next().unwrap_or_default();
         let words = before_strings.split([' ', '(', ',']).filter(|word| word.starts_with(char::is_alphabetic));
         names.extend(words.map(str::to_owned));

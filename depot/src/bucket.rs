@@ -1,10 +1,10 @@
-//! Opens a bucket of an S3 service, for the nodes' vault and for the depot's copy.
+//! Opens a bucket of an S3 service, for the nodes' vault and for the depot.
 
 use std::{collections::BTreeMap, error::Error as _, io, sync::Arc, time::Duration};
 
 use object_store::{
     ClientOptions, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
     prefix::PrefixStore,
 };
 
@@ -23,10 +23,23 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Checks the address `s3://BUCKET/PREFIX` and the options, which have the keys of `object_store`. The service is not
 /// contacted yet. `options_name` says in an error where the options are from.
 pub fn open(address: &str, options: &BTreeMap<String, String>, options_name: &str) -> io::Result<Arc<dyn ObjectStore>> {
+    Ok(Arc::new(open_signing(address, options, options_name)?))
+}
+
+pub(crate) fn install_tls_provider() {
     #[expect(deprecated, reason = "the other one needs cmake")]
     let provider = rustls::crypto::ring::default_provider();
     #[expect(clippy::let_underscore_must_use, reason = "this fails only if a provider is installed already")]
     let _ = provider.install_default();
+}
+
+/// Works like [`open`], for a caller that also presigns URLs.
+pub fn open_signing(
+    address: &str,
+    options: &BTreeMap<String, String>,
+    options_name: &str,
+) -> io::Result<PrefixStore<AmazonS3>> {
+    install_tls_provider();
     let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(OBJECT_TIMEOUT);
     let mut builder = AmazonS3Builder::new().with_client_options(client).with_retry(retry).with_url(address);
@@ -38,7 +51,7 @@ pub fn open(address: &str, options: &BTreeMap<String, String>, options_name: &st
     }
     let prefix = address.strip_prefix(S3_SCHEME).and_then(|rest| rest.split_once('/')).map_or("", |(_, prefix)| prefix);
     let bucket = builder.build().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, describe(&error)))?;
-    Ok(Arc::new(PrefixStore::new(bucket, prefix)))
+    Ok(PrefixStore::new(bucket, prefix))
 }
 
 /// Returns the text of an error with all its causes, because the last one says what to do.

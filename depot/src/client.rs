@@ -3,6 +3,7 @@
 //! The functions that return `io::Result` carry a [`DepotError`] inside the error, and `?` or `DepotError::from` takes it out.
 
 use std::{
+    collections::VecDeque,
     io::{self, BufReader, BufWriter, ErrorKind, Read, Write},
     os::unix::net::UnixStream,
     path::Path,
@@ -19,7 +20,7 @@ use gpun_proto::{
 };
 use prost::Message;
 
-use crate::{error::DepotError, list};
+use crate::{direct::StoreAccess, error::DepotError, list};
 
 /// How long the depot may be silent. It may be flushing a disk or asking a registry.
 const ANSWER_WAIT: Duration = Duration::from_secs(300);
@@ -57,6 +58,11 @@ pub type Each<'a> = dyn FnMut(usize, u64, &mut dyn Read) -> io::Result<()> + 'a;
 pub struct Depot {
     reader: BufReader<DepotSocket>,
     writer: BufWriter<DepotSocket>,
+    pub(crate) store: StoreAccess,
+    /// How many answers to [`Depot::begin_settling`] have yet to be read.
+    unread_settles: usize,
+    /// Those that had to be read before their turn.
+    early_settles: VecDeque<DepotAnswer>,
 }
 
 /// A socket that reports each failure, and its end, as [`DepotError::Unavailable`].
@@ -187,7 +193,8 @@ impl Depot {
         stream.set_write_timeout(Some(HANG_CHECK_INTERVAL))?;
         let writer =
             BufWriter::with_capacity(BUFFER, DepotSocket { stream: stream.try_clone()?, watch: watch.clone() });
-        Ok(Self { reader: BufReader::with_capacity(BUFFER, DepotSocket { stream, watch }), writer })
+        let reader = BufReader::with_capacity(BUFFER, DepotSocket { stream, watch });
+        Ok(Self { reader, writer, store: StoreAccess::default(), unread_settles: 0, early_settles: VecDeque::new() })
     }
 
     /// Connects as the node that runs this attempt of a job, or with attempt 0 as the job's user.
@@ -195,14 +202,19 @@ impl Depot {
         Self::connect(socket)?.open_job(job_id, attempt)
     }
 
-    /// Works like [`Depot::for_job`], for a connection of this class where the machine offers it.
+    /// Works like [`Depot::for_job`] for a node, which [uses the depot's store by itself](crate::direct).
+    pub fn for_node(socket: &Path, job_id: u32, attempt: u32) -> io::Result<Self> {
+        Self::for_checkpoint(socket, job_id, attempt, TrafficClass::Normal)
+    }
+
+    /// Works like [`Depot::for_node`], for a connection of this class where the machine offers it.
     pub fn for_checkpoint(socket: &Path, job_id: u32, attempt: u32, class: TrafficClass) -> io::Result<Self> {
         if class == TrafficClass::Background
             && let Ok(depot) = Self::connect(&background_socket(socket))
         {
-            return depot.open_job(job_id, attempt);
+            return depot.with_store_access(class).open_job(job_id, attempt);
         }
-        Self::for_job(socket, job_id, attempt)
+        Self::connect(socket)?.with_store_access(class).open_job(job_id, attempt)
     }
 
     fn open_job(mut self, job_id: u32, attempt: u32) -> io::Result<Self> {
@@ -217,7 +229,7 @@ impl Depot {
 
     /// Like [`Depot::ask`], for a request that is followed by bytes.
     pub fn ask_with(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<DepotAnswer> {
-        let sent = self.send_request(ask, bytes);
+        let sent = self.write_file(ask, bytes.len() as u64, bytes).and_then(|()| self.writer.flush());
         // A daemon that turns the connection away says why before it closes, so its answer counts more than the failed write.
         let answer = self.read_answer()?;
         sent?;
@@ -230,7 +242,7 @@ impl Depot {
         decode(&self.body(&answer, list::BYTES_MAX)?)
     }
 
-    fn write_request(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write_request(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<()> {
         self.writer.write_all(&frame(&DepotAsk { ask: Some(ask) }))?;
         self.writer.write_all(bytes)
     }
@@ -241,11 +253,24 @@ impl Depot {
     }
 
     pub(crate) fn read_answer(&mut self) -> io::Result<DepotAnswer> {
+        accepted(self.read_answer_or_refusal()?)
+    }
+
+    /// An error is the connection's.
+    fn read_answer_or_refusal(&mut self) -> io::Result<DepotAnswer> {
         let answer: DepotAnswer = read_frame(&mut self.reader)?;
-        match DepotError::of_answer(&answer) {
-            Some(error) => Err(error.into()),
-            None => Ok(answer),
+        self.store.is_offered = answer.has_store;
+        Ok(answer)
+    }
+
+    /// Like [`Depot::ask`] while files are being settled. A refusal is no error.
+    pub(crate) fn ask_between_files(&mut self, ask: Ask) -> io::Result<DepotAnswer> {
+        self.send_request(ask, &[])?;
+        for _ in 0..std::mem::take(&mut self.unread_settles) {
+            let settled = self.read_answer_or_refusal()?;
+            self.early_settles.push_back(settled);
         }
+        self.read_answer_or_refusal()
     }
 
     /// Reads the bytes that follow an answer, unless they are more than `longest`.
@@ -272,8 +297,11 @@ impl Depot {
     }
 
     pub(crate) fn write_file(&mut self, ask: Ask, size: u64, contents: impl Read) -> io::Result<()> {
-        self.write_request(ask, &[])?;
-        if io::copy(&mut contents.take(size), &mut self.writer)? < size {
+        let mut contents = contents.take(size);
+        let unstored = self.store_parts(&ask, &mut contents)?;
+        self.write_request(ask, &unstored)?;
+        io::copy(&mut contents, &mut self.writer)?;
+        if contents.limit() > 0 {
             return Err(io::Error::new(ErrorKind::UnexpectedEof, "it changed while it was being sent"));
         }
         Ok(())
@@ -287,12 +315,28 @@ impl Depot {
 
     /// Does the first half of [`Depot::settle`]. Files may be sent until [`Depot::end_settling`] does the second.
     pub(crate) fn begin_settling(&mut self) -> io::Result<()> {
+        self.unread_settles += 1;
         self.send_request(Ask::Settle(DepotNothing {}), &[])
     }
 
     pub(crate) fn end_settling(&mut self) -> io::Result<Vec<Digest>> {
-        Ok(names(&self.read_answer()?.names).collect())
+        let answer = if let Some(early) = self.early_settles.pop_front() {
+            early
+        } else {
+            self.unread_settles = self.unread_settles.saturating_sub(1);
+            self.read_answer_or_refusal()?
+        };
+        Ok(names(&accepted(answer)?.names).collect())
     }
+
+    /// Returns the bytes that follow the answers.
+    pub(crate) fn bodies(&mut self) -> &mut impl Read {
+        &mut self.reader
+    }
+}
+
+fn accepted(answer: DepotAnswer) -> io::Result<DepotAnswer> {
+    DepotError::of_answer(&answer).map_or(Ok(answer), |refusal| Err(refusal.into()))
 }
 
 /// Reads `size` bytes into memory, unless they are more than `longest`.
@@ -308,6 +352,9 @@ pub(crate) fn read_whole(from: &mut dyn Read, size: u64, longest: u64) -> io::Re
 impl Source for Depot {
     /// After an error the caller must open a new connection.
     fn get(&mut self, names: &[Digest], each: &mut Each<'_>) -> io::Result<()> {
+        if self.uses_store() {
+            return self.get_with_links(names, each);
+        }
         let mut index = 0;
         for batch in names.chunks(NAMES_MAX) {
             self.send_request(Ask::Get(batch.iter().flat_map(|name| name.0).collect()), &[])?;

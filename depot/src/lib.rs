@@ -31,6 +31,7 @@ pub mod bucket;
 pub mod bulk;
 pub mod client;
 pub mod data;
+pub mod direct;
 pub mod error;
 mod folder;
 mod former;

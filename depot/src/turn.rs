@@ -92,7 +92,7 @@ impl TurnRequest {
 
     /// Connects to the depot for the job and the attempt of this request.
     pub fn connect(&self) -> io::Result<Depot> {
-        Depot::for_job(&self.socket, self.ticket.job_id, self.ticket.attempt)
+        Depot::for_node(&self.socket, self.ticket.job_id, self.ticket.attempt)
     }
 
     /// Enters a transfer of this size into the queue.

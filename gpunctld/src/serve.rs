@@ -133,7 +133,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     file::replace_unsynced(&dir.join(PID_FILE), format!("{}\n", std::process::id()).as_bytes(), 0o644)?;
     let mut tasks = JoinSet::new();
     tasks.spawn(listeners.clone().accept_machines(link_listener));
-    depot.start_copying().context("cannot start the threads for the depot's copy")?;
+    depot.start().context("cannot start the depot's threads")?;
     tasks.spawn(update_depot(depot.clone(), leadership.config.clone()));
     tasks.spawn(depot.run());
     tasks.spawn(crate::audit::journal::run(leadership.store.clone(), started));
@@ -151,7 +151,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
 }
 
 /// Passes each change of the settings to the depot.
-async fn update_depot(depot: Arc<gpun_depot_server::Depot>, config: Arc<LiveConfig>) {
+async fn update_depot(depot: Arc<gpun_depot_server::DepotHost>, config: Arc<LiveConfig>) {
     loop {
         let current = config.current();
         depot.set_settings(current.depot.clone());

@@ -4,6 +4,7 @@
 
 mod cluster;
 pub mod disk;
+pub mod garage;
 mod namespaces;
 pub mod processes;
 pub mod shell;

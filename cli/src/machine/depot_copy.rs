@@ -1,4 +1,4 @@
-//! Asks the depot about its disk and its copy, for `gpun status`, for backups, and before a controller is removed.
+//! Asks the depot about its disk, its store and its copy, for `gpun status`, for backups, and before a controller is removed.
 
 use std::{path::Path, sync::mpsc, thread, time::Duration};
 
@@ -7,7 +7,7 @@ use gpun_compat::text::{printable::printable, time};
 use gpun_depot::{client::Depot, error::DepotError, size};
 use gpun_proto::{
     DEPOT_SOCKET,
-    pb::{DepotCopyState, DepotDisk, DepotNothing, depot_ask::Ask},
+    pb::{DepotCopyState, DepotDisk, DepotNothing, DepotStoreState, depot_ask::Ask},
 };
 use serde_json::{Value, json};
 
@@ -32,12 +32,12 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
     answer.recv_timeout(ANSWER_WAIT).map_err(|_| DepotError::Unavailable("the depot does not answer".to_owned()))?
 }
 
-/// Returns the state of the depot's copy, or `None` if it has none or does not say.
-pub(crate) fn state(dir: &Path) -> Option<DepotCopyState> {
-    primary_state(dir).ok().filter(|state| !state.location.is_empty())
+/// Says what protects the depot's files. Returns `None` if nothing does, or the depot does not say.
+pub(crate) fn protection(dir: &Path) -> Option<String> {
+    let state = primary_state(dir).ok()?;
+    state.store.as_ref().map(describe_store).or_else(|| (!state.location.is_empty()).then(|| describe(&state)))
 }
 
-/// Like [`state`], but also for a depot without a copy.
 pub(crate) fn primary_state(dir: &Path) -> Result<DepotCopyState, DepotError> {
     ask(dir, Ask::CopyState(DepotNothing {}))
 }
@@ -72,6 +72,40 @@ pub(crate) fn describe(state: &DepotCopyState) -> String {
         text = format!("{text}, and cannot be updated: {}", state.problem);
     }
     printable(&text).to_string()
+}
+
+/// Says where the depot's files are, or how far their move is.
+pub(crate) fn describe_store(store: &DepotStoreState) -> String {
+    let location = &store.location;
+    let text = match (store.is_moving, store.problem.as_str()) {
+        (false, "") => format!("its files are in {location}"),
+        (true, "") => format!("its folder is being copied into {location}, {} so far", size(store.moved_bytes)),
+        (false, why) => format!("sealed jobs and their results wait, because {location} cannot be used: {why}"),
+        (true, why) => format!("it stays in its folder, because {location} cannot be used: {why}"),
+    };
+    printable(&text).to_string()
+}
+
+pub(crate) fn store_json(controller: u64, store: &DepotStoreState) -> Value {
+    json!({
+        "controller": controller,
+        "store": store.location,
+        "is_moving": store.is_moving,
+        "moved_bytes": store.moved_bytes,
+        "problem": (!store.problem.is_empty()).then_some(&store.problem),
+    })
+}
+
+/// Returns why the depot takes and gives no files at present, if it says so.
+pub(crate) fn outage(dir: &Path) -> Option<String> {
+    match primary_state(dir) {
+        Ok(state) => state
+            .store
+            .filter(|store| !store.is_moving && !store.problem.is_empty())
+            .map(|store| printable(&format!("its store {} cannot be used", store.location)).to_string()),
+        Err(DepotError::Unavailable(why)) => Some(why),
+        Err(_) => None,
+    }
 }
 
 pub(crate) fn json(state: &DepotCopyState) -> Value {

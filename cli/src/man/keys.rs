@@ -175,11 +175,20 @@ const MAIL: &[Key] = &[
 ];
 
 const DEPOT: &[Key] = &[
+    ("folder", "path", "depot in the cluster's folder", "Where the depot is, unless store is set."),
     (
-        "folder",
+        "store",
+        "path or s3://BUCKET/PREFIX",
+        "none",
+        "The bucket, or the folder that all controllers share, into which the depot moves. The leader then serves it. \
+         Give all controllers of a cluster the same, and no other cluster.",
+    ),
+    (
+        "store_options_file",
         "path",
-        "depot in the cluster's folder",
-        "Where the depot is stored. With several controllers, set copy, or choose a folder that they all share.",
+        "none: a bucket requires it",
+        "A file for root alone, with lines such as endpoint = \"URL\", access_key_id and secret_access_key. Its keys \
+         are those of vault_options in gpund.toml.",
     ),
     (
         "copy",
@@ -188,13 +197,7 @@ const DEPOT: &[Key] = &[
         "Where a copy of the depot is kept, from which a lost depot is filled again. With it, another controller takes \
          the depot over after node_down_s. Give all controllers of a cluster the same, and no other cluster.",
     ),
-    (
-        "copy_options_file",
-        "path",
-        "none: a bucket requires it",
-        "A file for root alone, with lines such as endpoint = \"URL\", access_key_id and secret_access_key. Its keys \
-         are those of vault_options in gpund.toml.",
-    ),
+    ("copy_options_file", "path", "none: a bucket requires it", "Like store_options_file, for the copy."),
     (
         "registries",
         "list of hosts",
@@ -634,7 +637,7 @@ fn gpunion() -> Page {
          The file on any controller's machine then sets the whole cluster, unless it lacks a change that was made on \
          another machine.\n\nThese keys stay with their machine: rest_jwt_key, socket and create of [login], program \
          of [mail], an smtp that holds a login, and logins of [depot]. So do these, which need a restart: [[node]]; \
-         folder, copy and copy_options_file of [depot]; and the other keys of [controller], except rest_url, \
+         folder, store, copy and their options files of [depot]; and the other keys of [controller], except rest_url, \
          rest_slurm_user and rest_token_max_s.\n\nSizes are strings such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \
          \"H:M:S\", or \"D-H:M:S\", or \"infinite\".\n\n`gpun import` creates such a file from a slurm.conf.",
     );

@@ -140,6 +140,9 @@ pub fn act(state: &State, act: &Act) -> Vec<Action> {
         Act::Depot(DepotEvent::Keeper(primary)) => {
             Action::new("take depot over", format!("controller {}", primary.controller))
         }
+        Act::Depot(DepotEvent::ClaimStore(claim)) if claim.previous_term == 0 && state.store_claim().is_none() => {
+            Action::new("move depot into store", format!("controller {}", claim.controller))
+        }
         Act::Depot(_) => return Vec::new(),
         Act::Account(changes) => return changes.iter().filter_map(accounting).collect(),
         Act::Bar { name, .. } => on_name("bar user", name),

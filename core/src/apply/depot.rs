@@ -5,7 +5,7 @@ use crate::{
     Digest, JobId, Refusal, State, TimeMs,
     advice::way_to_seal,
     checkpoint::WHY_MAX,
-    depot::{DataFolder, DepotEvent, Undelivered},
+    depot::{DataFolder, DepotEvent, StoreClaim, Undelivered},
     handover::HandoverStep,
     history,
     job::{EndCause, EndOrder, Job, JobState, Reason},
@@ -18,7 +18,7 @@ use crate::{
 const DECLINE_MAX_CHARS: usize = 120;
 
 impl Applier<'_> {
-    /// Applies news from the depot, and returns how many jobs changed. News that is repeated or late changes nothing.
+    /// Applies news from the depot, and returns how many records changed. News that is repeated or late changes nothing.
     pub(super) fn apply_depot_news(&mut self, news: &DepotEvent) -> u32 {
         let now = self.now;
         match news {
@@ -52,8 +52,25 @@ impl Applier<'_> {
                 }
                 0
             }
+            DepotEvent::ClaimStore(claim) if claim.holds_after(self.state.meta.store_claim) => {
+                self.state.meta.store_claim = Some(*claim);
+                1
+            }
+            DepotEvent::Commit(owner, manifest) if self.state.accepts_commit(*owner, *manifest) => {
+                self.state.depot_catalogs.insert(*owner, *manifest);
+                self.dirty.depot_catalogs.insert(*owner);
+                1
+            }
+            DepotEvent::ClaimStore(_) | DepotEvent::Commit(..) => 0,
             DepotEvent::Handover(id, step) => self.advance_handover(*id, step),
             DepotEvent::Failed(id, why) => self.fail_for_depot(*id, why),
+        }
+    }
+
+    /// Notes that the state is that of a backup, so that the depot's store may have later commits.
+    pub(super) fn begin_store_epoch(&mut self) {
+        if let Some(claim) = &mut self.state.meta.store_claim {
+            *claim = StoreClaim::after(Some(*claim), claim.controller, claim.cluster, self.now).in_new_epoch();
         }
     }
 

@@ -31,6 +31,7 @@ pub(super) struct DirtyRecords {
     pub(super) spent: BTreeSet<Payer>,
     pub(super) ledgers: BTreeSet<UsageGroup>,
     pub(super) crontabs: BTreeSet<u32>,
+    pub(super) depot_catalogs: BTreeSet<crate::depot::CatalogOwner>,
 }
 
 impl DirtyRecords {
@@ -63,6 +64,9 @@ impl DirtyRecords {
         }
         for uid in self.crontabs {
             put_or_delete(mirror, Table::Crontab, &uid.to_be_bytes(), state.crontabs.get(&uid));
+        }
+        for owner in self.depot_catalogs {
+            put_or_delete(mirror, Table::DepotCatalog, &encode(&owner), state.depot_catalogs.get(&owner));
         }
         for id in self.jobs {
             put_or_delete(mirror, Table::Job, &id.key(), state.jobs.get(&id));

@@ -215,7 +215,10 @@ impl Applier<'_> {
             }
             Command::SetCrontab(table) => Ok(self.set_crontab(&table)),
             Command::RefreshCrontab { user, zone } => Ok(done(self.refresh_crontab(*user, zone))),
-            Command::SkipJobNumbers { count } => Ok(done(self.skip_job_numbers(count))),
+            Command::SkipJobNumbers { count } => {
+                self.begin_store_epoch();
+                Ok(done(self.skip_job_numbers(count)))
+            }
             Command::CompareReplicas => Ok(done(0)),
             Command::HoldBrokenJob { job, fault } => Ok(done(self.hold_broken_job(job, &fault))),
             Command::SetUserId { name, uid } => {

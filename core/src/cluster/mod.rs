@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub mod cpus;
 pub mod cuda;
+pub(crate) mod depot_store;
 pub mod desired;
 pub mod desks;
 pub mod gpu;

@@ -784,7 +784,8 @@ pub enum Command {
         #[n(0)]
         number: u64,
     },
-    /// Skips job ids after a restore from a backup, because jobs that the backup does not know have had them.
+    /// Skips job ids after a restore from a backup, because jobs that the backup does not know have had them. It
+    /// also begins a new [`crate::depot::StoreClaim::epoch`].
     #[n(46)]
     SkipJobNumbers {
         /// The most ids to skip.

@@ -144,7 +144,11 @@ impl Command {
                 return Err(Refusal::Upgrading);
             }
             Self::Submit(submit) if submit.spec.desk.is_some() => return Err(Refusal::Upgrading),
-            Self::Audit(_) | Self::ForgetAudit(_) => return Err(Refusal::Upgrading),
+            Self::Audit(_)
+            | Self::ForgetAudit(_)
+            | Self::Act { act: Act::Depot(DepotEvent::ClaimStore(_) | DepotEvent::Commit(..)), .. } => {
+                return Err(Refusal::Upgrading);
+            }
             Self::RegisterNode { inventory, .. } => {
                 inventory.disks = None;
                 inventory.processor_name.clear();

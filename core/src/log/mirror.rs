@@ -81,11 +81,13 @@ pub enum Table {
     AuditByPerson = 39,
     /// Each [`crate::audit::NodeEvent`] that has ended.
     NodeEvent = 40,
+    /// The latest commit of each of the depot's catalogs, by the encoded [`crate::depot::CatalogOwner`].
+    DepotCatalog = 41,
 }
 
 impl Table {
     /// The tables from which a [`crate::State`] is loaded. Blobs and the history stay on disk.
-    pub const LOADED: [Self; 19] = [
+    pub const LOADED: [Self; 20] = [
         Self::Meta,
         Self::Settings,
         Self::Job,
@@ -105,6 +107,7 @@ impl Table {
         Self::Spent,
         Self::Ledger,
         Self::Crontab,
+        Self::DepotCatalog,
     ];
 }
 
@@ -162,6 +165,8 @@ pub struct Meta {
     pub long_stays_since: Option<TimeMs>,
     #[n(12)]
     pub last_audit_number: Option<u64>,
+    #[n(13)]
+    pub store_claim: Option<crate::depot::StoreClaim>,
 }
 
 /// The job that a request id created, so that a repeated submission returns the same one.

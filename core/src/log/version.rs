@@ -249,6 +249,9 @@ pub(crate) const MAP_PROGRESS: u16 = LOCAL_FOLDERS;
 /// The log has an audit trail, and the events of nodes are stored. See [`crate::audit`].
 pub const AUDIT: u16 = LOCAL_FOLDERS;
 
+/// The depot can be in an object store. See [`crate::depot::StoreClaim`].
+pub const DEPOT_STORE: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -13,6 +13,7 @@ use crate::{
     spec::JobSpec,
 };
 
+pub use crate::depot_store::{CatalogOwner, ManifestName, StoreClaim};
 #[doc(hidden)]
 pub use crate::former::depot::*;
 pub use crate::primary::DepotPrimary;
@@ -119,6 +120,12 @@ pub enum DepotEvent {
     /// The search for another machine to deliver a job's files has advanced.
     #[n(10)]
     Handover(#[n(0)] JobId, #[n(1)] HandoverStep),
+    /// A controller serves the depot from its object store. The outcome counts 1 if the claim holds.
+    #[n(11)]
+    ClaimStore(#[n(0)] StoreClaim),
+    /// The store has a catalog's next manifest, and all that it names. The outcome counts 1 if that is committed.
+    #[n(12)]
+    Commit(#[n(0)] CatalogOwner, #[n(1)] ManifestName),
 }
 
 impl JobSpec {

@@ -69,6 +69,9 @@ impl State {
             Table::Crontab => {
                 self.crontabs.insert(u32::from_be_bytes(fixed_key(key)?), decode(value)?);
             }
+            Table::DepotCatalog => {
+                self.depot_catalogs.insert(decode(key)?, decode(value)?);
+            }
             Table::Step => {
                 self.steps.insert(step::from_key(key).ok_or_else(wrong_key_length)?, decode(value)?);
             }

@@ -75,6 +75,7 @@ pub struct State {
     pub(crate) ledgers: OrdMap<UsageGroup, Shared<Ledger>>,
     /// The tables of recurring jobs, by their user's id.
     pub(crate) crontabs: OrdMap<u32, Shared<crate::cron::Crontab>>,
+    pub(crate) depot_catalogs: OrdMap<crate::depot::CatalogOwner, crate::depot::ManifestName>,
     pub(crate) derived: Derived,
 }
 

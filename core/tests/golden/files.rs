@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// All recorded logs, the newest last.
-pub const FILES: [&str; 47] = [
+pub const FILES: [&str; 48] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -51,6 +51,7 @@ pub const FILES: [&str; 47] = [
     "entries_v45",
     "entries_v46",
     "entries_v47",
+    "entries_v48",
 ];
 
 pub fn golden(name: &str) -> PathBuf {

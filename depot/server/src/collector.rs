@@ -11,14 +11,14 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashSet},
-    fs, io,
+    io,
     path::Path,
     time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{KEPT_FOR, data::hashes, error::DepotError};
-use gpun_host::{file::ignore_not_found, log::Discard as _};
+use gpun_host::log::Discard as _;
 
 use super::{
     Depot,
@@ -27,7 +27,7 @@ use super::{
     quota::StateKind,
     returned,
     stoppages::Collector,
-    store::{SUBMISSION_WAIT, UNUSED, YOUNG, age, name_of, read_folder, read_list_name, visit_whole_list},
+    store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, name_of},
 };
 use crate::clock_now;
 
@@ -131,8 +131,10 @@ impl Depot {
     }
 
     pub(super) fn remove_interrupted_writes(&self) -> io::Result<()> {
-        let removed = read_folder(&self.store.unfinished())
-            .and_then(|paths| paths.iter().filter(|path| age(path) > YOUNG).try_for_each(|path| remove_file(path)));
+        let files = &self.store.files;
+        let removed = files.read_folder(&self.store.unfinished()).and_then(|paths| {
+            paths.iter().filter(|path| files.age(path) > YOUNG).try_for_each(|path| files.remove(path))
+        });
         self.store.stoppages.note(Collector::InterruptedWrites, removed)
     }
 
@@ -152,7 +154,7 @@ impl Depot {
     pub(super) fn quota_room_beside(&self, uid: u32, wanted: u64, reserved: u64) -> u64 {
         let quota = &self.store.quota;
         if quota.used(uid).is_none() {
-            quota.count(uid, &self.store.user(uid));
+            self.store.count_quota(uid);
         }
         let with_reserve = wanted.saturating_add(reserved);
         if !quota.has_room(uid, with_reserve) && quota.begin_recount(uid) {
@@ -221,43 +223,45 @@ impl Depot {
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
         let removed = self.remove_unneeded(uid, jobs, sweep);
-        self.store.quota.count(uid, &self.store.user(uid));
-        self.store.stoppages.note(Collector::User(uid), removed)
+        self.store.count_quota(uid);
+        Ok(self.store.stoppages.note(Collector::User(uid), removed.map_err(io::Error::from))?)
     }
 
     fn remove_unneeded(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
         let folder = self.store.user(uid);
+        let files = &self.store.files;
         let mut lists = self.sweep_jobs(uid, jobs, sweep)?;
-        for latest in read_folder(&folder.join("latest"))? {
-            if age(&latest) > sweep.keeps_latest_for() {
-                remove_file(&latest)?;
-            } else if let Some((list, _)) = read_list_name(&latest)? {
+        for latest in files.read_folder(&folder.join("latest"))? {
+            if files.age(&latest) > sweep.keeps_latest_for() {
+                files.remove(&latest)?;
+            } else if let Some((list, _)) = self.store.read_list_name(&latest)? {
                 lists.insert(list);
             }
         }
-        for pin in read_folder(&folder.join("pins"))? {
-            if age(&pin) > sweep.keeps_pins_for()
-                || (sweep.depth != SweepDepth::Routine && has_served(&pin, jobs, sweep))
+        for pin in files.read_folder(&folder.join("pins"))? {
+            if files.age(&pin) > sweep.keeps_pins_for()
+                || (sweep.depth != SweepDepth::Routine && has_served(&pin, files.age(&pin), jobs, sweep))
             {
-                remove_file(&pin)?;
+                files.remove(&pin)?;
             } else {
                 lists.extend(name_of(&pin));
             }
         }
-        let mut sent_files = read_folder(&folder.join("files"))?;
-        sent_files.extend(read_folder(&folder.join("partial"))?);
+        let mut sent_files = files.read_folder(&folder.join("files"))?;
+        sent_files.extend(files.read_folder(&folder.join("partial"))?);
         // A user's lists may name any number of contents that do not exist, so only the stored ones are held in memory.
         let mut unnamed: HashSet<Digest> = sent_files.iter().filter_map(|file| name_of(file)).collect();
         self.sweep_data(uid, jobs, sweep, &mut lists, &mut unnamed)?;
         for list in lists {
             unnamed.remove(&list);
-            visit_whole_list(&self.store.file(uid, list), |content| {
+            self.store.visit_whole_list(&self.store.file(uid, list), |content| {
                 unnamed.remove(&content);
             })?;
         }
         for file in sent_files {
-            if name_of(&file).is_none_or(|name| unnamed.contains(&name)) && age(&file) > sweep.keeps_unnamed_for() {
-                remove_file(&file)?;
+            if name_of(&file).is_none_or(|name| unnamed.contains(&name)) && files.age(&file) > sweep.keeps_unnamed_for()
+            {
+                files.remove(&file)?;
             }
         }
         Ok(returned::remove_unused(&self.store, uid)?)
@@ -336,7 +340,7 @@ impl Depot {
         let resumed: BTreeSet<_> =
             jobs.iter().filter_map(|job| job.spec.resume.as_ref()).map(|resume| resume.job).collect();
         for key in stored.into_iter().filter(|key| !resumed.contains(&key.id)) {
-            let swept = self.jobs.with(key, sweep_forgotten_job);
+            let swept = self.jobs.with(key, |files| sweep_forgotten_job(&self.store, files));
             result = result.and(swept.map(|base| lists.extend(base)));
         }
         result.map(|()| lists)
@@ -345,11 +349,6 @@ impl Depot {
 
 pub(super) fn sealed_jobs_of(state: &State, uid: u32) -> Vec<&Job> {
     state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed()).map(|job| &**job).collect()
-}
-
-fn remove_file(path: &Path) -> io::Result<()> {
-    ignore_not_found(fs::remove_file(path))
-        .map_err(|error| io::Error::new(error.kind(), format!("cannot remove {}: {error}", path.display())))
 }
 
 pub(super) fn may_read_data(job: &Job) -> bool {
@@ -379,8 +378,8 @@ pub(super) fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> 
 }
 
 /// Returns true if the workspace that a pin has kept for a submission has been submitted, and its job has ended.
-fn has_served(pin: &Path, jobs: &[&Job], sweep: Sweep) -> bool {
-    let (list, pinned_ago) = (name_of(pin), age(pin));
+fn has_served(pin: &Path, pinned_ago: Duration, jobs: &[&Job], sweep: Sweep) -> bool {
+    let list = name_of(pin);
     let mut with_list = jobs.iter().filter(|job| job.spec.workspace.as_ref().is_some_and(|sent| sent.list == list));
     pinned_ago > sweep.upload_age() && with_list.any(|job| !may_read_data(job) && was_submitted_within(job, pinned_ago))
 }
@@ -391,9 +390,9 @@ fn was_submitted_within(job: &Job, time: Duration) -> bool {
 
 /// Removes the folder of a job that is not in the state, unless it must be kept. Returns the user's list that the job
 /// still needs.
-fn sweep_forgotten_job(files: &mut JobFiles) -> Result<Option<Digest>, DepotError> {
+fn sweep_forgotten_job(store: &BlobStore, files: &mut JobFiles) -> Result<Option<Digest>, DepotError> {
     // A young folder's job may be newer than the state, or this member may still be catching up.
-    if age(&files.folder) <= YOUNG {
+    if store.files.age(&files.folder) <= YOUNG {
         return needed_base(files);
     }
     if files.record_age() < KEPT_FOR {

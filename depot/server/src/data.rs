@@ -11,11 +11,10 @@
 //! contents, so an unchanged folder needs no check of each. [`BlobStore::user_lock`] makes that hold during a sweep.
 
 use std::{
-    fs::{self, File},
     io::{self, Read},
-    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    sync::Arc,
+    time::Duration,
 };
 
 use gpun_core::Digest;
@@ -28,43 +27,49 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
-use gpun_host::file::{self, ignore_not_found};
 use gpun_proto::pb::{DepotContent, FileList};
 
-use super::store::{BlobStore, age, copy_and_hash, in_folder, read_folder, read_if_present, read_list_name, touch};
+use super::{
+    files::{if_found, read_if_present},
+    store::{BlobStore, copy_and_hash},
+};
 
 /// The depot's record of one of a user's data folders.
-pub struct DataRecord(PathBuf);
+pub struct DataRecord {
+    store: Arc<BlobStore>,
+    folder: PathBuf,
+}
 
 impl DataRecord {
-    pub fn of(store: &BlobStore, uid: u32, folder: &[u8]) -> Self {
-        Self(store.user(uid).join(format!("data/{}", blake3::hash(folder))))
+    pub fn of(store: &Arc<BlobStore>, uid: u32, folder: &[u8]) -> Self {
+        Self { store: store.clone(), folder: store.user(uid).join(format!("data/{}", blake3::hash(folder))) }
     }
 
-    pub fn all(store: &BlobStore, uid: u32) -> io::Result<Vec<Self>> {
-        Ok(read_folder(&store.user(uid).join("data"))?.into_iter().map(Self).collect())
+    pub fn all(store: &Arc<BlobStore>, uid: u32) -> io::Result<Vec<Self>> {
+        let folders = store.files.read_folder(&store.user(uid).join("data"))?;
+        Ok(folders.into_iter().map(|folder| Self { store: store.clone(), folder }).collect())
     }
 
     fn latest_path(&self) -> PathBuf {
-        self.0.join("latest")
+        self.folder.join("latest")
     }
 
     fn hashes_path(&self) -> PathBuf {
-        self.0.join("hashes")
+        self.folder.join("hashes")
     }
 
     pub fn exists(&self) -> bool {
-        self.0.exists()
+        self.store.files.exists(&self.folder)
     }
 
     /// Returns the folder's list, if the last upload has reached its end.
     pub fn list(&self) -> io::Result<Option<Digest>> {
-        Ok(read_list_name(&self.latest_path())?.map(|(list, _)| list))
+        Ok(self.store.read_list_name(&self.latest_path())?.map(|(list, _)| list))
     }
 
     /// Returns the folder's list if it was made from a scan with this fingerprint.
     pub fn list_with(&self, fingerprint: &[u8]) -> Option<Digest> {
-        let latest = read_list_name(&self.latest_path());
+        let latest = self.store.read_list_name(&self.latest_path());
         let latest =
             latest.inspect_err(|error| tracing::warn!(%error, "cannot use a data folder's record; replacing it"));
         let (list, recorded) = latest.ok()??;
@@ -82,33 +87,32 @@ impl DataRecord {
         let recorded = self.hashes();
         let useful = hashes::compact(&recorded, list);
         if useful.len() < recorded.len() {
-            file::replace_unsynced(&self.hashes_path(), &useful, 0o600)?;
+            self.store.files.write(&self.hashes_path(), &useful)?;
         }
         Ok(())
     }
 
     fn write_latest(&self, bytes: &[u8]) -> io::Result<()> {
-        let path = self.latest_path();
-        in_folder(&path, || file::replace_unsynced(&path, bytes, 0o600))
+        self.store.files.write(&self.latest_path(), bytes)
     }
 
     /// Notes that the unchanged folder is about to be submitted again.
     pub fn mark_sent(&self) -> io::Result<()> {
-        touch(&self.latest_path())?;
+        self.store.files.touch(&self.latest_path())?;
         self.mark_used()
     }
 
     pub fn mark_used(&self) -> io::Result<()> {
-        touch(&self.0)
+        self.store.files.touch(&self.folder)
     }
 
     /// Returns how long ago an upload of the folder began or ended.
     pub fn sent_ago(&self) -> Duration {
-        age(&self.latest_path())
+        self.store.files.age(&self.latest_path())
     }
 
     pub fn unused_for(&self) -> Duration {
-        age(&self.0)
+        self.store.files.age(&self.folder)
     }
 
     /// Returns the hashes. If they cannot be read, the next upload only reads its files again.
@@ -119,31 +123,25 @@ impl DataRecord {
     }
 
     pub(crate) fn read_hashes(&self) -> io::Result<Vec<u8>> {
-        Ok(read_if_present(&self.hashes_path(), fs::read)?.unwrap_or_default())
+        Ok(read_if_present(&self.hashes_path(), |path| self.store.files.read(path))?.unwrap_or_default())
     }
 
     /// Appends hashes, and begins anew once a client would refuse them all as too long.
     pub fn add_hashes(&self, records: &[u8]) -> io::Result<()> {
         let path = self.hashes_path();
-        let file = in_folder(&path, || open_or_create(&path))?;
-        let length = file.metadata()?.len();
+        let length = self.store.files.size(&path).unwrap_or(0);
         // A power cut may have left a part of a record.
         let mut end = length - length % RECORD_BYTES as u64;
         if end + records.len() as u64 > list::BYTES_MAX {
-            file.set_len(0)?;
             end = 0;
         }
-        file.write_all_at(records, end)?;
+        self.store.files.append_bytes(&path, end, records)?;
         self.mark_used()
     }
 
     pub fn remove(self) -> io::Result<()> {
-        ignore_not_found(fs::remove_dir_all(self.0))
+        self.store.files.remove(&self.folder)
     }
-}
-
-fn open_or_create(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
 /// How much of one content the depot has.
@@ -161,18 +159,16 @@ impl BlobStore {
     /// Looks for a content among a user's files. What is found becomes young, so the collector spares it during the
     /// upload. [`BlobStore::remove_if_damaged`] must come first, since it believes a young file.
     pub fn claim_content(&self, uid: u32, name: Digest, size: u64) -> io::Result<Presence> {
-        if let Ok(file) = File::open(self.file(uid, name))
-            && file.metadata()?.len() == size
-        {
-            file.set_modified(SystemTime::now())?;
+        let path = self.file(uid, name);
+        if self.files.size(&path) == Some(size) && if_found(self.files.touch(&path))?.is_some() {
             return Ok(Presence::Whole);
         }
+        let partial = self.partial(uid, name);
         if size >= LARGE_FILE_BYTES
-            && let Ok(partial) = File::open(self.partial(uid, name))
-            && partial.try_lock().is_ok()
+            && !self.busy_partials.lock().contains(&partial)
+            && if_found(self.files.touch(&partial))?.is_some()
         {
-            partial.set_modified(SystemTime::now())?;
-            return Ok(Presence::Beginning(partial.metadata()?.len().min(size)));
+            return Ok(Presence::Beginning(self.files.size(&partial).unwrap_or(0).min(size)));
         }
         Ok(Presence::Beginning(0))
     }
@@ -183,22 +179,16 @@ impl BlobStore {
         let expected = name(&content.name)?;
         let path = self.file(uid, expected);
         let partial_path = self.partial(uid, expected);
-        if content.size >= LARGE_FILE_BYTES
-            && let Some(mut partial) = lock_partial(&partial_path)?
-        {
-            if continue_partial(&mut partial, content, from)? != expected {
-                fs::remove_file(partial_path)?;
-                return Err(damaged());
-            }
-            in_folder(&path, || fs::rename(&partial_path, &path))?;
-            self.note_write(&path);
-            return Ok(());
+        if content.size >= LARGE_FILE_BYTES && self.busy_partials.lock().insert(partial_path.clone()) {
+            let completed = self.complete_partial(&partial_path, content, from, &path);
+            self.busy_partials.lock().remove(&partial_path);
+            return completed;
         }
         // The file is small, or another connection is sending it too.
         if content.offset > 0 {
             return Err(lost_beginning());
         }
-        let (new, received) = self.receive(from, content.size)?;
+        let (new, received) = self.receive(&path, from, content.size)?;
         if received != expected {
             return Err(damaged());
         }
@@ -206,29 +196,30 @@ impl BlobStore {
         self.note_write(&path);
         Ok(())
     }
-}
 
-/// Opens the beginning of a large file, unless another connection is writing it.
-fn lock_partial(path: &Path) -> io::Result<Option<File>> {
-    let file = in_folder(path, || open_or_create(path))?;
-    if file.try_lock().is_err() {
-        return Ok(None);
+    /// Appends the rest of a content to its beginning, and moves the whole to `path`.
+    fn complete_partial(
+        &self,
+        partial: &Path,
+        content: &DepotContent,
+        from: &mut impl Read,
+        path: &Path,
+    ) -> Result<(), DepotError> {
+        if self.files.size(partial).unwrap_or(0) < content.offset || content.offset > content.size {
+            return Err(lost_beginning());
+        }
+        let mut file = self.files.append(partial, content.offset)?;
+        let mut hasher = blake3::Hasher::new();
+        copy_and_hash(&mut self.files.open(partial)?, &mut io::sink(), content.offset, &mut hasher)?;
+        copy_and_hash(from, &mut file, content.size - content.offset, &mut hasher)?;
+        if hasher.finalize() != *content.name {
+            self.files.remove(partial)?;
+            return Err(damaged());
+        }
+        file.keep(path)?;
+        self.note_write(path);
+        Ok(())
     }
-    // The lock's last holder may have completed the file, and moved it.
-    let inode = file.metadata()?.ino();
-    Ok(fs::metadata(path).is_ok_and(|at_path| at_path.ino() == inode).then_some(file))
-}
-
-/// Appends the rest of a content to its beginning, and returns the name of the whole.
-fn continue_partial(partial: &mut File, content: &DepotContent, from: &mut impl Read) -> Result<Digest, DepotError> {
-    if partial.metadata()?.len() < content.offset || content.offset > content.size {
-        return Err(lost_beginning());
-    }
-    partial.set_len(content.offset)?;
-    let mut hasher = blake3::Hasher::new();
-    copy_and_hash(partial, &mut io::sink(), content.offset, &mut hasher)?;
-    copy_and_hash(from, partial, content.size - content.offset, &mut hasher)?;
-    Ok(Digest(hasher.finalize().into()))
 }
 
 fn damaged() -> DepotError {

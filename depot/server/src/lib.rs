@@ -2,8 +2,8 @@
 //!
 //! This crate is internal to `gpunctld`, which implements [`ClusterLink`] for it. It needs neither Raft nor RocksDB.
 //!
-//! `gpun_control::depot` decides which controller keeps the depot. Its files are not in the log, but may have a
-//! [`copy`]. It reads the replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O,
+//! Its [`files`] are in an object store, from which the leader serves them, or in the folder of the controller that
+//! `gpun_control::depot` chooses. It reads the replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O,
 //! and each connection has a thread.
 //!
 //! These words are used throughout:
@@ -19,6 +19,8 @@
 //!
 //! | module | duty |
 //! | --- | --- |
+//! | [`host`] | whether this controller serves, and from where |
+//! | [`files`], [`catalog`] | the interface to the files, and how a folder and an object store keep them |
 //! | [`session`] | one connection: who may ask for what |
 //! | [`images`], [`registry`] | images, and where they come from |
 //! | [`jobs`] | what a job has written, and how much of it is at home |
@@ -37,11 +39,14 @@
 use gpun_core::command::Identity;
 use gpun_host::log::Discard as _;
 
+mod catalog;
 mod collector;
 mod copy;
 mod data;
 mod desks;
 mod disk;
+mod files;
+mod host;
 mod images;
 mod jobs;
 mod quota;
@@ -59,8 +64,10 @@ mod transfers;
 
 use std::{
     io,
-    path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant, SystemTime},
 };
 
@@ -72,15 +79,11 @@ use gpun_core::{
     job::Job,
 };
 use gpun_depot::{KEPT_DAYS, KEPT_FOR, error::DepotError};
-use gpun_proto::admission::ConnectionPermit;
+use gpun_proto::pb::DepotStoreState;
 use parking_lot::Mutex;
-use tokio::{
-    runtime::Handle,
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
-pub use self::copy::verify_copy;
+pub use self::{catalog::probe::probe_store, copy::verify_copy, host::DepotHost};
 use self::{
     copy::Copier,
     images::ImageStore,
@@ -116,7 +119,22 @@ pub trait ClusterLink: Send + Sync {
     fn version(&self) -> u64;
 
     /// Sends news to the leader, and returns once it is in the log.
-    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError>;
+    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError> {
+        self.propose(news).map(drop)
+    }
+
+    /// Works like [`Self::tell`], and returns whether the event has taken effect.
+    fn propose(&self, event: &DepotEvent) -> Result<bool, DepotError>;
+
+    /// Returns true while this member leads, and a majority answers it.
+    fn leads(&self) -> bool {
+        true
+    }
+
+    /// Returns true if this member is known to be the one whose folder has the depot, unless that is in a store.
+    fn keeps_folder(&self) -> bool {
+        true
+    }
 
     /// Has the leader add a request to the audit trail. `refusal` is the reason if it is denied.
     fn audit(&self, _caller: &Caller, _row: Call, _action: &Action, _refusal: Option<&str>) -> Result<(), DepotError> {
@@ -156,13 +174,13 @@ pub trait ClusterLink: Send + Sync {
     }
 }
 
-/// The depot. Every member has one, but only the primary's is used.
+/// The depot, as one folder or one claim of a store serves it.
 ///
-/// It answers a deposit only when the files are on its disk, because the node then removes its own. The copy follows
+/// It answers a deposit only when the files are flushed, because the node then removes its own. A folder's copy follows
 /// later, so a lost disk loses what the copy lagged by. Each request is checked against the state anew: a connection
 /// keeps no right that its machine has lost.
-pub struct Depot {
-    cluster: Box<dyn ClusterLink>,
+pub(crate) struct Depot {
+    cluster: Arc<dyn ClusterLink>,
     settings: CurrentSettings,
     store: Arc<BlobStore>,
     images: Arc<ImageStore>,
@@ -175,6 +193,9 @@ pub struct Depot {
     download_queue: transfers::Transfers,
     /// Since then, all leases of sync agents have come from this process.
     serving_since: Mutex<Instant>,
+    /// How far the folder's move into the store is.
+    import: Mutex<Option<DepotStoreState>>,
+    is_closed: AtomicBool,
 }
 
 /// A user's folder that is being sent. No list names its files yet, so the collector must spare those since `started`.
@@ -185,18 +206,8 @@ struct FolderUpload {
 }
 
 impl Depot {
-    /// Creates a controller's depot, and writes nothing yet. `keep_free` bytes of its disk are left to the
-    /// cluster's state.
-    pub fn new(link: Box<dyn ClusterLink>, cluster: &Path, settings: Settings, keep_free: u64) -> Arc<Self> {
-        let folder = settings.folder.clone().unwrap_or_else(|| cluster.join("depot"));
-        let depot = Self::with_link(link, folder, settings.clone(), keep_free);
-        depot.set_settings(settings);
-        depot
-    }
-
-    /// Replaces the settings. The folder and the copy stay as they were at the start.
-    pub fn set_settings(&self, mut settings: Settings) {
-        match disk::measure(&self.store.root) {
+    fn set_settings(&self, mut settings: Settings) {
+        match self.store.disk.balance() {
             Ok(disk) => settings.fit_to_disk(disk.size),
             Err(error) => tracing::warn!(%error, "cannot measure the depot's disk; assuming that it is large"),
         }
@@ -205,9 +216,10 @@ impl Depot {
         self.settings.set(settings);
     }
 
-    fn with_link(cluster: Box<dyn ClusterLink>, folder: PathBuf, settings: Settings, keep_free: u64) -> Arc<Self> {
-        let copier = Copier::new(&settings, folder.clone());
-        let store = Arc::new(BlobStore::new(folder, settings.user_bytes(), keep_free));
+    fn new(cluster: Arc<dyn ClusterLink>, store: BlobStore, settings: Settings) -> Arc<Self> {
+        let copier = Copier::new(&settings, store.root.clone());
+        store.quota.set_limit(settings.user_bytes());
+        let store = Arc::new(store);
         let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
         Arc::new(Self {
             cluster,
@@ -218,31 +230,42 @@ impl Depot {
             copier,
             uploads: Mutex::default(),
             bulk_offers: Mutex::default(),
-            upload_queue: transfers::Transfers::new(|| traffic::WITH_NODES.received_bytes()),
-            download_queue: transfers::Transfers::new(|| traffic::WITH_NODES.sent_bytes()),
+            upload_queue: transfers::Transfers::new(|| {
+                traffic::WITH_NODES.received_bytes() + traffic::WITH_STORE.received_bytes()
+            }),
+            download_queue: transfers::Transfers::new(|| {
+                traffic::WITH_NODES.sent_bytes() + traffic::WITH_STORE.sent_bytes()
+            }),
             serving_since: Mutex::new(Instant::now()),
+            import: Mutex::default(),
+            is_closed: false.into(),
         })
     }
 
-    /// Returns the address of the member that keeps the depot, if that is another.
-    pub fn primary_elsewhere(&self) -> Option<String> {
-        self.cluster.primary_elsewhere()
+    /// Ends the serving for good. Requests that are under way can no longer flush anything.
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        self.store.files.close();
     }
 
-    /// Returns once the member at this address no longer keeps the depot. One that is cut off closes no connection.
-    pub async fn has_moved_from(&self, address: &str) {
-        while self.primary_elsewhere().as_deref() == Some(address) {
-            sleep(CHECK_INTERVAL).await;
-        }
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// Fails with `Unavailable` while a depot that has a copy may not serve or report.
+    /// Fails with `Unavailable` while this controller may not serve or report.
     fn check_open(&self) -> Result<(), DepotError> {
-        self.copier.as_ref().map_or(Ok(()), |copier| copier.check_open(&self.cluster.state()))
+        let state = self.cluster.state();
+        let claim = self.store.catalogs.as_ref().map(|catalogs| catalogs.claim());
+        if !self.is_closed() && state.store_claim() == claim && (claim.is_none() || self.cluster.leads()) {
+            return self.copier.as_ref().map_or(Ok(()), |copier| copier.check_open(&state));
+        }
+        let has_setting = self.settings.get().store.is_some();
+        let why = if has_setting { host::NO_LEADER.to_owned() } else { host::lacks_setting(self.cluster.own_number()) };
+        Err(DepotError::Unavailable(why))
     }
 
     /// Starts the threads that keep the depot's copy, if it has one. They run until the process ends.
-    pub fn start_copying(self: &Arc<Self>) -> io::Result<()> {
+    fn start_copying(self: &Arc<Self>) -> io::Result<()> {
         if self.copier.is_none() {
             return Ok(());
         }
@@ -262,59 +285,41 @@ impl Depot {
         Ok(())
     }
 
-    /// Serves a connection on a thread of its own.
-    pub fn serve(
-        self: Arc<Self>,
-        stream: tokio::net::UnixStream,
-        caller: Caller,
-        pass: ConnectionPermit,
-    ) -> io::Result<()> {
-        let stream = stream.into_std()?;
-        std::thread::Builder::new().name("depot".to_owned()).spawn(move || {
-            let Err(error) = session::serve(&self, &stream, caller);
-            tracing::debug!(%error, "a connection to the depot ended");
-            drop(pass);
-        })?;
-        Ok(())
-    }
-
-    /// Reports on the jobs that wait for the depot, and removes unused files at intervals, for ever.
-    pub async fn run(self: Arc<Self>) {
-        for check in 1..u64::MAX {
-            #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
-            let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
-            if self.primary_elsewhere().is_some() || self.check_open().is_err() {
-                *self.serving_since.lock() = Instant::now();
-                continue;
-            }
-            let state = self.cluster.state();
-            let has_work = state.awaiting_images().next().is_some() || state.unsettled_sealed_jobs().next().is_some();
-            let is_sweep_due = check % CHECKS_PER_SWEEP == 0;
-            let for_images = self.images.take_lacking_room();
-            let is_watch_due = for_images > 0 || check % CHECKS_PER_DISK_WATCH == 0;
-            let is_idle = !(has_work || is_sweep_due || is_watch_due);
-            if is_idle {
-                continue;
-            }
-            if is_watch_due {
-                // The reports do not wait for this, because a checkpoint may have very many files.
-                let depot = self.clone();
-                spawn_blocking(move || depot.store.remove_discarded());
-            }
-            let depot = self.clone();
-            let checked = spawn_blocking(move || {
-                depot.tell_leader(&state);
-                if is_watch_due && let Err(error) = depot.watch_disk(for_images) {
-                    tracing::warn!(%error, "cannot measure the depot's disk; retrying later");
-                }
-                if is_sweep_due {
-                    depot.sweep(&state).warn_err("cannot remove all unused files from the depot; retrying later");
-                    // Its stoppage has been logged.
-                    depot.images.sweep(&state).log_err();
-                }
-            });
-            checked.await.warn_err("the depot's check of its jobs has failed; retrying later");
+    /// Waits for the next check, and reports on the jobs that wait for the depot. Some checks also remove unused files.
+    async fn check_jobs(self: Arc<Self>, check: u64) {
+        #[expect(clippy::let_underscore_must_use, reason = "the timeout only ends the wait")]
+        let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
+        if self.cluster.primary_elsewhere().is_some() || self.check_open().is_err() {
+            *self.serving_since.lock() = Instant::now();
+            return;
         }
+        let state = self.cluster.state();
+        let has_work = state.awaiting_images().next().is_some() || state.unsettled_sealed_jobs().next().is_some();
+        let is_sweep_due = check.is_multiple_of(CHECKS_PER_SWEEP);
+        let for_images = self.images.take_lacking_room();
+        let is_watch_due = for_images > 0 || check.is_multiple_of(CHECKS_PER_DISK_WATCH);
+        let is_idle = !(has_work || is_sweep_due || is_watch_due);
+        if is_idle {
+            return;
+        }
+        if is_watch_due {
+            // The reports do not wait for this, because a checkpoint may have very many files.
+            let depot = self.clone();
+            spawn_blocking(move || depot.store.remove_discarded());
+        }
+        let depot = self.clone();
+        let checked = spawn_blocking(move || {
+            depot.tell_leader(&state);
+            if is_watch_due && let Err(error) = depot.watch_disk(for_images) {
+                tracing::warn!(%error, "cannot measure the depot's disk; retrying later");
+            }
+            if is_sweep_due {
+                depot.sweep(&state).warn_err("cannot remove all unused files from the depot; retrying later");
+                // Its stoppage has been logged.
+                depot.images.sweep(&state).log_err();
+            }
+        });
+        checked.await.warn_err("the depot's check of its jobs has failed; retrying later");
     }
 
     /// Reports on images, overdue jobs and handovers. After an error, the next check finds the same news again.

@@ -7,10 +7,7 @@
 //! Replaced states are exempt up to the size of one quota, so no node can make a user hold more than two.
 
 use std::{
-    collections::{BTreeMap, HashSet},
-    fs,
-    os::unix::fs::MetadataExt,
-    path::Path,
+    collections::BTreeMap,
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
@@ -19,8 +16,6 @@ use gpun_core::JobId;
 pub use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::{error::DepotError, size};
 use parking_lot::Mutex;
-
-use super::store::read_folder;
 
 /// The shortest time between two counts of a user's folder.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,9 +83,7 @@ impl Quota {
         self.used(uid).unwrap_or(0).saturating_add(bytes) <= self.limit()
     }
 
-    /// Replaces a user's sum with the size of the user's folder.
-    pub fn count(&self, uid: u32, folder: &Path) {
-        let bytes = bytes_below(folder);
+    pub fn set_used(&self, uid: u32, bytes: u64) {
         self.usage.lock().entry(uid).or_insert(UserUsage { bytes, counted: None, replaced: BTreeMap::new() }).bytes =
             bytes;
     }
@@ -140,26 +133,4 @@ impl Quota {
             usage.bytes = usage.bytes.saturating_sub(bytes);
         }
     }
-}
-
-/// Returns the bytes that the files below a path count for. Hard links to one file count once, and the holes in output
-/// files do not count.
-pub fn bytes_below(top: &Path) -> u64 {
-    let mut sum = 0;
-    let mut linked = HashSet::new();
-    let mut pending = vec![top.to_owned()];
-    while let Some(path) = pending.pop() {
-        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
-        if metadata.is_dir() {
-            match read_folder(&path) {
-                Ok(paths) => pending.extend(paths),
-                Err(error) => tracing::debug!(%error, "cannot measure a folder in the depot; counting the rest"),
-            }
-        } else if super::jobs::is_stream(&path) {
-            sum += metadata.len().min(metadata.blocks() * 512);
-        } else if metadata.nlink() == 1 || linked.insert(metadata.ino()) {
-            sum += metadata.len().max(BLOCK_BYTES);
-        }
-    }
-    sum
 }

@@ -1,12 +1,10 @@
 //! Deletes the files of a person who is removed from the cluster (ADR 0051).
 
-use std::fs;
-
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::error::DepotError;
 use gpun_host::file::ignore_not_found;
 
-use crate::{Depot, jobs::JobContext, store::read_folder};
+use crate::{Depot, jobs::JobContext};
 
 impl Depot {
     pub(crate) fn remove_person(&self, uid: u32, name: &str) -> Result<(), DepotError> {
@@ -23,12 +21,13 @@ impl Depot {
         }
         // The empty folder stays, because the copy is pruned only for users who have one.
         let folder = self.store.user(uid);
-        for part in read_folder(&folder)? {
-            ignore_not_found(if part.is_dir() { fs::remove_dir_all(part) } else { fs::remove_file(part) })?;
+        for part in self.store.files.read_folder(&folder)? {
+            self.store.files.remove(&part)?;
         }
         self.images.withdraw_grants(uid)?;
-        self.store.quota.count(uid, &folder);
-        ignore_not_found(self.store.flush_all())?;
+        self.store.count_quota(uid);
+        ignore_not_found(self.store.files.flush_all())?;
+        self.store.collect_objects(&folder)?;
         tracing::info!(uid, user = name, "deleted the files of a removed person");
         Ok(())
     }

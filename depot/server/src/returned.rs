@@ -8,7 +8,6 @@
 
 use std::{
     collections::HashSet,
-    fs::{self, File},
     io,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
@@ -16,10 +15,13 @@ use std::{
 };
 
 use gpun_depot::list;
-use gpun_host::file::{self, ignore_not_found};
+use gpun_host::file::ignore_not_found;
 use gpun_proto::pb::{FileEntry, FileList};
 
-use super::store::{BlobStore, UNUSED, age, in_folder, read_folder, touch};
+use super::{
+    files::if_found,
+    store::{BlobStore, UNUSED},
+};
 
 const NAME_START: &str = "in";
 
@@ -50,11 +52,8 @@ fn name_of_record(file: &Path) -> Option<&str> {
     file.file_name()?.to_str().filter(|name| name.starts_with(NAME_START) && !name.contains('.'))
 }
 
-fn read_record(file: &Path) -> io::Result<Vec<u8>> {
-    match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read,
-    }
+fn read_record(store: &BlobStore, file: &Path) -> io::Result<Vec<u8>> {
+    Ok(if_found(store.files.read(file))?.unwrap_or_default())
 }
 
 fn paths_in(record: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
@@ -72,15 +71,14 @@ pub fn remember(
     if written.is_empty() && deleted.is_empty() {
         return Ok(());
     }
-    let records = records_folder(store, uid);
-    let file = records.join(record_name(folder));
+    let file = records_folder(store, uid).join(record_name(folder));
     // Several jobs may deliver at once. The user's lock does not serve, because it must be taken before a job's.
-    let lock = in_folder(&file, || File::open(&records))?;
-    lock.lock()?;
+    let lock = store.returned_lock(uid);
+    let _held = lock.lock();
 
     let absolute = |path: &Vec<u8>| list::join_path(folder.as_os_str().as_bytes(), path);
     let changed: HashSet<Vec<u8>> = written.iter().chain(deleted).map(absolute).collect();
-    let old = read_record(&file)?;
+    let old = read_record(store, &file)?;
     let mut new = Vec::new();
     for path in paths_in(&old).filter(|path| !changed.contains(*path)) {
         new.extend_from_slice(path);
@@ -96,7 +94,7 @@ pub fn remember(
     }
     // The depot's copy notices a change by the size.
     new.resize(new.len().max(old.len() + 1), 0);
-    file::replace(&file, &new, 0o600)?;
+    store.files.replace(&file, &new)?;
     store.note_write(&file);
     Ok(())
 }
@@ -106,13 +104,15 @@ pub fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<Fil
     let own_name = record_name(folder);
     let mut found: HashSet<Vec<u8>> = HashSet::new();
     let mut bytes = 0;
-    for file in read_folder(&records_folder(store, uid))? {
+    for file in store.files.read_folder(&records_folder(store, uid))? {
         match name_of_record(&file) {
-            Some(name) if name.starts_with(&own_name) || own_name.starts_with(name) => ignore_not_found(touch(&file))?,
+            Some(name) if name.starts_with(&own_name) || own_name.starts_with(name) => {
+                ignore_not_found(store.files.touch(&file))?
+            }
             None if file.extension().is_none() => {}
             _ => continue,
         }
-        for absolute in paths_in(&read_record(&file)?).rev() {
+        for absolute in paths_in(&read_record(store, &file)?).rev() {
             let Ok(inside) = list::as_path(absolute).strip_prefix(folder) else { continue };
             let inside = inside.as_os_str().as_bytes();
             for path in list::ancestors(inside).chain([inside]).rev() {
@@ -127,10 +127,10 @@ pub fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<Fil
 }
 
 pub fn remove_unused(store: &BlobStore, uid: u32) -> io::Result<()> {
-    for file in read_folder(&records_folder(store, uid))? {
+    for file in store.files.read_folder(&records_folder(store, uid))? {
         let lifetime = if name_of_record(&file).is_some() { REMEMBERED_FOR } else { UNUSED };
-        if age(&file) > lifetime {
-            ignore_not_found(fs::remove_file(file))?;
+        if store.files.age(&file) > lifetime {
+            store.files.remove(&file)?;
         }
     }
     Ok(())

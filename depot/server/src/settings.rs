@@ -1,6 +1,11 @@
 //! The `[depot]` table of `gpunion.toml`.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use gpun_depot::{
     bucket::S3_SCHEME,
@@ -9,7 +14,7 @@ use gpun_depot::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::registry::Endpoint;
+use super::{catalog::objects::Objects, registry::Endpoint};
 
 /// The defaults of `user_gib` and `images_gib` on a disk that is large enough.
 const USER_GIB_MAX: f64 = 100.0;
@@ -21,6 +26,10 @@ const IMAGES_GIB_MAX: f64 = 500.0;
 pub struct Settings {
     /// `None` means `depot` in the cluster's folder.
     pub folder: Option<PathBuf>,
+    /// The shared folder or `s3://BUCKET/PREFIX` that has the depot in place of `folder`.
+    pub store: Option<String>,
+    /// Like `copy_options_file`.
+    pub store_options_file: Option<PathBuf>,
     /// The folder or `s3://BUCKET/PREFIX` that has a copy of the depot.
     pub copy: Option<String>,
     /// The bucket's endpoint and keys. They are not in `gpunion.toml`, because users can read that file.
@@ -91,6 +100,8 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             folder: None,
+            store: None,
+            store_options_file: None,
             copy: None,
             copy_options_file: None,
             registries: ["docker.io", "ghcr.io", "nvcr.io", "quay.io"].map(str::to_owned).into(),
@@ -116,7 +127,7 @@ pub fn bytes(gib: f64) -> u64 {
 impl Settings {
     /// Fills in the sizes that the site has left out: a quarter of the disk for each user, and half for the images.
     pub(super) fn fit_to_disk(&mut self, disk_bytes: u64) {
-        // Some network file systems do not tell their size.
+        // A store and some network file systems do not tell their size.
         if disk_bytes == 0 {
             return;
         }
@@ -147,7 +158,18 @@ impl Settings {
                 Name::parse(image).map_err(|why| format!("depot.{key}: {why}; a file needs an absolute path"))?;
             }
         }
-        self.check_copy()?;
+        check_place("store", self.store.as_deref(), self.store_options_file.as_deref())?;
+        check_place("copy", self.copy.as_deref(), self.copy_options_file.as_deref())?;
+        if self.store.is_some() && self.copy.is_some() {
+            return Err("depot.store replaces depot.copy: remove that key".to_owned());
+        }
+        if let (Some(store), Some(folder)) = (&self.store, &self.folder)
+            && Path::new(store).starts_with(folder)
+        {
+            return Err(
+                "depot.store is inside depot.folder, which is no longer needed afterwards: choose another".to_owned()
+            );
+        }
         for (registry, mirror) in &self.mirrors {
             if self.endpoint_of(&name::registry(registry)).is_err() {
                 return Err(format!("depot.mirrors names {registry}, which is not in depot.registries"));
@@ -160,20 +182,9 @@ impl Settings {
         Ok(())
     }
 
-    fn check_copy(&self) -> Result<(), &'static str> {
-        let bucket = self.copy.as_deref().and_then(|copy| copy.strip_prefix(S3_SCHEME));
-        if self.copy.as_ref().is_some_and(|copy| !copy.starts_with('/')) && bucket.is_none_or(str::is_empty) {
-            return Err("depot.copy is neither the absolute path of a folder nor s3://BUCKET/PREFIX");
-        }
-        if bucket.is_some_and(|bucket| bucket.contains('@')) {
-            return Err("depot.copy must not hold a login, because users can read it: use depot.copy_options_file");
-        }
-        match (bucket, &self.copy_options_file) {
-            (Some(_), None) => Err("depot.copy is a bucket, so depot.copy_options_file must name a file with its keys"),
-            (None, Some(_)) => Err("depot.copy_options_file has no effect unless depot.copy is s3://BUCKET/PREFIX"),
-            (_, Some(file)) if file.is_relative() => Err("depot.copy_options_file is not an absolute path"),
-            _ => Ok(()),
-        }
+    pub(crate) fn open_store(&self) -> io::Result<Objects> {
+        let location = self.store.as_deref().ok_or_else(|| io::Error::other("`store` in [depot] is not set"))?;
+        Objects::open(location, self.store_options_file.as_deref())
     }
 
     fn check_login(&self, host: &str, login: &SiteLogin) -> Result<(), &'static str> {
@@ -213,6 +224,24 @@ impl Settings {
     pub(super) fn login_for(&self, endpoint: &Endpoint) -> Option<&SiteLogin> {
         let (_, login) = self.logins.iter().find(|(host, _)| is_same_host(host, &endpoint.host()))?;
         Some(login)
+    }
+}
+
+/// Checks the key that names a folder or a bucket, and the one with the bucket's options.
+fn check_place(key: &str, place: Option<&str>, options_file: Option<&Path>) -> Result<(), String> {
+    let bucket = place.and_then(|place| place.strip_prefix(S3_SCHEME));
+    let file_key = format!("depot.{key}_options_file");
+    if place.is_some_and(|place| !place.starts_with('/')) && bucket.is_none_or(str::is_empty) {
+        return Err(format!("depot.{key} is neither the absolute path of a folder nor s3://BUCKET/PREFIX"));
+    }
+    if bucket.is_some_and(|bucket| bucket.contains('@')) {
+        return Err(format!("depot.{key} must not hold a login, because users can read it: use {file_key}"));
+    }
+    match (bucket, options_file) {
+        (Some(_), None) => Err(format!("depot.{key} is a bucket, so {file_key} must name a file with its keys")),
+        (None, Some(_)) => Err(format!("{file_key} has no effect unless depot.{key} is s3://BUCKET/PREFIX")),
+        (_, Some(file)) if file.is_relative() => Err(format!("{file_key} is not an absolute path")),
+        _ => Ok(()),
     }
 }
 
@@ -269,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_a_folder_or_a_bucket_with_its_keys_elsewhere() {
+    fn a_store_or_copy_is_a_folder_or_a_bucket_with_its_keys_elsewhere() {
         for text in ["copy = '/c'", "copy = 's3://b/p'\ncopy_options_file = '/k'", "env_image = 'python:3.12'"] {
             parse(text).unwrap();
         }
@@ -281,6 +310,9 @@ mod tests {
             ("copy = 's3://key:secret@b'\ncopy_options_file = '/k'", "must not hold a login"),
             ("copy = 's3://b'\ncopy_options_file = 'k'", "absolute"),
             ("copy = '/c'\ncopy_options_file = '/k'", "no effect"),
+            ("store = 's3://b'", "depot.store_options_file must name a file"),
+            ("store = '/s'\ncopy = '/c'", "replaces depot.copy"),
+            ("store = '/d/s'\nfolder = '/d'", "inside depot.folder"),
             ("env_image = 'not a name'", "depot.env_image"),
         ];
         for (text, words) in rows {

@@ -6,10 +6,13 @@
 use std::{
     collections::BTreeMap,
     fmt::{self, Display},
+    io,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
+
+use crate::files::OUTAGE;
 
 /// How often a stoppage is logged again. The disk fills meanwhile, so its line must outlast the log's rotation.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
@@ -46,7 +49,7 @@ pub(crate) struct Stoppages(Mutex<BTreeMap<Collector, Stoppage>>);
 
 impl Stoppages {
     /// Records the result of a collector's run, and returns it.
-    pub(crate) fn note<T, E: Display>(&self, collector: Collector, result: Result<T, E>) -> Result<T, E> {
+    pub(crate) fn note<T>(&self, collector: Collector, result: io::Result<T>) -> io::Result<T> {
         let mut stopped = self.0.lock();
         let Err(error) = &result else {
             if stopped.remove(&collector).is_some() {
@@ -54,6 +57,10 @@ impl Stoppages {
             }
             return result;
         };
+        // No path needs a repair, and the store's failure has been logged.
+        if error.kind() == OUTAGE {
+            return result;
+        }
         let text = format!(
             "the depot has stopped removing {collector}: {error}; an operator must repair that path or move it out of \
              the depot"

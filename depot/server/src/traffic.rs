@@ -15,6 +15,9 @@ pub static WITH_NODES: Traffic = Traffic::new();
 /// The traffic with `sbatch`, sync agents and pulls.
 pub static WITH_USERS: Traffic = Traffic::new();
 
+/// The bytes that the depot has let nodes write into its store, or read from it.
+pub static WITH_STORE: Traffic = Traffic::new();
+
 /// The bytes that the depot has exchanged with one kind of client.
 pub struct Traffic {
     sent: AtomicU64,

@@ -24,6 +24,7 @@ use std::{
 };
 
 use gpun_host::{file, log::Discard as _};
+use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::{
     DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotBegin, DepotOccasion, DepotSnapshot, DepotStart,
     FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
@@ -161,7 +162,7 @@ impl AttemptFiles {
 
 impl SealedAttempt {
     fn connect(&self) -> io::Result<Depot> {
-        Depot::for_job(&self.socket, self.job_id, self.number)
+        Depot::for_node(&self.socket, self.job_id, self.number)
     }
 
     fn new_ticket(&self, submitted_ms: u64) -> DepotAttempt {
@@ -293,7 +294,7 @@ impl SealedAttempt {
         occasion: DepotOccasion,
         keep: Option<&KeepPack<'_>>,
     ) -> Result<DepositOutcome, DepotError> {
-        let mut depot = Depot::connect(&self.socket)?;
+        let mut depot = Depot::connect(&self.socket)?.with_store_access(TrafficClass::Normal);
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
         ticket.set_occasion(occasion);
         let admission: DepotAdmission = match depot.call(Ask::Attempt(ticket)) {

@@ -1,11 +1,12 @@
 //! Tests a depot that is lost under jobs of every kind, with and without a copy, and one that moves between
-//! controllers.
+//! controllers, with a copy or in a store.
 //!
 //! Each job has a name, which is also that of its workspace. Its output is the file `out` there.
 
 use std::{fs, time::SystemTime};
 
-use gpun_e2e::{Bucket, Campus, Site, User, small_image};
+use gpun_e2e::{Bucket, Campus, LinkDirection, Site, User, small_image};
+use gpun_testkit::garage::{BUCKET, Garage};
 use serde_json::Value;
 
 pub const ALICE: User = User::Guest(61001);
@@ -73,9 +74,13 @@ fn assert_pulled(home: &Site, name: &str, job: u32) {
 
 /// Returns what `gpun status` says of the depot. That is null while the depot does not answer.
 fn depot_status(site: &Site) -> Value {
+    status_of(site, "depot")
+}
+
+fn status_of(site: &Site, part: &str) -> Value {
     let status: Value =
         serde_json::from_str(&site.run(User::Root, "gpun", &["status", "--json"]).out).unwrap_or_default();
-    status["depot"].clone()
+    status[part].clone()
 }
 
 pub fn wait_until_copied(site: &Site) {
@@ -227,4 +232,49 @@ fn another_controller_takes_the_depot_over_and_gives_it_back() {
     assert!(listed.contains("/last") && !listed.contains("/before"), "{listed}");
     assert_pulled(login, "last", last);
     assert_eq!(finish_remembering(login, "running", running), word);
+}
+
+#[test]
+fn in_a_bucket_the_depot_follows_the_leader_and_states_pass_beside_the_controllers() {
+    const STATE_MIB: u64 = 24;
+    let campus = Campus::empty();
+    let [first, second, third, login] = &campus.0;
+    // The store is on the job's machine, so what crosses that machine's link has gone to a controller.
+    let host = login.machine.address().parse().unwrap();
+    let Some(garage) = login.machine.within(|| Garage::start(&login.work().join("garage"), host)).unwrap() else {
+        return eprintln!("skipped: `cargo xtask setup` has not installed Garage");
+    };
+    let options = login.work().join("store.toml");
+    fs::write(&options, garage.options()).unwrap();
+    campus.start(&format!("{TOML}store = 's3://{BUCKET}'\nstore_options_file = '{}'\n", options.display()));
+    campus.wait_whole(3);
+    let wait_until_served = |former: u64| {
+        login.wait("a leader serves the store", || {
+            let store = status_of(login, "depot_store");
+            store["controller"].as_u64().filter(|number| *number != former && store["is_moving"] == false)
+        })
+    };
+    let leader = wait_until_served(0);
+    small_image(login);
+    let kept = leave_results_in_depot(login, "kept");
+    let script = format!("dd if=/dev/urandom of=/dev/shm/state bs=1048576 count={STATE_MIB} 2>/dev/null\n{REMEMBER}");
+    let saved = submit(login, "saved", &format!("-w {}", login.name), &script);
+    let word = login.wait("the job runs", || login.read_if("saved/out").filter(|out| out.ends_with('\n')));
+
+    let crossed = || login.link_bytes(LinkDirection::Sent) + login.link_bytes(LinkDirection::Received);
+    let before = crossed();
+    login.gpun("drain --now");
+    login.wait_state(saved, "PENDING");
+    assert!(crossed() - before < (STATE_MIB << 20) / 4, "{} bytes", crossed() - before);
+
+    // No controller has anything of the depot on its disk, and the leader is lost.
+    for site in [first, second, third] {
+        let _ = fs::remove_dir_all(site.dir().join("depot"));
+    }
+    campus.0.iter().find(|site| site.number() == leader).unwrap().kill("ctl.pid");
+    wait_until_served(leader);
+    assert_pulled(login, "kept", kept);
+    login.gpun("resume");
+    assert_eq!(finish_remembering(login, "saved", saved), word, "it continues from its checkpoint");
+    assert!(login.read("saved/out").starts_with(&format!("{word}done\n")));
 }

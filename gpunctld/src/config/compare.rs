@@ -29,7 +29,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The machine's keys that users would notice if the next leader or the depot's next primary had other values.
-const COMPARED: [&str; 5] = ["[login] create", "[mail] program", "[mail] smtp", "[depot] copy", "[depot] logins"];
+const COMPARED: [&str; 6] =
+    ["[login] create", "[mail] program", "[mail] smtp", "[depot] store", "[depot] copy", "[depot] logins"];
 
 /// The digest of each key's value, by a name such as `[mail] program`.
 pub(super) type KeyDigests = BTreeMap<String, String>;
@@ -112,6 +113,7 @@ impl LiveConfig {
             ),
             ("[controller] rest_jwt_key".to_owned(), config.rest.jwt_key.clone()),
             ("[login] create".to_owned(), config.rest.login.as_ref().and_then(|login| login.create.clone())),
+            ("[depot] store_options_file".to_owned(), config.depot.store_options_file.clone()),
             ("[depot] copy_options_file".to_owned(), config.depot.copy_options_file.clone()),
         ];
         for (host, login) in &config.depot.logins {

@@ -9,15 +9,15 @@ use std::{
 
 use gpun_control::depot::primary_among;
 use gpun_core::{
-    State,
+    Outcome, State,
     audit::Action,
     authz::{Call, Caller},
     command::{Act, Identity},
     depot::DepotEvent,
 };
 use gpun_depot::error::DepotError;
-use gpun_depot_server::{ClusterLink, Depot, GrantLease, settings::Settings};
-use gpun_proto::{encode, pb};
+use gpun_depot_server::{ClusterLink, DepotHost, GrantLease, settings::Settings};
+use gpun_proto::{decode, encode, pb};
 use gpun_raft_store::{Member, Store};
 
 use crate::{api::Error, audit, holder, log::app::StateMachine, users::UserDirectory};
@@ -37,10 +37,10 @@ pub fn create(
     own: Member,
     settings: Settings,
     keep_free: u64,
-) -> Arc<Depot> {
+) -> Arc<DepotHost> {
     let users = UserDirectory::with_people_in(store.clone());
     let link = RaftLink { store, cluster_folder: cluster.to_owned(), own, users };
-    Depot::new(Box::new(link), cluster, settings, keep_free)
+    DepotHost::new(Arc::new(link), cluster, settings, keep_free)
 }
 
 impl RaftLink {
@@ -58,14 +58,22 @@ impl ClusterLink for RaftLink {
         self.store.view().applied_index
     }
 
-    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError> {
+    fn propose(&self, news: &DepotEvent) -> Result<bool, DepotError> {
         // The depot's primary need not be the leader, so it sends its news as a client would, through its own address.
         let request = pb::ActRequest { act: encode(&Act::Depot(news.clone())) };
         let own = std::slice::from_ref(&self.own.addr);
         match gpun_proto::peers::ask(&self.cluster_folder, own, |quick| quick.act(&request)) {
-            Ok(_) => Ok(()),
+            Ok(reply) => Ok(matches!(decode(&reply.outcome), Ok(Outcome::Done { count: 1.. }))),
             Err(error) => Err(DepotError::Unavailable(error.to_string())),
         }
+    }
+
+    fn leads(&self) -> bool {
+        self.store.watch_role().borrow().is_leader
+    }
+
+    fn keeps_folder(&self) -> bool {
+        primary_among(&self.member_numbers(), self.store.view().view.depot_primary()) == Some(self.own.node_id)
     }
 
     fn audit(&self, caller: &Caller, row: Call, action: &Action, refusal: Option<&str>) -> Result<(), DepotError> {
@@ -77,6 +85,10 @@ impl ClusterLink for RaftLink {
     }
 
     fn primary_elsewhere(&self) -> Option<String> {
+        if self.store.view().view.store_claim().is_some() {
+            let leader = self.store.status().role.leader?;
+            return (leader.node_id != self.own.node_id).then_some(leader.addr);
+        }
         let primary = primary_among(&self.member_numbers(), self.store.view().view.depot_primary())?;
         let mut members = self.store.status().members.into_iter().map(|status| status.member);
         members.find(|member| member.node_id == primary && primary != self.own.node_id).map(|member| member.addr)

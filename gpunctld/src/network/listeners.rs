@@ -22,7 +22,7 @@ use gpun_core::{
     command::Identity,
     version,
 };
-use gpun_depot_server::Depot;
+use gpun_depot_server::DepotHost;
 use gpun_host::log::Discard as _;
 use gpun_proto::{
     admission::{
@@ -96,7 +96,7 @@ pub struct Listeners {
     config: Arc<LiveConfig>,
     /// Holds `None` while this member does not lead.
     services: watch::Receiver<Option<LeaderServices>>,
-    depot: Arc<Depot>,
+    depot: Arc<DepotHost>,
     calls_gate: ConnectionLimiter,
     relay_gate: ConnectionLimiter,
     depot_gate: ConnectionLimiter,
@@ -143,7 +143,7 @@ impl Listeners {
         store: Store<StateMachine>,
         config: Arc<LiveConfig>,
         services: watch::Receiver<Option<LeaderServices>>,
-        depot: Arc<Depot>,
+        depot: Arc<DepotHost>,
         open_files_max: u64,
     ) -> Arc<Self> {
         let limits = ConnectionLimits::for_files(open_files_max);
@@ -449,7 +449,7 @@ impl Listeners {
                 let why = format!("the depot's controller serves nobody for now: {why}");
                 return refuse(connection.stream, &connection.destination, &why).await;
             }
-            if let Err(error) = self.depot.clone().serve(connection.stream, caller, connection.pass) {
+            if let Err(error) = self.depot.serve(connection.stream, caller, connection.pass) {
                 tracing::warn!(%error, "the depot cannot accept a connection");
             }
             return;

@@ -2,7 +2,7 @@
 
 use gpun_core::{
     command::{Act, JobRef},
-    depot::{DepotEvent, DepotPrimary},
+    depot::{CatalogOwner, DepotEvent, DepotPrimary, ManifestName, StoreClaim},
     handover::HandoverStep,
     job::{Hold, Job, JobState, SignalScope},
     machine::Role,
@@ -97,6 +97,8 @@ impl Draw<'_> {
         let previous_term = self.state.depot_primary().map_or(0, |primary| primary.term);
         let primary =
             DepotPrimary { controller: self.below(4).into(), term: previous_term + 1, previous_term, cluster: 1 };
+        let claim = StoreClaim::after(self.state.store_claim(), primary.controller, 1, self.state.now());
+        let manifest = ManifestName::new(claim.previous_term, self.amount(), claim.epoch, self.digest());
         variant!(self, DepotEvent {
             3 Image => DepotEvent::Image(self.digest()),
             3 Copied => DepotEvent::Copied(job, self.digest(), self.amount()),
@@ -108,6 +110,8 @@ impl Draw<'_> {
             1 FolderLost => DepotEvent::FolderLost(job, self.data_folder(), self.text()),
             1 CheckpointOutdated => DepotEvent::CheckpointOutdated(job, self.digest()),
             1 TrainingDiscarded => DepotEvent::TrainingDiscarded(job),
+            1 ClaimStore => DepotEvent::ClaimStore(claim),
+            1 Commit => DepotEvent::Commit(CatalogOwner::User(self.below(3)), manifest),
             4 Handover => DepotEvent::Handover(job, self.handover_step()),
         })
     }

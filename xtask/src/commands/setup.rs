@@ -40,6 +40,8 @@ pub const CRIU: &str = "/opt/gpunion/criu/criu";
 /// The folder in which the node daemon looks for the package's runc if it does not run from the package.
 pub const RUNC_FOLDER: &str = "/opt/gpunion/runc";
 
+const GARAGE: &str = "garage=2.2.0=he16cf4b_0[sha256=57da8bd12c48db813a0874949e30238f90bcf53194957f5cee1d37f8624e84c9]";
+
 pub const COPY_RUNC_SCRIPT: &str = "packaging/copy-runc";
 
 const ROCKSDB_PACKAGES: &[Package] = &[
@@ -169,6 +171,24 @@ fn install_packages_runc(context: &Context) -> Result<()> {
     })
 }
 
+/// Installs the S3 service against which the depot is tested.
+fn install_garage(context: &Context) -> Result<()> {
+    let folder = context.target.join(gpun_testkit::garage::FOLDER);
+    if std::env::consts::ARCH != conda::ARCH || !on_path("micromamba") {
+        if !folder.exists() {
+            eprintln!("setup: the tests that need Garage are skipped; on x86-64, micromamba on the PATH installs it");
+        }
+        return Ok(());
+    }
+    conda::make_once(&folder, GARAGE, || {
+        eprintln!("setup: installing Garage, an S3 service for the tests");
+        let environment = folder.join("environment");
+        conda::install(&environment, &[GARAGE.to_owned()])?;
+        fs::rename(environment.join("bin"), folder.join("bin"))?;
+        Ok(fs::remove_dir_all(environment)?)
+    })
+}
+
 /// Installs the Debian packages that the build and a cluster need.
 pub fn install_packages() -> Result<()> {
     install_missing(ROCKSDB_PACKAGES.iter().chain(PACKAGES))
@@ -226,6 +246,7 @@ fn has_current_criu() -> bool {
 pub fn for_tests(context: &mut Context, archive: Archive) -> Result<()> {
     install_missing(TEST_PACKAGES)?;
     axe::prepare(context)?;
+    install_garage(context)?;
     prepare(context, archive)?;
     runner::prepare(context)
 }

@@ -86,10 +86,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let depot = depot_copy::primary_state(&cluster::dir());
     let depot_disk = depot.as_ref().ok().and_then(|depot| depot.disk);
     let copy = depot.as_ref().ok().filter(|depot| !depot.location.is_empty());
+    let store = depot.as_ref().ok().and_then(|depot| Some((depot.keeper, depot.store.as_ref()?)));
     let node_disk = node_disk();
     if args.json {
         let mut status = status_json(&cluster, &nodes, &counts, now_ms);
         status["depot"] = copy.map_or(Value::Null, depot_copy::json);
+        status["depot_store"] =
+            store.map_or(Value::Null, |(controller, store)| depot_copy::store_json(controller, store));
         status["depot_disk"] = depot_disk.map_or(Value::Null, depot_copy::disk_json);
         status["node_disk"] =
             node_disk.map_or(Value::Null, |disk| json!({ "bytes": disk.size, "room_bytes": disk.room(Need::Leave) }));
@@ -127,6 +130,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     // Other errors mean that the caller may not ask, or that the depot runs an earlier version.
     if let Err(gpun_depot::error::DepotError::Unavailable(why)) = &depot {
         out.line(&format!("Depot: unavailable ({why}); sealed jobs and their results wait for it"));
+    }
+    if let Some((controller, store)) = store {
+        out.line(&format!("Depot: on controller {controller}; {}", depot_copy::describe_store(store)));
     }
     if let Some(copy) = copy {
         out.line(&format!("Depot: on controller {}; {}", copy.keeper, depot_copy::describe(copy)));

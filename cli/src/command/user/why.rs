@@ -218,6 +218,18 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
             Err(_) => {}
         }
     }
+    let mut unsettled =
+        answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed() && !job.is_settled()).peekable();
+    if unsettled.peek().is_some()
+        && let Some(why) = depot::socket().parent().and_then(crate::machine::depot_copy::outage)
+    {
+        for job in unsettled {
+            statuses
+                .entry(job.id)
+                .or_default()
+                .push(format!("its files wait where they are until the depot is back: {why}"));
+        }
+    }
     statuses
 }
 

@@ -37,7 +37,6 @@ use gpun_proto::pb::DepotCopyState;
 use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 
-pub use self::recall::Recall;
 use self::{
     fencing_token::{FencingToken, TOKEN_KEY},
     reader::CopyAccess,
@@ -47,7 +46,8 @@ use self::{
 };
 #[cfg(test)]
 pub use self::{pass::UserMemory, session::QueuedUser};
-use super::{Depot, settings::Settings, store::in_folder};
+pub use self::{recall::Recall, remote::in_parallel};
+use super::{Depot, files::in_folder, settings::Settings};
 use crate::clock_now;
 
 /// How often the threads of this module look for work.

@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 
 use super::{
     layout::{USER_FOLDERS, is_plain_name, key_of},
-    remote::{if_found, in_parallel},
+    remote::in_parallel,
     session::CopySession,
 };
 use crate::{
+    files::{if_found, read_folder},
     jobs::{JobKey, RECORD_FILE, RecordForCopy, has_attempt},
-    store::read_folder,
 };
 
 /// A path that changed less than this ago may change again without getting another time. Some file systems count in

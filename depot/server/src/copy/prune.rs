@@ -18,7 +18,6 @@ use super::{layout::CopiedObject, pass::UserMemory, remote::in_parallel, session
 use crate::{
     Depot,
     jobs::{JobContext, JobKey},
-    store::visit_whole_list,
 };
 
 /// Tells which of a user's objects a job still needs. Lists are read only when a question depends on them.
@@ -85,7 +84,7 @@ fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> Result<HashSet<Diges
         sent.insert(name);
         let path = depot.store.file(uid, name);
         depot.store.recall_lost(&path)?;
-        visit_whole_list(&path, |content| {
+        depot.store.visit_whole_list(&path, |content| {
             sent.insert(content);
         })?;
     }

@@ -42,13 +42,13 @@ fn unreachable_copy() -> DepotError {
 impl BlobStore {
     /// Returns true if the depot has this file, if need be after reading it from the copy.
     pub fn has_or_recalls(&self, path: &Path) -> bool {
-        self.recall_lost(path).is_ok() && path.exists()
+        self.recall_lost(path).is_ok() && self.files.exists(path)
     }
 
     /// Reads a file from the copy if only that has it. Fails with `Unavailable` if the copy may have it, but cannot be
     /// read now.
     pub fn recall_lost(&self, path: &Path) -> Result<(), DepotError> {
-        if path.exists() {
+        if self.files.exists(path) {
             return Ok(());
         }
         let access = self.recall.access.lock().clone();

@@ -20,10 +20,11 @@ use parking_lot::Mutex;
 use super::{
     layout::{CopiedObject, key_of},
     reader::CopyAccess,
-    remote::{Remote, if_found, in_parallel},
+    remote::{Remote, in_parallel},
 };
 use crate::{
     Depot,
+    files::if_found,
     jobs::{JobFiles, JobKey, RECORD_FILE},
     store::BlobStore,
 };
@@ -152,9 +153,9 @@ impl RecallRun {
             Ok(())
         })?;
         self.check(check_lease)?;
-        depot.store.flush_all()?;
+        depot.store.files.flush_all()?;
         for uid in depot.store.users()? {
-            depot.store.quota.count(uid, &depot.store.user(uid));
+            depot.store.count_quota(uid);
         }
         Ok(())
     }
@@ -197,8 +198,8 @@ pub(super) fn fetch(store: &BlobStore, remote: &Remote, root: &Path, key: &str, 
     if fs::metadata(&path).is_ok_and(|metadata| metadata.len() >= size) {
         return Ok(());
     }
-    let mut new = store.begin(size)?;
-    let Some(hash) = if_found(remote.download(key, size, &mut new.file))? else { return Ok(()) };
+    let mut new = store.begin(&path, size)?;
+    let Some(hash) = if_found(remote.download(key, size, &mut new))? else { return Ok(()) };
     if expected.is_some_and(|name| hash != name.0) {
         tracing::warn!(key, "a file in the depot's copy is damaged; continuing without it");
         return Ok(());

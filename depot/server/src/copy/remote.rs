@@ -1,12 +1,11 @@
 //! Reads and writes the objects of the copy, in a folder or a bucket. All calls block.
 
 use std::{
-    collections::BTreeMap,
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
+    sync::Arc,
     thread,
 };
 
@@ -18,8 +17,13 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    runtime::{Builder, Runtime},
+    runtime::Runtime,
     sync::{Semaphore, SemaphorePermit},
+};
+
+use crate::{
+    catalog::objects::{read_options, runtime},
+    files::if_found,
 };
 
 /// A larger file travels in parts of this size.
@@ -36,17 +40,6 @@ const READ_WHOLE_MAX_BYTES: u64 = 16 << 20;
 
 /// How many transfers [`in_parallel`] runs at once.
 const TRANSFERS_AT_ONCE: usize = 16;
-
-/// The transfers have their own runtime, because the controller's shuts down while their threads still run.
-static RUNTIME: OnceLock<Runtime> = OnceLock::new();
-
-fn runtime() -> io::Result<&'static Runtime> {
-    if let Some(runtime) = RUNTIME.get() {
-        return Ok(runtime);
-    }
-    let new = Builder::new_multi_thread().worker_threads(2).thread_name("depot-copy").enable_all().build()?;
-    Ok(RUNTIME.get_or_init(|| new))
-}
 
 /// The place of the copy.
 pub struct Remote {
@@ -120,7 +113,7 @@ impl Remote {
     }
 
     /// Writes an object of this size to `to`, and returns the hash of its contents.
-    pub fn download(&self, key: &str, size: u64, to: &mut File) -> io::Result<blake3::Hash> {
+    pub fn download(&self, key: &str, size: u64, to: &mut dyn Write) -> io::Result<blake3::Hash> {
         let path = ObjectPath::from(key);
         let mut hasher = blake3::Hasher::new();
         for start in (0..size).step_by(PART_BYTES as usize) {
@@ -175,16 +168,6 @@ impl Remote {
     }
 }
 
-fn read_options(file: &Path) -> io::Result<BTreeMap<String, String>> {
-    let text = fs::read_to_string(file).map_err(|error| unreadable(file, &error.to_string()))?;
-    // The parser's own message quotes the line, which may hold the secret.
-    toml::from_str(&text).map_err(|_| unreadable(file, "each line must have the form KEY = \"TEXT\""))
-}
-
-fn unreadable(file: &Path, why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidInput, format!("cannot read {}: {why}", file.display()))
-}
-
 /// Logs a warning if the file with the bucket's keys is unusable, or open to all users.
 pub fn warn_about_options(file: &Path) {
     if let Err(error) = read_options(file) {
@@ -214,14 +197,6 @@ fn read_part(mut file: &File, length: u64) -> io::Result<PutPayload> {
 fn to_io_error(error: object_store::Error) -> io::Error {
     let is_missing = matches!(error, object_store::Error::NotFound { .. });
     io::Error::new(if is_missing { ErrorKind::NotFound } else { ErrorKind::Other }, bucket::describe(&error))
-}
-
-/// Turns the error `NotFound` into `None`.
-pub fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 /// Calls `act` for each item, on several threads. After an error no further item is begun.

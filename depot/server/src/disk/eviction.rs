@@ -5,16 +5,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     io::{self, ErrorKind},
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{data::hashes, error::DepotError};
-use gpun_host::file::ignore_not_found;
 
 use super::{
     Reservation, Shortage,
@@ -25,8 +22,9 @@ use crate::{
     collector::{Sweep, SweepDepth, may_give_way, sealed_jobs_of},
     data::DataRecord,
     jobs::{JobContext, JobKey},
+    quota::BLOCK_BYTES,
     stoppages::Collector,
-    store::{age, read_folder, read_list_name, visit_list},
+    store::BlobStore,
 };
 
 /// After a search for room has failed, the next waits this many times as long as it took, but at most [`PAUSE_MAX`].
@@ -107,7 +105,7 @@ impl Depot {
         if for_images > 0 {
             self.make_disk_room(Demand::Whole(for_images))?;
         }
-        if self.store.disk.folder.exists() {
+        if self.store.disk.folder.as_deref().is_some_and(Path::exists) {
             self.make_disk_room(Demand::Parts(0))?;
         }
         Ok(self.store.disk.log_change()?)
@@ -215,12 +213,13 @@ impl DepotContents<'_> {
         let store = &self.depot.store;
         let sweep = self.depot.new_sweep(uid, SweepDepth::DiskShort);
         let data = DataRecord::all(store, uid)?.into_iter().map(SentFolder::Data);
-        let workspaces = read_folder(&store.user(uid).join("latest"))?.into_iter().map(SentFolder::Workspace);
+        let workspaces =
+            store.files.read_folder(&store.user(uid).join("latest"))?.into_iter().map(SentFolder::Workspace);
         let mut holdings = Vec::new();
         for folder in data.chain(workspaces) {
             if self.is_spare(uid, &folder, jobs, sweep) {
-                let unused_for = folder.unused_for();
-                let bytes = folder.bytes(&store.user(uid))?;
+                let unused_for = folder.unused_for(store);
+                let bytes = folder.bytes(store, uid)?;
                 holdings.push(Holding { id: HoldingId::Sent(uid, folder), worth: Worth::Cache, unused_for, bytes });
             }
         }
@@ -232,7 +231,8 @@ impl DepotContents<'_> {
         if let SentFolder::Data(record) = folder {
             return may_give_way(record, jobs, sweep);
         }
-        let list = match folder.list() {
+        let store = &self.depot.store;
+        let list = match folder.list(store) {
             Ok(Some(list)) => list,
             Ok(None) => return true,
             // The next sweep reports it.
@@ -240,7 +240,7 @@ impl DepotContents<'_> {
         };
         let mut waiting = jobs.iter().filter(|job| !job.state.is_final());
         let is_of_job = waiting.any(|job| job.spec.workspace.as_ref().is_some_and(|sent| sent.list == Some(list)));
-        folder.unused_for() > sweep.upload_age() && !is_of_job && !self.depot.store.pin(uid, list).exists()
+        folder.unused_for(store) > sweep.upload_age() && !is_of_job && !store.files.exists(&store.pin(uid, list))
     }
 
     /// Removes the records of those of a user's folders that are still spare, and then the user's garbage.
@@ -253,7 +253,7 @@ impl DepotContents<'_> {
         for folder in folders.into_iter().filter(|folder| self.is_spare(uid, folder, &jobs, sweep)) {
             match folder {
                 SentFolder::Data(record) => record.remove()?,
-                SentFolder::Workspace(latest) => ignore_not_found(fs::remove_file(latest))?,
+                SentFolder::Workspace(latest) => self.depot.store.files.remove(&latest)?,
             }
         }
         drop(held);
@@ -267,7 +267,7 @@ impl DepotContents<'_> {
                 id: HoldingId::PreviousRound(JobKey::of(job)),
                 worth: Worth::OlderVersion,
                 unused_for: files.record_age(),
-                bytes: bytes_of_list(&files.folder, list),
+                bytes: bytes_of_list(&self.depot.store, &files.folder, list),
             }))
         })
     }
@@ -277,7 +277,7 @@ impl DepotContents<'_> {
             Ok(files.older_checkpoint(job)?.map(|older| Holding {
                 id: HoldingId::OlderCheckpoint(JobKey::of(job)),
                 worth: Worth::OlderVersion,
-                unused_for: older.age(),
+                unused_for: older.age,
                 bytes: files.bytes_of(&older),
             }))
         })
@@ -295,27 +295,28 @@ impl DepotContents<'_> {
 }
 
 impl SentFolder {
-    fn list(&self) -> io::Result<Option<Digest>> {
+    fn list(&self, store: &BlobStore) -> io::Result<Option<Digest>> {
         match self {
             Self::Data(record) => record.list(),
-            Self::Workspace(latest) => Ok(read_list_name(latest)?.map(|(list, _)| list)),
+            Self::Workspace(latest) => Ok(store.read_list_name(latest)?.map(|(list, _)| list)),
         }
     }
 
-    fn unused_for(&self) -> Duration {
+    fn unused_for(&self, store: &BlobStore) -> Duration {
         match self {
             Self::Data(record) => record.unused_for(),
-            Self::Workspace(latest) => age(latest),
+            Self::Workspace(latest) => store.files.age(latest),
         }
     }
 
-    fn bytes(&self, user_folder: &Path) -> io::Result<u64> {
-        Ok(match (self.list()?, self) {
-            (Some(list), _) => bytes_of_list(user_folder, list),
+    fn bytes(&self, store: &BlobStore, uid: u32) -> io::Result<u64> {
+        let user_folder = &store.user(uid);
+        Ok(match (self.list(store)?, self) {
+            (Some(list), _) => bytes_of_list(store, user_folder, list),
             // The upload has broken off.
             (None, Self::Data(record)) => {
                 let contents: BTreeSet<Digest> = hashes::contents(&record.hashes()).collect();
-                contents.into_iter().map(|content| bytes_of_content(user_folder, content)).sum()
+                contents.into_iter().map(|content| bytes_of_content(store, user_folder, content)).sum()
             }
             (None, Self::Workspace(_)) => 0,
         })
@@ -323,10 +324,10 @@ impl SentFolder {
 }
 
 /// Returns what a list and its contents take in the folder of a user or a job.
-fn bytes_of_list(folder: &Path, list: Digest) -> u64 {
-    let mut bytes = bytes_of_content(folder, list);
-    let visited = visit_list(&folder.join(format!("files/{list}")), |content| {
-        bytes = bytes.saturating_add(bytes_of_content(folder, content));
+fn bytes_of_list(store: &BlobStore, folder: &Path, list: Digest) -> u64 {
+    let mut bytes = bytes_of_content(store, folder, list);
+    let visited = store.visit_list(&folder.join(format!("files/{list}")), |content| {
+        bytes = bytes.saturating_add(bytes_of_content(store, folder, content));
     });
     if let Err(error) = visited {
         tracing::debug!(%list, %error, "cannot read a list in the depot; counting a part of it");
@@ -334,10 +335,10 @@ fn bytes_of_list(folder: &Path, list: Digest) -> u64 {
     bytes
 }
 
-fn bytes_of_content(folder: &Path, content: Digest) -> u64 {
-    let whole = fs::metadata(folder.join(format!("files/{content}")));
-    let found = whole.or_else(|_| fs::metadata(folder.join(format!("partial/{content}"))));
-    found.map_or(0, |metadata| metadata.len().max(metadata.blocks() * 512))
+fn bytes_of_content(store: &BlobStore, folder: &Path, content: Digest) -> u64 {
+    let sizes =
+        ["files", "partial"].into_iter().filter_map(|kind| store.files.size(&folder.join(format!("{kind}/{content}"))));
+    sizes.take(1).map(|size| size.next_multiple_of(BLOCK_BYTES)).sum()
 }
 
 fn log_failure(result: Result<(), impl std::fmt::Display>) {

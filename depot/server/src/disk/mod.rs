@@ -29,7 +29,8 @@ const SHORTAGE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The file system of the depot's folder.
 pub struct Disk {
-    folder: PathBuf,
+    /// `None` for a store, which has room until it refuses an object.
+    folder: Option<PathBuf>,
     reserve: u64,
     /// See [`Balance::promised`].
     promised: AtomicU64,
@@ -89,7 +90,7 @@ impl<R: Read> Read for ReservedReader<'_, R> {
 }
 
 /// Measures the file system on which a folder is, or will be once it is created.
-pub fn measure(folder: &Path) -> io::Result<Balance> {
+fn measure(folder: &Path) -> io::Result<Balance> {
     let disk = match (statvfs(folder), folder.parent()) {
         (Err(Errno::ENOENT), Some(parent)) if parent.as_os_str().is_empty() => statvfs(".")?,
         (Err(Errno::ENOENT), Some(parent)) => return measure(parent),
@@ -105,7 +106,7 @@ pub fn measure(folder: &Path) -> io::Result<Balance> {
 
 impl Disk {
     /// `reserve` bytes are left to the cluster's state.
-    pub fn new(folder: PathBuf, reserve: u64) -> Self {
+    pub fn new(folder: Option<PathBuf>, reserve: u64) -> Self {
         Self {
             folder,
             reserve,
@@ -118,7 +119,11 @@ impl Disk {
 
     pub fn balance(&self) -> io::Result<Balance> {
         let promised = self.promised.load(Ordering::SeqCst);
-        Ok(Balance { promised, reserve: self.reserve, ..measure(&self.folder)? })
+        Ok(Balance { promised, reserve: self.reserve, ..self.measure()? })
+    }
+
+    fn measure(&self) -> io::Result<Balance> {
+        self.folder.as_deref().map_or(Ok(Balance { size: 0, free: u64::MAX / 2, promised: 0, reserve: 0 }), measure)
     }
 
     /// Grants room that is free now, or fails with `StorageFull`. Nothing gives way, so the caller may hold any lock.
@@ -133,7 +138,7 @@ impl Disk {
     }
 
     fn reserve_beside(&self, bytes: u64, reserve: u64) -> io::Result<Reservation<'_>> {
-        let measured = measure(&self.folder)?;
+        let measured = self.measure()?;
         let grant =
             |promised| (Balance { promised, reserve, ..measured }.shortfall(bytes) == 0).then(|| promised + bytes);
         match self.promised.try_update(Ordering::SeqCst, Ordering::SeqCst, grant) {
@@ -144,17 +149,19 @@ impl Disk {
 
     /// Returns what `gpun status` and the metrics show. Caches fill a disk in the normal course, so little room alone
     /// does not make it full.
-    pub fn describe(&self) -> io::Result<DepotDisk> {
+    pub fn describe(&self) -> io::Result<Option<DepotDisk>> {
         let balance = self.balance()?;
         let shortage = self.shortage.lock().filter(|shortage| shortage.since.elapsed() < SHORTAGE_LIFETIME);
         let is_full = shortage.is_some_and(|shortage| balance.shortfall(shortage.demand.bytes()) > 0);
-        Ok(DepotDisk { size: balance.size, room: balance.room(), is_full })
+        Ok(self.folder.is_some().then_some(DepotDisk { size: balance.size, room: balance.room(), is_full }))
     }
 
     /// Logs that the disk has become full, or has room again.
     fn log_change(&self) -> io::Result<()> {
-        let DepotDisk { room, is_full, .. } = self.describe()?;
-        let folder = self.folder.display();
+        let (Some(DepotDisk { room, is_full, .. }), Some(folder)) = (self.describe()?, &self.folder) else {
+            return Ok(());
+        };
+        let folder = folder.display();
         match (self.is_logged_full.swap(is_full, Ordering::SeqCst), is_full) {
             (false, true) => tracing::error!(
                 %folder,

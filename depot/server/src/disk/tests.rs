@@ -258,7 +258,7 @@ fn the_limit_that_keeps_a_file_out_is_blamed() {
 #[test]
 fn room_is_promised_until_it_is_written_or_given_back() {
     let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::new(folder.path().join("not/yet"), 0);
+    let disk = Disk::new(Some(folder.path().join("not/yet")), 0);
     let promised = || disk.balance().unwrap().promised;
     assert!(disk.reserve(u64::MAX).is_err());
     let mut reader = disk.reserve(10).unwrap().reader(&b"four"[..]);

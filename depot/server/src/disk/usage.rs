@@ -10,7 +10,6 @@ use crate::{
     Depot,
     collector::{may_read_data, sealed_jobs_of},
     jobs::JobContext,
-    quota::bytes_below,
 };
 
 /// Most jobs of one user that a report lists.
@@ -26,13 +25,13 @@ impl Depot {
         let mut users = Vec::new();
         for uid in only_uid.map_or_else(|| self.store.users(), |uid| Ok(vec![uid]))? {
             let jobs = self.largest_jobs(&state, uid);
-            users.push(DepotUserUsage { uid, bytes: bytes_below(&self.store.user(uid)), jobs });
+            users.push(DepotUserUsage { uid, bytes: self.store.files.bytes_below(&self.store.user(uid)), jobs });
         }
         users.sort_by_key(|user| (Reverse(user.bytes), user.uid));
         Ok(DepotUsage {
-            disk: Some(self.store.disk.describe()?),
+            disk: self.store.disk.describe()?,
             quota: self.store.quota.limit(),
-            image_bytes: if only_uid.is_none() { bytes_below(&self.store.images()) } else { 0 },
+            image_bytes: if only_uid.is_none() { self.store.files.bytes_below(&self.store.images()) } else { 0 },
             users,
         })
     }
@@ -51,7 +50,7 @@ impl Depot {
         let keys = keys.inspect_err(|error| tracing::debug!(%error, "cannot measure a user's jobs in the depot"));
         for key in keys.unwrap_or_default() {
             let has_ended = JobContext::new(state, key, &self.settings).has_ended();
-            let bytes = bytes_below(&key.folder(&self.store));
+            let bytes = self.store.files.bytes_below(&key.folder(&self.store));
             by_id.insert(key.id, DepotJobUsage { job_id: key.id.0, bytes, sent_bytes: 0, has_ended });
         }
         for job in sealed_jobs_of(state, uid).into_iter().filter(|job| may_read_data(job)) {

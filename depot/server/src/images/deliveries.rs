@@ -8,18 +8,17 @@
 //! registry and the repository matter.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
 use gpun_core::Digest;
 use gpun_depot::name::Name;
-use gpun_host::file;
 
 use super::{ImageStore, routes::Access};
 use crate::{
+    files::Files,
     registry::{ImageError, Login, digest_of},
-    store::{in_folder, read_folder},
 };
 
 /// Most repositories that are asked whether they show a blob to everyone. After that, the blob is fetched again.
@@ -34,8 +33,8 @@ pub(super) fn file_name(name: &Name, blob: Digest) -> String {
     digest_of(format!("{}@{blob}", repository_of(name)).as_bytes()).to_string()
 }
 
-fn read_repository(delivery: &Path) -> Option<Name> {
-    Name::parse(&fs::read_to_string(delivery).ok()?).ok()
+fn read_repository(files: &dyn Files, delivery: &Path) -> Option<Name> {
+    Name::parse(str::from_utf8(&files.read(delivery).ok()?).ok()?).ok()
 }
 
 impl ImageStore {
@@ -49,24 +48,24 @@ impl ImageStore {
 
     /// Returns whether a blob is stored, and counts for the repository of `name`.
     pub(super) fn has_blob(&self, name: &Name, blob: Digest) -> bool {
-        self.delivery_path(name, blob).exists() && self.blob_path(blob).exists()
+        self.files.exists(&self.delivery_path(name, blob)) && self.files.exists(&self.blob_path(blob))
     }
 
     pub(super) fn note_delivery(&self, name: &Name, blob: Digest) -> io::Result<()> {
         let path = self.delivery_path(name, blob);
-        if path.exists() {
+        if self.files.exists(&path) {
             return Ok(());
         }
-        in_folder(&path, || file::replace(&path, repository_of(name).as_bytes(), 0o600))
+        self.files.replace(&path, repository_of(name).as_bytes())
     }
 
     /// Returns whether a blob is stored, and a repository that has delivered it shows it to everyone.
     pub(super) fn is_public_blob(&self, blob: Digest) -> bool {
-        let Ok(stored) = fs::metadata(self.blob_path(blob)) else { return false };
-        let deliveries = read_folder(&self.deliveries_folder(blob));
+        let Some(size) = self.files.size(&self.blob_path(blob)) else { return false };
+        let deliveries = self.files.read_folder(&self.deliveries_folder(blob));
         let deliveries = deliveries.inspect_err(|error| tracing::warn!(%error, "fetching a stored blob again"));
-        let repositories = deliveries.iter().flatten().filter_map(|path| read_repository(path));
-        repositories.take(PUBLIC_CHECKS_MAX).any(|name| self.confirm_public_blob(&name, blob, stored.len()).is_ok())
+        let repositories = deliveries.iter().flatten().filter_map(|path| read_repository(&*self.files, path));
+        repositories.take(PUBLIC_CHECKS_MAX).any(|name| self.confirm_public_blob(&name, blob, size).is_ok())
     }
 
     fn confirm_public_blob(&self, name: &Name, blob: Digest, size: u64) -> Result<(), ImageError> {
@@ -81,18 +80,18 @@ impl ImageStore {
     pub(super) fn adopt_released_images(&self) -> io::Result<()> {
         let done = self.store.images().join("deliveries/adopted");
         let _adopting = self.adoption.lock();
-        if done.exists() {
+        if self.files.exists(&done) {
             return Ok(());
         }
         for image in self.recorded_images()? {
             let Ok(record) = self.read_record(image) else { continue };
             let Ok(name) = Name::parse(&record.name) else { continue };
             for (blob, _) in record.blobs() {
-                if self.blob_path(blob).exists() {
+                if self.files.exists(&self.blob_path(blob)) {
                     self.note_delivery(&name, blob)?;
                 }
             }
         }
-        in_folder(&done, || file::replace(&done, b"", 0o600))
+        self.files.replace(&done, b"")
     }
 }

@@ -7,7 +7,6 @@
 //! progress, which the depot does every second while a job waits for it.
 
 use std::{
-    fs::File,
     path::PathBuf,
     sync::Arc,
     thread,
@@ -19,11 +18,10 @@ use gpun_depot::name::Name;
 use gpun_host::log::Discard as _;
 use parking_lot::Mutex;
 
-use super::{ImageStore, bytes_to_come, partial::PartialBlob, total_size};
+use super::{ImageStore, partial::PartialBlob, total_size};
 use crate::{
     disk::Reservation,
     registry::{Cause, ImageError, Login, Repository},
-    store::touch,
 };
 
 /// Most images that are downloaded at the same time.
@@ -144,9 +142,9 @@ impl ImageStore {
             self.note_lacking_room(source, self.missing_blobs(source, &record));
         }
         fetched.map_err(|error| routes.explain(error, &source.registry))?;
-        touch(&self.record_path(image))?;
+        self.files.touch(&self.record_path(image))?;
         // Each blob has been synced. This makes their names durable too.
-        Ok(File::open(self.blobs_folder())?.sync_all()?)
+        Ok(self.files.flush(&[self.blobs_folder()])?)
     }
 
     /// Fetches blobs side by side. The largest begin first, because they decide when the image is complete.
@@ -199,7 +197,7 @@ impl ImageStore {
     /// Asks the depot to make room for the rest of these blobs.
     fn note_lacking_room(&self, source: &Name, missing: Vec<(Digest, u64)>) {
         let to_come =
-            missing.into_iter().map(|(blob, size)| (blob, bytes_to_come(&self.partial_path(source, blob), size)));
+            missing.into_iter().map(|(blob, size)| (blob, self.bytes_to_come(&self.partial_path(source, blob), size)));
         let bytes = total_size(to_come);
         let mut transient = self.transient.lock();
         transient.lacking_room = transient.lacking_room.max(bytes);
@@ -211,7 +209,7 @@ impl ImageStore {
             self.note_delivery(source, blob)?;
         }
         while !self.has_blob(source, blob) {
-            let mut partial = PartialBlob::open(self.partial_path(source, blob))?;
+            let mut partial = PartialBlob::open(&*self.files, &self.partial_path(source, blob))?;
             let room = self.store.disk.reserve(size.saturating_sub(partial.length()))?;
             let is_resumed = partial.length() > 0;
             match self.complete_blob(repository, source, blob, size, &mut partial, room) {
@@ -220,7 +218,7 @@ impl ImageStore {
                     partial.keep(&self.blob_path(blob))?;
                 }
                 Err(error) if error.cause == Cause::Damaged => {
-                    partial.discard()?;
+                    self.files.remove(&self.partial_path(source, blob))?;
                     // A power cut or a mirror may have spoilt the earlier bytes, so they are fetched again.
                     if !is_resumed {
                         return Err(error);

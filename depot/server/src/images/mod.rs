@@ -30,7 +30,6 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
-    fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
     sync::Arc,
@@ -39,7 +38,6 @@ use std::{
 
 use gpun_core::{Digest, JobId, State, depot::DepotEvent, job::Job};
 use gpun_depot::name::{self, Name};
-use gpun_host::file;
 use gpun_proto::pb::DepotProgress;
 use parking_lot::{Condvar, Mutex};
 use prost::Message;
@@ -49,10 +47,11 @@ use self::{download::Download, tags::TagStore};
 use super::{
     collector::may_read_data,
     disk::account::{Holding, Worth},
+    files::{Files, OUTAGE, if_found, if_usable, read_if_present},
     registry::{Cause, HttpClient, ImageError, Login, Repository},
     settings::{CurrentSettings, Settings},
     stoppages::Collector,
-    store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, age, damaged, name_of, read_folder, read_if_present, touch},
+    store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, damaged, name_of},
 };
 
 /// How long the beginning of a blob is kept after its last byte has arrived.
@@ -120,9 +119,10 @@ pub fn architectures(state: &State) -> BTreeSet<String> {
     architectures
 }
 
-/// The images in the depot's folder, and their downloads. The methods block.
+/// The images in the depot, and their downloads. The methods block.
 pub struct ImageStore {
     store: Arc<BlobStore>,
+    files: Arc<dyn Files>,
     tags: TagStore,
     pub(crate) settings: CurrentSettings,
     /// The runtime on which registries are dialled.
@@ -139,7 +139,8 @@ pub struct ImageStore {
 impl ImageStore {
     pub fn new(store: Arc<BlobStore>, settings: Settings, runtime: Handle) -> Self {
         Self {
-            tags: TagStore::new(store.images().join("tags")),
+            tags: TagStore::new(store.files.clone(), store.images().join("tags")),
+            files: store.files.clone(),
             store,
             settings: CurrentSettings::new(settings),
             runtime,
@@ -180,23 +181,20 @@ impl ImageStore {
     }
 
     pub(crate) fn withdraw_grants(&self, uid: u32) -> io::Result<()> {
-        for image in read_folder(&self.store.images().join("grants"))? {
-            file::ignore_not_found(fs::remove_file(image.join(uid.to_string())))?;
+        for image in self.files.read_folder(&self.store.images().join("grants"))? {
+            self.files.remove(&image.join(uid.to_string()))?;
         }
         Ok(())
     }
 
     fn is_granted(&self, uid: u32, image: Digest) -> bool {
-        self.grant_path(image, uid).exists()
+        self.files.exists(&self.grant_path(image, uid))
     }
 
     /// Returns the name under which a user has an image. Grants of released versions have none.
     fn granted_name(&self, uid: u32, image: Digest) -> io::Result<Option<Name>> {
-        match fs::read_to_string(self.grant_path(image, uid)) {
-            Ok(text) => Ok(Name::parse(&text).ok()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let text = if_found(self.files.read(&self.grant_path(image, uid)))?;
+        Ok(text.and_then(|text| Name::parse(&String::from_utf8_lossy(&text)).ok()))
     }
 
     /// Returns the name from whose repository an image is downloaded for a user.
@@ -209,7 +207,7 @@ impl ImageStore {
 
     fn read_record(&self, image: Digest) -> io::Result<ImageRecord> {
         let path = self.record_path(image);
-        let Some(bytes) = read_if_present(&path, fs::read)? else {
+        let Some(bytes) = read_if_present(&path, |path| self.files.read(path))? else {
             return Err(io::Error::new(ErrorKind::NotFound, "the depot does not have the image: submit the job again"));
         };
         match ImageRecord::decode(&*bytes) {
@@ -227,7 +225,7 @@ impl ImageStore {
 
     /// Returns the images that have a record.
     fn recorded_images(&self) -> io::Result<Vec<Digest>> {
-        Ok(read_folder(&self.store.images().join("pins"))?.iter().filter_map(|path| name_of(path)).collect())
+        Ok(self.files.read_folder(&self.store.images().join("pins"))?.iter().filter_map(|path| name_of(path)).collect())
     }
 
     /// Returns the blobs of an image that the repository of `name` has yet to deliver.
@@ -239,7 +237,7 @@ impl ImageStore {
     fn missing_for(&self, uid: u32, image: Digest, record: &ImageRecord) -> io::Result<Vec<(Digest, u64)>> {
         Ok(match self.granted_name(uid, image)? {
             Some(name) => self.missing_blobs(&name, record),
-            None => record.blobs().filter(|(blob, _)| !self.blob_path(*blob).exists()).collect(),
+            None => record.blobs().filter(|(blob, _)| !self.files.exists(&self.blob_path(*blob))).collect(),
         })
     }
 
@@ -252,7 +250,7 @@ impl ImageStore {
         if !self.is_granted(uid, image) {
             return Err(io::Error::other("its registry has not given the job's user access to it"));
         }
-        touch(&self.record_path(image))?;
+        self.files.touch(&self.record_path(image))?;
         if !self.missing_for(uid, image, &record)?.is_empty() {
             return Err(io::Error::other("its registry has not delivered all of it yet"));
         }
@@ -262,7 +260,7 @@ impl ImageStore {
     /// Pins a job's image again if the depot has lost its record, or cannot read it. The user's login is not at hand,
     /// so this works only for an image that everyone may use.
     fn pin_if_lost(self: &Arc<Self>, state: &State, job: &Job, image: Digest) -> Result<(), ImageError> {
-        if self.read_record(image).is_ok() {
+        if if_usable(self.read_record(image))?.is_some() {
             return Ok(());
         }
         let submitted = parse_name(job.spec.container_image.as_deref().unwrap_or_default())?;
@@ -300,7 +298,7 @@ impl ImageStore {
     pub fn progress(self: &Arc<Self>, uid: u32, image: Digest) -> DepotProgress {
         self.read_progress(uid, image).unwrap_or_else(|error| DepotProgress {
             problem: error.to_string(),
-            failed: true,
+            failed: error.kind() != OUTAGE,
             ..DepotProgress::default()
         })
     }
@@ -310,12 +308,14 @@ impl ImageStore {
         let missing = self.missing_for(uid, image, &record)?;
         let of_bytes = total_size(record.blobs());
         if missing.is_empty() {
+            // The next leader must find what a job has been started for.
+            self.store.catalogs.iter().try_for_each(|catalogs| catalogs.flush(&[self.store.images()]))?;
             return Ok(DepotProgress { bytes: of_bytes, of_bytes, done: true, ..DepotProgress::default() });
         }
         let source = self.source_for(uid, image, &record)?;
         self.start_download_if_due(image, &source);
         let to_come = total_size(
-            missing.into_iter().map(|(blob, size)| (blob, bytes_to_come(&self.partial_path(&source, blob), size))),
+            missing.into_iter().map(|(blob, size)| (blob, self.bytes_to_come(&self.partial_path(&source, blob), size))),
         );
         let mut progress = DepotProgress { bytes: of_bytes - to_come, of_bytes, ..DepotProgress::default() };
         if let Some(download) = self.transient.lock().downloads.get(&source) {
@@ -415,8 +415,9 @@ impl ImageStore {
         for ImageUsage { unused_for, image } in self.images_by_last_use(&needed)? {
             let unused_for = unused_for.unwrap_or_default();
             let worth = if unused_for > SUBMISSION_WAIT { Worth::Cache } else { Worth::Needed };
-            let bytes =
-                total_size(self.recorded_blobs(image).into_iter().filter(|(blob, _)| self.blob_path(*blob).exists()));
+            let bytes = total_size(
+                self.recorded_blobs(image).into_iter().filter(|(blob, _)| self.files.exists(&self.blob_path(*blob))),
+            );
             holdings.push(Holding { id: image, worth, unused_for, bytes });
         }
         Ok(holdings)
@@ -439,8 +440,8 @@ impl ImageStore {
     }
 
     fn remove_record(&self, image: Digest) -> io::Result<()> {
-        file::ignore_not_found(fs::remove_dir_all(self.grants_folder(image)))?;
-        file::ignore_not_found(fs::remove_file(self.record_path(image)))
+        self.files.remove(&self.grants_folder(image))?;
+        self.files.remove(&self.record_path(image))
     }
 
     /// Removes the blobs and names that no image needs, and the beginnings of blobs that no download continues. Nothing
@@ -454,36 +455,41 @@ impl ImageStore {
                 Err(error) => return Err(error),
             }
         }
-        for path in read_folder(&self.blobs_folder())? {
+        for path in self.files.read_folder(&self.blobs_folder())? {
             let is_needed = name_of(&path).is_some_and(|blob| needed.contains(&blob));
             // A young blob may be a manifest whose record has not been written yet.
-            if !is_needed && age(&path) > blob_lifetime {
+            if !is_needed && self.files.age(&path) > blob_lifetime {
                 if let Some(blob) = name_of(&path) {
-                    file::ignore_not_found(fs::remove_dir_all(self.deliveries_folder(blob)))?;
+                    self.files.remove(&self.deliveries_folder(blob))?;
                 }
-                file::ignore_not_found(fs::remove_file(path))?;
+                self.files.remove(&path)?;
             }
         }
-        for path in read_folder(&self.partial_folder())? {
+        for path in self.files.read_folder(&self.partial_folder())? {
             // The lock keeps a download from claiming the blob while its file is removed.
             let transient = self.transient.lock();
             let is_claimed = transient.claimed_blobs.values().any(|partial| *partial == path);
-            if !is_claimed && age(&path) > partial_lifetime {
-                file::ignore_not_found(fs::remove_file(path))?;
+            if !is_claimed && self.files.age(&path) > partial_lifetime {
+                self.files.remove(&path)?;
             }
         }
-        self.tags.sweep(|image| self.record_path(image).try_exists())
+        self.tags.sweep(|image| Ok(if_found(self.files.metadata(&self.record_path(image)))?.is_some()))
     }
 
     /// Returns all images: first those that jobs name, then the others from the most recently used one on.
     fn images_by_last_use(&self, named: &BTreeSet<Digest>) -> io::Result<Vec<ImageUsage>> {
         let mut usages = Vec::new();
         for image in self.recorded_images()? {
-            let unused_for = if named.contains(&image) { None } else { Some(age(&self.record_path(image))) };
+            let unused_for = if named.contains(&image) { None } else { Some(self.files.age(&self.record_path(image))) };
             usages.push(ImageUsage { unused_for, image });
         }
         usages.sort_unstable_by_key(|usage| (usage.unused_for, usage.image));
         Ok(usages)
+    }
+
+    /// Returns how many bytes of a blob are still to arrive in the file `partial`.
+    fn bytes_to_come(&self, partial: &Path, size: u64) -> u64 {
+        size.saturating_sub(self.files.size(partial).unwrap_or(0))
     }
 }
 
@@ -491,11 +497,6 @@ struct ImageUsage {
     /// `None` while a job names the image.
     unused_for: Option<Duration>,
     image: Digest,
-}
-
-/// Returns how many bytes of a blob are still to arrive in the file `partial`.
-fn bytes_to_come(partial: &Path, size: u64) -> u64 {
-    size.saturating_sub(fs::metadata(partial).map_or(0, |metadata| metadata.len()))
 }
 
 fn total_size(blobs: impl IntoIterator<Item = (Digest, u64)>) -> u64 {

@@ -1,38 +1,36 @@
 //! A blob of which only the beginning has arrived. Its file outlasts a failed try and a restart.
 
 use std::{
-    fs::{self, File},
     io::{self, BufRead, BufReader, BufWriter, Write},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use gpun_core::Digest;
 use sha2::{Digest as _, Sha256};
 
-use crate::store::in_folder;
+use crate::files::{FileWriter, Files};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Appends to a blob's file, and hashes all that it holds. Only the thread that has claimed the blob may open it.
 pub(super) struct PartialBlob {
-    path: PathBuf,
-    file: BufWriter<File>,
+    file: BufWriter<Box<dyn FileWriter>>,
     hasher: Sha256,
     length: u64,
 }
 
 impl PartialBlob {
     /// Opens or creates the file, and hashes the bytes that earlier tries have left in it.
-    pub fn open(path: PathBuf) -> io::Result<Self> {
-        let file = in_folder(&path, || File::options().read(true).append(true).create(true).open(&path))?;
+    pub fn open(files: &dyn Files, path: &Path) -> io::Result<Self> {
+        let file = files.append(path, files.size(path).unwrap_or(0))?;
         let (mut hasher, mut length) = (Sha256::new(), 0);
-        let mut reader = BufReader::with_capacity(BUFFER_BYTES, &file);
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, files.open(path)?);
         while let count @ 1.. = reader.fill_buf()?.len() {
             hasher.update(reader.buffer());
             reader.consume(count);
             length += count as u64;
         }
-        Ok(Self { path, file: BufWriter::with_capacity(BUFFER_BYTES, file), hasher, length })
+        Ok(Self { file: BufWriter::with_capacity(BUFFER_BYTES, file), hasher, length })
     }
 
     pub fn length(&self) -> u64 {
@@ -53,13 +51,9 @@ impl PartialBlob {
     }
 
     /// Flushes the file to the disk, and moves it to `target`.
-    pub fn keep(mut self, target: &Path) -> io::Result<()> {
-        self.file.flush()?;
-        self.file.get_ref().sync_all()?;
-        in_folder(target, || fs::rename(&self.path, target))
-    }
-
-    pub fn discard(self) -> io::Result<()> {
-        fs::remove_file(&self.path)
+    pub fn keep(self, target: &Path) -> io::Result<()> {
+        let mut file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
+        file.sync()?;
+        file.keep(target)
     }
 }

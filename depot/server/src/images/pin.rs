@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, io, time::Duration};
 
 use gpun_core::{Digest, cuda::CudaVersion, depot::PinnedImage};
 use gpun_depot::name::{Name, sha256};
-use gpun_host::file;
 use prost::Message;
 
 use super::{
@@ -13,10 +12,7 @@ use super::{
     tags::{KnownTag, TagOwner},
     with_digest,
 };
-use crate::{
-    registry::{Cause, ImageError, Login},
-    store::{in_folder, touch},
-};
+use crate::registry::{Cause, ImageError, Login};
 
 /// How long a name keeps resolving to the same image for the same user, without asking the registry again.
 const TAG_CACHE_LIFETIME: Duration = Duration::from_secs(300);
@@ -52,7 +48,7 @@ impl ImageStore {
             Some(chosen) => chosen,
             None => self.ask_registry(uid, name, &login, architectures)?,
         };
-        touch(&self.record_path(digest))?;
+        self.files.touch(&self.record_path(digest))?;
         // A complete image keeps its grant, so that a second name for it cannot take it from the user's running jobs.
         let mut is_there = self.is_complete_for(uid, digest, &record);
         if !is_there {
@@ -105,8 +101,7 @@ impl ImageStore {
                 return Err(routes.explain(error, &name.registry));
             }
         };
-        let record_path = self.record_path(digest);
-        in_folder(&record_path, || file::replace(&record_path, &record.encode_to_vec(), 0o600))?;
+        self.files.replace(&self.record_path(digest), &record.encode_to_vec())?;
         if let Err(error) = self.remember_name(uid, access, name, digest) {
             tracing::warn!(%name, %error, "cannot store an image's name; asking the registry again next time");
         }
@@ -125,8 +120,7 @@ impl ImageStore {
         if self.granted_name(uid, image)?.as_ref() == Some(source) {
             return Ok(());
         }
-        let path = self.grant_path(image, uid);
-        in_folder(&path, || file::replace(&path, source.to_string().as_bytes(), 0o600))
+        self.files.replace(&self.grant_path(image, uid), source.to_string().as_bytes())
     }
 
     /// Forgets what the registry has withdrawn, so that a later outage does not bring it back.
@@ -163,7 +157,7 @@ impl ImageStore {
         {
             known.push(KnownTag { image, age: None });
         }
-        known.into_iter().filter(|tag| self.record_path(tag.image).exists()).min_by_key(|tag| tag.age)
+        known.into_iter().filter(|tag| self.files.exists(&self.record_path(tag.image))).min_by_key(|tag| tag.age)
     }
 }
 

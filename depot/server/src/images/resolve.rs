@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     io::Write,
 };
 
@@ -239,16 +238,16 @@ impl DocumentReader<'_> {
     /// Reads a known blob from the disk. An index may name a layer as a manifest, so the size is checked first.
     fn read_known(&self, blob: Digest) -> Option<Vec<u8>> {
         let path = self.images.blob_path(blob);
-        if !self.known.contains(&blob) || fs::metadata(&path).ok()?.len() > CONFIG_MAX_BYTES {
+        if !self.known.contains(&blob) || self.images.files.size(&path)? > CONFIG_MAX_BYTES {
             return None;
         }
-        fs::read(path).ok()
+        self.images.files.read(&path).ok()
     }
 
     fn store(&mut self, blob: Digest, bytes: &[u8]) -> Result<(), ImageError> {
-        let mut new = self.images.store.begin(bytes.len() as u64)?;
-        new.file.write_all(bytes)?;
-        new.file.sync_all()?;
+        let mut new = self.images.store.begin(&self.images.blob_path(blob), bytes.len() as u64)?;
+        new.write_all(bytes)?;
+        new.sync()?;
         self.images.note_delivery(self.name, blob)?;
         new.keep(&self.images.blob_path(blob))?;
         self.known.insert(blob);

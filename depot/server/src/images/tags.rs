@@ -1,21 +1,20 @@
-//! Remembers on disk which image each name has last referred to.
+//! Remembers which image each name has last referred to.
 //!
 //! A name that a registry has shown to one user's login is remembered for that user alone. A name that it would show to
 //! anyone is also remembered for everyone. Each is a file `OWNER/REPOSITORY/VERSION` with the image's digest, in which
 //! the last two parts are hashes. The file's time is that of the registry's last confirmation.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 use gpun_core::Digest;
 use gpun_depot::name::Name;
-use gpun_host::file::{self, ignore_not_found};
-use gpun_host::log::Discard as _;
 
-use crate::store::{in_folder, read_folder};
+use crate::files::Files;
 
 /// The users who may rely on a remembered name.
 #[derive(Clone, Copy)]
@@ -32,12 +31,13 @@ pub(super) struct KnownTag {
 }
 
 pub(super) struct TagStore {
+    files: Arc<dyn Files>,
     folder: PathBuf,
 }
 
 impl TagStore {
-    pub fn new(folder: PathBuf) -> Self {
-        Self { folder }
+    pub fn new(files: Arc<dyn Files>, folder: PathBuf) -> Self {
+        Self { files, folder }
     }
 
     fn repository_folder(&self, owner: TagOwner, name: &Name) -> PathBuf {
@@ -53,46 +53,47 @@ impl TagStore {
     }
 
     pub fn get(&self, owner: TagOwner, name: &Name) -> Option<KnownTag> {
-        read_tag(&self.path(owner, name))
+        read_tag(&*self.files, &self.path(owner, name))
     }
 
     pub fn remember(&self, owner: TagOwner, name: &Name, image: Digest) -> io::Result<()> {
-        let path = self.path(owner, name);
-        in_folder(&path, || file::replace_unsynced(&path, image.to_string().as_bytes(), 0o600))
+        self.files.write(&self.path(owner, name), image.to_string().as_bytes())
     }
 
     pub fn forget(&self, owner: TagOwner, name: &Name) -> io::Result<()> {
-        ignore_not_found(fs::remove_file(self.path(owner, name)))
+        self.files.remove(&self.path(owner, name))
     }
 
     /// Forgets all tags and digests of the repository of `name`.
     pub fn forget_repository(&self, owner: TagOwner, name: &Name) -> io::Result<()> {
-        ignore_not_found(fs::remove_dir_all(self.repository_folder(owner, name)))
+        self.files.remove(&self.repository_folder(owner, name))
     }
 
     /// Forgets the names of the images that the depot does not have any more.
     pub fn sweep(&self, has_image: impl Fn(Digest) -> io::Result<bool>) -> io::Result<()> {
         let mut repositories = Vec::new();
-        for owner in read_folder(&self.folder)? {
-            repositories.extend(read_folder(&owner)?);
+        for owner in self.files.read_folder(&self.folder)? {
+            repositories.extend(self.files.read_folder(&owner)?);
         }
         for repository in repositories {
-            for path in read_folder(&repository)? {
-                if let Some(tag) = read_tag(&path)
+            for path in self.files.read_folder(&repository)? {
+                if let Some(tag) = read_tag(&*self.files, &path)
                     && !has_image(tag.image)?
                 {
-                    ignore_not_found(fs::remove_file(path))?;
+                    self.files.remove(&path)?;
                 }
             }
-            // This fails unless the folder is empty.
-            fs::remove_dir(repository).log_err();
+            // A name that is remembered just now is asked for again.
+            if self.files.read_folder(&repository)?.is_empty() {
+                self.files.remove(&repository)?;
+            }
         }
         Ok(())
     }
 }
 
-fn read_tag(path: &Path) -> Option<KnownTag> {
-    let image = Digest::from_hex(&fs::read_to_string(path).ok()?)?;
-    let confirmed = fs::metadata(path).and_then(|metadata| metadata.modified()).ok()?;
+fn read_tag(files: &dyn Files, path: &Path) -> Option<KnownTag> {
+    let image = Digest::from_hex(str::from_utf8(&files.read(path).ok()?).ok()?)?;
+    let confirmed = files.metadata(path).ok()?.modified;
     Some(KnownTag { image, age: confirmed.elapsed().ok() })
 }

@@ -1,13 +1,12 @@
 //! Begins a job's attempts: decides from which files each starts, and what becomes of those of the attempt before.
 
 use std::{
-    fs, io,
+    io,
     time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, list, training::without_training};
-use gpun_host::file::ignore_not_found;
 use gpun_proto::pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotSnapshot, DepotStart, FileList, file_entry::Kind};
 
 use super::{
@@ -18,7 +17,6 @@ use super::{
     target::{only_in, with_older_entries},
     unix_ms,
 };
-use crate::store::read_list;
 
 /// How long an attempt waits for the files of the one before, unless they are being sent.
 const EARLIER_FILES_WAIT: Duration = Duration::from_secs(60);
@@ -110,7 +108,7 @@ impl JobFiles {
     fn remove_pins(&self, job: &Job) -> io::Result<()> {
         let image = job.spec.image.as_ref().map(|image| image.digest);
         for list in name(&self.record.base).into_iter().chain(image) {
-            ignore_not_found(fs::remove_file(self.store.pin(self.key.uid, list)))?;
+            self.store.files.remove(&self.store.pin(self.key.uid, list))?;
         }
         Ok(())
     }
@@ -148,7 +146,7 @@ impl JobFiles {
         }
         if self.record.is_released {
             self.activity.lost_copy = Some(DepotCopy::default());
-        } else if !self.locate(name(&self.record.base)?).exists() {
+        } else if !self.has_content(name(&self.record.base)?) {
             self.activity.lost_copy = Some(DepotCopy { expected: self.record.base.clone(), ..DepotCopy::default() });
         } else {
             return Ok(());
@@ -205,7 +203,7 @@ impl JobFiles {
         if training.entries.is_empty() {
             return Ok(None);
         }
-        let workspace = self.store_list(&with_older_entries(&read_list(&self.locate(copy))?, training))?;
+        let workspace = self.store_list(&with_older_entries(&self.store.read_list(&self.locate(copy))?, training))?;
         Ok(Some(DepotSnapshot { results: copy.0.to_vec(), ..snapshot_of_results(workspace, unix_ms()) }))
     }
 

@@ -5,7 +5,6 @@
 
 use std::{
     collections::HashMap,
-    fs::{self, File, Metadata},
     io::{self, BufReader, Read},
     path::{Path, PathBuf},
     time::Duration,
@@ -13,7 +12,6 @@ use std::{
 
 use gpun_core::{Digest, checkpoint::Checkpoint, job::Job};
 use gpun_depot::{attempt::PINS, error::DepotError};
-use gpun_host::file::ignore_not_found;
 use gpun_proto::{
     pb::{DepotContents, DepotSavePacks},
     vault::{CHUNKS, LISTS, public_name},
@@ -21,22 +19,19 @@ use gpun_proto::{
 
 use super::{JobContext, JobFiles};
 use crate::{
-    quota::{BLOCK_BYTES, StateKind, bytes_below},
-    store::{age, read_folder, read_if_present, touch, unreadable},
+    files::{Files, Metadata, read_if_present, unreadable},
+    quota::{BLOCK_BYTES, StateKind},
 };
 
 /// A checkpoint of which the depot has a later one.
 pub struct OlderCheckpoint {
     list: PathBuf,
+    pub age: Duration,
     /// The chunks and the pin that nothing else needs.
     own_objects: HashMap<Digest, PathBuf>,
 }
 
 impl OlderCheckpoint {
-    pub fn age(&self) -> Duration {
-        age(&self.list)
-    }
-
     fn files(&self) -> impl Iterator<Item = &PathBuf> {
         std::iter::once(&self.list).chain(self.own_objects.values())
     }
@@ -53,9 +48,9 @@ impl JobFiles {
 
     /// Returns an object's size and time, and keeps it for the checkpoint that is being written.
     pub fn rely_on(&self, object: &Path) -> io::Result<Metadata> {
-        let metadata = fs::metadata(object)?;
+        let metadata = self.store.files.metadata(object)?;
         if !object.starts_with(self.objects_folder(LISTS)) {
-            touch(object)?;
+            self.store.files.touch(object)?;
         }
         Ok(metadata)
     }
@@ -67,7 +62,7 @@ impl JobFiles {
         let mut lacking = Ok(0_u64);
         // The last name is the hash of the list's removal token, so each is checked only when another follows.
         let mut previous = None;
-        visit_references(list, |name| {
+        visit_references(&*self.store.files, list, |name| {
             if let Some(object) = previous.replace(name)
                 && let Ok(count) = lacking
             {
@@ -84,9 +79,9 @@ impl JobFiles {
     fn has_object(&self, name: Digest) -> io::Result<bool> {
         for kind in [CHUNKS, PINS] {
             let path = self.objects_folder(kind).join(name.to_string());
-            match read_if_present(&path, fs::metadata)? {
-                Some(object) if object.is_file() && object.len() > 0 => return Ok(true),
-                Some(object) if object.is_file() => ignore_not_found(fs::remove_file(&path))?,
+            match read_if_present(&path, |path| self.store.files.metadata(path))? {
+                Some(object) if !object.is_folder && object.size > 0 => return Ok(true),
+                Some(object) if !object.is_folder => self.store.files.remove(&path)?,
                 _ => {}
             }
         }
@@ -95,7 +90,7 @@ impl JobFiles {
 
     pub(super) fn lacks_older_checkpoint(&self, job: &Job) -> bool {
         let older = job.checkpoint.as_ref().and_then(|newest| newest.before.as_ref());
-        older.is_some_and(|older| !self.list_of(older).exists())
+        older.is_some_and(|older| !self.store.files.exists(&self.list_of(older)))
     }
 
     pub fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
@@ -103,37 +98,38 @@ impl JobFiles {
         let Some(older) = &newest.before else { return Ok(None) };
         let list = self.list_of(older);
         let newest_list = self.list_of(newest);
-        if newest.undone().is_some() || list == newest_list || !list.exists() || !newest_list.exists() {
+        let files = &*self.store.files;
+        if newest.undone().is_some() || list == newest_list || !files.exists(&list) || !files.exists(&newest_list) {
             return Ok(None);
         }
-        let newest_time = fs::metadata(newest_list)?.modified()?;
+        let newest_time = files.metadata(&newest_list)?.modified;
         let mut own_objects = HashMap::new();
-        visit_references(&list, |name| {
+        visit_references(files, &list, |name| {
             for path in [CHUNKS, PINS].map(|kind| self.objects_folder(kind).join(name.to_string())) {
-                if fs::metadata(&path).and_then(|object| object.modified()).is_ok_and(|used| used < newest_time) {
+                if files.metadata(&path).is_ok_and(|object| object.modified < newest_time) {
                     own_objects.insert(name, path);
                 }
             }
         })?;
-        for other in read_folder(&self.objects_folder(LISTS))?.into_iter().filter(|other| *other != list) {
-            visit_references(&other, |name| drop(own_objects.remove(&name)))?;
+        for other in files.read_folder(&self.objects_folder(LISTS))?.into_iter().filter(|other| *other != list) {
+            visit_references(files, &other, |name| drop(own_objects.remove(&name)))?;
         }
-        Ok(Some(OlderCheckpoint { list, own_objects }))
+        Ok(Some(OlderCheckpoint { age: files.age(&list), list, own_objects }))
     }
 
     /// Returns the most that the removal of a checkpoint frees.
     pub fn bytes_of(&self, older: &OlderCheckpoint) -> u64 {
         let has_pin = older.files().any(|path| path.starts_with(self.objects_folder(PINS)));
-        let held_bytes = if has_pin { bytes_below(&self.folder.join("files")) } else { 0 };
-        older.files().map(|path| bytes_below(path)).fold(held_bytes, u64::saturating_add)
+        let held_bytes = if has_pin { self.store.files.bytes_below(&self.folder.join("files")) } else { 0 };
+        older.files().map(|path| self.store.files.bytes_below(path)).fold(held_bytes, u64::saturating_add)
     }
 
     pub fn remove_older_checkpoint(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         let Some(job) = context.job else { return Ok(()) };
         let Some(older) = self.older_checkpoint(job)? else { return Ok(()) };
         for path in older.files() {
-            let bytes = bytes_below(path);
-            ignore_not_found(fs::remove_file(path))?;
+            let bytes = self.store.files.bytes_below(path);
+            self.store.files.remove(path)?;
             self.store.quota.release(self.key.uid, bytes);
         }
         self.set_replaced(StateKind::Checkpoint, 0);
@@ -144,7 +140,9 @@ impl JobFiles {
     pub(crate) fn replace_checkpoints(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         self.remove_older_checkpoint(context)?;
         let newest = context.job.and_then(|job| job.checkpoint.as_ref());
-        let Some(newest) = newest.filter(|newest| self.list_of(newest).exists()) else { return Ok(()) };
+        let Some(newest) = newest.filter(|newest| self.store.files.exists(&self.list_of(newest))) else {
+            return Ok(());
+        };
         let sizes = self.chunks_of(newest)?.into_values().map(|size| size.max(BLOCK_BYTES));
         self.set_replaced(StateKind::Checkpoint, sizes.sum());
         Ok(())
@@ -153,9 +151,9 @@ impl JobFiles {
     /// Returns the sizes of a checkpoint's chunks, as far as the depot has them. A node may name a chunk many times.
     fn chunks_of(&self, checkpoint: &Checkpoint) -> io::Result<HashMap<Digest, u64>> {
         let mut sizes = HashMap::new();
-        visit_references(&self.list_of(checkpoint), |name| {
-            let chunk = fs::metadata(self.objects_folder(CHUNKS).join(name.to_string()));
-            sizes.extend(chunk.map(|chunk| (name, chunk.len())));
+        visit_references(&*self.store.files, &self.list_of(checkpoint), |name| {
+            let size = self.store.files.size(&self.objects_folder(CHUNKS).join(name.to_string()));
+            sizes.extend(size.map(|size| (name, size)));
         })?;
         Ok(sizes)
     }
@@ -178,12 +176,12 @@ impl JobFiles {
 }
 
 /// Visits the names at the beginning of a list. A lent machine has written it, so their count is not relied on.
-fn visit_references(list: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
-    read_references(list, visit).map_err(|error| unreadable(list, &error))
+fn visit_references(files: &dyn Files, list: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
+    files.open(list).and_then(|file| read_references(file, visit)).map_err(|error| unreadable(list, &error))
 }
 
-fn read_references(list: &Path, mut visit: impl FnMut(Digest)) -> io::Result<()> {
-    let mut reader = BufReader::new(File::open(list)?);
+fn read_references(list: impl Read, mut visit: impl FnMut(Digest)) -> io::Result<()> {
+    let mut reader = BufReader::new(list);
     let mut count = [0; 4];
     reader.read_exact(&mut count)?;
     // Each list has a name, but a power cut may leave zeros in its place.

@@ -5,19 +5,14 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    fs::{self, File},
     io::{self, ErrorKind},
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use gpun_core::Digest;
 use gpun_depot::{client::name, error::DepotError, list};
-use gpun_host::{
-    file::{self, ignore_not_found},
-    log::Discard as _,
-};
+use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotSnapshot, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
@@ -28,8 +23,9 @@ use super::{
     target::{EarlierRun, JobLists, TargetRules, Targets, only_in, targets},
 };
 use crate::{
-    quota::{BLOCK_BYTES, StateKind, bytes_below},
-    store::{in_folder, name_of, read_folder, read_list},
+    files::{if_found, if_usable},
+    quota::{BLOCK_BYTES, StateKind},
+    store::name_of,
 };
 
 /// The conclusions from a job's lists. The plan is kept in memory, because a sync agent asks every second.
@@ -79,7 +75,7 @@ impl ListReader<'_> {
             if list_name == self.files.record.base { self.files.locate(name) } else { self.files.own_path(name) };
         // A list that the copy cannot give now counts as lost, and is asked for again later.
         self.files.store.recall_lost(&path).log_err();
-        let list = match read_list(&path) {
+        let list = match self.files.store.read_list(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(DepotError::Missing("the depot has lost a list of the job's files".to_owned()));
             }
@@ -262,15 +258,20 @@ impl JobFiles {
     /// are read from the depot's copy.
     pub fn locate(&self, name: Digest) -> PathBuf {
         let own = self.own_path(name);
-        if own.exists() {
+        if self.store.files.exists(&own) {
             return own;
         }
         let of_user = self.store.file(self.key.uid, name);
-        if !of_user.exists() && self.store.has_or_recalls(&own) {
+        if !self.store.files.exists(&of_user) && self.store.has_or_recalls(&own) {
             return own;
         }
         self.store.recall_lost(&of_user).log_err();
         of_user
+    }
+
+    /// Returns true if [`Self::locate`] finds the contents.
+    pub(super) fn has_content(&self, name: Digest) -> bool {
+        self.store.files.exists(&self.locate(name))
     }
 
     /// Returns the lists that the record refers to, and the contents that it needs.
@@ -287,9 +288,9 @@ impl JobFiles {
     }
 
     /// Returns the user's files that the job's nodes may read: the list that was sent, and its contents.
-    pub fn sent_contents(&self) -> HashSet<Digest> {
-        let base = self.lists().get(&self.record.base).unwrap_or_default();
-        list::contents(&base).chain(name(&self.record.base)).collect()
+    pub fn sent_contents(&self) -> io::Result<HashSet<Digest>> {
+        let base = if_usable(self.lists().get(&self.record.base))?.unwrap_or_default();
+        Ok(list::contents(&base).chain(name(&self.record.base)).collect())
     }
 
     /// Writes a list that the depot has derived, and returns its name.
@@ -299,8 +300,7 @@ impl JobFiles {
             return Err(DepotError::Invalid("the job has too many files".to_owned()));
         }
         let name = Digest(blake3::hash(&bytes).into());
-        let path = self.own_path(name);
-        in_folder(&path, || file::replace(&path, &bytes, 0o600))?;
+        self.store.files.replace(&self.own_path(name), &bytes)?;
         Ok(name.0.to_vec())
     }
 
@@ -308,10 +308,15 @@ impl JobFiles {
     pub(super) fn adopt(&self, name: Digest) -> io::Result<()> {
         let own = self.own_path(name);
         let of_user = self.store.file(self.key.uid, name);
-        if own.exists() || !of_user.try_exists()? {
+        if self.store.files.exists(&own) || if_found(self.store.files.metadata(&of_user))?.is_none() {
             return Ok(());
         }
-        in_folder(&own, || fs::hard_link(&of_user, &own).or_else(|_| fs::copy(&of_user, &own).map(drop)))
+        self.store.files.link(&of_user, &own)
+    }
+
+    /// Flushes the names of the job's own contents.
+    pub(super) fn flush_links(&self) -> io::Result<()> {
+        self.store.files.flush(&[self.folder.join("files")])
     }
 
     /// Returns the plan for the record as it is now, from the cache if its inputs have not changed.
@@ -397,10 +402,10 @@ impl JobFiles {
         let has_training = !lists.saved_training(&self.record)?.entries.is_empty();
         if has_ended {
             // A file that the job has only moved has its contents among the user's files.
-            for content in self.sent_contents().intersection(&kept).chain(&name(&self.record.base)) {
+            for content in self.sent_contents()?.intersection(&kept).chain(&name(&self.record.base)) {
                 self.adopt(*content)?;
             }
-            ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
+            self.flush_links()?;
         }
         kept.extend(lists_of(&self.record).into_iter().filter_map(|list| name(list).ok()));
 
@@ -411,7 +416,13 @@ impl JobFiles {
         self.save()?;
 
         let mut removable: HashSet<Digest> = match garbage {
-            Garbage::All => read_folder(&self.folder.join("files"))?.iter().filter_map(|path| name_of(path)).collect(),
+            Garbage::All => self
+                .store
+                .files
+                .read_folder(&self.folder.join("files"))?
+                .iter()
+                .filter_map(|path| name_of(path))
+                .collect(),
             Garbage::Delivered => list::stored(&delivered).collect(),
             Garbage::NamedIn(named) => list::stored(&*self.lists().get(&named.0)?).collect(),
         };
@@ -432,19 +443,19 @@ impl JobFiles {
 
     fn remove_contents(&self, content: Digest) -> io::Result<()> {
         let path = self.own_path(content);
-        let Ok(metadata) = fs::metadata(&path) else { return Ok(()) };
-        fs::remove_file(path)?;
+        let Ok(metadata) = self.store.files.metadata(&path) else { return self.store.files.remove(&path) };
+        self.store.files.remove(&path)?;
         // An adopted file that its user still has keeps counting.
-        if metadata.nlink() == 1 {
-            self.store.quota.release(self.key.uid, metadata.len().max(BLOCK_BYTES));
+        if !metadata.is_linked {
+            self.store.quota.release(self.key.uid, metadata.size.max(BLOCK_BYTES));
         }
         Ok(())
     }
 
     /// Removes the job's checkpoints.
     pub fn remove_vault(&self) -> io::Result<()> {
-        let bytes = bytes_below(&self.folder.join("vault"));
-        ignore_not_found(fs::remove_dir_all(self.folder.join("vault")))?;
+        let bytes = self.store.files.bytes_below(&self.folder.join("vault"));
+        self.store.files.remove(&self.folder.join("vault"))?;
         self.store.quota.release(self.key.uid, bytes);
         self.set_replaced(StateKind::Checkpoint, 0);
         Ok(())

@@ -4,14 +4,17 @@
 //! Only output that is neither at home nor on a node accompanies the record.
 
 use std::{
-    fs::File,
-    io::{self, Seek, SeekFrom},
+    io::{self, Write},
     path::PathBuf,
 };
 
 use prost::Message;
 
-use super::{JobFiles, RECORD_FILE, output::JOB_STREAMS, record::JobRecord};
+use super::{
+    JobFiles, RECORD_FILE,
+    output::JOB_STREAMS,
+    record::{JobRecord, has_last_snapshot},
+};
 
 /// The beginning of [`UndeliveredOutput::name`].
 pub const OUTPUT_PREFIX: &str = "output-";
@@ -56,11 +59,6 @@ impl RecordProgress {
     }
 }
 
-/// Returns true if the latest attempt's node has deposited for the last time, and so may have removed its files.
-fn has_last_snapshot(record: &JobRecord) -> bool {
-    record.find_attempt(record.attempt).is_some_and(|attempt| attempt.ended_as.is_some())
-}
-
 /// Returns true if an attempt has begun according to a record from the copy.
 pub fn has_attempt(copied: &[u8]) -> bool {
     JobRecord::decode(copied).is_ok_and(|record| record.attempt > 0)
@@ -100,7 +98,7 @@ impl JobFiles {
     pub fn take_copied_record(
         &mut self,
         copied: &[u8],
-        fetch_output: impl Fn(&str, &mut File) -> io::Result<()>,
+        fetch_output: impl Fn(&str, &mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut record = JobRecord::decode(copied).unwrap_or_default();
         let attempt = record.attempt;
@@ -108,21 +106,20 @@ impl JobFiles {
         let mut new_streams = Vec::new();
         for (number, stream) in record.streams.iter_mut().take(JOB_STREAMS).enumerate() {
             // A hole replaces what is at home, so that the node continues behind it.
-            let mut new = self.store.begin(0)?;
-            new.file.set_len(stream.delivered)?;
-            new.file.seek(SeekFrom::End(0))?;
+            let path = self.store.unfinished().join(format!("{:x}", rand::random::<u128>()));
+            let mut new = self.store.files.append(&path, stream.delivered)?;
             if may_have_output {
-                fetch_output(&output_name(attempt, number, stream.delivered), &mut new.file)?;
+                fetch_output(&output_name(attempt, number, stream.delivered), &mut new)?;
             }
             stream.freed = stream.delivered;
-            stream.base = stream.base.min(new.file.metadata()?.len());
+            stream.base = stream.base.min(self.store.files.metadata(&path)?.size);
             new_streams.push(new);
         }
         for (number, new) in new_streams.into_iter().enumerate() {
             new.keep(&self.stream_path(number))?;
         }
         if record.snapshot.is_some() || !record.earlier.is_empty() {
-            self.store.flush_all()?;
+            self.store.files.flush_all()?;
         }
         record.recalled_attempt = attempt;
         let may_repeat = attempt > 0 && !record.is_released && record.home.as_ref().is_some_and(|home| home.appends);

@@ -290,7 +290,7 @@ impl JobFiles {
     fn store_restorable(&self, target: &FileList) -> Result<Vec<u8>, DepotError> {
         let mut results = self.lists().delivered_results(&self.record, target)?;
         // A file that the depot has lost would make the whole delivery fail.
-        results.entries.retain(|entry| list::stored_parts(entry).all(|(content, _)| self.locate(content).exists()));
+        results.entries.retain(|entry| list::stored_parts(entry).all(|(content, _)| self.has_content(content)));
         if results.entries.is_empty() { Ok(Vec::new()) } else { self.store_list(&results) }
     }
 

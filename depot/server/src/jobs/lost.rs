@@ -15,7 +15,6 @@ use gpun_depot::{client::name, error::DepotError, list};
 use gpun_proto::pb::{DepotCopy, DepotDone};
 
 use super::{JobContext, JobFiles};
-use crate::store::read_list;
 
 fn copy_of(list: Digest) -> DepotCopy {
     DepotCopy { expected: list.0.to_vec(), ..DepotCopy::default() }
@@ -70,7 +69,7 @@ impl JobFiles {
             if list_name == wanted {
                 return Some(copy);
             }
-            match read_list(&self.store.file(self.key.uid, list_name)) {
+            match self.store.read_list(&self.store.file(self.key.uid, list_name)) {
                 Ok(files) if list::contents(&files).any(|content| content == wanted) => return Some(copy),
                 Err(error) if error.kind() == ErrorKind::NotFound && !copy.data_folder.is_empty() => {
                     without_list.get_or_insert(copy);
@@ -105,7 +104,7 @@ impl JobFiles {
         if sent == folder.list {
             return Ok(None);
         }
-        let bytes = list::bytes(&read_list(&self.store.file(self.key.uid, sent))?);
+        let bytes = list::bytes(&self.store.read_list(&self.store.file(self.key.uid, sent))?);
         let why =
             format!("{lost}, which has changed since the submission; {release} runs it on the new contents of {path}");
         Ok(Some(DepotEvent::FolderLost(job.id, DataFolder { list: sent, bytes, ..folder.clone() }, why)))

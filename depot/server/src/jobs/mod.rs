@@ -38,7 +38,7 @@ mod training;
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -46,7 +46,6 @@ use std::{
 
 use gpun_core::{JobId, State, TimeMs, job::Job, node::Liveness, spec::OpenMode};
 use gpun_depot::error::DepotError;
-use gpun_host::file::{self, ignore_not_found};
 use gpun_proto::pb::DepotCopy;
 use parking_lot::Mutex;
 use prost::Message;
@@ -65,10 +64,7 @@ use self::{
     record::{HomeRecord, JobRecord},
     refresh::RefreshRequest,
 };
-use super::{
-    settings::CurrentSettings,
-    store::{BlobStore, age, in_folder, read_folder},
-};
+use super::{settings::CurrentSettings, store::BlobStore};
 
 pub const RECORD_FILE: &str = "note";
 
@@ -174,15 +170,17 @@ pub struct JobFiles {
     activity: JobActivity,
     /// The last plan that was computed. It is reused while its inputs are unchanged.
     plan: Option<Arc<DeliveryPlan>>,
+    /// `record` may have changes that could not be saved. Those must not count, so it is read again.
+    is_stale: bool,
 }
 
 impl JobFiles {
     /// Reads a job's record. A record that is missing or [damaged](damage) counts as empty.
     fn load(store: Arc<BlobStore>, key: JobKey) -> io::Result<Self> {
         let folder = key.folder(&store);
-        let mut record = damage::read_record(key, &folder)?;
-        record.migrate(unix_ms().saturating_sub(age(&folder.join(RECORD_FILE)).as_millis() as u64));
-        Ok(Self { key, folder, store, record, activity: JobActivity::default(), plan: None })
+        let mut record = damage::read_record(&*store.files, key, &folder)?;
+        record.migrate(unix_ms().saturating_sub(store.files.age(&folder.join(RECORD_FILE)).as_millis() as u64));
+        Ok(Self { key, folder, store, record, activity: JobActivity::default(), plan: None, is_stale: false })
     }
 
     /// Copies the facts into the record that are needed after the state has forgotten the job.
@@ -210,21 +208,23 @@ impl JobFiles {
     /// Writes the record, and returns when it is on disk.
     fn save(&self) -> io::Result<()> {
         let path = self.folder.join(RECORD_FILE);
-        in_folder(&path, || file::replace(&path, &self.record.encode_to_vec(), 0o600))?;
+        self.store.files.replace(&path, &self.record.encode_to_vec())?;
         self.store.note_write(&path);
         Ok(())
     }
 
-    /// Writes the record, and flushes it only if its loss would do harm. A power cut may leave an unflushed record
-    /// empty, which in a job's first attempt merely repeats some output.
+    /// Writes the record so that it outlasts this process, and flushes it only if a power cut would do harm. That may
+    /// leave an unflushed record in a folder empty, which in a job's first attempt merely repeats some output.
     fn save_lazily(&self) -> io::Result<()> {
         let record = &self.record;
         let has_freed = record.streams.iter().any(|stream| stream.freed > 0);
-        if record.snapshot.is_some() || record.attempt > 1 || !record.earlier.is_empty() || has_freed {
-            return self.save();
-        }
+        let may_be_lost = record.snapshot.is_none() && record.attempt <= 1 && record.earlier.is_empty() && !has_freed;
+        if may_be_lost && self.store.catalogs.is_none() { self.save_unflushed() } else { self.save() }
+    }
+
+    fn save_unflushed(&self) -> io::Result<()> {
         let path = self.folder.join(RECORD_FILE);
-        in_folder(&path, || file::replace_unsynced(&path, &record.encode_to_vec(), 0o600))?;
+        self.store.files.write(&path, &self.record.encode_to_vec())?;
         self.store.note_write(&path);
         Ok(())
     }
@@ -244,7 +244,7 @@ impl JobFiles {
     }
 
     pub fn record_age(&self) -> Duration {
-        age(&self.folder.join(RECORD_FILE))
+        self.store.files.age(&self.folder.join(RECORD_FILE))
     }
 
     /// Returns true if the folder holds files or lines that are nowhere else, or a node may still send some.
@@ -257,7 +257,7 @@ impl JobFiles {
 
     pub fn remove_all(&mut self) -> io::Result<()> {
         self.record = JobRecord::default();
-        ignore_not_found(fs::remove_dir_all(&self.folder))
+        self.store.files.remove(&self.folder)
     }
 }
 
@@ -290,12 +290,12 @@ impl JobTable {
             Some(files) => files,
             empty => empty.insert(JobFiles::load(self.store.clone(), key)?),
         };
-        self.store.recall_record(key, files);
-        let result = act(files);
-        // A change that could not be saved must not count, so the record is read again.
-        if matches!(result, Err(DepotError::Io(_))) {
+        if files.is_stale {
             files.record = JobFiles::load(self.store.clone(), key)?.record;
         }
+        self.store.recall_record(key, files);
+        let result = act(files);
+        files.is_stale = matches!(result, Err(DepotError::Io(_)));
         result
     }
 
@@ -324,7 +324,7 @@ impl JobTable {
 
     /// Returns the jobs of a user that have a folder, in the order of their numbers.
     pub fn keys_of(&self, uid: u32) -> io::Result<Vec<JobKey>> {
-        let folders = read_folder(&self.store.user(uid).join("jobs"))?;
+        let folders = self.store.files.read_folder(&self.store.user(uid).join("jobs"))?;
         let mut keys: Vec<JobKey> = folders.iter().filter_map(|folder| JobKey::parse(uid, folder)).collect();
         keys.sort_unstable();
         Ok(keys)

@@ -5,9 +5,8 @@
 //! home once the other two have arrived.
 
 use std::{
-    fs::{self, File},
-    io,
-    os::unix::{ffi::OsStrExt, fs::FileExt},
+    io::{self, Read, Seek, SeekFrom},
+    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
@@ -15,10 +14,11 @@ use gpun_compat::submit::streams::{StreamPaths, appends_output, stream_paths};
 use gpun_core::job::Job;
 use gpun_depot::error::DepotError;
 use gpun_proto::pb::{DepotAppend, DepotDone, DepotOutput};
-use nix::fcntl::{FallocateFlags, fallocate};
 
-use super::{JobFiles, record::StreamRecord};
-use crate::store::in_folder;
+use super::{
+    JobFiles,
+    record::{StreamRecord, has_last_snapshot},
+};
 
 const STREAM_PREFIX: &str = "stream-";
 
@@ -58,16 +58,11 @@ impl JobFiles {
         self.folder.join(format!("{STREAM_PREFIX}{number}"))
     }
 
-    fn open_stream(&self, number: usize) -> io::Result<File> {
-        let path = self.stream_path(number);
-        in_folder(&path, || File::options().read(true).write(true).create(true).truncate(false).open(&path))
-    }
-
     pub(super) fn stream_length(&self, number: usize) -> u64 {
         if number == LAST_LINES_STREAM {
             return self.record.last_lines.len() as u64;
         }
-        fs::metadata(self.stream_path(number)).map_or(0, |metadata| metadata.len())
+        self.store.files.size(&self.stream_path(number)).unwrap_or(0)
     }
 
     pub(super) fn appends(&self) -> bool {
@@ -111,7 +106,7 @@ impl JobFiles {
         // A training's file is still written at the stream's offsets, so that a checkpoint can go back in it.
         let keeps_output = appends_output(job);
         let old_length = self.stream_length(number);
-        let file = self.open_stream(number)?;
+        let path = self.stream_path(number);
         let stream = &mut self.record.streams[number];
         let mut kept_length = lengths.get(number).copied().unwrap_or(0);
         if lengths.is_empty() || job.has_gone_back() {
@@ -120,7 +115,7 @@ impl JobFiles {
             stream.base = if keeps_output { old_length.saturating_sub(kept_length) } else { 0 };
         }
         let length = old_length.min(stream.base.saturating_add(kept_length));
-        file.set_len(length)?;
+        self.store.files.append(&path, length)?;
         stream.freed = stream.freed.min(length);
         if stream.is_displaced && length == 0 && !keeps_output {
             stream.is_displaced = false;
@@ -187,11 +182,11 @@ impl JobFiles {
             self.record.streams[number].cut = true;
             self.save()?;
         }
-        Ok(self.open_stream(number)?.write_all_at(new, self.stream_length(number))?)
+        Ok(self.store.files.append_bytes(&self.stream_path(number), self.stream_length(number), new)?)
     }
 
     pub(super) fn flush_output(&self) -> io::Result<()> {
-        self.store.flush(&[0, 1].map(|number| self.stream_path(number)))
+        self.store.files.flush(&[0, 1].map(|number| self.stream_path(number)))
     }
 
     fn is_stream_pending(&self, number: usize) -> bool {
@@ -225,7 +220,11 @@ impl JobFiles {
             self.record.last_lines[stream.delivered as usize..][..length].to_vec()
         } else {
             let mut bytes = vec![0; length];
-            self.open_stream(number)?.read_exact_at(&mut bytes, stream.delivered)?;
+            if length > 0 {
+                let mut file = self.store.files.open(&self.stream_path(number))?;
+                file.seek(SeekFrom::Start(stream.delivered))?;
+                file.read_exact(&mut bytes)?;
+            }
             bytes
         };
         Ok(DepotOutput {
@@ -247,6 +246,9 @@ impl JobFiles {
         let is_appended = self.is_appended(number);
         let is_current = piece.round == self.record.attempt || is_appended;
         let length = self.stream_length(number);
+        // A store has the record and the stream of one instant, and a piece that is written at its offset may come twice.
+        let may_repeat =
+            self.store.catalogs.is_some() && !is_appended && !piece.cut && !has_last_snapshot(&self.record);
         let Some(stream) = self.record.streams.get_mut(number) else { return Ok(()) };
         if !is_current || stream.delivered != piece.offset {
             return Ok(());
@@ -271,24 +273,23 @@ impl JobFiles {
         stream.cut = false;
         stream.tried_at = None;
         if number == LAST_LINES_STREAM || stream.delivered.saturating_sub(stream.freed) < FREED_FROM_BYTES {
-            return self.save_lazily();
+            return if may_repeat { self.save_unflushed() } else { self.save_lazily() };
         }
         let delivered = stream.delivered;
         let newly_freed = delivered - stream.freed;
         // The record is flushed before the hole is made. After a power cut, an older one would deliver zeros from it.
         stream.freed = delivered;
-        self.save()?;
-        self.punch_hole(number, delivered, newly_freed)
+        if may_repeat { self.save_unflushed() } else { self.save() }?;
+        self.punch_hole(number, delivered, newly_freed);
+        Ok(())
     }
 
     /// Frees the start of a stream. It is never read again: an attempt that goes back only truncates the file at home.
-    fn punch_hole(&self, number: usize, length: u64, newly_freed: u64) -> io::Result<()> {
-        let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    fn punch_hole(&self, number: usize, length: u64, newly_freed: u64) {
         // On a file system without holes the output counts until the job's folder is removed.
-        if fallocate(self.open_stream(number)?, flags, 0, length as i64).is_ok() {
+        if self.store.files.punch_hole(&self.stream_path(number), length).is_ok() {
             self.store.quota.release(self.key.uid, newly_freed);
         }
-        Ok(())
     }
 
     /// Adds lines to those that end the job's errors.

@@ -1,11 +1,13 @@
 //! Knows which [packs](gpun_depot::pack) a job has, and which of its last save have arrived so far.
 
+use std::io;
+
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{error::DepotError, list};
-use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotContents, DepotSavePacks, FileEntry, FileList};
 
 use super::{JobFiles, contents::lists_of, record::AttemptRecord};
+use crate::files::if_usable;
 
 /// The packs of a save, as far as the depot has them.
 #[derive(Clone, Default)]
@@ -31,7 +33,7 @@ impl JobFiles {
         let mut save = IncomingSave { attempt, ..IncomingSave::default() };
         for (name, size) in packed(list).flat_map(list::stored_parts) {
             save.total_bytes = save.total_bytes.saturating_add(size);
-            if self.own_path(name).exists() {
+            if self.store.files.exists(&self.own_path(name)) {
                 save.add(name, size);
             }
         }
@@ -68,12 +70,12 @@ impl JobFiles {
     }
 
     /// Returns the packed files in all of the job's lists that can be read.
-    pub(crate) fn packed_files(&self) -> Vec<FileEntry> {
+    pub(crate) fn packed_files(&self) -> io::Result<Vec<FileEntry>> {
         let mut lists = self.lists();
         let mut files = Vec::new();
         for list_name in lists_of(&self.record) {
-            lists.get(list_name).map(|list| files.extend(packed(&list).cloned())).log_err();
+            files.extend(packed(&if_usable(lists.get(list_name))?.unwrap_or_default()).cloned());
         }
-        files
+        Ok(files)
     }
 }

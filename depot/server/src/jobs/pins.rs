@@ -9,8 +9,7 @@
 
 use std::{
     collections::HashSet,
-    fs::{self, File},
-    io::{self, Read},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -20,22 +19,21 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
-use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
 
 use super::{JobContext, JobFiles, contents::Garbage};
-use crate::store::{damaged, name_of, read_folder, read_if_present};
-
-/// Reads a pin. Returns `None` if the depot does not have it.
-fn read_pin(path: &Path) -> io::Result<Option<ContentPin>> {
-    read_if_present(path, |path| {
-        let mut bytes = Vec::new();
-        File::open(path)?.take(ContentPin::BYTES_MAX).read_to_end(&mut bytes)?;
-        Ok(ContentPin::from_bytes(bytes))
-    })
-}
+use crate::{
+    files::read_if_present,
+    store::{damaged, name_of},
+};
 
 impl JobFiles {
+    /// Returns `None` if the depot does not have the pin.
+    fn read_pin(&self, path: &Path) -> io::Result<Option<ContentPin>> {
+        let bytes = read_if_present(path, |path| self.store.files.read_at_most(path, ContentPin::BYTES_MAX))?;
+        Ok(bytes.map(ContentPin::from_bytes))
+    }
+
     /// Returns the contents of a pin that the job's node cannot fetch. The user's other files count as lacking, so the
     /// answer says nothing about them.
     pub fn lacking_in_pin(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
@@ -45,13 +43,13 @@ impl JobFiles {
         }
         let pin_path = self.objects_folder(PINS).join(name.to_string());
         self.store.recall_lost(&pin_path).log_err();
-        let stored = read_pin(&pin_path)?;
+        let stored = self.read_pin(&pin_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(pin) = stored.filter(|pin| pin.name() == name) else {
             return Err(DepotError::Missing("the depot has lost the names of the checkpoint's files".to_owned()));
         };
         self.rely_on(&pin_path)?;
-        let sent = self.sent_contents();
+        let sent = self.sent_contents()?;
         let mut lacking = Vec::new();
         for (content, size) in pin.contents() {
             let path = self.pinned_path(content, &sent);
@@ -59,7 +57,7 @@ impl JobFiles {
             if lacking.is_empty() {
                 self.store.recall_lost(&path).log_err();
             }
-            if !fs::metadata(path).is_ok_and(|metadata| metadata.len() == size) {
+            if self.store.files.size(&path) != Some(size) {
                 lacking.push(content);
             }
         }
@@ -71,11 +69,11 @@ impl JobFiles {
         let mut pinned = HashSet::new();
         // A damaged pin of an earlier checkpoint must not keep the next from being flushed.
         for path in self.pin_paths()? {
-            if let Some(pin) = read_pin(&path)? {
+            if let Some(pin) = self.read_pin(&path)? {
                 pinned.extend(pin.contents().map(|(content, _)| content));
             }
         }
-        let sent = self.sent_contents();
+        let sent = self.sent_contents()?;
         Ok(pinned.into_iter().map(|content| self.pinned_path(content, &sent)).collect())
     }
 
@@ -84,7 +82,7 @@ impl JobFiles {
     }
 
     fn pin_paths(&self) -> io::Result<Vec<PathBuf>> {
-        read_folder(&self.objects_folder(PINS))
+        self.store.files.read_folder(&self.objects_folder(PINS))
     }
 
     /// Takes the contents that a checkpoint names out of `unneeded`, and all if that cannot be known.
@@ -102,7 +100,7 @@ impl JobFiles {
 
     fn spare_named_in_pins(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
         for path in self.pin_paths()? {
-            let Some(pin) = read_pin(&path)? else { continue };
+            let Some(pin) = self.read_pin(&path)? else { continue };
             if name_of(&path) != Some(pin.name()) {
                 return Err(damaged(&path));
             }
@@ -129,7 +127,7 @@ impl JobFiles {
         for content in sent.difference(&unpinned) {
             self.adopt(*content)?;
         }
-        Ok(ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?)
+        Ok(self.flush_links()?)
     }
 
     /// Removes the contents that only a deleted pin has kept.

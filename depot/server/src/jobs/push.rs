@@ -11,7 +11,6 @@
 
 use std::{
     collections::HashSet,
-    fs,
     path::Path,
     time::{Duration, Instant},
 };
@@ -221,7 +220,7 @@ impl JobFiles {
         for entry in list::files(&after) {
             let content = name(&entry.content)?;
             self.adopt(content)?;
-            if !fs::metadata(self.own_path(content)).is_ok_and(|file| file.len() == entry.size) {
+            if self.store.files.size(&self.own_path(content)) != Some(entry.size) {
                 return Err(DepotError::Missing("the depot lacks a file of the push; try again".to_owned()));
             }
         }

@@ -280,6 +280,11 @@ pub fn is_last(occasion: DepotOccasion) -> bool {
     !matches!(occasion, DepotOccasion::Requested | DepotOccasion::Checkpoint | DepotOccasion::Periodic)
 }
 
+/// Returns true if the latest attempt's node has deposited for the last time, and so may have removed its files.
+pub fn has_last_snapshot(record: &JobRecord) -> bool {
+    record.find_attempt(record.attempt).is_some_and(|attempt| attempt.ended_as.is_some())
+}
+
 impl JobRecord {
     /// Converts a record of version 20, which was last written at `written_ms`.
     pub fn migrate(&mut self, written_ms: u64) {

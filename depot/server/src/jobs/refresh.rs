@@ -7,19 +7,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
-    fs::File,
     path::Path,
     time::{Duration, Instant},
 };
 
 use gpun_core::{Attempt, Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, list, merge::Diversions, outgoing::may_stay_by_name};
-use gpun_host::file::{self, ignore_not_found};
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
 use super::{JobFiles, record::JobRecord, status::first_and_more};
-use crate::{returned, store::read_list};
+use crate::returned;
 
 /// How long an attempt waits until a sync agent begins to send the copy.
 const SYNC_AGENT_WAIT: Duration = Duration::from_secs(60);
@@ -230,7 +228,7 @@ impl JobFiles {
 
     /// Rewrites the job's lists with the changes in `copy`. The record is changed, but not saved.
     fn take_changes_of(&mut self, job: &Job, copy: HomeCopy) -> Result<HomeChanges, DepotError> {
-        let mut at_home = by_path(&read_list(&self.store.file(self.key.uid, copy.list))?);
+        let mut at_home = by_path(&self.store.read_list(&self.store.file(self.key.uid, copy.list))?);
         let mut record = self.record.clone();
         let mut reader = self.lists();
         let mut names = workspace_lists(&mut record);
@@ -245,13 +243,15 @@ impl JobFiles {
         // The collector reads the base among the user's files, and keeps only what it names. So the job gets its own
         // links to the new contents, and to the old ones, which it may have copied.
         if record.delivered.is_empty() {
-            file::replace(&self.store.file(self.key.uid, name(&record.base)?), &last_at_home.encode_to_vec(), 0o600)?;
+            self.store
+                .files
+                .replace(&self.store.file(self.key.uid, name(&record.base)?), &last_at_home.encode_to_vec())?;
         }
         let contents: HashSet<Digest> = list::contents(&last_at_home).collect();
-        for content in self.sent_contents().symmetric_difference(&contents) {
+        for content in self.sent_contents()?.symmetric_difference(&contents) {
             self.adopt(*content)?;
         }
-        ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
+        self.flush_links()?;
 
         // A late snapshot of an earlier attempt has the old versions, so it must not become the job's latest state.
         for attempt in &mut record.attempts {

@@ -7,7 +7,7 @@
 //!
 //! The node may belong to another lab. Its lists, sizes and texts are checked or cut before they are used.
 
-use std::{collections::HashSet, fs, path::PathBuf, time::Instant};
+use std::{collections::HashSet, path::PathBuf, time::Instant};
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::training::is_training_path;
@@ -23,6 +23,7 @@ use super::{
     target::{only_in, targets},
     unix_ms,
 };
+use crate::files::if_usable;
 
 /// The bounds on the texts in a snapshot: how many paths it may name, and how many bytes each may have.
 const NAMED_MAX: usize = 20;
@@ -69,6 +70,10 @@ impl JobFiles {
     /// Returns the node that has run an attempt.
     pub fn node_of(&self, attempt: u32) -> Option<&str> {
         self.record.find_attempt(attempt).map(|attempt| attempt.node.as_str())
+    }
+
+    pub fn is_latest_attempt(&self, attempt: u32) -> bool {
+        self.record.attempt == attempt
     }
 
     /// Records the job's present attempt, which has run, if the depot has lost its record or made it in version 20.
@@ -176,9 +181,9 @@ impl JobFiles {
 
     /// Takes the node's copy of the list that was sent from home, if the depot has lost its own.
     fn recover_base(&mut self, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
-        let is_lost = !self.locate(name(&self.record.base)?).exists();
+        let is_lost = !self.has_content(name(&self.record.base)?);
         // The node must have sent the list itself, or it could name one of the user's other files.
-        if is_lost && self.own_path(name(&snapshot.base)?).exists() {
+        if is_lost && if_usable(self.store.read_list(&self.own_path(name(&snapshot.base)?)))?.is_some() {
             self.record.base.clone_from(&snapshot.base);
         }
         Ok(())
@@ -221,11 +226,11 @@ impl JobFiles {
                 continue;
             }
             let path = if sent.contains(&content) { self.locate(content) } else { self.own_path(content) };
-            match fs::metadata(&path) {
-                Ok(metadata) if metadata.len() == size => found.present.push(path),
+            match self.store.files.size(&path) {
+                Some(stored) if stored == size => found.present.push(path),
                 // The limit `results_gib` is applied to the sizes in the lists, so a node must not understate them.
-                Ok(_) => return Err(DepotError::Invalid("a file list has a wrong size".to_owned())),
-                Err(_) => found.lacking.push((content, size)),
+                Some(_) => return Err(DepotError::Invalid("a file list has a wrong size".to_owned())),
+                None => found.lacking.push((content, size)),
             }
         }
         Ok(found)
@@ -251,7 +256,7 @@ impl JobFiles {
             return Err(DepotError::Missing("the depot lacks contents that the snapshot names".to_owned()));
         }
         // Contents of a round that broke off were put, but never flushed.
-        self.store.flush(&found.present)?;
+        self.store.files.flush(&found.present)?;
         self.flush_output()?;
         lists.store_derived()?;
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    fs::{self, File},
+    io,
     path::PathBuf,
 };
 
@@ -13,7 +13,6 @@ use gpun_depot::{
     list,
     training::{TRAINING_FOLDER, only_training, without_training},
 };
-use gpun_host::file::ignore_not_found;
 use gpun_proto::pb::{DepotOccasion, DepotSnapshot, FileList};
 
 use super::{
@@ -22,11 +21,7 @@ use super::{
     record::JobRecord,
     target::only_in,
 };
-use crate::{
-    quota::{BLOCK_BYTES, bytes_below},
-    settings::CurrentSettings,
-    store::in_folder,
-};
+use crate::{files::if_usable, quota::BLOCK_BYTES, settings::CurrentSettings};
 
 /// The saves of a job that has ended, with the path of each of their contents.
 struct Saves {
@@ -58,8 +53,8 @@ impl ListReader<'_> {
 
 impl JobFiles {
     /// Returns false also if the depot has lost the lists of the job's files.
-    pub fn has_saved_training(&self) -> bool {
-        self.lists().saved_training(&self.record).is_ok_and(|saves| !saves.entries.is_empty())
+    pub fn has_saved_training(&self) -> io::Result<bool> {
+        Ok(if_usable(self.lists().saved_training(&self.record))?.is_some_and(|saves| !saves.entries.is_empty()))
     }
 
     /// Returns the save in a snapshot of which the depot lacks these contents, if the job would continue from that.
@@ -83,7 +78,7 @@ impl JobFiles {
             .iter()
             .flat_map(list::stored)
             .filter(|content| !of_save.contains(content))
-            .map(|content| (content, bytes_below(&self.own_path(content))))
+            .map(|content| (content, self.store.files.bytes_below(&self.own_path(content))))
             .collect();
         let unsent = lacking.iter().filter(|(content, _)| of_save.contains(content));
         let is_without_dump = matches!(ticket.occasion, DepotOccasion::Periodic | DepotOccasion::Evicted);
@@ -95,26 +90,26 @@ impl JobFiles {
     }
 
     /// Returns the job's saves if they are in `folder` of its workspace.
-    fn saves_in(&self, folder: &[u8]) -> Option<Saves> {
+    fn saves_in(&self, folder: &[u8]) -> io::Result<Option<Saves>> {
         let saved = self.lists().saved_training(&self.record);
-        let list =
-            saved.inspect_err(|error| tracing::warn!(job = self.key.id.0, %error, "cannot read its saves")).ok()?;
+        let saved = saved.inspect_err(|error| tracing::warn!(job = self.key.id.0, %error, "cannot read its saves"));
+        let list = if_usable(saved)?.unwrap_or_default();
         if !list.entries.iter().any(|entry| entry.path == folder) {
-            return None;
+            return Ok(None);
         }
         let contents = list::stored(&list).map(|content| (content, self.locate(content))).collect();
-        Some(Saves { list, contents })
+        Ok(Some(Saves { list, contents }))
     }
 
     /// Adds another job's saves to the files with which this one starts, and returns when that is on disk.
     fn take_saves(&mut self, saves: &Saves) -> Result<(), DepotError> {
         for (content, source) in &saves.contents {
             let own = self.own_path(*content);
-            if !own.exists() {
-                in_folder(&own, || fs::hard_link(source, &own).or_else(|_| fs::copy(source, &own).map(drop)))?;
+            if !self.store.files.exists(&own) {
+                self.store.files.link(source, &own)?;
             }
         }
-        ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
+        self.flush_links()?;
         self.record.snapshot = self.snapshot_with_training(name(&self.record.base)?, &saves.list)?;
         self.record.saves_training = true;
         self.record.holds_files = true;
@@ -153,7 +148,7 @@ impl JobTable {
         let folder = format!("{TRAINING_FOLDER}/{}", resume.origin);
         let is_candidate = |key: &JobKey| (resume.origin..=resume.job).contains(&key.id);
         for key in self.keys_of(job.owner.uid)?.into_iter().rev().filter(is_candidate) {
-            let Some(saves) = self.with(key, |files| Ok(files.saves_in(folder.as_bytes())))? else { continue };
+            let Some(saves) = self.with(key, |files| Ok(files.saves_in(folder.as_bytes())?))? else { continue };
             self.with_job(job, |files| files.take_saves(&saves))?;
             return self.with(key, |files| files.drop_saves(JobContext::new(state, key, settings)));
         }

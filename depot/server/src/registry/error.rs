@@ -120,7 +120,11 @@ impl ImageError {
 
 impl From<io::Error> for ImageError {
     fn from(error: io::Error) -> Self {
-        let cause = if error.kind() == ErrorKind::StorageFull { Cause::NoRoom } else { Cause::Other };
+        let cause = match error.kind() {
+            ErrorKind::StorageFull => Cause::NoRoom,
+            crate::files::OUTAGE => Cause::Busy,
+            _ => Cause::Other,
+        };
         Self::new(cause, error.to_string())
     }
 }

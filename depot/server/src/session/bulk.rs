@@ -2,13 +2,13 @@
 
 use std::{
     collections::HashMap,
-    io::{self, ErrorKind, Write},
+    io::{self, BufReader, ErrorKind, Write},
     net::TcpStream,
     sync::{Arc, OnceLock, Weak},
 };
 
 use gpun_core::authz::Caller;
-use gpun_depot::{bulk, error::DepotError};
+use gpun_depot::{bulk, client::BUFFER, error::DepotError};
 use gpun_proto::{
     admission::ConnectionPermit,
     background::TrafficClass,
@@ -31,7 +31,7 @@ pub(crate) type BulkOffers = Mutex<HashMap<[u8; 32], Weak<BulkSlot>>>;
 
 impl Depot {
     /// Gives a bulk connection to the session that was offered `token`.
-    pub fn accept_bulk(&self, token: &[u8; 32], stream: TcpStream, pass: ConnectionPermit) -> io::Result<()> {
+    pub(crate) fn accept_bulk(&self, token: &[u8; 32], stream: TcpStream, pass: ConnectionPermit) -> io::Result<()> {
         let slot = self.bulk_offers.lock().remove(token).and_then(|slot| slot.upgrade());
         let slot = slot.ok_or(ErrorKind::PermissionDenied)?;
         bulk::configure(&stream, slot.class)?;
@@ -76,14 +76,18 @@ impl Session<'_> {
 
     /// Answers with a chunk's size, and sends it. An error is the connection's.
     pub(super) fn get_chunk(&mut self, name: Vec<u8>) -> io::Result<()> {
-        let file = match self.open_object(&chunk_request(Act::Get, name)) {
+        let mut file = match self.open_object(&chunk_request(Act::Get, name)) {
             Ok(file) => file,
             Err(refusal) => return self.reply(Err(refusal)),
         };
-        let size = file.metadata()?.len();
+        let size = file.size()?;
         self.reply(Ok(DepotAnswer { size, ..DepotAnswer::default() }.into()))?;
         self.writer.flush()?;
-        bulk::send_file(self.bulk_stream()?, &file)?;
+        let mut stream = self.bulk_stream()?;
+        match file.as_file() {
+            Some(file) => bulk::send_file(stream, file)?,
+            None => drop(io::copy(&mut BufReader::with_capacity(BUFFER, &mut file), &mut stream)?),
+        }
         WITH_NODES.count_sent(size);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Handles the requests by which users send data folders, and says which data a job's node may fetch.
 
-use std::{collections::HashSet, path::PathBuf};
+use std::{collections::HashSet, io, path::PathBuf};
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{
@@ -16,7 +16,8 @@ use super::{Reply, Session};
 use crate::{
     data::{DataRecord, Presence},
     disk::{DISK_FULL, account::Demand},
-    store::{BlobStore, FLUSHED_SINGLY_MAX, read_list, visit_list},
+    files::{FLUSHED_SINGLY_MAX, if_usable},
+    store::BlobStore,
 };
 
 /// By how many bytes records may exceed a user's quota. An upload hashes its files to learn which data may give way,
@@ -45,7 +46,7 @@ impl Session<'_> {
         let lock = store.user_lock(uid);
         let _held = lock.lock();
         if let Some(list) = record.list_with(&folder.fingerprint)
-            && store.file(uid, list).exists()
+            && store.files.exists(&store.file(uid, list))
         {
             record.mark_sent()?;
             return Ok(Reply::with_names([list]));
@@ -121,10 +122,10 @@ impl Session<'_> {
         let uid = self.caller.uid();
         let store = &self.depot.store;
         let list_name = name(&folder.list)?;
-        let list = read_list(&store.file(uid, list_name))?;
+        let list = store.read_list(&store.file(uid, list_name))?;
         // The contents of an upload that broke off were never flushed, so those of this one are not enough.
         let flushed = std::iter::once(list_name).chain(list::contents(&list)).take(FLUSHED_SINGLY_MAX + 1);
-        store.flush(&flushed.map(|name| store.file(uid, name)).collect::<Vec<_>>())?;
+        store.files.flush(&flushed.map(|name| store.file(uid, name)).collect::<Vec<_>>())?;
         let lock = store.user_lock(uid);
         let _held = lock.lock();
         store.check_contents(uid, &list)?;
@@ -135,37 +136,39 @@ impl Session<'_> {
     ///
     /// Only the files of the job's own user are looked at, so a job that names another user's list gets nothing. A node
     /// that has the data asks for no content, and then no list is read.
-    pub(super) fn data_file(&mut self, job: &Job, name: Digest) -> Option<PathBuf> {
+    pub(super) fn data_file(&mut self, job: &Job, name: Digest) -> io::Result<Option<PathBuf>> {
         let store = &self.depot.store;
         let uid = job.owner.uid;
         if job.spec.data_folders().iter().any(|folder| folder.list == name) {
             // The list may have been lost, and be read now after it was sent again.
             self.data_contents = None;
-        } else if !self.data_contents.get_or_insert_with(|| contents_of_data(store, job)).contains(&name) {
-            return None;
+        } else {
+            let contents = self.data_contents.take().map_or_else(|| contents_of_data(store, job), Ok)?;
+            if !self.data_contents.insert(contents).contains(&name) {
+                return Ok(None);
+            }
         }
         if let Err(error) = store.remove_if_damaged(uid, name) {
             tracing::warn!(uid, %name, %error, "cannot check a file in the depot");
         }
-        Some(store.file(uid, name))
+        Ok(Some(store.file(uid, name)))
     }
 }
 
 /// Returns the names of the contents in a job's data folders. Its user wrote the lists, so no more names are kept than
 /// a quota has room for.
-fn contents_of_data(store: &BlobStore, job: &Job) -> HashSet<Digest> {
+fn contents_of_data(store: &BlobStore, job: &Job) -> io::Result<HashSet<Digest>> {
     let most = list::ENTRIES_MAX.max((store.quota.limit() / BLOCK_BYTES) as usize);
     let mut contents = HashSet::new();
     for folder in job.spec.distinct_data_folders() {
         let path = store.file(job.owner.uid, folder.list);
         // The contents of a list that the copy lacks too count as missing, and the sync agent is asked for them.
         store.recall_lost(&path).log_err();
-        visit_list(&path, |name| {
+        if_usable(store.visit_list(&path, |name| {
             if contents.len() < most {
                 contents.insert(name);
             }
-        })
-        .log_err();
+        }))?;
     }
-    contents
+    Ok(contents)
 }

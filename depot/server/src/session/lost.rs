@@ -1,13 +1,18 @@
-//! Handles the requests that concern a depot which may be lost: for files that it lacks, and about its copy.
+//! Handles the requests that concern a depot which may be lost: for files that it lacks, and about its store or copy.
 
 use std::path::Path;
 
-use gpun_core::Digest;
+use gpun_core::{Digest, authz::Caller};
 use gpun_depot::error::DepotError;
-use gpun_proto::pb::{DepotCopyState, depot_ask::Ask};
+use gpun_proto::pb::{DepotCopyState, DepotStoreState, depot_ask::Ask};
 
 use super::{Session, missing};
 use crate::clock_now;
+
+/// An S3 service's answer may name the site's key.
+pub(crate) fn may_see_store_problem(caller: &Caller) -> bool {
+    caller.uid() == 0
+}
 
 impl Session<'_> {
     /// Fails with `Unavailable` while this controller may not serve the depot. Questions about the copy are always
@@ -49,7 +54,8 @@ impl Session<'_> {
     pub(super) fn copy_state(&self) -> DepotCopyState {
         let disk = self.depot.store.disk.describe();
         let mut shown = DepotCopyState {
-            disk: disk.inspect_err(|error| tracing::debug!(%error, "cannot measure the depot's disk")).ok(),
+            disk: disk.inspect_err(|error| tracing::debug!(%error, "cannot measure the depot's disk")).ok().flatten(),
+            store: self.store_state(),
             keeper: self.depot.cluster.own_number(),
             is_empty: self.depot.store.users().is_ok_and(|users| users.is_empty()),
             ..DepotCopyState::default()
@@ -57,18 +63,30 @@ impl Session<'_> {
         if let Some(copier) = &self.depot.copier {
             copier.describe(&self.depot.cluster.state(), &mut shown);
         }
-        // An S3 service's answer may name the site's key.
-        if self.caller.uid() != 0 && !shown.problem.is_empty() {
-            shown.problem = "root sees the reason".to_owned();
+        for problem in shown.store.iter_mut().map(|store| &mut store.problem).chain([&mut shown.problem]) {
+            if !may_see_store_problem(&self.caller) && !problem.is_empty() {
+                "root sees the reason".clone_into(problem);
+            }
         }
         shown.now_ms = clock_now().0;
         shown
     }
 
+    fn store_state(&self) -> Option<DepotStoreState> {
+        let Some(catalogs) = &self.depot.store.catalogs else { return self.depot.import.lock().clone() };
+        let objects = catalogs.objects();
+        Some(DepotStoreState {
+            location: objects.location.clone(),
+            problem: objects.problem().unwrap_or_default(),
+            ..DepotStoreState::default()
+        })
+    }
+
     /// Completes the copy before the controller with this number is removed, if that is this one.
     pub(super) fn hand_over(&self, controller: u64) -> DepotCopyState {
         let is_primary = controller == self.depot.cluster.own_number();
-        let is_handed_over = is_primary && self.depot.copier.as_ref().is_some_and(|copier| copier.hand_over());
+        let is_handed_over = self.depot.store.catalogs.is_some()
+            || (is_primary && self.depot.copier.as_ref().is_some_and(|copier| copier.hand_over()));
         DepotCopyState { is_handed_over, ..self.copy_state() }
     }
 }

@@ -3,7 +3,8 @@
 //! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts
 //! that it has run. [`rights`] checks each request against the table of rights. Users' requests are handled in
 //! [`user`], nodes' in [`node`], those about data folders in [`data`], and those about checkpoints in [`vault`]. All
-//! files arrive through [`upload`]. [`packs`] serves a training's save, and [`turn`] the queue of transfers. [`v20`] has the requests that only clients of 52651ca make.
+//! files arrive through [`upload`]. [`packs`] serves a training's save, [`turn`] the queue of transfers, and
+//! [`direct`] the nodes that reach the store. [`v20`] has the requests that only clients of 52651ca make.
 //!
 //! Two kinds of errors are kept apart. A [`DepotError`] is a refusal: it is sent as the answer, and the connection
 //! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
@@ -11,6 +12,7 @@
 
 mod bulk;
 mod data;
+mod direct;
 mod handover;
 mod lost;
 mod node;
@@ -27,7 +29,6 @@ mod vault;
 use std::{
     collections::{HashMap, HashSet},
     convert::Infallible,
-    fs::File,
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
     os::unix::net::UnixStream,
     path::PathBuf,
@@ -42,15 +43,20 @@ use gpun_depot::{
 };
 use gpun_host::log::Discard as _;
 use gpun_proto::{
-    pb::{DepotAnswer, DepotAsk, DepotJob, DepotPosition, FileEntry, depot_ask::Ask, depot_object::Act as ObjectAct},
+    pb::{
+        DepotAnswer, DepotAsk, DepotJob, DepotPosition, DepotStored, FileEntry, depot_ask::Ask,
+        depot_object::Act as ObjectAct,
+    },
     step::frame,
 };
 use prost::Message;
 
-pub(crate) use self::bulk::BulkOffers;
 use self::upload::{StoredFile, Upload};
+pub(crate) use self::{bulk::BulkOffers, lost::may_see_store_problem};
 use super::{
     Depot, FolderUpload,
+    catalog::GrantedFile,
+    files::{FileReader, OUTAGE},
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
     traffic::MeteredStream,
     transfers::QueuedTransfer,
@@ -83,6 +89,13 @@ impl SessionScope {
             Self::Running(job) => Some(job.job_id),
         }
     }
+}
+
+/// How a client takes a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sending {
+    Bytes,
+    LinkIfLarge,
 }
 
 /// An answer, and the message that follows it.
@@ -128,6 +141,9 @@ struct Session<'a> {
     replaces_checkpoints: bool,
     /// The files that were put since the last Settle, or why one was refused.
     unsettled: Result<Vec<StoredFile>, DepotError>,
+    /// The parts that have been granted for the next file, and how many of its bytes the node has stored in them.
+    granted: Option<GrantedFile>,
+    stored: Option<DepotStored>,
     /// The user's files that the node may fetch, once they have been looked up.
     sent_contents: Option<HashSet<Digest>>,
     /// The contents of the job's data folders, once they have been looked up.
@@ -185,6 +201,8 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         scope: SessionScope::User,
         replaces_checkpoints: false,
         unsettled: Ok(Vec::new()),
+        granted: None,
+        stored: None,
         sent_contents: None,
         data_contents: None,
         image_blobs: HashSet::new(),
@@ -209,6 +227,10 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
             None => session.reply(Err(DepotError::UnknownRequest))?,
         }
         session.writer.flush()?;
+        // Only a new connection reaches the depot that serves next.
+        if depot.is_closed() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
     }
 }
 
@@ -237,8 +259,14 @@ impl Session<'_> {
                 let stored = self.put_chunk(chunk, permit);
                 self.reply(stored.map(Reply::from))
             }
+            (_, Ask::Stored(stored)) => {
+                self.stored = Some(stored);
+                Ok(())
+            }
             (Err(denial), _) => self.reply(Err(denial)),
-            (Ok(()), Ask::Get(packed_names)) => self.get(&packed_names),
+            (Ok(()), Ask::Get(packed_names)) => self.get(&packed_names, 0, Sending::Bytes),
+            (Ok(()), Ask::LinkFiles(wanted)) => self.get(&wanted.names, wanted.offset, Sending::LinkIfLarge),
+            (Ok(()), Ask::LinkObject(object)) => self.get_object(&object, Sending::LinkIfLarge),
             (Ok(()), Ask::GetFrom(position)) => self.get_from(&position),
             (Ok(()), Ask::Object(object)) => self.serve_object(&object),
             (Ok(()), Ask::GetChunk(name)) => self.get_chunk(name),
@@ -300,7 +328,11 @@ impl Session<'_> {
             Ask::OpenBulk(is_background) => Reply::with_message(&self.offer_bulk(is_background)?),
             Ask::SavePacks(known_count) => Reply::with_message(&self.save_packs(known_count)?),
             Ask::Turn(request) => Reply::with_message(&self.take_turn(request)?),
-            Ask::Put(_)
+            Ask::Grant(part) => self.grant(&part)?.into(),
+            Ask::Stored(_)
+            | Ask::LinkFiles(_)
+            | Ask::LinkObject(_)
+            | Ask::Put(_)
             | Ask::PutPack(_)
             | Ask::PutList(_)
             | Ask::PutPatch(_)
@@ -316,6 +348,10 @@ impl Session<'_> {
     }
 
     fn reply(&mut self, reply: Result<Reply, DepotError>) -> io::Result<()> {
+        let reply = reply.map_err(|error| match error {
+            DepotError::Io(error) if error.kind() == OUTAGE => DepotError::Unavailable(error.to_string()),
+            error => error,
+        });
         match &reply {
             // A node asks for objects to learn whether they exist.
             Err(DepotError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
@@ -325,7 +361,9 @@ impl Session<'_> {
             Err(error) => tracing::debug!(why = error.to_string(), "refused a request"),
             Ok(_) => {}
         }
-        let reply = reply.unwrap_or_else(|error| error.to_answer().into());
+        let mut reply = reply.unwrap_or_else(|error| error.to_answer().into());
+        reply.answer.has_store =
+            self.depot.store.catalogs.as_ref().is_some_and(|catalogs| catalogs.objects().is_bucket());
         self.writer.write_all(&frame(&reply.answer))?;
         self.writer.write_all(&reply.body)
     }
@@ -343,6 +381,7 @@ impl Session<'_> {
                 })
                 .warn_err("cannot close a job's upload");
         }
+        self.granted = None;
         self.sent_contents = None;
         self.data_contents = None;
         self.image_blobs.clear();
@@ -364,46 +403,64 @@ impl Session<'_> {
         }
     }
 
-    /// Sends the named files, up to the first that is refused.
-    fn get(&mut self, packed_names: &[u8]) -> io::Result<()> {
+    /// Sends the named files, the first from `offset` on. A refusal or a link is the last answer.
+    fn get(&mut self, packed_names: &[u8], mut offset: u64, sending: Sending) -> io::Result<()> {
         for name in names(packed_names) {
-            match self.open_file(name) {
-                Ok(file) => self.send_file(file)?,
+            let offset = std::mem::take(&mut offset);
+            let has_sent_bytes = match self.open_file(name) {
+                Ok(file) => self.send_file(file, offset, sending)?,
                 Err(refusal) => match self.find_packed(name) {
-                    Some((key, entry)) => self.send_packed(key, &entry)?,
-                    None => return self.reply(Err(refusal)),
+                    Ok(Some((key, entry))) if offset == 0 => self.send_packed(key, &entry).map(|()| true)?,
+                    found => return self.reply(Err(found.err().unwrap_or(refusal))),
                 },
+            };
+            if !has_sent_bytes {
+                break;
             }
         }
         Ok(())
     }
 
-    /// Sends the rest of one file. Nothing follows a position beyond its end.
+    /// Sends the rest of one file.
     fn get_from(&mut self, position: &DepotPosition) -> io::Result<()> {
-        let mut file = match name(&position.name).map_err(DepotError::from).and_then(|name| self.open_file(name)) {
-            Ok(file) => file,
-            Err(refusal) => return self.reply(Err(refusal)),
-        };
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(position.offset.min(length)))?;
-        self.send_file(file)
+        match name(&position.name).map_err(DepotError::from).and_then(|name| self.open_file(name)) {
+            Ok(file) => self.send_file(file, position.offset, Sending::Bytes).map(drop),
+            Err(refusal) => self.reply(Err(refusal)),
+        }
     }
 
-    fn open_file(&mut self, name: Digest) -> Result<File, DepotError> {
+    fn open_file(&mut self, name: Digest) -> Result<Box<dyn FileReader>, DepotError> {
         let path = self.locate(name)?;
         // `sbatch` sends again what the depot lacks, so it need not wait for the copy.
         if !matches!(self.scope, SessionScope::User) {
             self.depot.store.recall_lost(&path).log_err();
         }
-        File::open(path).map_err(|_| self.explain_missing(name))
+        self.depot.store.files.open(&path).map_err(|_| self.explain_missing(name))
     }
 
-    /// Sends a file from its current position to its end.
-    fn send_file(&mut self, mut file: File) -> io::Result<()> {
-        let size = file.metadata()?.len().saturating_sub(file.stream_position()?);
-        self.reply(Ok(DepotAnswer { size, ..DepotAnswer::default() }.into()))?;
+    /// Sends a file from `offset` to its end. Nothing follows an offset beyond that. Returns false if the answer is a
+    /// link or a refusal.
+    fn send_file(&mut self, mut file: Box<dyn FileReader>, offset: u64, sending: Sending) -> io::Result<bool> {
+        let length = file.size()?;
+        let size = length.saturating_sub(offset);
+        if offset > 0 {
+            file.seek(SeekFrom::Start(length - size))?;
+        }
+        let answer = DepotAnswer { size, ..DepotAnswer::default() };
+        if sending == Sending::LinkIfLarge
+            && let link @ Some(_) = file.link()?
+        {
+            return self.reply(Ok(DepotAnswer { link, ..answer }.into())).map(|()| false);
+        }
+        // A failure before the answer can still be explained, and a later one only ends the connection.
+        if let Err(error) = file.prefetch()
+            && error.kind() == OUTAGE
+        {
+            return self.reply(Err(error.into())).map(|()| false);
+        }
+        self.reply(Ok(answer.into()))?;
         io::copy(&mut file.take(size), &mut self.writer)?;
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the path of a file that the caller may have.

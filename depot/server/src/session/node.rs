@@ -18,9 +18,9 @@ use gpun_proto::pb::{
 use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::{
     disk::account::{Demand, UserRoom},
+    files::if_usable,
     jobs::{Admission, AttemptStart, ClientVersion, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
     quota::{BLOCK_BYTES, StateKind},
-    store::read_list,
 };
 
 /// How long this member's state may be behind what a node knows.
@@ -119,20 +119,21 @@ impl Session<'_> {
         if self.sent_contents.is_none()
             && let Some(image) = job.spec.image.as_ref().filter(|image| image.is_sent)
         {
-            self.sent_contents = Some(self.contents_of_sent_image(job, image.digest));
+            self.sent_contents = Some(self.contents_of_sent_image(job, image.digest)?);
         }
         if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) {
             return Ok(store.file(job.owner.uid, name));
         }
-        self.data_file(job, name).ok_or_else(|| denied("the file is no part of the job's image or data"))
+        self.data_file(job, name)?.ok_or_else(|| denied("the file is no part of the job's image or data"))
     }
 
     /// Returns the files of an image that the job's user has sent, and its list.
-    fn contents_of_sent_image(&self, job: &Job, image: Digest) -> HashSet<Digest> {
-        let image_list = read_list(&self.depot.store.file(job.owner.uid, image)).unwrap_or_default();
+    fn contents_of_sent_image(&self, job: &Job, image: Digest) -> Result<HashSet<Digest>, DepotError> {
+        let store = &self.depot.store;
+        let image_list = if_usable(store.read_list(&store.file(job.owner.uid, image)))?.unwrap_or_default();
         let mut contents = HashSet::from([image]);
         contents.extend(list::contents(&image_list));
-        contents
+        Ok(contents)
     }
 
     pub(super) fn running_sealed(&self, state: &State) -> Result<Shared<Job>, DepotError> {
@@ -231,17 +232,17 @@ impl Session<'_> {
             return Ok(of_user);
         }
         let own = JobKey::of(&job).folder(store).join(format!("files/{name}"));
-        if own.exists() {
+        if store.files.exists(&own) {
             return Ok(own);
         }
-        Ok(self.data_file(&job, name).unwrap_or(own))
+        Ok(self.data_file(&job, name)?.unwrap_or(own))
     }
 
     /// Returns the user's files that belong to a job: its workspace and `sent_image`, each with its list.
     fn contents_sent_for(&self, job: &Job, sent_image: Option<Digest>) -> Result<HashSet<Digest>, DepotError> {
-        let mut contents = self.depot.jobs.with_job(job, |files| Ok(files.sent_contents()))?;
+        let mut contents = self.depot.jobs.with_job(job, |files| Ok(files.sent_contents()?))?;
         if let Some(image) = sent_image {
-            contents.extend(self.contents_of_sent_image(job, image));
+            contents.extend(self.contents_of_sent_image(job, image)?);
         }
         Ok(contents)
     }
@@ -351,7 +352,7 @@ impl Session<'_> {
         };
         let key = JobKey { uid: asked.uid, id, submitted };
         let is_sealed = JobContext::new(&state, key, &self.depot.settings).job.is_some_and(|job| job.spec.is_sealed());
-        if !is_sealed && !key.folder(&self.depot.store).exists() {
+        if !is_sealed && !self.depot.store.files.exists(&key.folder(&self.depot.store)) {
             return Err(unknown_attempt());
         }
         // Whether the job has ended, or runs again, decides what is needed of it.

@@ -4,9 +4,7 @@
 
 use std::{
     collections::HashSet,
-    fs::{self, File},
-    io::{self, ErrorKind, Read, Write},
-    path::Path,
+    io::{self, ErrorKind, Write},
     time::{Duration, Instant},
 };
 
@@ -82,10 +80,11 @@ impl Session<'_> {
     }
 
     /// Returns the entry of a file that the connection's job has as packs, if the caller may read the job's files.
-    pub(super) fn find_packed(&mut self, content: Digest) -> Option<(JobKey, FileEntry)> {
+    pub(super) fn find_packed(&mut self, content: Digest) -> Result<Option<(JobKey, FileEntry)>, DepotError> {
         let key = match self.scope {
             SessionScope::OwnJob(key) => key,
-            _ => JobKey::of(&*self.running_sealed(&self.depot.cluster.state()).ok()?),
+            _ if let Ok(job) = self.running_sealed(&self.depot.cluster.state()) => JobKey::of(&job),
+            _ => return Ok(None),
         };
         let store = &self.depot.store;
         let folder = key.folder(store).join("files");
@@ -93,12 +92,11 @@ impl Session<'_> {
             list::stored_parts(entry).all(|(pack, _)| store.has_or_recalls(&folder.join(pack.to_string())))
         };
         if self.packed_files.get(content.0.as_slice()).filter(is_whole).is_none() {
-            let found = self.depot.jobs.with(key, |files| Ok(files.packed_files()));
-            let entries = found.inspect_err(|error| tracing::debug!(%error, "cannot look for a packed file")).ok()?;
+            let entries = self.depot.jobs.with(key, |files| Ok(files.packed_files()?))?;
             self.packed_files =
                 entries.iter().filter(is_whole).map(|entry| (entry.content.clone(), entry.clone())).collect();
         }
-        Some((key, self.packed_files.get(content.0.as_slice())?.clone()))
+        Ok(self.packed_files.get(content.0.as_slice()).map(|entry| (key, entry.clone())))
     }
 
     /// Answers a Get with a packed file. The size has been sent when a pack proves damaged, so the connection then ends.
@@ -107,21 +105,19 @@ impl Session<'_> {
         let folder = key.folder(&self.depot.store).join("files");
         for part in pack::parts(entry) {
             let path = folder.join(name(&part.pack.name)?.to_string());
-            let sent = read_pack(&path)
+            let sent = self
+                .depot
+                .store
+                .files
+                .read_at_most(&path, pack::BYTES_MAX)
                 .and_then(|mut records| part.decrypt(&mut records, |_, chunk| self.writer.write_all(chunk)));
             if sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
                 // The next try then gets it from the copy, or is told that it is missing.
                 tracing::warn!(path = %path.display(), "a pack of a save is damaged; removing it");
-                fs::remove_file(&path)?;
+                self.depot.store.files.remove(&path)?;
             }
             sent?;
         }
         Ok(())
     }
-}
-
-fn read_pack(path: &Path) -> io::Result<Vec<u8>> {
-    let mut records = Vec::new();
-    File::open(path)?.take(pack::BYTES_MAX).read_to_end(&mut records)?;
-    Ok(records)
 }

@@ -3,9 +3,7 @@
 //! The base must be in the job's own folder. Otherwise a lent machine could copy any of the user's files into the job.
 
 use std::{
-    fs::File,
-    io::{self, Read},
-    os::unix::fs::FileExt,
+    io::{self, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
 
@@ -18,6 +16,7 @@ use gpun_depot::{
 use gpun_proto::pb::DepotPatch;
 
 use super::Session;
+use crate::{files::FileReader, store::BlobStore};
 
 fn base_path(job_folder: &Path, base: Digest) -> PathBuf {
     job_folder.join(format!("files/{base}"))
@@ -27,13 +26,13 @@ impl Session<'_> {
     /// Returns those of the contents that a patch of the connection's deposit may have as its base.
     pub(super) fn find_bases(&self, packed_names: &[u8]) -> Result<Vec<Digest>, DepotError> {
         let folder = self.deposit_scope()?.0.folder(&self.depot.store);
-        Ok(names(packed_names).filter(|base| base_path(&folder, *base).exists()).collect())
+        Ok(names(packed_names).filter(|base| self.depot.store.files.exists(&base_path(&folder, *base))).collect())
     }
 }
 
 /// The bytes of the file that a patch describes. They end early if the patch does not fit its base or its body.
 pub(super) struct PatchedFile<R> {
-    base: File,
+    base: Box<dyn FileReader>,
     sent_blocks: Vec<u8>,
     body: R,
     position: u64,
@@ -41,8 +40,10 @@ pub(super) struct PatchedFile<R> {
 }
 
 impl<R: Read> PatchedFile<R> {
-    pub(super) fn open(job_folder: &Path, patch: &DepotPatch, body: R) -> Result<Self, DepotError> {
-        let base = File::open(base_path(job_folder, name(&patch.base)?))
+    pub(super) fn open(store: &BlobStore, job_folder: &Path, patch: &DepotPatch, body: R) -> Result<Self, DepotError> {
+        let base = store
+            .files
+            .open(&base_path(job_folder, name(&patch.base)?))
             .map_err(|error| DepotError::Missing(format!("the depot cannot open the base of a patch: {error}")))?;
         Ok(Self { base, sent_blocks: patch.sent_blocks.clone(), body, position: 0, size: patch.file_size })
     }
@@ -55,7 +56,12 @@ impl<R: Read> Read for PatchedFile<R> {
         let length = buffer.len().min((block_end - self.position) as usize);
         let is_sent = self.sent_blocks.get((index / 8) as usize).is_some_and(|bits| bits & (1 << (index % 8)) != 0);
         let buffer = &mut buffer[..length];
-        let count = if is_sent { self.body.read(buffer)? } else { self.base.read_at(buffer, self.position)? };
+        let count = if is_sent {
+            self.body.read(buffer)?
+        } else {
+            self.base.seek(SeekFrom::Start(self.position))?;
+            self.base.read(buffer)?
+        };
         self.position += count as u64;
         Ok(count)
     }

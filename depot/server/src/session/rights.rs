@@ -64,11 +64,16 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
         | Ask::Unchanged(_)
         | Ask::TakePush(_)
         | Ask::PushDone(_)
+        | Ask::Grant(_)
+        | Ask::Stored(_)
+        | Ask::LinkObject(_)
         | Ask::SpareRoom(_) => Call::MoveJobFiles,
-        Ask::Put(_) | Ask::PutList(_) | Ask::Enter(_) | Ask::Get(_) | Ask::GetFrom(_) => match scope {
-            SessionScope::User | SessionScope::OwnJob(_) => Call::UseOwnFiles,
-            SessionScope::Running(_) | SessionScope::Deposit(..) => Call::MoveJobFiles,
-        },
+        Ask::Put(_) | Ask::PutList(_) | Ask::Enter(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::LinkFiles(_) => {
+            match scope {
+                SessionScope::User | SessionScope::OwnJob(_) => Call::UseOwnFiles,
+                SessionScope::Running(_) | SessionScope::Deposit(..) => Call::MoveJobFiles,
+            }
+        }
     }
 }
 

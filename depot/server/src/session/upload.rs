@@ -15,10 +15,11 @@ use gpun_proto::pb::{DepotContent, DepotPatch, depot_ask::Ask};
 use super::{Session, SessionScope, denied, patch::PatchedFile};
 use crate::{
     FolderUpload,
+    catalog::GrantedFile,
     disk::{Reservation, account::Demand},
     jobs::JobKey,
     quota::BLOCK_BYTES,
-    store::{BlobStore, NewFile},
+    store::BlobStore,
 };
 
 /// By how many bytes the lists of snapshots may exceed a user's quota.
@@ -71,9 +72,9 @@ impl Upload {
     ) -> Result<Option<StoredFile>, DepotError> {
         let (new, path, name) = match self {
             Self::Resumable(content) => return store.receive_content(uid, &content, body).map(|()| None),
-            Self::Object(path) => (store.receive_object(body, size).inspect(NewFile::start_writeback)?, path, None),
+            Self::Object(path) => (store.receive_object(folder, body, size)?, path, None),
             Self::File | Self::List | Self::Pack | Self::Patch(_) => {
-                let (new, name) = store.receive(body, size)?;
+                let (new, name) = store.receive(folder, body, size)?;
                 (new, folder.join(format!("files/{name}")), Some(name))
             }
         };
@@ -98,12 +99,24 @@ impl AdmittedUpload<'_> {
     pub(super) fn store(self, body: &mut impl Read) -> Result<Option<StoredFile>, DepotError> {
         let Self { store, upload, size, uid, folder, room } = self;
         let stored = match &upload {
-            Upload::Patch(patch) => PatchedFile::open(&folder, patch, body)
+            Upload::Patch(patch) => PatchedFile::open(store, &folder, patch, body)
                 .and_then(|mut patched| upload.store(store, &mut room.reader(&mut patched), size, uid, &folder)),
             _ => upload.store(store, &mut room.reader(body), size, uid, &folder),
         };
         // The user's sum then counts bytes that were not stored.
         stored.inspect_err(|_| store.quota.allow_recount(uid))
+    }
+
+    /// Keeps a file that is in the store already, under the name that its node gives it.
+    fn keep(self, file: GrantedFile, name: Digest) -> Result<Option<StoredFile>, DepotError> {
+        if let Upload::Object(path) = &self.upload {
+            return Ok(file.keep(path).map(|()| None)?);
+        }
+        let path = self.folder.join(format!("files/{name}"));
+        if !self.store.files.exists(&path) {
+            file.keep(&path)?;
+        }
+        Ok(Some(StoredFile { name, path }))
     }
 }
 
@@ -139,7 +152,8 @@ impl<'a> Session<'a> {
     }
 
     pub(super) fn skip(&mut self, size: u64) -> io::Result<()> {
-        io::copy(&mut (&mut self.reader).take(size), &mut io::sink())?;
+        let stored_bytes = self.stored.take().map_or(0, |stored| stored.size);
+        io::copy(&mut (&mut self.reader).take(size.saturating_sub(stored_bytes)), &mut io::sink())?;
         Ok(())
     }
 
@@ -149,14 +163,32 @@ impl<'a> Session<'a> {
         size: u64,
         upload: Result<Upload, DepotError>,
     ) -> io::Result<Result<Option<StoredFile>, DepotError>> {
-        let admitted = upload.and_then(|upload| self.admit_upload(size, upload));
-        let mut body = (&mut self.reader).take(size);
-        let stored = admitted.and_then(|admitted| admitted.store(&mut body));
+        let beginning = self.stored.take();
+        let rest = size.saturating_sub(beginning.as_ref().map_or(0, |stored| stored.size));
+        let admitted = upload.and_then(|upload| {
+            let beginning = beginning.map(|stored| self.take_granted(&stored, size, &upload)).transpose()?;
+            Ok((self.admit_upload(size, upload)?, beginning))
+        });
+        let mut body = (&mut self.reader).take(rest);
+        let stored = admitted.and_then(|(admitted, beginning)| match beginning {
+            None => admitted.store(&mut body),
+            Some((file, Some(name))) => admitted.keep(file, name),
+            Some((file, None)) => admitted.store(&mut file.into_reader().chain(&mut body)),
+        });
         // After a refusal or a failed write, some of the body is still unread.
         if body.limit() > 0 {
             io::copy(&mut body, &mut io::sink())?;
         }
         Ok(stored)
+    }
+
+    /// Returns the job whose files the caller's machine may send on this connection.
+    pub(super) fn sending_job(&self) -> Result<JobKey, DepotError> {
+        match self.scope {
+            SessionScope::User | SessionScope::OwnJob(_) => Err(denied("only a job's node can send its files")),
+            SessionScope::Running(_) => Ok(JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?)),
+            SessionScope::Deposit(key, _) => Ok(key),
+        }
     }
 
     pub(super) fn admit_upload(&mut self, size: u64, upload: Upload) -> Result<AdmittedUpload<'a>, DepotError> {
@@ -166,13 +198,8 @@ impl<'a> Session<'a> {
             Upload::Patch(patch) => self.deposit_scope().map(|_| patch.file_size)?,
             _ => size,
         };
-        let job = match self.scope {
-            SessionScope::User => None,
-            _ if matches!(upload, Upload::Resumable(_)) => None,
-            SessionScope::OwnJob(_) => return Err(denied("only a job's node can send its files")),
-            SessionScope::Running(_) => Some(JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?)),
-            SessionScope::Deposit(key, _) => Some(key),
-        };
+        let is_users = matches!((self.scope, &upload), (SessionScope::User, _) | (_, Upload::Resumable(_)));
+        let job = if is_users { None } else { Some(self.sending_job()?) };
         let uid = match job {
             Some(key) => key.uid,
             None => {
@@ -201,7 +228,7 @@ impl<'a> Session<'a> {
     pub(super) fn settle(&mut self) -> Result<Vec<Digest>, DepotError> {
         let files = std::mem::replace(&mut self.unsettled, Ok(Vec::new()))?;
         let (names, paths): (Vec<Digest>, Vec<PathBuf>) = files.into_iter().map(|file| (file.name, file.path)).unzip();
-        self.depot.store.flush(&paths)?;
+        self.depot.store.files.flush(&paths)?;
         Ok(names)
     }
 

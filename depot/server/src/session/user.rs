@@ -1,7 +1,7 @@
 //! Handles the requests of users: images, the folders that they send, and the work of their sync agents and pulls.
 
 use std::{
-    fs, io,
+    io,
     time::{Duration, Instant},
 };
 
@@ -14,7 +14,7 @@ use gpun_depot::{
     name::{Name, registry},
     returned::NEXT_JOB,
 };
-use gpun_host::{file, log::Discard as _};
+use gpun_host::log::Discard as _;
 use gpun_proto::{
     encode,
     pb::{
@@ -30,10 +30,9 @@ use crate::{
     disk::account::Demand,
     images,
     jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
-    quota::{BLOCK_BYTES, bytes_below},
+    quota::BLOCK_BYTES,
     registry::Login,
     returned, settings,
-    store::{in_folder, read_list, touch},
 };
 
 /// How long one request of a pull waits. The client then shows its user what it is waiting for, and asks again.
@@ -93,7 +92,8 @@ impl Session<'_> {
         self.folder = Some(list::as_path(&folder).to_owned());
         let latest = self.depot.store.latest(uid, &folder);
         // The client sends only what this list lacks. The new file time keeps the collector from removing the rest.
-        touch(&latest).and_then(|()| name(&fs::read(latest)?)).ok()
+        let files = &self.depot.store.files;
+        files.touch(&latest).and_then(|()| name(&files.read(&latest)?)).ok()
     }
 
     /// Makes a list the latest of a user's folder, and keeps its contents for the job that is about to be submitted.
@@ -103,11 +103,10 @@ impl Session<'_> {
         let list_name = name(&enter.list)?;
         self.depot.charge(uid, BLOCK_BYTES, 0)?;
         // The pin comes before the check, so that no later sweep removes a file that has passed it.
-        let pin = store.pin(uid, list_name);
-        in_folder(&pin, || file::replace_unsynced(&pin, b"", 0o600))?;
-        store.check_contents(uid, &read_list(&store.file(uid, list_name))?)?;
+        store.files.write(&store.pin(uid, list_name), b"")?;
+        store.check_contents(uid, &store.read_list(&store.file(uid, list_name))?)?;
         let latest = store.latest(uid, &self.folder_key(&enter.folder));
-        Ok(in_folder(&latest, || file::replace_unsynced(&latest, &enter.list, 0o600))?)
+        Ok(store.files.write(&latest, &enter.list)?)
     }
 
     /// Finds a sealed job of the caller's, in the state or else among the folders that the depot keeps.
@@ -345,6 +344,8 @@ impl Session<'_> {
     /// Returns the statuses of the caller's jobs that `job_name` names: a job's number, an array's number, or
     /// `ARRAY_TASK`. An empty name selects all ended jobs that still have files in the depot or on a node.
     pub(super) fn statuses(&self, job_name: &str) -> Result<DepotJobStatuses, DepotError> {
+        // A person is waiting, and the jobs' locks may be held by requests to a store that does not answer.
+        self.depot.store.catalogs.iter().try_for_each(|catalogs| catalogs.objects().check_readable())?;
         let state = self.depot.cluster.state();
         let mut keys = self.depot.jobs.keys_of(self.caller.uid())?;
         // A job that has not begun has no folder, and is found only in the state.
@@ -378,9 +379,10 @@ impl Session<'_> {
     pub(super) fn free(&self, only_uid: Option<u32>) -> Result<DepotSize, DepotError> {
         let store = &self.depot.store;
         let folder = only_uid.map_or_else(|| store.root().to_owned(), |uid| store.user(uid));
-        let before = bytes_below(&folder);
+        let before = store.files.bytes_below(&folder);
         self.depot.remove_caches(only_uid);
-        let size = before.saturating_sub(bytes_below(&folder));
+        store.collect_objects(&folder)?;
+        let size = before.saturating_sub(store.files.bytes_below(&folder));
         let stoppages = store.stoppages.describe(only_uid);
         if stoppages.is_empty() {
             return Ok(DepotSize { size });
@@ -392,7 +394,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, job_id)?;
         let had_training = self.with_job(&state, key, |files, context| {
-            let had_training = files.has_saved_training() && context.job.is_some_and(Job::is_resumable);
+            let had_training = files.has_saved_training()? && context.job.is_some_and(Job::is_resumable);
             files.discard(context)?;
             Ok(had_training)
         })?;

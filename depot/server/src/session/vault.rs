@@ -4,7 +4,7 @@
 //! A list is stored only if the depot has all that it refers to. That is checked again when a node names the list in its
 //! flush, which released nodes do not.
 
-use std::{fs::File, io, path::PathBuf, time::SystemTime};
+use std::{io, path::PathBuf, time::SystemTime};
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{attempt::PINS, client::name, error::DepotError};
@@ -13,21 +13,18 @@ use gpun_proto::{
     vault::{CHUNKS, LISTS},
 };
 
-use super::{Reply, Session, Upload, missing};
+use super::{Reply, Sending, Session, Upload, missing};
 use crate::{
+    files::{FileReader, read_if_present},
     jobs::JobKey,
-    quota::bytes_below,
-    store::{name_of, read_folder, read_if_present},
+    store::name_of,
 };
 
 impl Session<'_> {
     /// Serves a request about an object, and writes the answer. An error is the connection's.
     pub(super) fn serve_object(&mut self, object: &DepotObject) -> io::Result<()> {
         let reply = match object.act() {
-            Act::Get => match self.open_object(object) {
-                Ok(file) => return self.send_file(file),
-                Err(refusal) => Err(refusal),
-            },
+            Act::Get => return self.get_object(object, Sending::Bytes),
             Act::Put => {
                 let upload = self.object_path(object).map(Upload::Object);
                 self.receive(object.size, upload)?.and_then(|_| self.accept_object(object)).map(Reply::from)
@@ -38,6 +35,13 @@ impl Session<'_> {
             Act::Settle => self.flush_objects(object).map(Reply::from),
         };
         self.reply(reply)
+    }
+
+    pub(super) fn get_object(&mut self, object: &DepotObject, sending: Sending) -> io::Result<()> {
+        match self.open_object(object) {
+            Ok(file) => self.send_file(file, 0, sending).map(drop),
+            Err(refusal) => self.reply(Err(refusal)),
+        }
     }
 
     /// Returns the connection's job, and its folder for objects of this kind. Fails unless the job runs on the caller's
@@ -60,16 +64,16 @@ impl Session<'_> {
         Ok(folder.join(name(&object.name)?.to_string()))
     }
 
-    pub(super) fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
+    pub(super) fn open_object(&self, object: &DepotObject) -> Result<Box<dyn FileReader>, DepotError> {
         let path = self.object_path(object)?;
         self.recall_object(&path)?;
         // A node removes the chunks of a list that is missing, so no other failure may pass for that.
-        read_if_present(&path, File::open)?.ok_or_else(missing)
+        read_if_present(&path, |path| self.depot.store.files.open(path))?.ok_or_else(missing)
     }
 
     fn list_objects(&self, object: &DepotObject) -> Result<Reply, DepotError> {
         let (_, folder) = self.kind_folder(object)?;
-        Ok(Reply::with_names(read_folder(&folder)?.iter().filter_map(|path| name_of(path))))
+        Ok(Reply::with_names(self.depot.store.files.read_folder(&folder)?.iter().filter_map(|path| name_of(path))))
     }
 
     /// Removes a list that has just been stored, unless it is whole. It is checked only now, because from now on none
@@ -93,21 +97,22 @@ impl Session<'_> {
 
     fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
         let (key, folder) = self.kind_folder(object)?;
+        let stored = &self.depot.store.files;
         let mut files = Vec::new();
         // A node flushes a list after all that it refers to. For any other kind, all files of checkpoints are flushed.
         if object.kind == LISTS {
             if !object.name.is_empty() {
                 self.check_list(object)?;
             }
-            files.extend(read_folder(&folder)?);
+            files.extend(stored.read_folder(&folder)?);
         } else {
-            for kind_folder in read_folder(&key.folder(&self.depot.store).join("vault"))? {
-                files.extend(read_folder(&kind_folder)?);
+            for kind_folder in stored.read_folder(&key.folder(&self.depot.store).join("vault"))? {
+                files.extend(stored.read_folder(&kind_folder)?);
             }
             let job = self.running_sealed(&self.depot.cluster.state())?;
             files.extend(self.depot.jobs.with_job(&job, |job_files| job_files.pinned_files())?);
         }
-        self.depot.store.flush_apart(&files)?;
+        stored.flush_apart(&files)?;
         // The depot may have moved meanwhile, and must then not confirm the checkpoint.
         self.depot.check_open()
     }
@@ -115,7 +120,7 @@ impl Session<'_> {
     fn delete_object(&self, object: &DepotObject) -> Result<(), DepotError> {
         let (key, _) = self.kind_folder(object)?;
         let path = self.object_path(object)?;
-        let bytes = bytes_below(&path);
+        let bytes = self.depot.store.files.bytes_below(&path);
         self.depot.store.discard(&path)?;
         self.depot.store.quota.release(key.uid, bytes);
         if object.kind == PINS {
@@ -139,12 +144,8 @@ impl Session<'_> {
         let (key, _) = self.kind_folder(object)?;
         let path = self.object_path(object)?;
         let metadata = self.depot.jobs.with(key, |files| Ok(files.rely_on(&path)))??;
-        let since = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Ok(DepotAnswer {
-            written_ms: since.as_millis() as u64,
-            lengths: vec![metadata.len()],
-            ..DepotAnswer::default()
-        })
+        let since = metadata.modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Ok(DepotAnswer { written_ms: since.as_millis() as u64, lengths: vec![metadata.size], ..DepotAnswer::default() })
     }
 }
 

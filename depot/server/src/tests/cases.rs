@@ -30,8 +30,8 @@ use gpun_proto::pb::{DepotBegin, DepotDone, DepotDue, DepotOccasion, depot_ask::
 use super::world::{World, own_ids, write};
 use crate::{
     ClusterLink,
+    files::bytes_below,
     jobs::JobKey,
-    quota::bytes_below,
     store::{UNUSED, YOUNG, entries},
 };
 

@@ -30,7 +30,7 @@ use super::{
     unreadable::{Damage, EMPTY, TORN},
     world::World,
 };
-use crate::{ClusterLink, disk::account::Demand, jobs::JobKey, quota::bytes_below, store::entries};
+use crate::{ClusterLink, disk::account::Demand, files::bytes_below, jobs::JobKey, store::entries};
 
 /// Returns whether the depot has served the request.
 pub(super) fn ask(world: &World, attempt: &SealedAttempt, act: Act, kind: &str, name: [u8; 32], bytes: &[u8]) -> bool {

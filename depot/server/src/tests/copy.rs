@@ -1,5 +1,7 @@
 //! Copies a depot into a folder, loses it or puts an older one in its place, and fills it from the copy again.
 
+use crate::store::BlobStore;
+use std::sync::Arc;
 use std::{
     fs, io,
     path::PathBuf,
@@ -39,7 +41,7 @@ fn as_primary<T>(world: &World, act: impl FnOnce(&Depot, &Copier) -> T) -> T {
     let settings = Settings { copy: Some(world.path("copy").to_string_lossy().into_owned()), ..Settings::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let entered = runtime.enter();
-    let depot = Depot::with_link(Box::new(world.clone()), world.path("depot"), settings, 0);
+    let depot = Depot::new(Arc::new(world.clone()), BlobStore::new(world.path("depot"), 0, 0), settings);
     drop(entered);
     let copier = depot.copier.as_ref().unwrap();
     copier.grant_lease(FIRST_PRIMARY.term, Instant::now() + Duration::from_secs(3600));

@@ -274,7 +274,7 @@ fn a_full_disk_takes_the_caches_and_nothing_that_a_job_needs_or_has_made() {
 
     let depot = world.open_depot();
     assert!(!depot.make_disk_room(Demand::Parts(u64::MAX)).unwrap());
-    assert!(depot.store.disk.describe().unwrap().is_full);
+    assert!(depot.store.disk.describe().unwrap().unwrap().is_full);
     assert_eq!(["needed", "second", "unused"].map(|text| stored(&world, text).exists()), [true, true, false]);
     assert!(depot.quota_holders(0).contains(&format!("job {held} (")));
     world.with_depot(|| world.run_sync_agent()).unwrap();

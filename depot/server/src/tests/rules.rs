@@ -6,6 +6,7 @@
 //! A trial applies random operations in the job and at home, with random ignore files and quotas. It applies all of
 //! them to a third folder too, the *reference*, which shows what running the job at home would have left. The job may
 //! be pulled and evicted. The node, the sync agent and the depot are killed at random system calls.
+//! Some trials have the depot in a store.
 //!
 //! The user then submits a second and a third job by hand. Each must get what git tracks and what the jobs before it
 //! have returned, and nothing else that is ignored (see [`super::sent`]).
@@ -36,7 +37,6 @@ use super::{
     sent::ExemptPaths,
     world::{World, write},
 };
-use crate::quota::bytes_below;
 
 const IGNORE_PATTERNS: [&str; 6] = ["done/", "out/", "*.pt", "data/raw", "b", "!last.pt"];
 
@@ -96,6 +96,9 @@ impl Trial {
     fn begin(world: World, seed: u64) -> Self {
         let mut source = OperationSource::new(StdRng::seed_from_u64(seed));
         let reference = world.path("reference");
+        if seed % 5 == 1 {
+            world.use_shared_folder();
+        }
         let mut files = Vec::new();
         for prefix in ["", "", "", "", "", "", "", "mine", "mine"] {
             files.push((source.file(prefix), source.line()));
@@ -299,7 +302,7 @@ impl Trial {
 
         // The job ends, possibly with a quota that leaves little room, and its files come home.
         if self.chance(0.4) {
-            let quota = bytes_below(&self.world.path("depot")) + self.source.random.random_range(20_000..60_000);
+            let quota = self.world.depot_bytes() + self.source.random.random_range(20_000..60_000);
             self.world.set_quota(quota);
             self.history.push(format!("quota {quota}"));
         }

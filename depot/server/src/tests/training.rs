@@ -31,7 +31,7 @@ use super::{
     outliving::{checkpoint, lent_world, own_process},
     world::{World, write},
 };
-use crate::{jobs::JobKey, quota::bytes_below, store::entries};
+use crate::{files::bytes_below, jobs::JobKey, store::entries};
 
 pub(super) const STATE: &str = ".gpun-training/1";
 
@@ -52,7 +52,7 @@ pub(super) fn start(world: &World) -> SealedAttempt {
 }
 
 /// Returns bytes that do not compress.
-pub(super) fn noise(seed: u8, length: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: u8, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
     bytes
@@ -190,7 +190,7 @@ fn a_quota_needs_room_for_one_save_and_holds_no_part_of_another() {
         write(&attempt.files.workspace, &format!("{STATE}/{step}/optimiser"), noise(100 + step, kib << 10));
         // An earlier save was interrupted here.
         write(&folder, &format!("files/{}", Digest([step; 32])), vec![0; 300 << 10]);
-        world.open_depot().store.quota.count(attempt.uid, &world.open_depot().store.user(attempt.uid));
+        world.open_depot().store.count_quota(attempt.uid);
         assert_eq!(deposit(&world, &attempt, STATE).is_ok(), arrives, "{step}");
         assert!((600..700).contains(&(bytes_below(&folder) >> 10)), "{step}");
     }

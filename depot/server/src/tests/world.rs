@@ -8,6 +8,7 @@
 //! | `log` | the cluster's entries, each after its length in four bytes |
 //! | `quota` | the user's quota in the depot, in bytes |
 //! | `depot`, `socket` | the depot's store and its socket |
+//! | `store.toml` | the settings of its object store, if it has one |
 //! | `address` | the address for bulk connections, if there is one |
 //! | `home` | the user's home, with the workspace `w` and the jobs' output `out` |
 //! | `lab/JOB.ATTEMPT` | the files of an attempt on its node |
@@ -45,8 +46,12 @@ use gpun_depot::{
     sync_agent::{PullReport, PullScope, SyncAgent},
 };
 use gpun_proto::{decode, encode, pb::DepotOccasion};
+use gpun_testkit::garage::Garage;
 
-use crate::{ClusterLink, Depot, clock_now, session, settings::Settings};
+use crate::{ClusterLink, Depot, DepotHost, catalog::tests::start_garage, clock_now, session, settings::Settings};
+
+/// If this variable names a `store.toml`, each world has its depot in a part of that store.
+pub const STORE_VARIABLE: &str = "GPUN_TEST_STORE";
 
 const ROOT: Identity = Identity { uid: 0, gid: 0 };
 
@@ -73,9 +78,8 @@ impl ClusterLink for World {
         fs::metadata(self.path("log")).unwrap().len()
     }
 
-    fn tell(&self, event: &DepotEvent) -> Result<(), DepotError> {
-        self.apply(Command::Act { who: ROOT, act: Act::Depot(event.clone()) });
-        Ok(())
+    fn propose(&self, event: &DepotEvent) -> Result<bool, DepotError> {
+        Ok(self.apply(Command::Act { who: ROOT, act: Act::Depot(event.clone()) }) != Outcome::Done { count: 0 })
     }
 
     fn primary_elsewhere(&self) -> Option<String> {
@@ -112,6 +116,11 @@ impl World {
         fs::create_dir_all(world.workspace()).unwrap();
         fs::write(world.path("log"), "").unwrap();
         world.set_quota(1 << 30);
+        if let Some(file) = std::env::var_os(STORE_VARIABLE) {
+            let mut settings: Settings = toml::from_str(&fs::read_to_string(file).unwrap()).unwrap();
+            settings.store = settings.store.map(|store| format!("{store}/{:x}", rand::random::<u64>()));
+            world.use_store(&settings);
+        }
 
         let settings = gpun_core::settings::Settings { def_mem_per_cpu: Some(MemoryMib(1)), ..Default::default() };
         world.apply(Command::Configure { settings: Box::new(settings), partitions: vec![Partition::all_nodes("all")] });
@@ -162,14 +171,57 @@ impl World {
         Job::clone(self.state().job(id).unwrap())
     }
 
-    /// Starts a depot on the stored files, with the current quota. It does not listen yet.
-    pub fn open_depot(&self) -> Arc<Depot> {
+    fn use_store(&self, settings: &Settings) {
+        let store = settings.store.as_deref().unwrap();
+        let mut text = format!("store = {store:?}\n");
+        match &settings.store_options_file {
+            Some(file) => text += &format!("store_options_file = '{}'\n", file.display()),
+            None => fs::create_dir_all(store).unwrap(),
+        }
+        fs::write(self.path("store.toml"), text).unwrap();
+    }
+
+    /// Has the next depot move into a shared folder.
+    pub fn use_shared_folder(&self) {
+        self.use_store(&Settings {
+            store: Some(self.path("share").to_string_lossy().into_owned()),
+            ..Settings::default()
+        });
+    }
+
+    /// Has the next depot move into a bucket, unless Garage is not installed.
+    pub fn use_garage(&self) -> Option<Garage> {
+        let (garage, settings) = start_garage(&self.folder)?;
+        self.use_store(&settings);
+        Some(garage)
+    }
+
+    pub fn settings(&self) -> Settings {
         let quota: u64 = fs::read_to_string(self.path("quota")).unwrap().parse().unwrap();
-        let settings =
-            Settings { user_gib: Some(quota as f64 / f64::from(1 << 30)), deliver_within_s: 0, ..Settings::default() };
+        let of_store = toml::from_str(&fs::read_to_string(self.path("store.toml")).unwrap_or_default()).unwrap();
+        Settings { user_gib: Some(quota as f64 / f64::from(1 << 30)), deliver_within_s: 0, ..of_store }
+    }
+
+    /// Returns the depot of a controller that has just started.
+    pub fn host(&self) -> Arc<DepotHost> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let _entered = runtime.enter();
-        Depot::with_link(Box::new(self.clone()), self.path("depot"), settings, 0)
+        DepotHost::new(Arc::new(self.clone()), &self.folder, self.settings(), 0)
+    }
+
+    /// Returns the room that all files in the depot count for.
+    pub fn depot_bytes(&self) -> u64 {
+        let store = &self.open_depot().store;
+        store.files.bytes_below(store.root())
+    }
+
+    /// Starts a depot on the stored files, with the current quota. It does not listen yet.
+    pub fn open_depot(&self) -> Arc<Depot> {
+        let host = self.host();
+        while self.path("store.toml").exists() && host.depot().is_none_or(|depot| depot.store.catalogs.is_none()) {
+            host.step().unwrap();
+        }
+        host.depot().unwrap()
     }
 
     pub fn socket(&self) -> PathBuf {
@@ -206,6 +258,10 @@ impl World {
             });
             // A failed assertion must stop the depot too, or the scope would wait for it.
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(act));
+            if std::env::var_os(STORE_VARIABLE).is_some() {
+                // The tests for a folder rely on the next depot to find what was not flushed.
+                depot.store.files.flush_all().unwrap();
+            }
             is_over.store(true, Ordering::SeqCst);
             // This connection wakes the thread that waits in `accept`.
             UnixStream::connect(self.socket()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use gpun_depot_server::traffic::{WITH_NODES, WITH_USERS};
+use gpun_depot_server::traffic::{WITH_NODES, WITH_STORE, WITH_USERS};
 use gpun_proto::pb::{DepotCopyState, DepotUsage, DepotUsers, depot_ask::Ask};
 use tokio::{
     sync::watch,
@@ -47,6 +47,14 @@ pub(super) fn write_depot(page: &mut MetricsPage, primary: Option<&DepotCopyStat
         page.gauge("gpunion_depot_disk_room_bytes", "Bytes that fit before caches give way", disk.room);
         page.gauge("gpunion_depot_disk_full", "1 if files lack room, and nothing can give way", u8::from(disk.is_full));
     }
+    let is_failing = primary.store.as_ref().is_some_and(|store| !store.problem.is_empty());
+    page.gauge("gpunion_depot_store_failing", "1 if the depot has a store that cannot be used", u8::from(is_failing));
+    let direct_bytes = WITH_STORE.sent_bytes() + WITH_STORE.received_bytes();
+    page.counter(
+        "gpunion_depot_direct_bytes_total",
+        "Bytes that nodes were allowed to read or write in the store",
+        direct_bytes,
+    );
     if primary.location.is_empty() {
         return;
     }

@@ -88,7 +88,7 @@ enum Origin<'a> {
     /// The connection is opened when the first content is needed.
     Depot {
         open: &'a OpenDepot<'a>,
-        connection: Option<Depot>,
+        connection: Option<Box<Depot>>,
     },
     Other(&'a mut dyn Source),
 }
@@ -100,7 +100,7 @@ impl Origin<'_> {
                 // A connection is of no use after an error.
                 let mut depot = match connection.take() {
                     Some(depot) => depot,
-                    None => open()?,
+                    None => Box::new(open()?),
                 };
                 depot.get(names, each)?;
                 *connection = Some(depot);
@@ -114,6 +114,9 @@ impl Origin<'_> {
     fn rest(&self, name: Digest, offset: u64) -> io::Result<Option<Box<dyn Read>>> {
         let Self::Depot { open, .. } = self else { return Ok(None) };
         let mut depot = open()?;
+        if depot.uses_store() {
+            return depot.into_file(name, offset).map(Some);
+        }
         match depot.ask(Ask::GetFrom(DepotPosition { name: name.0.to_vec(), offset })).map_err(DepotError::from) {
             Ok(answer) => Ok(Some(depot.into_body(&answer))),
             Err(DepotError::UnknownRequest) => Ok(None),

@@ -46,6 +46,9 @@ impl<'a> Download<'a> {
         if !self.access.image.is_sent {
             depot.ask(Ask::Image(self.access.image.digest.to_vec()))?;
         }
+        if depot.uses_store() {
+            return depot.into_file(self.name, self.offset);
+        }
         if self.offset > 0 {
             let position = DepotPosition { name: self.name.0.to_vec(), offset: self.offset };
             match depot.ask(Ask::GetFrom(position)).map_err(DepotError::from) {

@@ -80,7 +80,7 @@ impl DepotObjects {
         let request = DepotObject { act: action.into(), kind: kind.to_owned(), name, size: bytes.len() as u64 };
         let suits_bulk = kind == CHUNKS && (action == Act::Put || (action == Act::Get && self.gets_in_bulk));
         if suits_bulk && self.bulk_failure.lock().is_none_or(|failed| failed.elapsed() >= BULK_PAUSE) {
-            match self.with_connection(|connection| connection.exchange_in_bulk(self.class, &request, bytes)) {
+            match self.with_connection(|connection| connection.exchange_in_bulk(self.class, &request, bytes, limit)) {
                 Err(error) if !is_missing(&error) => {
                     tracing::debug!(%error, "cannot use a bulk connection to the depot; going on without");
                     *self.bulk_failure.lock() = Some(Instant::now());
@@ -134,12 +134,24 @@ fn is_missing(error: &io::Error) -> bool {
 
 impl Connection {
     fn exchange(&mut self, request: &DepotObject, bytes: &[u8], limit: u64) -> io::Result<DepotReply> {
+        if request.act() == Act::Get {
+            return Ok(DepotReply { answer: DepotAnswer::default(), body: self.depot.get_object(request, limit)? });
+        }
         let answer = self.depot.ask_with(Ask::Object(request.clone()), bytes)?;
         let body = self.depot.body(&answer, limit)?;
         Ok(DepotReply { answer, body })
     }
 
-    fn exchange_in_bulk(&mut self, class: TrafficClass, request: &DepotObject, bytes: &[u8]) -> io::Result<DepotReply> {
+    fn exchange_in_bulk(
+        &mut self,
+        class: TrafficClass,
+        request: &DepotObject,
+        bytes: &[u8],
+        limit: u64,
+    ) -> io::Result<DepotReply> {
+        if self.depot.uses_store() {
+            return self.exchange(request, bytes, limit);
+        }
         let bulk = match &mut self.bulk {
             Some(bulk) => bulk,
             unopened => unopened.insert(BulkConnection::open(&mut self.depot, class)?),

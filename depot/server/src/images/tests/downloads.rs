@@ -14,7 +14,7 @@ use super::{
     ALICE, BOB, TestSite, assert_mentions,
     mock::{Answer, Ending},
 };
-use crate::store::{entries, in_folder};
+use crate::{files::in_folder, store::entries};
 
 const MIB: usize = 1 << 20;
 
@@ -160,4 +160,21 @@ fn a_layer_that_is_wrong_or_too_long_leaves_nothing_behind() {
         assert!(!site.images.blob_path(layer).exists());
         assert_eq!(entries(&site.images.partial_folder()).count(), 0);
     }
+}
+
+#[test]
+fn the_next_leader_has_a_private_image_from_the_store_without_its_login() {
+    let mut site = TestSite::new();
+    let store = crate::catalog::tests::Site::with_shared_folder();
+    site.lead(&store);
+    let bytes = layer_of(9 * MIB);
+    let image = site.registry.push("tool:1", &[&bytes, b"small"], &[]);
+    site.registry.make_private("tool", &["alice"]);
+    site.registry.set_fault(|_, right| Answer { ending: Ending::CutAfter(5 * MIB), ..right });
+    site.fetch(ALICE, "tool:1");
+
+    site.lead(&store);
+    assert!(site.images.open(ALICE.uid, image.digest).unwrap().contains(&image.layers[1]));
+    assert!(site.images.files.read(&site.images.blob_path(image.layers[0])).unwrap() == bytes);
+    site.images.open(BOB.uid, image.digest).unwrap_err();
 }

@@ -71,6 +71,13 @@ impl TestSite {
         self.images = open_store(self.folder.path(), settings, &self.runtime);
     }
 
+    /// Replaces the store by one in the catalogs of an object store's next leader.
+    fn lead(&mut self, site: &crate::catalog::tests::Site) {
+        let store = Arc::new(BlobStore::with_catalogs(Arc::new(site.lead())));
+        let settings = Settings::clone(&self.images.settings.get());
+        self.images = Arc::new(ImageStore::new(store, settings, self.runtime.handle().clone()));
+    }
+
     /// Makes the account `campus` the site's login at `host`.
     fn add_site_login(&mut self, host: String, shared: &[&str]) {
         let password_file = self.folder.path().join("password");
@@ -118,7 +125,7 @@ impl TestSite {
     fn wait_for_download(&self, image: Digest) {
         assert_eq!(self.wait_for_try(image), "");
         let record = self.images.read_record(image).unwrap();
-        assert!(record.blobs().all(|(blob, _)| self.images.blob_path(blob).exists()));
+        assert!(record.blobs().all(|(blob, _)| self.images.files.exists(&self.images.blob_path(blob))));
     }
 
     /// Returns the name of an image in a repository of the site's registry.

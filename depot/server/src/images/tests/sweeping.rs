@@ -7,8 +7,9 @@ use prost::Message;
 
 use super::{BOB, TestSite, assert_mentions, set_age};
 use crate::{
+    files::in_folder,
     images::{ImageRecord, PARTIAL_LIFETIME},
-    store::{SUBMISSION_WAIT, UNUSED, YOUNG, entries, in_folder},
+    store::{SUBMISSION_WAIT, UNUSED, YOUNG, entries},
     tests::unreadable::{Damage, EMPTY, TORN},
 };
 

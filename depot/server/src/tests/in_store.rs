@@ -1,0 +1,280 @@
+//! Follows jobs through a depot that moves into a store, and through nodes that use that store by themselves.
+
+use std::{
+    fs, io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use gpun_core::{Digest, command::EndKind, spec::JobSpec};
+use gpun_depot::{
+    client::{Depot as Client, Source},
+    direct::{PART_BYTES, StoreClient, http::HttpClient},
+    error::DepotError,
+};
+use gpun_proto::{
+    background::TrafficClass,
+    pb::{
+        DepotGrant, DepotLink, DepotLinks, DepotObject, DepotOccasion, DepotStored, depot_ask::Ask, depot_object::Act,
+    },
+    vault::CHUNKS,
+};
+
+use md5::{Digest as _, Md5};
+
+use super::{
+    outliving::lent_world,
+    training::{STATE, noise, save, start, submit},
+    world::{STORE_VARIABLE, World, write},
+};
+use crate::{
+    ClusterLink,
+    catalog::{ADOPT, MARK},
+    traffic::{WITH_NODES, WITH_STORE},
+};
+
+/// The tests that damage, age or inspect a folder, or count on all bytes to pass the depot's connection.
+const ONLY_IN_FOLDER: &[&str] = &[
+    "a_broken_transfer_continues_within_the_quota_of_one_save",
+    "a_full_quota_takes_the_copies_of_ended_jobs_and_not_those_of_waiting_ones",
+    "a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has",
+    "a_node_a_sync_agent_and_a_record_of_version_20_still_work",
+    "output_that_a_lost_depot_appends_again_is_announced",
+    "the_collector_keeps_what_is_nowhere_else_for_fourteen_days",
+    "a_list_that_cannot_be_read_is_not_missing_and_keeps_the_older_checkpoint",
+    "a_round_that_finds_nothing_changed_writes_nothing_in_the_depot",
+    "a_damaged_pack_yields_no_file",
+    "folders_above_and_below_share_what_was_returned_and_a_released_record_counts",
+    "a_quota_needs_room_for_one_save_and_holds_no_part_of_another",
+];
+
+/// Runs the other tests of these modules again, with their depots in Garage or else in a shared folder.
+fn run_in_store(modules: &[&str]) {
+    let (_temp, world) = World::create();
+    let garage = world.use_garage();
+    if garage.is_none() {
+        world.use_shared_folder();
+    }
+    let mut tests = std::process::Command::new(std::env::current_exe().unwrap());
+    tests.env(STORE_VARIABLE, world.path("store.toml")).arg("--test-threads=1");
+    tests.args(modules.iter().map(|module| format!("tests::{module}::")));
+    let ran = tests.args(ONLY_IN_FOLDER.iter().flat_map(|name| ["--skip", name])).output().unwrap();
+    let report = String::from_utf8_lossy(&ran.stdout);
+    assert!(
+        ran.status.success() && modules.iter().all(|module| report.contains(&format!("test tests::{module}::"))),
+        "{report}"
+    );
+}
+
+#[test]
+fn results_and_output_come_home_from_a_store() {
+    run_in_store(&["cases", "successors", "handover"]);
+}
+
+#[test]
+fn checkpoints_and_saves_hold_in_a_store() {
+    run_in_store(&["checkpoints", "pins", "packs", "training"]);
+}
+
+#[test]
+fn a_running_jobs_files_hold_in_a_store() {
+    run_in_store(&["outliving"]);
+}
+
+#[test]
+fn a_depot_moves_into_its_store_with_a_saved_job_and_results_that_are_not_at_home() {
+    let (_temp, world) = lent_world(None);
+    submit(&world);
+    let saved = start(&world);
+    save(&saved, 10, 3 << 20);
+    world.with_depot(|| saved.deposit(DepotOccasion::Evicted)).unwrap();
+    world.submit(JobSpec::default());
+    let ended = world.start();
+    write(&ended.files.workspace, "result", "of the ended job");
+    fs::write(&ended.files.streams[0], "its output\n").unwrap();
+    world.end(&ended, EndKind::Exited);
+    world.with_depot(|| ended.deposit(DepotOccasion::Ended)).unwrap();
+    world.end(&saved, EndKind::Released);
+    fs::remove_dir_all(world.path("lab")).unwrap();
+
+    world.use_shared_folder();
+    let host = world.host();
+    let of_folder = host.depot().unwrap();
+    host.step().unwrap();
+    assert!(of_folder.check_open().is_err() && world.host().depot().is_none());
+    fs::remove_dir_all(world.path("depot")).unwrap();
+
+    world.with_depot(|| world.run_sync_agent()).unwrap();
+    assert_eq!(fs::read_to_string(world.workspace().join("result")).unwrap(), "of the ended job");
+    assert_eq!(world.output(), "its output\n");
+    let resumed = start(&world);
+    assert!(fs::read(resumed.files.workspace.join(format!("{STATE}/10/weights"))).unwrap() == noise(10, 3 << 20));
+}
+
+#[test]
+fn a_store_that_is_empty_or_another_clusters_is_used_only_on_an_operators_order() {
+    let (_temp, world) = World::create();
+    world.use_shared_folder();
+    world.submit(JobSpec::default());
+    let objects = world.settings().open_store().unwrap();
+    let sent = world.depot_bytes();
+
+    let (_other_temp, other) = World::create();
+    fs::copy(world.path("store.toml"), other.path("store.toml")).unwrap();
+    let host = other.host();
+    assert!(host.step().unwrap_err().to_string().contains("it holds a depot already"));
+    assert!(host.depot().unwrap().check_open().is_ok() && other.state().store_claim().is_none());
+
+    objects.delete([MARK.to_owned()]).unwrap();
+    assert!(world.host().step().unwrap_err().to_string().contains("gpunion-store/adopt to go on"));
+    objects.put(ADOPT, Default::default()).unwrap();
+    assert!(sent > 0 && world.depot_bytes() == sent);
+    objects.get(ADOPT).unwrap_err();
+}
+
+#[test]
+fn a_folder_that_has_moved_is_not_followed_by_an_empty_store() {
+    let (_temp, world) = World::create();
+    world.use_shared_folder();
+    write(&world.path("depot"), "moved", "7");
+    assert!(world.host().step().unwrap_err().to_string().contains("cluster is missing"));
+    assert!(world.state().store_claim().is_none());
+}
+
+/// Reaches the store for a number of requests, and then no longer.
+#[derive(Debug)]
+struct FailingClient {
+    inner: HttpClient,
+    requests_left: Arc<AtomicU64>,
+}
+
+impl FailingClient {
+    fn count(&self) -> io::Result<()> {
+        let counted = self.requests_left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        counted.map(drop).map_err(|_| io::ErrorKind::HostUnreachable.into())
+    }
+}
+
+impl StoreClient for FailingClient {
+    fn put(&self, link: &DepotLink, bytes: &[u8]) -> io::Result<()> {
+        self.count().and_then(|()| self.inner.put(link, bytes))
+    }
+
+    fn get(&self, link: &DepotLink) -> io::Result<Vec<u8>> {
+        self.count().and_then(|()| self.inner.get(link))
+    }
+}
+
+fn chunk(act: Act, number: u8, size: usize) -> DepotObject {
+    DepotObject { act: act.into(), kind: CHUNKS.to_owned(), name: vec![number; 32], size: size as u64 }
+}
+
+fn through_controller() -> u64 {
+    WITH_NODES.received_bytes() + WITH_NODES.sent_bytes()
+}
+
+#[test]
+fn a_state_passes_beside_the_controller() {
+    let (_temp, world) = lent_world(None);
+    let Some(_garage) = world.use_garage() else { return };
+    submit(&world);
+    let first = start(&world);
+    let size = 6 << 20;
+    save(&first, 10, size);
+    world.with_depot_for(Some("lab"), || {
+        let mut node = Client::for_node(&world.socket(), first.job_id, first.number).unwrap();
+        let bytes = noise(1, 1 << 20);
+        node.ask_with(Ask::Object(chunk(Act::Put, 1, bytes.len())), &bytes).unwrap();
+        assert!(node.get_object(&chunk(Act::Get, 1, 0), 2 << 20).unwrap() == bytes);
+        first.deposit(DepotOccasion::Evicted).unwrap();
+    });
+    world.end(&first, EndKind::Released);
+    let second = start(&world);
+    assert!(fs::read(second.files.workspace.join(format!("{STATE}/10/weights"))).unwrap() == noise(10, size));
+    let directly = WITH_STORE.received_bytes() + WITH_STORE.sent_bytes();
+    assert!(directly > 14 << 20 && through_controller() < directly / 50, "{} of {directly}", through_controller());
+}
+
+/// Puts a file of two parts, gets it, and has the store fail after this many requests.
+fn check_failure_after(requests: u64) {
+    let (_temp, world) = lent_world(None);
+    let Some(_garage) = world.use_garage() else { return };
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    let bytes = noise(2, PART_BYTES as usize + 1000);
+    let requests_left = Arc::new(AtomicU64::new(requests));
+    let client = FailingClient { inner: HttpClient::new(TrafficClass::Normal), requests_left: requests_left.clone() };
+    world.with_depot_for(Some("lab"), || {
+        let node = Client::for_job(&world.socket(), attempt.job_id, attempt.number).unwrap();
+        let mut node = node.with_store_client(Box::new(client));
+        node.put(bytes.len() as u64, bytes.as_slice()).and_then(|()| node.put(5, &b"small"[..])).unwrap();
+        let names = node.settle().unwrap();
+        assert_eq!(names[0], Digest(blake3::hash(&bytes).into()));
+        let mut read = Vec::new();
+        node.get(&[names[1], names[0], names[1]], &mut |_, _, file| file.read_to_end(&mut read).map(drop)).unwrap();
+        assert!(read == [b"small", bytes.as_slice(), b"small"].concat());
+    });
+    assert_eq!(requests_left.load(Ordering::SeqCst), 0);
+}
+
+#[test]
+fn a_file_arrives_through_the_controller_if_the_store_fails_amid_its_upload() {
+    check_failure_after(1);
+}
+
+#[test]
+fn a_file_comes_back_through_the_controller_if_the_store_fails_amid_its_download() {
+    check_failure_after(3);
+}
+
+#[test]
+fn a_node_gets_links_only_within_its_quota_and_to_objects_with_nothing_else() {
+    let (_temp, world) = lent_world(None);
+    let Some(_garage) = world.use_garage() else { return };
+    for name in ["input", "other"] {
+        write(&world.workspace(), name, name);
+    }
+    world.set_quota(PART_BYTES - 1);
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    let grant = |offset, size| Ask::Grant(DepotGrant { offset, size, md5: vec![0; 16] });
+    let open = || Client::for_job(&world.socket(), attempt.job_id, attempt.number);
+    world.with_depot_for(Some("lab"), || {
+        let mut node = open().unwrap();
+        let input = DepotLinks { names: blake3::hash(b"input").as_bytes().to_vec(), offset: 0 };
+        let answer = node.ask(Ask::LinkFiles(input)).unwrap();
+        assert_eq!((node.body(&answer, 99).unwrap(), answer.link), (b"input".to_vec(), None));
+
+        assert!(matches!(node.ask(grant(0, PART_BYTES)).unwrap_err().into(), DepotError::NoRoom(_)));
+        assert!(node.ask(grant(0, 5)).unwrap().link.is_some());
+        assert!(matches!(node.ask(grant(5, 5)).unwrap_err().into(), DepotError::Invalid(_)));
+
+        // The node says that it has written the part, and has not.
+        let frame =
+            gpun_proto::step::frame(&gpun_proto::pb::DepotAsk { ask: Some(Ask::Object(chunk(Act::Put, 1, 5))) });
+        let refusal = node.ask_with(Ask::Stored(DepotStored { size: 5, name: vec![1; 32] }), &frame).unwrap_err();
+        assert!(refusal.to_string().contains("lacks a part"), "{refusal}");
+        node.ask(Ask::Object(chunk(Act::Head, 1, 0))).unwrap_err();
+    });
+
+    // The node writes more than it has asked for, and keeps the grant open.
+    let depot = world.open_depot();
+    let catalogs = depot.store.catalogs.as_ref().unwrap();
+    let has_oversized = || catalogs.objects().list("users").unwrap().iter().any(|object| object.size == 77_777);
+    world.while_serving(&depot, Some("lab"), || {
+        let mut node = open().unwrap();
+        let bytes = noise(1, 77_777);
+        let part = DepotGrant { offset: 0, size: 5, md5: Md5::digest(&bytes).to_vec() };
+        let link = node.ask(Ask::Grant(part)).unwrap().link.unwrap();
+        HttpClient::new(TrafficClass::Normal).put(&link, &bytes).unwrap();
+        assert!(has_oversized());
+        catalogs.collect(depot.store.root()).unwrap();
+        assert!(!has_oversized());
+    });
+    world.with_depot_for(Some("another"), || {
+        open().unwrap_err();
+        Client::connect(&world.socket()).unwrap().ask(grant(0, 5)).unwrap_err();
+    });
+}
