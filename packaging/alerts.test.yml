@@ -10,8 +10,6 @@ tests:
       - { series: 'gpunion_depot_up', values: 1x120 0x120 }
       - { series: 'gpunion_depot_disk_full', values: 0x120 1x120 }
       - { series: 'gpunion_depot_store_failing', values: 0x120 1x120 }
-      - { series: 'gpunion_depot_copy_failing', values: 0x120 1x120 }
-      - { series: 'gpunion_depot_copy_age_seconds', values: 5x120 5+60x120 }
       - { series: 'gpunion_jobs_stranded', values: 0x120 2x120 }
       - { series: 'gpunion_node_out_of_service{node="n1"}', values: 0x120 1x120 }
       - { series: 'gpunion_node_disk_room_bytes{node="n1"}', values: 9x120 0x120 }
@@ -32,8 +30,6 @@ tests:
           - { labels: '{alertname="GpunionDepotDown"}', value: 1 }
           - { labels: '{alertname="GpunionDepotDiskFull"}', value: 1 }
           - { labels: '{alertname="GpunionDepotStoreFailing"}', value: 1 }
-          - { labels: '{alertname="GpunionDepotCopyFailing"}', value: 1 }
-          - { labels: '{alertname="GpunionDepotCopyBehind"}', value: 1 }
           - { labels: '{alertname="GpunionResultsStranded"}', value: 1 }
           - { labels: '{alertname="GpunionNodeOutOfService"}', value: 1 }
           - { labels: '{alertname="GpunionNodeDiskFull"}', value: 1 }

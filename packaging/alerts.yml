@@ -38,18 +38,6 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The depot's store cannot be used. Run gpun status as root.
-      - alert: GpunionDepotCopyFailing
-        expr: gpunion_depot_copy_failing == 1
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: The depot's copy cannot be updated. Run gpun status as root.
-      - alert: GpunionDepotCopyBehind
-        expr: gpunion_depot_copy_age_seconds > 3600
-        for: 30m
-        labels: { severity: warning }
-        annotations:
-          summary: The depot's copy has been incomplete for long. Run gpun status.
       - alert: GpunionResultsStranded
         expr: gpunion_jobs_stranded > 0
         for: 30m

@@ -24,7 +24,10 @@ pub fn is_machine_key(table: &str, key: &str, value: &Value) -> bool {
         "controller" => !matches!(key, "rest_url" | "rest_slurm_user" | "rest_token_max_s"),
         "login" => matches!(key, "socket" | "create"),
         "mail" => key == "program" || (key == "smtp" && value.as_str().is_none_or(|url| url.contains('@'))),
-        "depot" => matches!(key, "folder" | "store" | "store_options_file" | "copy" | "copy_options_file" | "logins"),
+        "depot" => {
+            let place = key.strip_suffix("_options_file").unwrap_or(key);
+            matches!(key, "folder" | "logins") || matches!(place, "store" | "former_store" | "copy")
+        }
         _ => false,
     }
 }

@@ -20,7 +20,7 @@
 //! | [`sync_agent`], [`merge`] | a job's output and files arrive in its user's folder |
 //! | [`location`], [`local_folder`] | which storage is behind a path |
 //! | `sandbox` | confines a user without a shell account to her home; internal |
-//! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
+//! | `bucket` | opens an S3 bucket, for the vault and the depot's store |
 
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 

@@ -64,10 +64,10 @@ impl Bucket {
         format!("vault = \"s3://checkpoints/of/gpunion\"\n[vault_options]\n{}", self.options())
     }
 
-    /// Writes the bucket's options to `options_file`, and returns the lines of `[depot]` that make it the depot's copy.
+    /// Writes the bucket's options to `options_file`, and returns the lines of `[depot]` that make it the depot's store.
     pub fn depot_toml(&self, options_file: &Path) -> String {
         std::fs::write(options_file, self.options()).expect("the file of options can be written");
-        format!("copy = \"s3://checkpoints/depot\"\ncopy_options_file = \"{}\"\n", options_file.display())
+        format!("store = \"s3://checkpoints/depot\"\nstore_options_file = \"{}\"\n", options_file.display())
     }
 
     fn options(&self) -> String {

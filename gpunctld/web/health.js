@@ -33,10 +33,9 @@ function controllersCard(controllers) {
 }
 
 /** @param {DepotHealth} depot */
-function copyState({ copy, copy_age_s, is_recalling }) {
-  if (!copy) return "none";
-  if (is_recalling) return `${copy}, being read back into the depot`;
-  return `${copy}, ${copy_age_s === null ? "not complete yet" : `complete ${duration(copy_age_s)} ago`}`;
+function storeState({ store, is_moving }) {
+  if (!store) return "none";
+  return is_moving ? `${store}, into which it is moving` : store;
 }
 
 /** @param {number[]} ids */
@@ -52,13 +51,13 @@ function depotCard({ depot, stranded }) {
     "Depot",
     !depot && failure("The depot does not answer. Sealed jobs and their results wait for it."),
     depot?.is_full && failure("Its disk is full: `gpun workspace usage --all` shows who holds the room."),
-    depot?.copy_problem && failure(`Its copy cannot be updated: ${depot.copy_problem}`),
+    depot?.store_problem && failure(`Its store cannot be used: ${depot.store_problem}`),
     stranded.length > 0 && strandedLine(stranded),
     depot &&
       terms("facts", [
         ["On controller", depot.controller],
         ["Room on its disk", depot.disk ? room(depot.disk) : NONE],
-        ["Copy", copyState(depot)],
+        ["Store", storeState(depot)],
       ]),
   );
 }

@@ -221,13 +221,9 @@ lag: number, problem: string | null, };
 
 export type DepotHealth = { controller: number, disk: Disk | null, is_full: boolean,
 /**
- * The location is empty if there is no copy.
+ * The location is empty if the depot stays in its folder.
  */
-copy: string,
-/**
- * This is null until the copy is complete.
- */
-copy_age_s: number | null, copy_problem: string, is_recalling: boolean, };
+store: string, store_problem: string, is_moving: boolean, };
 
 export type Disk = { bytes: number,
 /**

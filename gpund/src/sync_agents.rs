@@ -124,6 +124,6 @@ pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()>
     if getppid() != daemon {
         return Ok(());
     }
-    SyncAgent::connect(socket, std::env::home_dir().as_deref())?.with_leases()?.serve(node)?;
+    SyncAgent::connect(socket, std::env::home_dir().as_deref())?.with_store_access().with_leases()?.serve(node)?;
     Ok(())
 }

@@ -77,7 +77,7 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
     match depot_copy::protection(&dir) {
         Some(protection) => out.line(&format!("It holds none of the depot's files; {protection}.")),
         None => out.line(&format!(
-            "It holds none of the depot's files. Only `store` or `copy` in [depot] of gpunion.toml protects {ONLY_IN_DEPOT}."
+            "It holds none of the depot's files. Only `store` in [depot] of gpunion.toml protects {ONLY_IN_DEPOT}."
         )),
     }
     Ok(0)
@@ -187,7 +187,7 @@ pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     out.line("Rights are as they were at the backup: repeat later bars, revocations and removals of machines.");
     out.line(&format!(
         "The backup has none of the depot's files. Workspaces, data and images are sent again. Unless the depot still \
-         has its folder, or its `store` or `copy` in [depot] of gpunion.toml, it lacks {ONLY_IN_DEPOT}."
+         has its folder, or its `store` in [depot] of gpunion.toml, it lacks {ONLY_IN_DEPOT}."
     ));
     Ok(0)
 }

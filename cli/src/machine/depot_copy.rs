@@ -1,4 +1,6 @@
-//! Asks the depot about its disk, its store and its copy, for `gpun status`, for backups, and before a controller is removed.
+//! Asks the depot about its disk and its store, for `gpun status`, for backups, and before a controller is removed.
+//!
+//! During an upgrade the depot may be that of release 0.4 or 0.5, which has a copy instead.
 
 use std::{path::Path, sync::mpsc, thread, time::Duration};
 
@@ -35,7 +37,11 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
 /// Says what protects the depot's files. Returns `None` if nothing does, or the depot does not say.
 pub(crate) fn protection(dir: &Path) -> Option<String> {
     let state = primary_state(dir).ok()?;
-    state.store.as_ref().map(describe_store).or_else(|| (!state.location.is_empty()).then(|| describe(&state)))
+    state
+        .store
+        .as_ref()
+        .map(|store| describe_store(store, state.is_recalling))
+        .or_else(|| (!state.location.is_empty()).then(|| describe(&state)))
 }
 
 pub(crate) fn primary_state(dir: &Path) -> Result<DepotCopyState, DepotError> {
@@ -75,13 +81,14 @@ pub(crate) fn describe(state: &DepotCopyState) -> String {
 }
 
 /// Says where the depot's files are, or how far their move is.
-pub(crate) fn describe_store(store: &DepotStoreState) -> String {
+pub(crate) fn describe_store(store: &DepotStoreState, is_recalling: bool) -> String {
     let location = &store.location;
     let text = match (store.is_moving, store.problem.as_str()) {
+        (false, "") if is_recalling => format!("its files are in {location}, where its former copy is being converted"),
         (false, "") => format!("its files are in {location}"),
-        (true, "") => format!("its folder is being copied into {location}, {} so far", size(store.moved_bytes)),
+        (true, "") => format!("its files are being copied into {location}, {} so far", size(store.moved_bytes)),
         (false, why) => format!("sealed jobs and their results wait, because {location} cannot be used: {why}"),
-        (true, why) => format!("it stays in its folder, because {location} cannot be used: {why}"),
+        (true, why) => format!("it stays where it is, because {location} cannot be used: {why}"),
     };
     printable(&text).to_string()
 }
@@ -129,7 +136,7 @@ pub(crate) fn hand_over(dir: &Path, controller: u64) -> anyhow::Result<()> {
         }
         if state.location.is_empty() {
             complain(&format!(
-                "gpun controller: controller {controller} keeps the depot, which has no copy. Unless the next keeper \
+                "gpun controller: controller {controller} keeps the depot, which is in no store. Unless the next keeper \
                  has the same folder, it lacks the checkpoints and results that wait there"
             ));
             return Ok(());

@@ -191,13 +191,19 @@ const DEPOT: &[Key] = &[
          are those of vault_options in gpund.toml.",
     ),
     (
+        "former_store",
+        "path or s3://BUCKET/PREFIX",
+        "none",
+        "The store that has the depot, while that moves into another. Remove the key afterwards.",
+    ),
+    ("former_store_options_file", "path", "none: a bucket requires it", "Like store_options_file, for former_store."),
+    (
         "copy",
         "path or s3://BUCKET/PREFIX",
         "none",
-        "Where a copy of the depot is kept, from which a lost depot is filled again. With it, another controller takes \
-         the depot over after node_down_s. Give all controllers of a cluster the same, and no other cluster.",
+        "Where releases 0.4 and 0.5 have kept a copy of the depot. That place is now the store.",
     ),
-    ("copy_options_file", "path", "none: a bucket requires it", "Like store_options_file, for the copy."),
+    ("copy_options_file", "path", "none: a bucket requires it", "Like store_options_file, for copy."),
     (
         "registries",
         "list of hosts",

@@ -192,9 +192,7 @@ impl BlobStore {
         if received != expected {
             return Err(damaged());
         }
-        new.keep(&path)?;
-        self.note_write(&path);
-        Ok(())
+        Ok(new.keep(&path)?)
     }
 
     /// Appends the rest of a content to its beginning, and moves the whole to `path`.
@@ -216,9 +214,7 @@ impl BlobStore {
             self.files.remove(partial)?;
             return Err(damaged());
         }
-        file.keep(path)?;
-        self.note_write(path);
-        Ok(())
+        Ok(file.keep(path)?)
     }
 }
 

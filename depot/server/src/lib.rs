@@ -30,7 +30,7 @@
 //! | [`stoppages`] | the collectors that cannot read what is needed, and so remove nothing |
 //! | [`removal`] | the deletion of all files of a person |
 //! | [`disk`] | the room on the disk, and what gives way when it is short |
-//! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
+//! | [`recall`] | the copy that released versions have kept |
 //! | [`traffic`] | how many bytes its connections have carried |
 //! | [`settings`] | `[depot]` of `gpunion.toml` |
 
@@ -41,7 +41,6 @@ use gpun_host::log::Discard as _;
 
 mod catalog;
 mod collector;
-mod copy;
 mod data;
 mod desks;
 mod disk;
@@ -49,7 +48,9 @@ mod files;
 mod host;
 mod images;
 mod jobs;
+mod parallel;
 mod quota;
+mod recall;
 mod registry;
 mod removal;
 mod returned;
@@ -63,7 +64,6 @@ pub mod traffic;
 mod transfers;
 
 use std::{
-    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -83,9 +83,8 @@ use gpun_proto::pb::DepotStoreState;
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
-pub use self::{catalog::probe::probe_store, copy::verify_copy, host::DepotHost};
+pub use self::{catalog::probe::probe_store, host::DepotHost};
 use self::{
-    copy::Copier,
     images::ImageStore,
     jobs::{JobContext, JobKey, JobTable},
     settings::{CurrentSettings, Settings},
@@ -104,9 +103,6 @@ const CHECKS_PER_DISK_WATCH: u64 = 5;
 fn clock_now() -> TimeMs {
     TimeMs(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64)
 }
-
-/// Lets the depot serve in a term, until an instant.
-pub type GrantLease<'a> = dyn Fn(u64, Instant) + 'a;
 
 /// The cluster as the depot sees it. Tests implement this with a log in a file.
 ///
@@ -136,6 +132,11 @@ pub trait ClusterLink: Send + Sync {
         true
     }
 
+    /// Returns true if that member has just answered this one as its leader.
+    fn hears_primary(&self) -> bool {
+        true
+    }
+
     /// Has the leader add a request to the audit trail. `refusal` is the reason if it is denied.
     fn audit(&self, _caller: &Caller, _row: Call, _action: &Action, _refusal: Option<&str>) -> Result<(), DepotError> {
         Ok(())
@@ -152,6 +153,11 @@ pub trait ClusterLink: Send + Sync {
         Ok(())
     }
 
+    /// Returns the numbers of the other members.
+    fn other_controllers(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Returns the number of this controller.
     fn own_number(&self) -> u64;
 
@@ -159,9 +165,6 @@ pub trait ClusterLink: Send + Sync {
     fn own_address(&self) -> Option<String> {
         None
     }
-
-    /// Claims the depot when that is due, and renews its lease, for ever. Tests do that by themselves.
-    fn keep_lease(&self, _grant: &GrantLease<'_>) {}
 
     /// Returns how long a sync agent waits for a task before it is told that the cluster has no work for it.
     fn idle_wait(&self) -> Duration {
@@ -176,25 +179,22 @@ pub trait ClusterLink: Send + Sync {
 
 /// The depot, as one folder or one claim of a store serves it.
 ///
-/// It answers a deposit only when the files are flushed, because the node then removes its own. A folder's copy follows
-/// later, so a lost disk loses what the copy lagged by. Each request is checked against the state anew: a connection
-/// keeps no right that its machine has lost.
+/// It answers a deposit only when the files are flushed, because the node then removes its own. Each request is
+/// checked against the state anew: a connection keeps no right that its machine has lost.
 pub(crate) struct Depot {
     cluster: Arc<dyn ClusterLink>,
     settings: CurrentSettings,
     store: Arc<BlobStore>,
     images: Arc<ImageStore>,
     jobs: JobTable,
-    /// `None` if the depot has no copy.
-    copier: Option<Copier>,
     uploads: Mutex<Vec<FolderUpload>>,
     bulk_offers: session::BulkOffers,
     upload_queue: transfers::Transfers,
     download_queue: transfers::Transfers,
     /// Since then, all leases of sync agents have come from this process.
     serving_since: Mutex<Instant>,
-    /// How far the folder's move into the store is.
-    import: Mutex<Option<DepotStoreState>>,
+    /// How far its move into another place is.
+    moving: Mutex<Option<DepotStoreState>>,
     is_closed: AtomicBool,
 }
 
@@ -217,7 +217,6 @@ impl Depot {
     }
 
     fn new(cluster: Arc<dyn ClusterLink>, store: BlobStore, settings: Settings) -> Arc<Self> {
-        let copier = Copier::new(&settings, store.root.clone());
         store.quota.set_limit(settings.user_bytes());
         let store = Arc::new(store);
         let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
@@ -227,7 +226,6 @@ impl Depot {
             jobs: JobTable::new(store.clone()),
             store,
             images,
-            copier,
             uploads: Mutex::default(),
             bulk_offers: Mutex::default(),
             upload_queue: transfers::Transfers::new(|| {
@@ -237,7 +235,7 @@ impl Depot {
                 traffic::WITH_NODES.sent_bytes() + traffic::WITH_STORE.sent_bytes()
             }),
             serving_since: Mutex::new(Instant::now()),
-            import: Mutex::default(),
+            moving: Mutex::default(),
             is_closed: false.into(),
         })
     }
@@ -250,6 +248,7 @@ impl Depot {
 
     fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::SeqCst)
+            || self.store.catalogs.as_ref().is_some_and(|catalogs| catalogs.check_open().is_err())
     }
 
     /// Fails with `Unavailable` while this controller may not serve or report.
@@ -257,32 +256,11 @@ impl Depot {
         let state = self.cluster.state();
         let claim = self.store.catalogs.as_ref().map(|catalogs| catalogs.claim());
         if !self.is_closed() && state.store_claim() == claim && (claim.is_none() || self.cluster.leads()) {
-            return self.copier.as_ref().map_or(Ok(()), |copier| copier.check_open(&state));
-        }
-        let has_setting = self.settings.get().store.is_some();
-        let why = if has_setting { host::NO_LEADER.to_owned() } else { host::lacks_setting(self.cluster.own_number()) };
-        Err(DepotError::Unavailable(why))
-    }
-
-    /// Starts the threads that keep the depot's copy, if it has one. They run until the process ends.
-    fn start_copying(self: &Arc<Self>) -> io::Result<()> {
-        if self.copier.is_none() {
             return Ok(());
         }
-        self.spawn_with_copier(|depot, copier| {
-            depot.cluster.keep_lease(&|term, until| copier.grant_lease(term, until))
-        })?;
-        self.spawn_with_copier(|depot, copier| copier.run(depot))
-    }
-
-    fn spawn_with_copier(self: &Arc<Self>, task: fn(&Self, &Copier)) -> io::Result<()> {
-        let depot = self.clone();
-        std::thread::Builder::new().name("depot-copy".to_owned()).spawn(move || {
-            if let Some(copier) = &depot.copier {
-                task(&depot, copier);
-            }
-        })?;
-        Ok(())
+        let has_setting = self.settings.get().store_location().is_some();
+        let why = if has_setting { host::NO_LEADER.to_owned() } else { host::lacks_setting(self.cluster.own_number()) };
+        Err(DepotError::Unavailable(why))
     }
 
     /// Waits for the next check, and reports on the jobs that wait for the depot. Some checks also remove unused files.

@@ -10,16 +10,18 @@ impl Depot {
     pub(crate) fn remove_person(&self, uid: u32, name: &str) -> Result<(), DepotError> {
         let state = self.cluster.state();
         let is_leaving = state.people_of(uid).first().is_some_and(|holder| holder.is_leaving && holder.is_called(name));
-        // This member's state may lag. The copy would bring back the folder of a job that the state has.
+        // This member's state may lag.
         if !is_leaving || state.jobs().any(|job| state.is_job_of(uid, name, job)) {
             return Err(DepotError::Unavailable(format!("the depot has not learnt that {name:.80} is being removed")));
+        }
+        if self.store.recall.lock().is_some() {
+            return Err(DepotError::Unavailable("the depot is still reading its former copy".to_owned()));
         }
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
         for key in self.jobs.keys_of(uid)? {
             self.jobs.with(key, |files| Ok(files.remove_all()?))?;
         }
-        // The empty folder stays, because the copy is pruned only for users who have one.
         let folder = self.store.user(uid);
         for part in self.store.files.read_folder(&folder)? {
             self.store.files.remove(&part)?;
@@ -38,10 +40,10 @@ impl Depot {
         state.holder_removed(job.owner.uid)?;
         let image = job.spec.image.iter().filter(|image| image.is_sent).map(|image| image.digest);
         let mut lists = job.spec.data_folders().iter().map(|folder| folder.list).chain(image);
-        lists.find(|list| !self.store.has_or_recalls(&self.store.file(job.owner.uid, *list)))
+        lists.find(|list| !self.store.files.exists(&self.store.file(job.owner.uid, *list)))
     }
 
-    /// Deletes the folders of a removed person's jobs that have come back: from a copy that was not pruned yet, with a
+    /// Deletes the folders of a removed person's jobs that have come back: from a released copy, with a
     /// former primary, or from a node that was still sending.
     pub(crate) fn remove_jobs_of_former_holders(&self, state: &State, uid: u32) -> Result<(), DepotError> {
         let Some(removed) = state.holder_removed(uid) else { return Ok(()) };

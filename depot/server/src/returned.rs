@@ -92,11 +92,7 @@ pub fn remember(
         let cut_path_bytes = new[excess..].iter().take_while(|byte| **byte != 0).count();
         new.drain(..excess + cut_path_bytes);
     }
-    // The depot's copy notices a change by the size.
-    new.resize(new.len().max(old.len() + 1), 0);
-    store.files.replace(&file, &new)?;
-    store.note_write(&file);
-    Ok(())
+    store.files.replace(&file, &new)
 }
 
 /// Returns the paths in a folder that jobs have returned, and the folders above them. The entries have only paths.

@@ -14,7 +14,10 @@ use gpun_depot::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::{catalog::objects::Objects, registry::Endpoint};
+use super::{
+    catalog::{explain, objects::Objects, read_mark},
+    registry::Endpoint,
+};
 
 /// The defaults of `user_gib` and `images_gib` on a disk that is large enough.
 const USER_GIB_MAX: f64 = 100.0;
@@ -28,11 +31,13 @@ pub struct Settings {
     pub folder: Option<PathBuf>,
     /// The shared folder or `s3://BUCKET/PREFIX` that has the depot in place of `folder`.
     pub store: Option<String>,
-    /// Like `copy_options_file`.
-    pub store_options_file: Option<PathBuf>,
-    /// The folder or `s3://BUCKET/PREFIX` that has a copy of the depot.
-    pub copy: Option<String>,
     /// The bucket's endpoint and keys. They are not in `gpunion.toml`, because users can read that file.
+    pub store_options_file: Option<PathBuf>,
+    /// The store from which the depot moves into `store`.
+    pub former_store: Option<String>,
+    pub former_store_options_file: Option<PathBuf>,
+    /// Where releases 0.4 and 0.5 have kept a copy of the depot. That place is now its store.
+    pub copy: Option<String>,
     pub copy_options_file: Option<PathBuf>,
     /// The only registries that the depot dials. One that begins with `http://` is reached without TLS.
     pub registries: Vec<String>,
@@ -102,6 +107,8 @@ impl Default for Settings {
             folder: None,
             store: None,
             store_options_file: None,
+            former_store: None,
+            former_store_options_file: None,
             copy: None,
             copy_options_file: None,
             registries: ["docker.io", "ghcr.io", "nvcr.io", "quay.io"].map(str::to_owned).into(),
@@ -160,8 +167,14 @@ impl Settings {
         }
         check_place("store", self.store.as_deref(), self.store_options_file.as_deref())?;
         check_place("copy", self.copy.as_deref(), self.copy_options_file.as_deref())?;
+        check_place("former_store", self.former_store.as_deref(), self.former_store_options_file.as_deref())?;
         if self.store.is_some() && self.copy.is_some() {
-            return Err("depot.store replaces depot.copy: remove that key".to_owned());
+            return Err("depot.store replaces depot.copy: remove that key, or rename it to former_store".to_owned());
+        }
+        if let Some(former) = &self.former_store
+            && self.store.as_ref().is_none_or(|store| Path::new(store) == Path::new(former))
+        {
+            return Err("depot.former_store needs another place in depot.store, into which the depot moves".to_owned());
         }
         if let (Some(store), Some(folder)) = (&self.store, &self.folder)
             && Path::new(store).starts_with(folder)
@@ -182,9 +195,27 @@ impl Settings {
         Ok(())
     }
 
+    /// Returns the place that has the depot, or into which it moves.
+    pub fn store_location(&self) -> Option<&str> {
+        self.store.as_deref().or(self.copy.as_deref())
+    }
+
     pub(crate) fn open_store(&self) -> io::Result<Objects> {
-        let location = self.store.as_deref().ok_or_else(|| io::Error::other("`store` in [depot] is not set"))?;
-        Objects::open(location, self.store_options_file.as_deref())
+        let location = self.store_location().ok_or_else(|| io::Error::other("`store` in [depot] is not set"))?;
+        Objects::open(location, self.store_options_file.as_deref().or(self.copy_options_file.as_deref()))
+    }
+
+    /// Opens the former store while that has this mark, and else the store.
+    pub(crate) fn open_store_of(&self, cluster: u64) -> io::Result<Objects> {
+        let store = self.open_store();
+        let Some(location) = &self.former_store else { return store };
+        // Either may be away while the other has the depot.
+        if store.as_ref().is_ok_and(|store| read_mark(store).is_ok_and(|mark| mark == Some(cluster))) {
+            return store;
+        }
+        let former = Objects::open(location, self.former_store_options_file.as_deref())?;
+        let mark = read_mark(&former).map_err(|error| explain(&former, error))?;
+        if mark == Some(cluster) { Ok(former) } else { store }
     }
 
     fn check_login(&self, host: &str, login: &SiteLogin) -> Result<(), &'static str> {
@@ -312,6 +343,8 @@ mod tests {
             ("copy = '/c'\ncopy_options_file = '/k'", "no effect"),
             ("store = 's3://b'", "depot.store_options_file must name a file"),
             ("store = '/s'\ncopy = '/c'", "replaces depot.copy"),
+            ("former_store = '/s'", "needs another place"),
+            ("former_store = '/s'\nstore = '/s/'", "needs another place"),
             ("store = '/d/s'\nfolder = '/d'", "inside depot.folder"),
             ("env_image = 'not a name'", "depot.env_image"),
         ];

@@ -8,10 +8,9 @@
 //! | `users/UID/data/`, `users/UID/partial/` | see [`super::data`] |
 //! | `users/UID/returned/` | see [`super::returned`] |
 //! | `users/UID/jobs/JOB-TIME/` | see [`super::jobs`] |
-//! | `users/mark` | see [`super::copy`] |
 //! | `images/` | see [`super::images`] |
 //! | `new/` | in a folder: files that are being written, or have been discarded |
-//! | `moved` | in a folder: see [`super::host`] |
+//! | `moving`, `moved` | in a folder: see [`super::host`] |
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -32,10 +31,10 @@ use parking_lot::Mutex;
 
 use super::{
     catalog::{self, Catalogs},
-    copy::Recall,
     disk::{Disk, account::UserRoom},
     files::{FileWriter, Files, Folder, UNFINISHED, read_if_present, unreadable},
     quota::Quota,
+    recall::Recall,
     stoppages::Stoppages,
 };
 
@@ -62,13 +61,12 @@ pub struct BlobStore {
     pub catalogs: Option<Arc<Catalogs>>,
     pub disk: Disk,
     pub quota: Quota,
-    pub recall: Recall,
+    /// `None` unless files are still in a released version's copy.
+    pub(crate) recall: Mutex<Option<Arc<Recall>>>,
     pub(crate) stoppages: Stoppages,
     /// A file with an earlier time may have been through a power cut.
     opened: SystemTime,
     user_locks: Mutex<BTreeMap<u32, Arc<Mutex<()>>>>,
-    /// The number of calls of [`Self::note_write`], by user.
-    writes: Mutex<BTreeMap<u32, u64>>,
     /// The beginnings of large files that a connection is writing.
     pub(crate) busy_partials: Mutex<HashSet<PathBuf>>,
     returned_locks: Mutex<BTreeMap<u32, Arc<Mutex<()>>>>,
@@ -143,11 +141,10 @@ impl BlobStore {
             catalogs: None,
             disk,
             quota: Quota::new(user_max),
-            recall: Recall::default(),
+            recall: Mutex::default(),
             stoppages: Stoppages::default(),
             opened: SystemTime::now(),
             user_locks: Mutex::default(),
-            writes: Mutex::default(),
             busy_partials: Mutex::default(),
             returned_locks: Mutex::default(),
         }
@@ -176,22 +173,10 @@ impl BlobStore {
         self.root.join(format!("users/{uid}"))
     }
 
-    /// Has the depot's copy look at the folders of the user whose file this is. Call it after the file is written.
-    pub(super) fn note_write(&self, path: &Path) {
-        let user = path.strip_prefix(self.root.join("users")).ok().and_then(|below| below.iter().next());
-        if let Some(uid) = user.and_then(|name| name.to_str()?.parse().ok()) {
-            *self.writes.lock().entry(uid).or_default() += 1;
-        }
-    }
-
-    pub(super) fn write_count(&self, uid: u32) -> u64 {
-        self.writes.lock().get(&uid).copied().unwrap_or(0)
-    }
-
-    /// Returns the path of a file that a user has sent, after fetching it if only the depot's copy has it.
+    /// Returns the path of a file that a user has sent, after fetching it if only a released copy has it.
     pub fn file(&self, uid: u32, name: Digest) -> PathBuf {
         let path = self.user(uid).join(format!("files/{name}"));
-        self.recall_file(uid, name, &path);
+        self.recall_file(&path);
         path
     }
 

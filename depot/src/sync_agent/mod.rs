@@ -10,6 +10,7 @@ use std::{
 };
 
 use gpun_core::job::Job;
+use gpun_proto::background::TrafficClass;
 use gpun_proto::desk::DeskFolder;
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDiversion, DepotDone, DepotDue, DepotFiles, DepotJobStatus, DepotMerged, DepotPull,
@@ -76,6 +77,8 @@ pub struct SyncAgent {
     socket: PathBuf,
     depot: SharedDepot,
     has_leases: bool,
+    /// Prepares a connection from which results are read.
+    equip: fn(Depot) -> Depot,
     state_folder: Option<PathBuf>,
     /// A desk does not trust the depot to name paths.
     desk: Option<DeskFolder>,
@@ -91,10 +94,17 @@ impl SyncAgent {
             socket: socket.to_owned(),
             depot: SharedDepot::new(Depot::connect(socket)?),
             has_leases: false,
+            equip: |depot| depot,
             state_folder,
             desk: socket.parent().and_then(DeskFolder::find),
             report: PullReport::default(),
         })
+    }
+
+    /// Lets this agent read large results [from the depot's store](crate::direct).
+    #[must_use]
+    pub fn with_store_access(self) -> Self {
+        Self { equip: |depot| depot.with_store_access(TrafficClass::Normal), ..self }
     }
 
     /// Lets this agent take over other machines' jobs. Its process is then killed if it loses the depot during a task.
@@ -230,7 +240,7 @@ impl SyncAgent {
         check_names(delivery)?;
         let workspace = list::as_path(&task.path);
         if !delivery.is_merged {
-            let mut source = Depot::for_job(&self.socket, task.job_id, 0)?;
+            let mut source = (self.equip)(Depot::for_job(&self.socket, task.job_id, 0)?);
             let sent = list::fetch(&mut source, name(&delivery.sent)?)?;
             let before = list::fetch(&mut source, name(&delivery.before)?)?;
             let after = list::fetch(&mut source, name(&delivery.after)?)?;

@@ -16,16 +16,17 @@ fn wait_until_a_job_is_accepted(site: &Site) {
 
 #[test]
 fn users_and_results_leave_a_controller_that_hangs() {
-    let copy = tempfile::tempdir().unwrap();
-    let campus = Campus::up(&format!("{TOML}[depot]\ncopy = \"{}\"\n", copy.path().display()));
+    let store = tempfile::tempdir().unwrap();
+    let campus = Campus::up(&format!("{TOML}[depot]\nstore = \"{}\"\n", store.path().display()));
     let primary = &campus.0[0];
     campus.wait_whole(3);
+    crate::depot::lost_depot::wait_until_served(primary, &store.path().to_string_lossy(), 0);
+    primary.gpun("controller lead 1");
     small_image(primary);
     let script = "trap \"echo done > result; exit\" USR1; echo begun; while :; do sleep 0.1; done";
     let options = "--parsable -w m1 --workspace=sync --container-image=../e.tar -o out";
     let job = primary.sh(ALICE, &format!("mkdir p; cd p; sbatch {options} --wrap '{script}'"));
     primary.wait("the output comes home", || primary.read_if("p/out")?.find("begun"));
-    crate::depot::lost_depot::wait_until_copied(primary);
 
     let pid = primary.pid("ctl.pid");
     send_signal("-STOP", pid);

@@ -68,11 +68,7 @@ fn its_figures_are_read_by_people_and_programs() {
 #[test]
 fn each_metric_of_the_example_alerts_is_served() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let copy = tempfile::tempdir().unwrap();
-    let toml = format!(
-        "[controller]\nmetrics_address = \"127.0.0.1:{port}\"\n[depot]\ncopy = \"{}\"\n",
-        copy.path().display()
-    );
+    let toml = format!("[controller]\nmetrics_address = \"127.0.0.1:{port}\"\n");
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], &toml);
     let metrics = cluster.wait("the depot's files are counted", || {
         Some(http_get(port, "/metrics")).filter(|text| text.contains("\ngpunion_depot_bytes "))

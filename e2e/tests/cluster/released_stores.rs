@@ -47,11 +47,24 @@ fn the_stopped_cluster_of_each_release_starts_with_its_jobs_and_their_files() {
     add_alice();
     unshare(CloneFlags::CLONE_NEWUTS).unwrap();
     sethostname("released").unwrap();
-    let releases = [("01d2a64", false), ("04f654c", false), ("52651ca", true), ("69059f5", true), ("979107db", true)];
-    for (commit, has_depot) in releases {
+    let with_depot = ["52651ca", "69059f5", "979107db"].map(|commit| [(commit, true, false), (commit, true, true)]);
+    let releases =
+        [("01d2a64", false, false), ("04f654c", false, false)].into_iter().chain(with_depot.into_iter().flatten());
+    for (commit, has_depot, gets_store) in releases {
         println!("opening the cluster of {commit}");
         let cluster = Cluster::of_release(commit);
+        let store = cluster.work().join("store").display().to_string();
+        if gets_store {
+            cluster.sh(
+                User::Root,
+                &format!("mkdir store; sed -i '/^.depot.$/a store = \"{store}\"' $GPUN_DIR/gpunion.toml"),
+            );
+        }
         start_at_former_date(&cluster);
+        if gets_store {
+            cluster.wait("the depot has moved", || cluster.sh(User::Root, "gpun status").find("its files are in"));
+            fs::remove_dir_all(cluster.dir().join("depot")).unwrap();
+        }
 
         assert_eq!(cluster.sh(ALICE, "squeue -h -t all -S i -o '%i %j %u %T'"), cluster.read("listed"));
         assert_eq!(cluster.sh(ALICE, "sacct -nXP -j 1 -o state,exitcode"), "FAILED|3:0\n");

@@ -1,11 +1,11 @@
-//! Tests a depot that is lost under jobs of every kind, with and without a copy, and one that moves between
-//! controllers, with a copy or in a store.
+//! Tests a depot that is lost under jobs of every kind, with and without a store, and one that follows the
+//! leader.
 //!
 //! Each job has a name, which is also that of its workspace. Its output is the file `out` there.
 
-use std::{fs, time::SystemTime};
+use std::{fs, path::Path, thread, time::SystemTime};
 
-use gpun_e2e::{Bucket, Campus, LinkDirection, Site, User, small_image};
+use gpun_e2e::{Bucket, Campus, LinkDirection, Site, User, program, small_image};
 use gpun_testkit::garage::{BUCKET, Garage};
 use serde_json::Value;
 
@@ -72,20 +72,18 @@ fn assert_pulled(home: &Site, name: &str, job: u32) {
     assert_eq!(fs::metadata(home.work().join(name).join("large")).unwrap().len(), 200 << 10);
 }
 
-/// Returns what `gpun status` says of the depot. That is null while the depot does not answer.
-fn depot_status(site: &Site) -> Value {
-    status_of(site, "depot")
+/// Returns null while the controllers do not answer.
+fn status(site: &Site) -> Value {
+    serde_json::from_str(&site.try_gpun("status --json").out).unwrap_or_default()
 }
 
-fn status_of(site: &Site, part: &str) -> Value {
-    let status: Value =
-        serde_json::from_str(&site.run(User::Root, "gpun", &["status", "--json"]).out).unwrap_or_default();
-    status[part].clone()
-}
-
-pub fn wait_until_copied(site: &Site) {
-    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    site.wait("the copy is complete", || depot_status(site)["complete_ms"].as_u64().filter(|ms| *ms > now_ms));
+/// Waits until a controller other than `former` serves the depot from a store, and returns its number.
+pub fn wait_until_served(site: &Site, store: &str, former: u64) -> u64 {
+    site.wait("a leader serves the store", || {
+        let shown = &status(site)["depot_store"];
+        let is_there = shown["store"] == store && shown["is_moving"] == false;
+        shown["controller"].as_u64().filter(|number| *number != former && is_there)
+    })
 }
 
 /// The jobs under which the depot is lost. Those that run [`REMEMBER`] come with their words.
@@ -127,7 +125,7 @@ impl Jobs {
         home.gpun("up");
     }
 
-    /// Checks the jobs that need no copy.
+    /// Checks the jobs that need no store.
     fn assert_nothing_is_lost_that_exists_elsewhere(&self, home: &Site) {
         assert_eq!(home.wait_over(self.ended.0), "COMPLETED");
         assert_eq!(home.read("ended/result"), self.ended.1);
@@ -141,7 +139,7 @@ impl Jobs {
 }
 
 #[test]
-fn without_a_copy_a_lost_depot_costs_only_the_checkpoints_of_jobs_that_wait() {
+fn without_a_store_a_lost_depot_costs_only_the_checkpoints_of_jobs_that_wait() {
     let campus = Campus::empty();
     let [home, lab, ..] = &campus.0;
     home.begin(&TOML.replace("node_down_s = 10\n", ""));
@@ -162,21 +160,26 @@ fn without_a_copy_a_lost_depot_costs_only_the_checkpoints_of_jobs_that_wait() {
 }
 
 #[test]
-fn with_a_copy_in_a_bucket_a_lost_depot_costs_nothing() {
+fn a_depot_that_has_moved_from_store_to_store_loses_nothing_with_its_controllers_disk() {
     let campus = Campus::empty();
     let [home, lab, ..] = &campus.0;
-    let mut bucket = home.machine.within(|| Bucket::serve(&home.work().join("s3")));
-    let copy = bucket.depot_toml(&home.dir().join("copy.toml"));
-    home.begin(&(TOML.replace("node_down_s = 10\n", "") + &copy));
+    // The released key `copy` names a store too.
+    let share = home.work().join("share").display().to_string();
+    let toml = TOML.replace("node_down_s = 10\n", "");
+    home.begin(&format!("{toml}copy = '{share}'\n"));
     let jobs = Jobs::start(home, lab);
-
-    // A copy that cannot be reached holds up no job, and catches up.
-    wait_until_copied(home);
-    bucket.stop();
     let kept = leave_results_in_depot(home, "kept");
-    home.machine.within(|| bucket.start());
-    wait_until_copied(home);
-    assert!(home.gpun("status").contains("Depot: on controller 1; its copy in s3://checkpoints/depot is "));
+    let shown = &status(home)["depot"];
+    assert!(shown["copy"] == *share && shown["complete_ms"].is_u64(), "{shown}");
+
+    let bucket = home.machine.within(|| Bucket::serve(&home.work().join("s3")));
+    let keys = format!("{}former_store = '{share}'", bucket.depot_toml(&home.dir().join("store.toml")));
+    let file = home.dir().join("gpunion.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace(&format!("copy = '{share}'"), &keys)).unwrap();
+    home.gpun("down --keep-jobs");
+    home.gpun("up");
+    wait_until_served(home, "s3://checkpoints/depot", 0);
+    fs::remove_dir_all(share).unwrap();
 
     jobs.lose_depot(home);
     jobs.assert_nothing_is_lost_that_exists_elsewhere(home);
@@ -186,52 +189,7 @@ fn with_a_copy_in_a_bucket_a_lost_depot_costs_nothing() {
     assert_eq!(finish_remembering(home, "saved", jobs.saved.0), jobs.saved.1, "it continues from its checkpoint");
 
     let said = home.gpun(&format!("controller backup {}", home.work().join("backup").display()));
-    assert!(said.contains("It holds none of the depot's files; its copy in s3://"), "{said}");
-}
-
-/// Waits until a controller other than `former` keeps the depot, and returns its number.
-fn wait_for_other_primary(site: &Site, former: u64) -> u64 {
-    site.wait("the depot has moved", || depot_status(site)["controller"].as_u64().filter(|primary| *primary != former))
-}
-
-#[test]
-fn another_controller_takes_the_depot_over_and_gives_it_back() {
-    let copy = tempfile::tempdir().unwrap();
-    let campus = Campus::up(&format!("{TOML}copy = \"{}\"\n", copy.path().display()));
-    let [first, .., login] = &campus.0;
-    campus.wait_whole(3);
-    small_image(login);
-    let before = leave_results_in_depot(login, "before");
-    wait_until_copied(login);
-    assert_eq!(depot_status(login)["controller"], 1);
-
-    // The primary is cut off, but keeps running.
-    campus.split(&[first]);
-    let primary = wait_for_other_primary(login, 1);
-    assert_pulled(login, "before", before);
-    campus.split(&[]);
-    campus.wait_whole(3);
-    assert_eq!(wait_for_other_primary(first, 1), primary);
-
-    // The new primary's folder is lost while it runs.
-    let lost = leave_results_in_depot(login, "lost");
-    wait_until_copied(login);
-    let site = campus.0.iter().find(|site| site.number() == primary).unwrap();
-    fs::rename(site.dir().join("depot"), site.work().join("lost-depot")).unwrap();
-    assert_pulled(login, "lost", lost);
-
-    // The primary is removed on purpose, and the depot returns to the first controller with its outdated files.
-    let (running, word) = start_remembering(login, "running", login);
-    let last = leave_results_in_depot(login, "last");
-    first.gpun(&format!("controller remove {primary}"));
-    assert_eq!(wait_for_other_primary(login, primary), 1);
-    let listed = login.wait("the depot serves", || {
-        let ran = login.run(ALICE, "gpun", &["workspace", "list"]);
-        (ran.code == 0).then_some(ran.out)
-    });
-    assert!(listed.contains("/last") && !listed.contains("/before"), "{listed}");
-    assert_pulled(login, "last", last);
-    assert_eq!(finish_remembering(login, "running", running), word);
+    assert!(said.contains("It holds none of the depot's files; its files are in s3://"), "{said}");
 }
 
 #[test]
@@ -248,13 +206,8 @@ fn in_a_bucket_the_depot_follows_the_leader_and_states_pass_beside_the_controlle
     fs::write(&options, garage.options()).unwrap();
     campus.start(&format!("{TOML}store = 's3://{BUCKET}'\nstore_options_file = '{}'\n", options.display()));
     campus.wait_whole(3);
-    let wait_until_served = |former: u64| {
-        login.wait("a leader serves the store", || {
-            let store = status_of(login, "depot_store");
-            store["controller"].as_u64().filter(|number| *number != former && store["is_moving"] == false)
-        })
-    };
-    let leader = wait_until_served(0);
+    let store = format!("s3://{BUCKET}");
+    let leader = wait_until_served(login, &store, 0);
     small_image(login);
     let kept = leave_results_in_depot(login, "kept");
     let script = format!("dd if=/dev/urandom of=/dev/shm/state bs=1048576 count={STATE_MIB} 2>/dev/null\n{REMEMBER}");
@@ -267,14 +220,66 @@ fn in_a_bucket_the_depot_follows_the_leader_and_states_pass_beside_the_controlle
     login.wait_state(saved, "PENDING");
     assert!(crossed() - before < (STATE_MIB << 20) / 4, "{} bytes", crossed() - before);
 
-    // No controller has anything of the depot on its disk, and the leader is lost.
+    // No controller has anything of the depot on its disk, and the leader is cut off, but keeps running.
     for site in [first, second, third] {
         let _ = fs::remove_dir_all(site.dir().join("depot"));
     }
-    campus.0.iter().find(|site| site.number() == leader).unwrap().kill("ctl.pid");
-    wait_until_served(leader);
+    campus.split(&[campus.0.iter().find(|site| site.number() == leader).unwrap()]);
+    wait_until_served(login, &store, leader);
     assert_pulled(login, "kept", kept);
     login.gpun("resume");
     assert_eq!(finish_remembering(login, "saved", saved), word, "it continues from its checkpoint");
     assert!(login.read("saved/out").starts_with(&format!("{word}done\n")));
+}
+
+/// `cargo xtask soak` builds the release, because this version cannot write a copy.
+#[test]
+fn soak_a_released_copy_becomes_the_store_in_a_rolling_upgrade() {
+    let Some(programs) = std::env::var_os("GPUN_RELEASE_WITH_COPY") else {
+        return eprintln!("skipped: GPUN_RELEASE_WITH_COPY names no folder of programs");
+    };
+    for loses_primary in [false, true] {
+        // Each campus moves its thread into a network of its own.
+        thread::scope(|scope| drop(scope.spawn(|| upgrade_with_copy(Path::new(&programs), loses_primary))));
+    }
+}
+
+fn upgrade_with_copy(programs: &Path, loses_primary: bool) {
+    let campus = Campus::empty();
+    let [first, second, third, login] = &campus.0;
+    campus.0.iter().for_each(|site| site.install(programs.join("gpun")));
+    let copy = login.work().join("copy").display().to_string();
+    campus.start(&format!("{}copy = '{copy}'\n", TOML.replace("node_down_s = 10", "node_down_s = 30")));
+    campus.wait_whole(3);
+    small_image(login);
+    let kept = leave_results_in_depot(login, "kept");
+    let waiting = submit_with_data(login, "waiting");
+    login.sh(ALICE, "echo new > waiting-data/file");
+    let (saved, word) = start_remembering(login, "saved", login);
+    login.gpun("drain --now");
+    login.wait_state(saved, "PENDING");
+    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    login.wait("the copy is complete", || status(login)["depot"]["complete_ms"].as_u64().filter(|ms| *ms > now_ms));
+
+    let upgrade = |site: &Site| {
+        site.gpun("down --keep-jobs");
+        site.install(program("gpun"));
+        site.gpun("up");
+    };
+    upgrade(second);
+    upgrade(first);
+    login.wait("the depot waits", || first.try_gpun("status").out.find("until all controllers are upgraded"));
+    if loses_primary {
+        first.kill("ctl.pid");
+        login.wait("it is removed", || (second.try_gpun("controller remove 1").code == 0).then_some(()));
+    }
+    upgrade(third);
+    upgrade(login);
+    wait_until_served(login, &copy, 0);
+
+    assert_pulled(login, "kept", kept);
+    login.gpun("resume");
+    assert_eq!(release_and_read(login, "waiting", waiting), "old waiting\n");
+    assert_eq!(finish_remembering(login, "saved", saved), word, "it continues from its checkpoint");
+    login.wait("the copy is empty", || login.sh(User::Root, "find copy/users -type f").is_empty().then_some(()));
 }

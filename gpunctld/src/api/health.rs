@@ -33,11 +33,6 @@ pub(super) async fn depot_state(socket: PathBuf) -> Option<DepotCopyState> {
     ask_depot(socket, Ask::CopyState(DepotNothing {}), STATE_WAIT).await
 }
 
-/// Returns the time since the copy last had all of the depot, or `None` if that is not known.
-pub(super) fn copy_age_s(depot: &DepotCopyState) -> Option<u64> {
-    Some(depot.now_ms.saturating_sub(depot.complete_ms?) / 1000)
-}
-
 /// Asks the depot as a client does, because another controller may keep it. Returns `None` if it does not answer.
 pub(super) async fn ask_depot<M: Message + Default + 'static>(socket: PathBuf, ask: Ask, wait: Duration) -> Option<M> {
     let answered = spawn_blocking(move || call(&socket, ask, wait)).await.unwrap_or_else(|error| Err(error.into()));

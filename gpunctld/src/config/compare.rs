@@ -114,6 +114,7 @@ impl LiveConfig {
             ("[controller] rest_jwt_key".to_owned(), config.rest.jwt_key.clone()),
             ("[login] create".to_owned(), config.rest.login.as_ref().and_then(|login| login.create.clone())),
             ("[depot] store_options_file".to_owned(), config.depot.store_options_file.clone()),
+            ("[depot] former_store_options_file".to_owned(), config.depot.former_store_options_file.clone()),
             ("[depot] copy_options_file".to_owned(), config.depot.copy_options_file.clone()),
         ];
         for (host, login) in &config.depot.logins {

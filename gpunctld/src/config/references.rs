@@ -96,6 +96,7 @@ fn references(file: &Table) -> Vec<Reference> {
         ("mail.program", get("mail", "program")),
         ("login.create", get("login", "create")),
         ("depot.store_options_file", get("depot", "store_options_file")),
+        ("depot.former_store_options_file", get("depot", "former_store_options_file")),
         ("depot.copy_options_file", get("depot", "copy_options_file")),
     ];
     for (_, login) in get("depot", "logins").and_then(Value::as_table).into_iter().flatten() {

@@ -1,10 +1,9 @@
 //! Connects the depot's server to this member of the Raft group.
 
-pub mod lease;
-
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use gpun_control::depot::primary_among;
@@ -16,11 +15,14 @@ use gpun_core::{
     depot::DepotEvent,
 };
 use gpun_depot::error::DepotError;
-use gpun_depot_server::{ClusterLink, DepotHost, GrantLease, settings::Settings};
+use gpun_depot_server::{ClusterLink, DepotHost, settings::Settings};
 use gpun_proto::{decode, encode, pb};
 use gpun_raft_store::{Member, Store};
 
 use crate::{api::Error, audit, holder, log::app::StateMachine, users::UserDirectory};
+
+/// A member that is up has answered its leader within this time.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
@@ -44,8 +46,12 @@ pub fn create(
 }
 
 impl RaftLink {
-    fn member_numbers(&self) -> Vec<u64> {
-        self.store.status().members.iter().map(|status| status.member.node_id).collect()
+    /// Returns the member whose folder has the depot, unless that is in a store.
+    fn primary(&self) -> Option<Member> {
+        let members: Vec<Member> = self.store.status().members.into_iter().map(|status| status.member).collect();
+        let numbers: Vec<u64> = members.iter().map(|member| member.node_id).collect();
+        let primary = primary_among(&numbers, self.store.view().view.depot_primary())?;
+        members.into_iter().find(|member| member.node_id == primary)
     }
 }
 
@@ -73,7 +79,12 @@ impl ClusterLink for RaftLink {
     }
 
     fn keeps_folder(&self) -> bool {
-        primary_among(&self.member_numbers(), self.store.view().view.depot_primary()) == Some(self.own.node_id)
+        self.primary().is_some_and(|primary| primary.node_id == self.own.node_id)
+    }
+
+    fn hears_primary(&self) -> bool {
+        let answer = self.primary().and_then(|primary| self.store.last_answer(primary.node_id));
+        answer.is_some_and(|answer| answer.age < ANSWER_AGE_MAX)
     }
 
     fn audit(&self, caller: &Caller, row: Call, action: &Action, refusal: Option<&str>) -> Result<(), DepotError> {
@@ -85,13 +96,9 @@ impl ClusterLink for RaftLink {
     }
 
     fn primary_elsewhere(&self) -> Option<String> {
-        if self.store.view().view.store_claim().is_some() {
-            let leader = self.store.status().role.leader?;
-            return (leader.node_id != self.own.node_id).then_some(leader.addr);
-        }
-        let primary = primary_among(&self.member_numbers(), self.store.view().view.depot_primary())?;
-        let mut members = self.store.status().members.into_iter().map(|status| status.member);
-        members.find(|member| member.node_id == primary && primary != self.own.node_id).map(|member| member.addr)
+        let is_in_store = self.store.view().view.store_claim().is_some();
+        let serving = if is_in_store { self.store.status().role.leader } else { self.primary() }?;
+        (serving.node_id != self.own.node_id).then_some(serving.addr)
     }
 
     fn has_others_rights(&self, who: &Identity) -> bool {
@@ -106,15 +113,16 @@ impl ClusterLink for RaftLink {
         })
     }
 
+    fn other_controllers(&self) -> Vec<u64> {
+        let numbers = self.store.status().members.into_iter().map(|status| status.member.node_id);
+        numbers.filter(|number| *number != self.own.node_id).collect()
+    }
+
     fn own_number(&self) -> u64 {
         self.own.node_id
     }
 
     fn own_address(&self) -> Option<String> {
         Some(self.own.addr.clone())
-    }
-
-    fn keep_lease(&self, grant: &GrantLease<'_>) {
-        lease::run(self, grant);
     }
 }

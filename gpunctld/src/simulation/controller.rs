@@ -2,14 +2,7 @@
 
 use std::{fs, sync::Arc};
 
-use gpun_core::{
-    Command,
-    authz::Caller,
-    command::{Act, ENTRY_VERSION, Identity},
-    depot::DepotEvent,
-    settings::Settings,
-    version,
-};
+use gpun_core::{command::ENTRY_VERSION, settings::Settings, version};
 use gpun_host::folders;
 use gpun_proto::{admission::ConnectionLimits, decode, encode};
 use gpun_raft_store::{Member, Store};
@@ -18,11 +11,10 @@ use tokio::sync::watch;
 use super::{
     Bug, Replica, clients,
     network::{self, RaftTransport, call_leader, host},
-    world::{CONTROLLERS, Disk, has_bug, machine, now, pause, world},
+    world::{CONTROLLERS, Disk, has_bug, machine, pause},
 };
 use crate::{
     config::{Config, live::LiveConfig, offer},
-    depot::lease::{LeaseStep, LeaseWatch, confirmed_index},
     keys::Keys,
     leader::volatile::ControllerInfo,
     leadership::Leadership,
@@ -60,7 +52,6 @@ pub(super) async fn run(number: u64) -> turmoil::Result {
     machine(number, |machine| machine.process = Some(controller.clone()));
     tokio::spawn(network::serve(controller.clone()));
     tokio::spawn(offer_settings(controller.clone()));
-    tokio::spawn(keep_depot(controller.clone()));
     tokio::spawn(clients::submit_and_list(controller.clone()));
     tokio::spawn(clients::send_every_command(controller.clone()));
     if number == 1 && !controller.store.is_initialized().await? {
@@ -121,45 +112,4 @@ async fn offer_settings(controller: Arc<Leadership>) {
             offer::set_base(&folder, &source);
         }
     }
-}
-
-/// Claims the depot and renews its lease. No primary may have a lease once that of a later term has one.
-async fn keep_depot(controller: Arc<Leadership>) {
-    let mut lease_watch = LeaseWatch::new(controller.about.cluster_dir.as_ref(), controller.member.node_id);
-    // A load of every command has made-up primaries.
-    while !world(|world| world.has_every_command) {
-        pause(1000).await;
-        match lease_watch.next_step(&controller.store) {
-            Some(LeaseStep::Claim(primary)) => {
-                let claim = Command::Act { who: Identity::ROOT, act: Act::Depot(DepotEvent::Keeper(primary)) };
-                call_leader(&controller, async move |leader| leader.proposer.propose(claim).await.ok()).await;
-            }
-            Some(LeaseStep::Renew { term, lease_ms }) => {
-                let until = now() + lease_ms.unwrap();
-                if confirmed_term(&controller).await == Some(term) && until > now() {
-                    let (last_term, last_until) =
-                        world(|world| std::mem::replace(&mut world.depot_lease, (term, until)));
-                    assert!(
-                        term == last_term || (term > last_term && last_until <= now()),
-                        "the depot has two primaries"
-                    );
-                }
-            }
-            None => {}
-        }
-    }
-}
-
-/// Returns the depot's term once this controller has caught up with a leader that hears it.
-async fn confirmed_term(controller: &Leadership) -> Option<u64> {
-    let own = controller.member.node_id;
-    let index = call_leader(controller, async move |leader| {
-        let root = Caller::User(Identity::ROOT);
-        leader.reservations(&root).await.ok()?;
-        confirmed_index(own, &leader.members(), &leader.contact(&root))
-    });
-    let index = index.await?;
-    pause(200).await;
-    let applied = controller.store.view();
-    applied.view.depot_primary().filter(|_| applied.applied_index >= index).map(|primary| primary.term)
 }

@@ -1,7 +1,7 @@
 //! Runs three controllers, their nodes and their users in one seeded process, on turmoil's virtual time (ADR 0045).
 //!
-//! The store with openraft and RocksDB, the state machine, a leader's whole term, the nodes' sessions and the choice of
-//! the depot's primary are the real code. Sockets, TLS and the jobs' processes are not.
+//! The store with openraft and RocksDB, the state machine, a leader's whole term and the nodes' sessions are the real
+//! code. Sockets, TLS and the jobs' processes are not.
 
 mod clients;
 mod controller;

@@ -166,13 +166,8 @@ impl Run {
         }
         if !world(|world| world.has_every_command) {
             let since = self.now();
-            let lease = world(|world| world.depot_lease);
             self.wait(SETTLED_WITHIN_MS, &format!("no job starts during {fault:?}"), || {
                 world(|world| world.last_launch > since)
-            });
-            // A depot whose primary has never been recorded has no copy from which another could continue.
-            self.wait(SETTLED_WITHIN_MS, &format!("the depot has no primary during {fault:?}"), || {
-                lease == (0, 0) || world(|world| world.depot_lease > lease)
             });
         }
         self.heal(impaired);

@@ -41,8 +41,6 @@ pub(super) struct World {
     pub requests: BTreeSet<RequestId>,
     pub acknowledged: Vec<(RequestId, JobId)>,
     pub last_launch: Ms,
-    /// The highest term of the depot in which a primary has got a lease, and when that ends.
-    pub depot_lease: (u64, Ms),
 }
 
 /// A controller's machine.
@@ -87,7 +85,6 @@ impl World {
             requests: BTreeSet::new(),
             acknowledged: Vec::new(),
             last_launch: 0,
-            depot_lease: (0, 0),
         }));
     }
 }

@@ -32,7 +32,12 @@ struct UpgradeTest {
     variable: &'static str,
 }
 
-const UPGRADE_TESTS: [UpgradeTest; 3] = [
+const UPGRADE_TESTS: [UpgradeTest; 4] = [
+    UpgradeTest {
+        name: "soak_a_released_copy_becomes_the_store_in_a_rolling_upgrade",
+        commits: &["979107db"],
+        variable: "GPUN_RELEASE_WITH_COPY",
+    },
     UpgradeTest {
         name: "soak_a_rolling_upgrade_under_load_survives_a_hang_and_a_partition",
         commits: &[LAST_RELEASE],

@@ -132,9 +132,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("Depot: unavailable ({why}); sealed jobs and their results wait for it"));
     }
     if let Some((controller, store)) = store {
-        out.line(&format!("Depot: on controller {controller}; {}", depot_copy::describe_store(store)));
-    }
-    if let Some(copy) = copy {
+        let is_recalling = depot.as_ref().is_ok_and(|depot| depot.is_recalling);
+        out.line(&format!("Depot: on controller {controller}; {}", depot_copy::describe_store(store, is_recalling)));
+    } else if let Some(copy) = copy {
         out.line(&format!("Depot: on controller {}; {}", copy.keeper, depot_copy::describe(copy)));
     }
     if let Some(disk) = depot_disk {

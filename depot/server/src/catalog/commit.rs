@@ -108,6 +108,10 @@ impl Catalog {
         Ok(())
     }
 
+    pub(super) fn latest(&self) -> Option<ManifestName> {
+        self.committed.lock().name
+    }
+
     fn manifests(&self) -> io::Result<Vec<(ManifestName, ObjectMeta)>> {
         let listed = self.packs.store.objects.list(&format!("{}/manifests", self.packs.prefix))?;
         Ok(listed
@@ -157,8 +161,8 @@ impl Catalog {
         let bytes = manifest::encode(committed.segments[..position].iter().chain([last]));
         committed.last_number += 1;
         let hash = Digest(blake3::hash(&bytes).into());
-        // An import has no claim. It goes on from the manifest that it has adopted, whatever the clock says.
-        let term = if store.cluster.is_some() { store.claim.term } else { committed.name.map_or(0, |name| name.term) };
+        // An import has no claim.
+        let term = if store.cluster.is_some() { store.claim.term } else { 0 };
         let name = ManifestName::new(term, committed.last_number, store.claim.epoch, hash);
         store.put(&manifest::key_of(&self.packs, name), bytes.into())?;
         store.log(&DepotEvent::Commit(self.owner, name))?;
@@ -189,7 +193,7 @@ impl Catalog {
         // The objects are listed first. So none is that of a later leader, if the claim still holds afterwards.
         let manifests = self.manifests()?;
         let packs = store.objects.list(&format!("{}/packs", self.packs.prefix))?;
-        let latest = self.committed.lock().name;
+        let latest = self.latest();
         let in_use = self.packs.in_use();
 
         let epoch = store.claim.epoch;

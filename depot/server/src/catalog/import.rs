@@ -1,6 +1,6 @@
-//! Copies a depot's folder into catalogs, while that depot serves.
+//! Copies a depot's folder, or the objects of its former store, while that depot serves.
 //!
-//! Each pass makes the catalogs equal to what it finds in the folder, and commits them. So an import that was interrupted
+//! Each pass over a folder makes the catalogs equal to what it finds in the folder, and commits them. So an import that was interrupted
 //! continues where it was, and a pass over a folder that is closed is exact.
 
 use std::{
@@ -9,20 +9,24 @@ use std::{
     io::{self, Seek, SeekFrom},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use gpun_core::depot::CatalogOwner;
+use gpun_depot::direct::PART_BYTES;
 use gpun_proto::vault::CHUNKS;
 use nix::{
     errno::Errno,
     unistd::{Whence, lseek},
 };
+use parking_lot::Mutex;
 
-use super::{Catalogs, Entry, Extent, ROOT, Writer, split};
+use super::{Catalogs, Extent, ROOT, Writer, objects::Objects, split};
 use crate::{
     files::{FileWriter, Files, if_found, read_folder, read_if_present, unreadable},
-    jobs::is_stream,
+    jobs::{RECORD_FILE, is_stream},
+    parallel::in_parallel,
+    recall::ReleasedCopy,
     store::copy_and_hash,
 };
 
@@ -37,6 +41,8 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Pass<'a> {
     catalogs: &'a Catalogs,
+    /// What this has is left to [`crate::recall`].
+    copy: Option<&'a ReleasedCopy>,
     /// Is told the size of each file that the store has.
     count: &'a mut dyn FnMut(u64),
     /// The first path of each inode that has several.
@@ -45,17 +51,52 @@ struct Pass<'a> {
 }
 
 /// Runs one pass over the folder `root`.
-pub(crate) fn copy_folder(root: &Path, catalogs: &Catalogs, count: &mut dyn FnMut(u64)) -> io::Result<()> {
-    let mut pass = Pass { catalogs, count, linked: HashMap::new(), committed: Instant::now() };
+pub(crate) fn copy_folder(
+    root: &Path,
+    copy: Option<&ReleasedCopy>,
+    catalogs: &Catalogs,
+    count: &mut dyn FnMut(u64),
+) -> io::Result<()> {
+    let mut pass = Pass { catalogs, copy, count, linked: HashMap::new(), committed: Instant::now() };
     pass.copy(&root.join("images"), &Path::new(ROOT).join("images"))?;
     pass.copy_children(&root.join("users"), &Path::new(ROOT).join("users"))?;
     catalogs.flush_all()
 }
 
+/// Runs one pass over a store, until `check` fails. The target's collector later deletes what is garbage by then.
+pub(crate) fn copy_objects(
+    from: &Objects,
+    to: &Objects,
+    check: &(dyn Fn() -> io::Result<()> + Sync),
+    count: &mut (dyn FnMut(u64) + Send),
+) -> io::Result<()> {
+    let count = Mutex::new(count);
+    for prefix in ["users", "images"] {
+        let arrived = to.sizes(prefix)?;
+        in_parallel(from.sizes(prefix)?.into_iter(), |(key, size)| {
+            check()?;
+            // A node can write more than it was granted, but no file gets that object.
+            let is_oversized = size > PART_BYTES && key.contains("/packs/");
+            if !is_oversized
+                && arrived.get(&key) != Some(&size)
+                && let Some(bytes) = if_found(from.get(&key))?
+            {
+                to.put(&key, bytes)?;
+            }
+            count.lock()(size);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
 impl Pass<'_> {
     fn copy_children(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let mut gone: HashSet<PathBuf> = self.catalogs.read_folder(to)?.into_iter().collect();
-        for child in read_folder(from)? {
+        let mut children = read_folder(from)?;
+        // No commit may have a job's record without its files.
+        children.sort_by_key(|child| child.ends_with(RECORD_FILE));
+        for child in children {
             let target = to.join(child.file_name().unwrap_or_default());
             if split(&target).is_some() {
                 self.copy(&child, &target)?;
@@ -70,14 +111,14 @@ impl Pass<'_> {
         let mut modified = source.modified()?;
         let stored = if_found(self.catalogs.metadata(to))?;
         if source.is_dir() {
-            let (catalog, key) = self.catalogs.find_or_begin(to)?;
-            if stored.is_none() {
-                catalog.tree.lock().insert(key, Entry::folder(modified), SystemTime::now());
-            }
+            self.catalogs.add_folder(to)?;
             self.copy_children(from, to)?;
         } else {
             let is_unchanging =
                 from.parent().is_some_and(|folder| UNCHANGING.iter().any(|name| folder.ends_with(name)));
+            if is_unchanging && self.copy.is_some_and(|copy| copy.has(to, source.len())) {
+                return Ok(());
+            }
             let is_stored = stored
                 .is_some_and(|stored| stored.size == source.len() && (is_unchanging || stored.modified == modified));
             match self.linked.get(&source.ino()).filter(|_| is_unchanging && source.nlink() > 1) {

@@ -11,6 +11,7 @@
 //! | `adopt` | an operator's order to take the store as it is |
 //! | `users/UID/packs/ID`, `images/packs/ID` | [`packs`] |
 //! | `users/UID/manifests/NAME`, `images/manifests/NAME` | see [`manifest`] |
+//! | `controllers/NUMBER` | shows that a controller reaches the store, before the depot moves into it |
 //! | `probes/` | what [`probe`] writes for a moment |
 //!
 //! No pack or manifest is ever changed, and no name is used twice.
@@ -52,8 +53,8 @@ use self::{
 };
 use crate::{
     ClusterLink, clock_now,
-    copy::in_parallel,
     files::{FileReader, FileWriter, Files, Metadata, OUTAGE, if_found},
+    parallel::in_parallel,
 };
 
 /// The beginning of all paths. No folder can have this name.
@@ -114,7 +115,7 @@ impl Store {
 }
 
 pub(crate) fn read_mark(objects: &Objects) -> io::Result<Option<u64>> {
-    let mark = if_found(objects.get(MARK))?;
+    let mark = if_found(objects.get_small(MARK))?;
     Ok(mark.map(|mark| String::from_utf8_lossy(&mark).trim().parse().unwrap_or_default()))
 }
 
@@ -186,6 +187,24 @@ impl Catalogs {
         self.store.check_open()
     }
 
+    pub(crate) fn check_mark(&self) -> io::Result<()> {
+        self.store.check_mark()
+    }
+
+    /// Returns true if a leader has written one of the manifests, and not an import.
+    pub(crate) fn were_served(&self) -> bool {
+        self.all().iter().any(|catalog| catalog.latest().is_some_and(|name| name.term > 0))
+    }
+
+    pub(crate) fn add_folder(&self, path: &Path) -> io::Result<()> {
+        let (catalog, key) = self.find_or_begin(path)?;
+        let mut tree = catalog.tree.lock();
+        if !tree.entries.contains_key(key) {
+            tree.insert(key, Entry::folder(SystemTime::now()), SystemTime::now());
+        }
+        Ok(())
+    }
+
     fn all(&self) -> Vec<Arc<Catalog>> {
         self.catalogs.lock().values().cloned().collect()
     }
@@ -243,8 +262,7 @@ impl Catalogs {
 
     /// Commits what nobody has flushed, and collects where that is due. The store's failures are logged where they occur.
     pub(crate) fn keep_up(&self) {
-        // These two notice a store that has left or come back while nobody uses it.
-        self.store.check_mark().log_err();
+        // This notices a store that has got room while nobody uses it.
         if self.store.objects.refuses_writes() {
             self.store.put("probes/write", Bytes::from_static(b"probe")).log_err();
         }
@@ -348,6 +366,7 @@ impl Files for Catalogs {
     }
 
     fn flush_all(&self) -> io::Result<()> {
+        self.store.check_open()?;
         in_parallel(self.all().into_iter(), |catalog| catalog.commit())
     }
 

@@ -7,7 +7,10 @@ use std::{
     ops::Range,
     os::unix::fs::DirBuilderExt,
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -23,12 +26,15 @@ use object_store::{
     signer::{HeaderName, HeaderValue, Method, SignedUrlOptions, Signer},
 };
 use parking_lot::Mutex;
-use tokio::runtime::{Builder, Runtime};
+use tokio::{
+    runtime::{Builder, Runtime},
+    time::timeout,
+};
 
 use crate::files::OUTAGE;
 
 /// All objects have keys below this, so a bucket or a share may hold other things too.
-const TOP: &str = "gpunion-store";
+const TOP: &str = "gpunion-store/";
 
 /// A presigned request must begin within this time. It allows for a store whose clock is ahead.
 pub(super) const LINK_LIFETIME: Duration = Duration::from_secs(300);
@@ -36,8 +42,11 @@ pub(super) const LINK_LIFETIME: Duration = Duration::from_secs(300);
 /// For this long after a failure, requests of that kind fail at once. Many would otherwise wait one after the other.
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
+/// It is longer than the time for which a refused request is repeated, whose reason says more.
+const SMALL_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The transfers have their own runtime, because the controller's shuts down while their threads still run.
-pub(crate) fn runtime() -> io::Result<&'static Runtime> {
+fn runtime() -> io::Result<&'static Runtime> {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
     if let Some(runtime) = RUNTIME.get() {
         return Ok(runtime);
@@ -47,7 +56,7 @@ pub(crate) fn runtime() -> io::Result<&'static Runtime> {
 }
 
 /// Reads a file with a bucket's endpoint and keys.
-pub(crate) fn read_options(file: &Path) -> io::Result<BTreeMap<String, String>> {
+fn read_options(file: &Path) -> io::Result<BTreeMap<String, String>> {
     let unreadable =
         |why: &str| io::Error::new(ErrorKind::InvalidInput, format!("cannot read {}: {why}", file.display()));
     let text = fs::read_to_string(file).map_err(|error| unreadable(&error.to_string()))?;
@@ -69,14 +78,19 @@ struct Failure {
     reason: String,
 }
 
+#[derive(Clone)]
 pub(crate) struct Objects {
     pub(crate) location: String,
+    /// The beginning of all keys.
+    top: &'static str,
     store: Arc<dyn ObjectStore>,
     /// `None` for a folder, which only the controllers reach.
     signer: Option<Arc<dyn Signer>>,
     runtime: &'static Runtime,
     /// The kinds of requests whose last one has failed.
-    failures: Mutex<BTreeMap<Access, Failure>>,
+    failures: Arc<Mutex<BTreeMap<Access, Failure>>>,
+    /// Until the depot is served from it, the caller logs the failures of all its tries once.
+    logs_failures: Arc<AtomicBool>,
 }
 
 impl Objects {
@@ -92,7 +106,10 @@ impl Objects {
         // The folder itself is not created, because it may belong to a share that is not mounted.
         match DirBuilder::new().mode(0o700).create(Path::new(location).join(TOP)) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                return Err(io::Error::new(error.kind(), format!("cannot write into {location}: {error}")));
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("cannot write into {location}: {error}; create or mount that folder"),
+                ));
             }
             _ => {}
         }
@@ -105,7 +122,28 @@ impl Objects {
         store: Arc<dyn ObjectStore>,
         signer: Option<Arc<dyn Signer>>,
     ) -> io::Result<Self> {
-        Ok(Self { location: location.to_owned(), store, signer, runtime: runtime()?, failures: Mutex::default() })
+        Ok(Self {
+            location: location.to_owned(),
+            top: TOP,
+            store,
+            signer,
+            runtime: runtime()?,
+            failures: Arc::default(),
+            logs_failures: Arc::default(),
+        })
+    }
+
+    /// Returns the other objects of the same bucket or folder.
+    pub(crate) fn beside(&self) -> Self {
+        Self { top: "", ..self.clone() }
+    }
+
+    fn full_key(&self, key: &str) -> Key {
+        Key::from(format!("{}{key}", self.top))
+    }
+
+    pub(crate) fn log_failures(&self) {
+        self.logs_failures.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_bucket(&self) -> bool {
@@ -114,7 +152,7 @@ impl Objects {
 
     /// Says where an operator finds an object.
     pub(crate) fn place_of(&self, key: &str) -> String {
-        format!("{}/{TOP}/{key}", self.location.trim_end_matches('/'))
+        format!("{}/{}{key}", self.location.trim_end_matches('/'), self.top)
     }
 
     /// Returns why the last request of some kind has failed. The store's words may name the site's key.
@@ -139,7 +177,7 @@ impl Objects {
 
     fn note_failure(&self, access: Access, reason: String) -> io::Error {
         let mut failures = self.failures.lock();
-        if failures.is_empty() {
+        if failures.is_empty() && self.logs_failures.load(Ordering::Relaxed) {
             tracing::warn!(
                 store = self.location,
                 why = reason,
@@ -169,36 +207,54 @@ impl Objects {
     }
 
     pub(crate) fn put(&self, key: &str, bytes: Bytes) -> io::Result<()> {
-        self.request(Access::Write, self.store.put(&full_key(key), bytes.into())).map(drop)
+        self.request(Access::Write, self.store.put(&self.full_key(key), bytes.into())).map(drop)
     }
 
     pub(crate) fn get(&self, key: &str) -> io::Result<Bytes> {
-        self.request(Access::Read, async { self.store.get(&full_key(key)).await?.bytes().await })
+        self.request(Access::Read, async { self.store.get(&self.full_key(key)).await?.bytes().await })
     }
 
-    pub(super) fn get_range(&self, key: &str, range: Range<u64>) -> io::Result<Bytes> {
-        let bytes = self.request(Access::Read, self.store.get_range(&full_key(key), range.clone()))?;
+    /// Like [`Objects::get`], but gives up early on a store that hangs.
+    pub(super) fn get_small(&self, key: &str) -> io::Result<Bytes> {
+        let silent = || format!("it has not answered for {} s", SMALL_TIMEOUT.as_secs()).into();
+        self.request(Access::Read, async {
+            let got = timeout(SMALL_TIMEOUT, async { self.store.get(&self.full_key(key)).await?.bytes().await }).await;
+            got.map_err(|_| object_store::Error::Generic { store: "store", source: silent() })?
+        })
+    }
+
+    pub(crate) fn get_range(&self, key: &str, range: Range<u64>) -> io::Result<Bytes> {
+        let bytes = self.request(Access::Read, self.store.get_range(&self.full_key(key), range.clone()))?;
         if bytes.len() as u64 == range.end - range.start { Ok(bytes) } else { Err(ErrorKind::NotFound.into()) }
     }
 
     pub(super) fn size(&self, key: &str) -> io::Result<u64> {
-        Ok(self.request(Access::Read, self.store.head(&full_key(key)))?.size)
+        Ok(self.request(Access::Read, self.store.head(&self.full_key(key)))?.size)
     }
 
     /// Returns the objects below a prefix, in any order.
     pub(crate) fn list(&self, prefix: &str) -> io::Result<Vec<ObjectMeta>> {
-        self.request(Access::Read, self.store.list(Some(&full_key(prefix))).try_collect())
+        self.request(Access::Read, self.store.list(Some(&self.full_key(prefix))).try_collect())
+    }
+
+    /// Returns the size of each object below a prefix, by its key.
+    pub(crate) fn sizes(&self, prefix: &str) -> io::Result<HashMap<String, u64>> {
+        let sizes = self.store.list(Some(&self.full_key(prefix))).map_ok(|object| {
+            let key: &str = object.location.as_ref();
+            (key.strip_prefix(self.top).unwrap_or(key).to_owned(), object.size)
+        });
+        self.request(Access::Read, sizes.try_collect())
     }
 
     /// Returns the parts that follow `prefix` in any key.
     pub(super) fn list_prefixes(&self, prefix: &str) -> io::Result<Vec<String>> {
-        let listed = self.request(Access::Read, self.store.list_with_delimiter(Some(&full_key(prefix))))?;
+        let listed = self.request(Access::Read, self.store.list_with_delimiter(Some(&self.full_key(prefix))))?;
         Ok(listed.common_prefixes.iter().filter_map(|found| Some(found.filename()?.to_owned())).collect())
     }
 
     /// Removes objects. A missing one is no error.
     pub(crate) fn delete(&self, keys: impl IntoIterator<Item = String>) -> io::Result<()> {
-        let keys: Vec<_> = keys.into_iter().map(|key| Ok(full_key(&key))).collect();
+        let keys: Vec<_> = keys.into_iter().map(|key| Ok(self.full_key(&key))).collect();
         let deletions = self.store.delete_stream(stream::iter(keys).boxed()).map(|deleted| match deleted {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             deleted => deleted.map(drop),
@@ -240,14 +296,10 @@ impl Objects {
             let name = HeaderName::try_from(name).map_err(io::Error::other)?;
             options = options.with_signed_header(name, HeaderValue::try_from(value).map_err(io::Error::other)?);
         }
-        let signed = self.runtime.block_on(signer.signed_url_opts(method, &full_key(key), lifetime, &options));
+        let signed = self.runtime.block_on(signer.signed_url_opts(method, &self.full_key(key), lifetime, &options));
         let url = signed.map_err(|error| self.fail(bucket::describe(&error)))?;
         Ok(Some(DepotLink { url: url.into(), headers, size, offset: 0 }))
     }
-}
-
-fn full_key(key: &str) -> Key {
-    Key::from(format!("{TOP}/{key}"))
 }
 
 /// Users and lent machines read this, so it has none of the store's own words.

@@ -3,7 +3,7 @@
 use std::{io, thread, time::Duration};
 
 use bytes::Bytes;
-use gpun_core::depot::StoreClaim;
+use gpun_core::State;
 use gpun_depot::direct::{StoreClient, http::HttpClient};
 use gpun_proto::{background::TrafficClass, pb::DepotLink};
 use md5::{Digest, Md5};
@@ -13,15 +13,16 @@ use super::{
     objects::{LINK_LIFETIME, Objects},
     read_mark,
 };
-use crate::settings::Settings;
+use crate::{recall::ReleasedCopy, settings::Settings};
 
 const BYTES: &[u8] = b"what was granted";
 
 /// The shortest lifetime that a URL can have.
 const SHORT_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Fails unless this machine can use the store of the settings. `claim` is the log's. It blocks for a few seconds.
-pub fn probe_store(settings: &Settings, claim: Option<StoreClaim>) -> io::Result<()> {
+/// Fails unless this machine can use the store of the settings, and returns whether the depot is in it.
+/// It blocks for a few seconds.
+pub fn probe_store(settings: &Settings, state: &State) -> io::Result<bool> {
     let objects = settings.open_store()?;
     let prefix = format!("probes/{:x}", rand::random::<u64>());
     let probed = probe_objects(&objects, &prefix).and_then(|()| probe_links(&objects, &prefix));
@@ -29,11 +30,18 @@ pub fn probe_store(settings: &Settings, claim: Option<StoreClaim>) -> io::Result
     let deleted = objects.delete(["object", "link", "other"].map(|name| format!("{prefix}/{name}")));
     probed.and(deleted.map_err(|error| explain(&objects, error)))?;
     expect(objects.list(&prefix)?.is_empty(), "it lists objects that were deleted")?;
-    let is_of_cluster = claim.is_none() || read_mark(&objects)? == claim.map(|claim| claim.cluster);
+    let Some(claim) = state.store_claim() else {
+        return match state.depot_primary().filter(|_| settings.copy.is_some()) {
+            Some(primary) if !ReleasedCopy::exists(&objects, primary.cluster)? => Err(ReleasedCopy::missing(&objects)),
+            _ => Ok(false),
+        };
+    };
+    let serving = settings.open_store_of(claim.cluster)?;
     expect(
-        is_of_cluster,
+        read_mark(&serving)? == Some(claim.cluster),
         &format!("it is not the one with the depot: {} is missing or another cluster's", objects.place_of(MARK)),
-    )
+    )?;
+    Ok(serving.location == objects.location)
 }
 
 fn expect(holds: bool, otherwise: &str) -> io::Result<()> {

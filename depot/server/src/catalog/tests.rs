@@ -137,7 +137,7 @@ fn put(files: &dyn Files, path: &Path, bytes: &[u8]) {
 fn a_shared_folder_keeps_the_contract() {
     let site = Site::with_shared_folder();
     contract::check(root(), &|| Arc::new(site.lead()));
-    probe_store(&site.settings, site.log.state().store_claim()).unwrap();
+    probe_store(&site.settings, &site.log.state()).unwrap();
 }
 
 #[test]
@@ -152,9 +152,9 @@ fn garage_keeps_the_contract() {
     }
     catalogs.collect(root()).unwrap();
     assert_eq!(site.packs(), (0, 0));
-    probe_store(&site.settings, site.log.state().store_claim()).unwrap();
-    let other_cluster = StoreClaim::after(None, 1, 8, clock_now());
-    assert!(probe_store(&site.settings, Some(other_cluster)).unwrap_err().to_string().contains("another cluster's"));
+    probe_store(&site.settings, &site.log.state()).unwrap();
+    write_mark(catalogs.objects(), 8).unwrap();
+    assert!(probe_store(&site.settings, &site.log.state()).unwrap_err().to_string().contains("another cluster's"));
 }
 
 /// Splits a model by the owners of its files, whose catalogs are committed one by one.
@@ -335,7 +335,7 @@ fn an_import_that_is_interrupted_at_each_pass_ends_with_the_folders_files() {
             model.insert(path, bytes);
         }
         let importer = Catalogs::load(site.settings.open_store().unwrap(), claim, None, Loss::Accepted).unwrap();
-        import::copy_folder(&depot, &importer, &mut |_| {}).unwrap();
+        import::copy_folder(&depot, None, &importer, &mut |_| {}).unwrap();
     }
     let in_store = |path: &Path| root().join(path.strip_prefix(&depot).unwrap());
     let leader = site.lead();

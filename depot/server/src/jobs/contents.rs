@@ -12,7 +12,6 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::{client::name, error::DepotError, list};
-use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotSnapshot, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
@@ -73,8 +72,6 @@ impl ListReader<'_> {
         // Of the user's own files, a node may name only the list that it was given.
         let path =
             if list_name == self.files.record.base { self.files.locate(name) } else { self.files.own_path(name) };
-        // A list that the copy cannot give now counts as lost, and is asked for again later.
-        self.files.store.recall_lost(&path).log_err();
         let list = match self.files.store.read_list(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(DepotError::Missing("the depot has lost a list of the job's files".to_owned()));
@@ -254,32 +251,15 @@ impl JobFiles {
         self.folder.join(format!("files/{name}"))
     }
 
-    /// Returns the path of contents in the job's folder, or else among its user's files. Contents that are in neither
-    /// are read from the depot's copy.
+    /// Returns the path of contents in the job's folder, or else among its user's files.
     pub fn locate(&self, name: Digest) -> PathBuf {
         let own = self.own_path(name);
-        if self.store.files.exists(&own) {
-            return own;
-        }
-        let of_user = self.store.file(self.key.uid, name);
-        if !self.store.files.exists(&of_user) && self.store.has_or_recalls(&own) {
-            return own;
-        }
-        self.store.recall_lost(&of_user).log_err();
-        of_user
+        if self.store.files.exists(&own) { own } else { self.store.file(self.key.uid, name) }
     }
 
     /// Returns true if [`Self::locate`] finds the contents.
     pub(super) fn has_content(&self, name: Digest) -> bool {
         self.store.files.exists(&self.locate(name))
-    }
-
-    /// Returns the lists that the record refers to, and the contents that it needs.
-    pub fn named_contents(&self, context: JobContext<'_>) -> Result<HashSet<Digest>, DepotError> {
-        self.check_whole()?;
-        let needed = self.lists().needed_contents(&self.record, context.has_ended())?;
-        let lists = lists_of(&self.record).into_iter().filter_map(|list| name(list).ok());
-        Ok(needed.into_iter().map(|(content, _)| content).chain(lists).collect())
     }
 
     /// Returns the list whose contents, which are among the user's files, the job still needs.

@@ -1,12 +1,9 @@
-//! A job's record on its way into the depot's copy, and back from it.
+//! Takes a job's record from a [released copy](crate::recall).
 //!
-//! The streams are not copied: what is at home is never read again, and a running job's node sends the rest again.
-//! Only output that is neither at home nor on a node accompanies the record.
+//! That has no streams: what is at home is never read again, and a running job's node sends the rest again. Only output
+//! that is neither at home nor on a node accompanies the record.
 
-use std::{
-    io::{self, Write},
-    path::PathBuf,
-};
+use std::io::{self, Write};
 
 use prost::Message;
 
@@ -15,25 +12,6 @@ use super::{
     output::JOB_STREAMS,
     record::{JobRecord, has_last_snapshot},
 };
-
-/// The beginning of [`UndeliveredOutput::name`].
-pub const OUTPUT_PREFIX: &str = "output-";
-
-pub struct RecordForCopy {
-    pub bytes: Vec<u8>,
-    pub has_attempt: bool,
-    pub output: Vec<UndeliveredOutput>,
-}
-
-/// The end of a stream, which only the depot has.
-pub struct UndeliveredOutput {
-    /// The name of the copy's object follows from the record.
-    pub name: String,
-    pub stream: PathBuf,
-    pub offset: u64,
-    pub bytes: u64,
-    number: usize,
-}
 
 /// How far a job has come according to a record. The fields are compared in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -59,38 +37,12 @@ impl RecordProgress {
     }
 }
 
-/// Returns true if an attempt has begun according to a record from the copy.
-pub fn has_attempt(copied: &[u8]) -> bool {
-    JobRecord::decode(copied).is_ok_and(|record| record.attempt > 0)
-}
-
-fn output_name(attempt: u32, number: usize, offset: u64) -> String {
-    format!("{OUTPUT_PREFIX}{attempt}-{number}-{offset}")
-}
-
 impl JobFiles {
-    pub fn record_for_copy(&self) -> RecordForCopy {
-        let mut output = Vec::new();
-        for (number, stream) in self.record.streams.iter().take(JOB_STREAMS).enumerate() {
-            let offset = stream.delivered;
-            let bytes = self.stream_length(number).saturating_sub(offset);
-            if bytes > 0 && !stream.path.is_empty() && has_last_snapshot(&self.record) {
-                let name = output_name(self.record.attempt, number, offset);
-                output.push(UndeliveredOutput { name, stream: self.stream_path(number), offset, bytes, number });
-            }
-        }
-        RecordForCopy { bytes: self.record.encode_to_vec(), has_attempt: self.record.attempt > 0, output }
-    }
-
-    /// Returns true if a part of `output` has been replaced by a hole since it was found.
-    pub fn has_freed(&self, output: &UndeliveredOutput) -> bool {
-        self.record.streams.get(output.number).is_none_or(|stream| stream.freed > output.offset)
-    }
-
     /// Returns true if the job has no record of its own, or has come further in the `copied` one.
     pub fn is_behind(&self, copied: &[u8]) -> bool {
         let copied = JobRecord::decode(copied).unwrap_or_default();
-        !self.folder.join(RECORD_FILE).exists() || RecordProgress::of(&self.record) < RecordProgress::of(&copied)
+        !self.store.files.exists(&self.folder.join(RECORD_FILE))
+            || RecordProgress::of(&self.record) < RecordProgress::of(&copied)
     }
 
     /// Replaces the record and the streams. The job's files must have been fetched. `fetch_output` writes the output of
@@ -103,23 +55,17 @@ impl JobFiles {
         let mut record = JobRecord::decode(copied).unwrap_or_default();
         let attempt = record.attempt;
         let may_have_output = has_last_snapshot(&record);
-        let mut new_streams = Vec::new();
         for (number, stream) in record.streams.iter_mut().take(JOB_STREAMS).enumerate() {
             // A hole replaces what is at home, so that the node continues behind it.
-            let path = self.store.unfinished().join(format!("{:x}", rand::random::<u128>()));
+            let path = self.stream_path(number);
+            self.store.files.remove(&path)?;
             let mut new = self.store.files.append(&path, stream.delivered)?;
             if may_have_output {
-                fetch_output(&output_name(attempt, number, stream.delivered), &mut new)?;
+                fetch_output(&format!("output-{attempt}-{number}-{}", stream.delivered), &mut new)?;
             }
+            new.flush()?;
             stream.freed = stream.delivered;
             stream.base = stream.base.min(self.store.files.metadata(&path)?.size);
-            new_streams.push(new);
-        }
-        for (number, new) in new_streams.into_iter().enumerate() {
-            new.keep(&self.stream_path(number))?;
-        }
-        if record.snapshot.is_some() || !record.earlier.is_empty() {
-            self.store.files.flush_all()?;
         }
         record.recalled_attempt = attempt;
         let may_repeat = attempt > 0 && !record.is_released && record.home.as_ref().is_some_and(|home| home.appends);

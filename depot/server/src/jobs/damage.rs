@@ -1,6 +1,6 @@
 //! Keeps a damaged record from costing a job its files.
 //!
-//! The job continues with an empty record, because its node or the depot's copy may supply all again. But the damaged
+//! The job continues with an empty record, because its node may supply all again. But the damaged
 //! one may have named the only copy of a result. So it is kept as `note.damaged`, and while that file exists, no content
 //! that it could name is removed.
 

@@ -52,7 +52,6 @@ use prost::Message;
 
 pub use self::{
     attempts::AttemptStart,
-    copied::{OUTPUT_PREFIX, RecordForCopy, has_attempt},
     delivery::{Claimant, ClientVersion, Work},
     output::is_stream,
     snapshots::{Admission, DepositTicket, WantedRoom},
@@ -86,9 +85,13 @@ impl JobKey {
         Some(Self { uid, id: JobId(id.parse().ok()?), submitted: TimeMs(submitted.parse().ok()?) })
     }
 
-    /// Returns the job's folder, after fetching the files of it that only the depot's copy has.
+    pub(crate) fn folder_below(self, root: &Path) -> PathBuf {
+        root.join(format!("users/{}/jobs/{}-{}", self.uid, self.id, self.submitted.0))
+    }
+
+    /// Returns the job's folder, after fetching the files of it that only a released copy has.
     pub fn folder(self, store: &BlobStore) -> PathBuf {
-        let folder = store.user(self.uid).join(format!("jobs/{}-{}", self.id, self.submitted.0));
+        let folder = self.folder_below(store.root());
         store.recall_job_files(self, &folder);
         folder
     }
@@ -207,10 +210,7 @@ impl JobFiles {
 
     /// Writes the record, and returns when it is on disk.
     fn save(&self) -> io::Result<()> {
-        let path = self.folder.join(RECORD_FILE);
-        self.store.files.replace(&path, &self.record.encode_to_vec())?;
-        self.store.note_write(&path);
-        Ok(())
+        self.store.files.replace(&self.folder.join(RECORD_FILE), &self.record.encode_to_vec())
     }
 
     /// Writes the record so that it outlasts this process, and flushes it only if a power cut would do harm. That may
@@ -223,10 +223,7 @@ impl JobFiles {
     }
 
     fn save_unflushed(&self) -> io::Result<()> {
-        let path = self.folder.join(RECORD_FILE);
-        self.store.files.write(&path, &self.record.encode_to_vec())?;
-        self.store.note_write(&path);
-        Ok(())
+        self.store.files.write(&self.folder.join(RECORD_FILE), &self.record.encode_to_vec())
     }
 
     fn is_busy(&self) -> bool {
@@ -309,17 +306,6 @@ impl JobTable {
             files.learn_from(job);
             act(files)
         })
-    }
-
-    /// Reads the records that are in memory again, because the folder has been lost or another primary has used it.
-    pub fn reread_records(&self) -> io::Result<()> {
-        let slots: Vec<_> = self.loaded.lock().values().cloned().collect();
-        for slot in slots {
-            if let Some(files) = &mut *slot.lock() {
-                files.record = JobFiles::load(self.store.clone(), files.key)?.record;
-            }
-        }
-        Ok(())
     }
 
     /// Returns the jobs of a user that have a folder, in the order of their numbers.

@@ -19,7 +19,6 @@ use gpun_depot::{
     error::DepotError,
     list,
 };
-use gpun_host::log::Discard as _;
 
 use super::{JobContext, JobFiles, contents::Garbage};
 use crate::{
@@ -42,7 +41,6 @@ impl JobFiles {
             return Ok(Vec::new());
         }
         let pin_path = self.objects_folder(PINS).join(name.to_string());
-        self.store.recall_lost(&pin_path).log_err();
         let stored = self.read_pin(&pin_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(pin) = stored.filter(|pin| pin.name() == name) else {
@@ -50,18 +48,9 @@ impl JobFiles {
         };
         self.rely_on(&pin_path)?;
         let sent = self.sent_contents()?;
-        let mut lacking = Vec::new();
-        for (content, size) in pin.contents() {
-            let path = self.pinned_path(content, &sent);
-            // One lacking content makes the pin useless, so the depot's copy is not asked for any after it.
-            if lacking.is_empty() {
-                self.store.recall_lost(&path).log_err();
-            }
-            if self.store.files.size(&path) != Some(size) {
-                lacking.push(content);
-            }
-        }
-        Ok(lacking)
+        let is_lacking =
+            |(content, size): &(Digest, u64)| self.store.files.size(&self.pinned_path(*content, &sent)) != Some(*size);
+        Ok(pin.contents().filter(is_lacking).map(|(content, _)| content).collect())
     }
 
     /// Returns the files with the contents that the job's checkpoints name.

@@ -106,7 +106,7 @@ pub struct JobRecord {
     /// A job with `--resume` has taken over the saves of this one.
     #[prost(bool, tag = "69")]
     pub has_given_saves: bool,
-    /// The latest attempt when the record came from the depot's copy, or 0. The copy may have lacked its last snapshot.
+    /// The latest attempt when the record came from a released copy, or 0. The copy may have lacked its last snapshot.
     #[prost(uint32, tag = "70")]
     pub recalled_attempt: u32,
     #[prost(message, optional, tag = "71")]

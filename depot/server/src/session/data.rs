@@ -9,7 +9,6 @@ use gpun_depot::{
     error::DepotError,
     list::{self, BLOCK_BYTES},
 };
-use gpun_host::log::Discard as _;
 use gpun_proto::pb::{DepotAnswer, DepotContents, DepotFolder, DepotLacking, DepotNeeds};
 
 use super::{Reply, Session};
@@ -162,8 +161,7 @@ fn contents_of_data(store: &BlobStore, job: &Job) -> io::Result<HashSet<Digest>>
     let mut contents = HashSet::new();
     for folder in job.spec.distinct_data_folders() {
         let path = store.file(job.owner.uid, folder.list);
-        // The contents of a list that the copy lacks too count as missing, and the sync agent is asked for them.
-        store.recall_lost(&path).log_err();
+        // The contents of a lost list count as missing, and the sync agent is asked for them.
         if_usable(store.visit_list(&path, |name| {
             if contents.len() < most {
                 contents.insert(name);

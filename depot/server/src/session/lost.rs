@@ -1,6 +1,4 @@
-//! Handles the requests that concern a depot which may be lost: for files that it lacks, and about its store or copy.
-
-use std::path::Path;
+//! Handles the requests that concern a depot which may be lost: for files that it lacks, and about its store.
 
 use gpun_core::{Digest, authz::Caller};
 use gpun_depot::error::DepotError;
@@ -15,7 +13,7 @@ pub(crate) fn may_see_store_problem(caller: &Caller) -> bool {
 }
 
 impl Session<'_> {
-    /// Fails with `Unavailable` while this controller may not serve the depot. Questions about the copy are always
+    /// Fails with `Unavailable` while this controller may not serve the depot. Questions about its state are always
     /// answered.
     pub(super) fn check_open(&self, ask: &Ask) -> Result<(), DepotError> {
         if matches!(ask, Ask::CopyState(_) | Ask::HandOver(_)) { Ok(()) } else { self.depot.check_open() }
@@ -38,55 +36,45 @@ impl Session<'_> {
         }
     }
 
-    /// Reads a lost object of a checkpoint from the copy, for a job that is being restored. While the copy cannot be
-    /// read the node is told to wait, or the job would start again from its beginning.
-    pub(super) fn recall_object(&self, path: &Path) -> Result<(), DepotError> {
-        let state = self.depot.cluster.state();
-        // A machine that only expects the job does not wait for the copy. The launch fetches what it lacks.
-        if self.expected_job(&state).is_some() {
-            return Ok(());
-        }
-        let job = self.running_sealed(&state)?;
-        let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
-        if has_launched { Ok(()) } else { self.depot.store.recall_lost(path) }
-    }
-
     pub(super) fn copy_state(&self) -> DepotCopyState {
         let disk = self.depot.store.disk.describe();
+        let now_ms = clock_now().0;
         let mut shown = DepotCopyState {
+            now_ms,
+            is_recalling: self.depot.store.recall.lock().is_some(),
             disk: disk.inspect_err(|error| tracing::debug!(%error, "cannot measure the depot's disk")).ok().flatten(),
             store: self.store_state(),
             keeper: self.depot.cluster.own_number(),
             is_empty: self.depot.store.users().is_ok_and(|users| users.is_empty()),
             ..DepotCopyState::default()
         };
-        if let Some(copier) = &self.depot.copier {
-            copier.describe(&self.depot.cluster.state(), &mut shown);
+        // Programs that watch a released copy go on working. A store has all that the depot has confirmed.
+        if let Some(store) = shown.store.as_ref().filter(|_| self.depot.settings.get().copy.is_some()) {
+            (shown.location, shown.problem) = (store.location.clone(), store.problem.clone());
+            shown.complete_ms = Some(now_ms);
         }
         for problem in shown.store.iter_mut().map(|store| &mut store.problem).chain([&mut shown.problem]) {
             if !may_see_store_problem(&self.caller) && !problem.is_empty() {
                 "root sees the reason".clone_into(problem);
             }
         }
-        shown.now_ms = clock_now().0;
         shown
     }
 
     fn store_state(&self) -> Option<DepotStoreState> {
-        let Some(catalogs) = &self.depot.store.catalogs else { return self.depot.import.lock().clone() };
-        let objects = catalogs.objects();
-        Some(DepotStoreState {
-            location: objects.location.clone(),
-            problem: objects.problem().unwrap_or_default(),
+        let serving = self.depot.store.catalogs.as_ref().map(|catalogs| DepotStoreState {
+            location: catalogs.objects().location.clone(),
+            problem: catalogs.objects().problem().unwrap_or_default(),
             ..DepotStoreState::default()
-        })
+        });
+        match serving {
+            Some(failing) if !failing.problem.is_empty() => Some(failing),
+            serving => self.depot.moving.lock().clone().or(serving),
+        }
     }
 
-    /// Completes the copy before the controller with this number is removed, if that is this one.
-    pub(super) fn hand_over(&self, controller: u64) -> DepotCopyState {
-        let is_primary = controller == self.depot.cluster.own_number();
-        let is_handed_over = self.depot.store.catalogs.is_some()
-            || (is_primary && self.depot.copier.as_ref().is_some_and(|copier| copier.hand_over()));
-        DepotCopyState { is_handed_over, ..self.copy_state() }
+    /// Says whether the depot would outlast the removal of this controller.
+    pub(super) fn hand_over(&self) -> DepotCopyState {
+        DepotCopyState { is_handed_over: self.depot.store.catalogs.is_some(), ..self.copy_state() }
     }
 }

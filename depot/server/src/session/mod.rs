@@ -38,7 +38,7 @@ use std::{
 
 use gpun_core::{Digest, State, authz::Caller};
 use gpun_depot::{
-    client::{BUFFER, name, names, read_frame},
+    client::{BUFFER, name, names, read_frame, refusal},
     error::DepotError,
 };
 use gpun_host::log::Discard as _;
@@ -57,6 +57,7 @@ use super::{
     Depot, FolderUpload,
     catalog::GrantedFile,
     files::{FileReader, OUTAGE},
+    host::NO_LEADER,
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
     traffic::MeteredStream,
     transfers::QueuedTransfer,
@@ -227,10 +228,6 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
             None => session.reply(Err(DepotError::UnknownRequest))?,
         }
         session.writer.flush()?;
-        // Only a new connection reaches the depot that serves next.
-        if depot.is_closed() {
-            return Err(io::ErrorKind::ConnectionAborted.into());
-        }
     }
 }
 
@@ -323,7 +320,7 @@ impl Session<'_> {
             Ask::TakePush(_) => Reply::with_message(&self.take_push()?),
             Ask::PushDone(outcome) => self.push_done(outcome)?.into(),
             Ask::CopyState(_) => Reply::with_message(&self.copy_state()),
-            Ask::HandOver(controller) => Reply::with_message(&self.hand_over(controller)),
+            Ask::HandOver(_) => Reply::with_message(&self.hand_over()),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
             Ask::OpenBulk(is_background) => Reply::with_message(&self.offer_bulk(is_background)?),
             Ask::SavePacks(known_count) => Reply::with_message(&self.save_packs(known_count)?),
@@ -348,6 +345,12 @@ impl Session<'_> {
     }
 
     fn reply(&mut self, reply: Result<Reply, DepotError>) -> io::Result<()> {
+        // A depot that has closed meanwhile may have missed files, and only a new connection reaches the next one.
+        if self.depot.is_closed() {
+            self.writer.write_all(&refusal(NO_LEADER))?;
+            self.writer.flush()?;
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         let reply = reply.map_err(|error| match error {
             DepotError::Io(error) if error.kind() == OUTAGE => DepotError::Unavailable(error.to_string()),
             error => error,
@@ -431,10 +434,6 @@ impl Session<'_> {
 
     fn open_file(&mut self, name: Digest) -> Result<Box<dyn FileReader>, DepotError> {
         let path = self.locate(name)?;
-        // `sbatch` sends again what the depot lacks, so it need not wait for the copy.
-        if !matches!(self.scope, SessionScope::User) {
-            self.depot.store.recall_lost(&path).log_err();
-        }
         self.depot.store.files.open(&path).map_err(|_| self.explain_missing(name))
     }
 

@@ -180,7 +180,7 @@ impl Session<'_> {
 
     /// Checks that the depot has an image file that the user has sent. If not, it asks the sync agent for it.
     fn await_sent_image(&self, job: &Job, image: Digest) -> Result<(), DepotError> {
-        if self.depot.store.has_or_recalls(&self.depot.store.file(job.owner.uid, image)) {
+        if self.depot.store.files.exists(&self.depot.store.file(job.owner.uid, image)) {
             return Ok(());
         }
         self.depot.jobs.with_job(job, |files| {
@@ -228,7 +228,7 @@ impl Session<'_> {
             self.sent_contents = Some(self.contents_sent_for(&job, sent_image)?);
         }
         let of_user = store.file(job.owner.uid, name);
-        if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && store.has_or_recalls(&of_user) {
+        if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && store.files.exists(&of_user) {
             return Ok(of_user);
         }
         let own = JobKey::of(&job).folder(store).join(format!("files/{name}"));

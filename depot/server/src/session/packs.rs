@@ -89,7 +89,7 @@ impl Session<'_> {
         let store = &self.depot.store;
         let folder = key.folder(store).join("files");
         let is_whole = |entry: &&FileEntry| {
-            list::stored_parts(entry).all(|(pack, _)| store.has_or_recalls(&folder.join(pack.to_string())))
+            list::stored_parts(entry).all(|(pack, _)| store.files.exists(&folder.join(pack.to_string())))
         };
         if self.packed_files.get(content.0.as_slice()).filter(is_whole).is_none() {
             let entries = self.depot.jobs.with(key, |files| Ok(files.packed_files()?))?;
@@ -112,7 +112,7 @@ impl Session<'_> {
                 .read_at_most(&path, pack::BYTES_MAX)
                 .and_then(|mut records| part.decrypt(&mut records, |_, chunk| self.writer.write_all(chunk)));
             if sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
-                // The next try then gets it from the copy, or is told that it is missing.
+                // The next try is then told that it is missing.
                 tracing::warn!(path = %path.display(), "a pack of a save is damaged; removing it");
                 self.depot.store.files.remove(&path)?;
             }

@@ -79,7 +79,6 @@ impl Upload {
             }
         };
         new.keep(&path)?;
-        store.note_write(&path);
         Ok(name.map(|name| StoredFile { name, path }))
     }
 }

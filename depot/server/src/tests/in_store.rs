@@ -32,7 +32,7 @@ use super::{
 use crate::{
     ClusterLink,
     catalog::{ADOPT, MARK},
-    traffic::{WITH_NODES, WITH_STORE},
+    traffic::{WITH_NODES, WITH_STORE, WITH_USERS},
 };
 
 /// The tests that damage, age or inspect a folder, or count on all bytes to pass the depot's connection.
@@ -84,7 +84,7 @@ fn a_running_jobs_files_hold_in_a_store() {
 }
 
 #[test]
-fn a_depot_moves_into_its_store_with_a_saved_job_and_results_that_are_not_at_home() {
+fn a_depot_moves_from_store_to_store_with_a_saved_job_and_results_that_are_not_at_home() {
     let (_temp, world) = lent_world(None);
     submit(&world);
     let saved = start(&world);
@@ -105,6 +105,32 @@ fn a_depot_moves_into_its_store_with_a_saved_job_and_results_that_are_not_at_hom
     host.step().unwrap();
     assert!(of_folder.check_open().is_err() && world.host().depot().is_none());
     fs::remove_dir_all(world.path("depot")).unwrap();
+
+    let garage = world.use_garage();
+    if garage.is_none() {
+        fs::create_dir(world.path("next")).unwrap();
+        write(&world.folder, "store.toml", format!("store = '{}'\n", world.path("next").display()));
+    }
+    let settings = fs::read_to_string(world.path("store.toml")).unwrap();
+    assert!(world.host().step().unwrap_err().to_string().contains("name its place as `former_store`"));
+    write(&world.folder, "store.toml", format!("{settings}former_store = '{}'", world.path("share").display()));
+    // Another leader interrupts the first try, and the depot stays where it is.
+    let [interrupted, next] = [world.host(), world.host()];
+    interrupted.step().unwrap();
+    let served = interrupted.depot().unwrap();
+    next.step().unwrap();
+    interrupted.change_store(served.store.catalogs.as_ref().unwrap()).unwrap_err();
+    next.depot().unwrap().check_open().unwrap();
+    write(&world.folder, "has-second-controller", "");
+    assert!(next.gather_files().unwrap_err().to_string().contains("controller 2 has not reached it"));
+    world.settings().open_store().unwrap().put("controllers/2", Default::default()).unwrap();
+    next.gather_files().unwrap();
+
+    // This controller's settings have been forgotten.
+    world.use_shared_folder();
+    assert!(world.host().step().unwrap_err().to_string().contains("the depot has moved to"));
+    write(&world.folder, "store.toml", settings);
+    fs::remove_dir_all(world.path("share")).unwrap();
 
     world.with_depot(|| world.run_sync_agent()).unwrap();
     assert_eq!(fs::read_to_string(world.workspace().join("result")).unwrap(), "of the ended job");
@@ -172,11 +198,11 @@ fn chunk(act: Act, number: u8, size: usize) -> DepotObject {
 }
 
 fn through_controller() -> u64 {
-    WITH_NODES.received_bytes() + WITH_NODES.sent_bytes()
+    WITH_NODES.received_bytes() + WITH_NODES.sent_bytes() + WITH_USERS.sent_bytes()
 }
 
 #[test]
-fn a_state_passes_beside_the_controller() {
+fn a_state_and_results_pass_beside_the_controller() {
     let (_temp, world) = lent_world(None);
     let Some(_garage) = world.use_garage() else { return };
     submit(&world);
@@ -193,8 +219,12 @@ fn a_state_passes_beside_the_controller() {
     world.end(&first, EndKind::Released);
     let second = start(&world);
     assert!(fs::read(second.files.workspace.join(format!("{STATE}/10/weights"))).unwrap() == noise(10, size));
+    write(&second.files.workspace, "result", noise(3, size));
+    world.end(&second, EndKind::Exited);
+    world.deliver(&second);
+    assert!(fs::read(world.workspace().join("result")).unwrap() == noise(3, size));
     let directly = WITH_STORE.received_bytes() + WITH_STORE.sent_bytes();
-    assert!(directly > 14 << 20 && through_controller() < directly / 50, "{} of {directly}", through_controller());
+    assert!(directly > 26 << 20 && through_controller() < directly / 50, "{} of {directly}", through_controller());
 }
 
 /// Puts a file of two parts, gets it, and has the store fail after this many requests.

@@ -9,6 +9,8 @@
 //! | `quota` | the user's quota in the depot, in bytes |
 //! | `depot`, `socket` | the depot's store and its socket |
 //! | `store.toml` | the settings of its object store, if it has one |
+//! | `primary-is-down` | if it exists, the depot's folder is on a controller that does not answer |
+//! | `has-second-controller` | if it exists, the cluster has a controller that never runs |
 //! | `address` | the address for bulk connections, if there is one |
 //! | `home` | the user's home, with the workspace `w` and the jobs' output `out` |
 //! | `lab/JOB.ATTEMPT` | the files of an attempt on its node |
@@ -82,12 +84,24 @@ impl ClusterLink for World {
         Ok(self.apply(Command::Act { who: ROOT, act: Act::Depot(event.clone()) }) != Outcome::Done { count: 0 })
     }
 
+    fn keeps_folder(&self) -> bool {
+        !self.path("primary-is-down").exists()
+    }
+
+    fn hears_primary(&self) -> bool {
+        self.keeps_folder()
+    }
+
     fn primary_elsewhere(&self) -> Option<String> {
         None
     }
 
     fn has_others_rights(&self, _who: &Identity) -> bool {
         false
+    }
+
+    fn other_controllers(&self) -> Vec<u64> {
+        Vec::from_iter(self.path("has-second-controller").exists().then_some(2))
     }
 
     fn own_number(&self) -> u64 {
@@ -406,7 +420,7 @@ impl World {
     }
 
     fn sync_agent(&self) -> Result<SyncAgent, DepotError> {
-        SyncAgent::connect(&self.socket(), Some(&self.path("home")))
+        Ok(SyncAgent::connect(&self.socket(), Some(&self.path("home")))?.with_store_access())
     }
 
     /// Does all that the sync agent has to do now. It needs a running depot.

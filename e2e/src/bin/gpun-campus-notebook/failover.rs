@@ -164,8 +164,6 @@ pub fn run(programs: &Path) {
     campus.assert_doctor_finds(&[
         "login proxy: cannot open https://gpunion.example.edu at 10.77.1.2",
         "daemon on controller 1",
-        "depot on controller 2",
-        "depot on controller 3",
     ]);
     campus.follow(removal);
     campus.run("head2", "until gpun logs 1 | grep 'another machine has its folder'; do sleep 1; done");

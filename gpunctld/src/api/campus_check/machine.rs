@@ -15,7 +15,7 @@ use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 
 use super::{
     CREATE_CHECK, SOCKET_CHECK,
-    depot::{check_depot, check_takeover},
+    depot::{check_depot, check_store},
     failed, locate_home, passed,
 };
 use crate::{
@@ -44,7 +44,7 @@ pub(crate) async fn serve(
     // Without the depot each preset would fail, whatever it says.
     let presets = if depot.advice.is_none() { Preset::all(store.view().view.settings()) } else { Vec::new() };
     findings.push(depot);
-    findings.extend(check_takeover(store, config).await);
+    findings.extend(check_store(store, config).await);
     if !request.student.is_empty() {
         let student: Owner = decode(&request.student).map_err(io::Error::other)?;
         let runner = UserRunner::new(fs::canonicalize(&config.dir)?.to_string_lossy().into_owned(), student.clone());

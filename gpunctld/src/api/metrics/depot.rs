@@ -1,4 +1,4 @@
-//! Writes the metrics of the depot: its traffic, its size, its disk and its copy.
+//! Writes the metrics of the depot: its traffic, its size, its disk and its store.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{Sampled, page::MetricsPage};
-use crate::api::health::{ask_depot, copy_age_s};
+use crate::api::health::ask_depot;
 
 /// The pause between two counts of the depot's files is this many times as long as a count takes.
 const COUNT_PAUSE_FACTOR: u32 = 200;
@@ -55,11 +55,13 @@ pub(super) fn write_depot(page: &mut MetricsPage, primary: Option<&DepotCopyStat
         "Bytes that nodes were allowed to read or write in the store",
         direct_bytes,
     );
+    // These are released metrics, for a site that sets `copy`.
     if primary.location.is_empty() {
         return;
     }
     page.gauge("gpunion_depot_copy_failing", "1 if the copy cannot be updated", u8::from(!primary.problem.is_empty()));
-    let age_s = copy_age_s(primary).map_or_else(|| "+Inf".to_owned(), |age_s| age_s.to_string());
+    let age_s = primary.complete_ms.map(|complete_ms| primary.now_ms.saturating_sub(complete_ms) / 1000);
+    let age_s = age_s.map_or_else(|| "+Inf".to_owned(), |age_s| age_s.to_string());
     page.gauge("gpunion_depot_copy_age_seconds", "Time since the copy last had all of the depot", age_s);
 }
 

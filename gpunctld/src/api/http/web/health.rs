@@ -51,12 +51,10 @@ pub struct DepotHealth<'a> {
     pub controller: u64,
     pub disk: Option<Disk>,
     pub is_full: bool,
-    /// The location is empty if there is no copy.
-    pub copy: &'a str,
-    /// This is null until the copy is complete.
-    pub copy_age_s: Option<u64>,
-    pub copy_problem: &'a str,
-    pub is_recalling: bool,
+    /// The location is empty if the depot stays in its folder.
+    pub store: &'a str,
+    pub store_problem: &'a str,
+    pub is_moving: bool,
 }
 
 #[derive(Serialize)]
@@ -115,15 +113,16 @@ fn controllers(service: &Service, caller: &Caller) -> Vec<ControllerHealth> {
 
 fn describe_depot<'a>(depot: &'a DepotCopyState, caller: &Caller) -> DepotHealth<'a> {
     // The depot has answered as it does to root, and an S3 service's error may name the site's key.
-    let hides_problem = caller.uid() != 0 && !depot.problem.is_empty();
+    let store = depot.store.as_ref();
+    let problem = store.map_or("", |store| &store.problem);
+    let hides_problem = caller.uid() != 0 && !problem.is_empty();
     DepotHealth {
         controller: depot.keeper,
         disk: depot.disk.map(|disk| Disk { bytes: disk.size, room: disk.room }),
         is_full: depot.disk.is_some_and(|disk| disk.is_full),
-        copy: &depot.location,
-        copy_age_s: health::copy_age_s(depot),
-        copy_problem: if hides_problem { "root sees the reason" } else { &depot.problem },
-        is_recalling: depot.is_recalling,
+        store: store.map_or("", |store| &store.location),
+        store_problem: if hides_problem { "root sees the reason" } else { problem },
+        is_moving: store.is_some_and(|store| store.is_moving),
     }
 }
 
