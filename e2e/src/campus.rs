@@ -39,6 +39,12 @@ impl Deref for Site {
 }
 
 impl Site {
+    /// Creates the machine `m{number}`, with nothing running on it.
+    pub fn plug(network: &Network, number: u8) -> Self {
+        let (name, machine) = (format!("m{number}"), network.plug(number));
+        Self { cluster: Cluster::empty(), name, machine, gpun: program("gpun").into() }
+    }
+
     /// Returns the bytes that have passed the machine's link.
     pub fn link_bytes(&self, direction: LinkDirection) -> u64 {
         // These are the columns of the switch's counters.
@@ -106,9 +112,14 @@ impl Site {
 
     /// Joins the cluster of `other`, which runs `gpun invite` with `option`. Returns the output of `gpun join`.
     pub fn join(&self, other: &Self, option: &str) -> String {
+        self.join_with(other, option, NODE_SIZE)
+    }
+
+    /// Works like [`Site::join`], with these options for the size of the node.
+    pub fn join_with(&self, other: &Self, option: &str, size: &str) -> String {
         let invitation = other.gpun(&format!("invite {option}"));
         let invitation = invitation.rsplit_once("gpun join ").expect("an invitation").1.trim();
-        self.gpun(&format!("join {invitation} --name {} {NODE_SIZE}", self.name))
+        self.gpun(&format!("join {invitation} --name {} {size}", self.name))
     }
 
     /// Returns the number of the machine's controller, or 0 if it has none.
@@ -143,12 +154,7 @@ impl Campus {
     /// them.
     pub fn empty() -> Self {
         let network = Network::new();
-        Self([1, 2, 3, 4].map(|number| Site {
-            cluster: Cluster::empty(),
-            name: format!("m{number}"),
-            machine: network.plug(number),
-            gpun: program("gpun").into(),
-        }))
+        Self([1, 2, 3, 4].map(|number| Site::plug(&network, number)))
     }
 
     /// Starts a cluster with these settings on all four machines, following the manual.

@@ -107,6 +107,13 @@ impl Machine {
         assert!(ran.status.success(), "{line}: {}", String::from_utf8_lossy(&ran.stderr));
     }
 
+    /// Limits each direction of the machine's link.
+    pub fn limit_link(&self, mbit_per_s: u32) {
+        let shape = format!("root tbf rate {mbit_per_s}mbit burst {mbit_per_s}kb latency 20ms");
+        run("tc", &format!("qdisc add dev {} {shape}", self.cable));
+        self.run(&format!("tc qdisc add dev eth0 {shape}"));
+    }
+
     /// Kills a node's daemon, wherever it runs, and starts it on this machine.
     pub fn take_daemon(&self, cluster: &Cluster, node: &str) {
         let ControllerLink { address, port } = ControllerLink::read(cluster);

@@ -1,6 +1,7 @@
 //! Starts a temporary cluster on this machine for one measurement, and has helpers that run and time work.
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -8,7 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use gpun_proto::quick::BlockingClient;
 use gpun_testkit::Cluster;
+use gpun_testkit::garage::{BUCKET, Garage};
 pub use gpun_testkit::shell::output;
+use gpun_testkit::wait::wait_until;
 use tempfile::TempDir;
 
 /// The length of a clock tick in `/proc/PID/stat`.
@@ -18,12 +21,32 @@ const TICK_MS: u64 = 10;
 pub struct MeasuredCluster {
     folder: TempDir,
     cluster: Cluster,
+    store: Option<(Garage, TempDir)>,
 }
 
 impl MeasuredCluster {
     /// Starts a cluster with the lines `settings` under `[cluster]`, and these options of `gpun up`.
     pub fn up(settings: &str, options: &[&str]) -> Result<Self> {
         Self::up_with_machine(settings, "", options)
+    }
+
+    /// Works like [`Self::up`] for `settings` that end in `[depot]`, and puts the depot into Garage if that is wanted.
+    pub fn up_with_depot(settings: &str, in_bucket: bool, options: &[&str]) -> Result<Self> {
+        if !in_bucket {
+            return Self::up(settings, options);
+        }
+        let folder = tempfile::Builder::new().prefix("gpun-garage").tempdir_in("/var/tmp")?;
+        let garage = Garage::start(folder.path(), Ipv4Addr::LOCALHOST.into())?;
+        let garage = garage.context("Garage is not installed: run `cargo xtask setup`")?;
+        let file = folder.path().join("store.toml");
+        fs::write(&file, garage.options())?;
+        let settings = format!("{settings}store = 's3://{BUCKET}'\nstore_options_file = '{}'\n", file.display());
+        let mut measured = Self::up(&settings, options)?;
+        measured.store = Some((garage, folder));
+        wait_until("the depot is in the bucket", || {
+            Ok(measured.cluster.run_gpun(&["status"])?.find("its files are in"))
+        })?;
+        Ok(measured)
     }
 
     /// Starts a cluster as [`Self::up`] does, with `machine` as its `gpund.toml`.
@@ -33,7 +56,11 @@ impl MeasuredCluster {
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
         fs::write(dir.join("gpunion.toml"), format!("[cluster]\n{settings}"))?;
         fs::write(dir.join("gpund.toml"), machine)?;
-        let measured = Self { folder, cluster: Cluster { gpun: std::env::current_exe()?.with_file_name("gpun"), dir } };
+        let measured = Self {
+            folder,
+            cluster: Cluster { gpun: std::env::current_exe()?.with_file_name("gpun"), dir },
+            store: None,
+        };
         measured.cluster.run_gpun(&[&["up"], options].concat())?;
         Ok(measured)
     }

@@ -42,6 +42,9 @@ pub struct Options {
     /// The number of files in the environment
     #[arg(long, default_value_t = 30_000)]
     environment_files: usize,
+    /// Put the depot into a bucket of Garage, on the same disk
+    #[arg(long)]
+    bucket: bool,
 }
 
 /// The figures of one submission.
@@ -122,12 +125,12 @@ fn measure_rounds(options: &Options, shell: &[u8]) -> Result<Vec<Round>> {
     let mut rounds = Vec::new();
     for number in 1..=options.rounds {
         eprintln!("round {number}");
-        rounds.push(measure_round(&project)?);
+        rounds.push(measure_round(&project, options.bucket)?);
     }
     Ok(rounds)
 }
 
-fn measure_round(project: &Project) -> Result<Round> {
+fn measure_round(project: &Project, in_bucket: bool) -> Result<Round> {
     // The copy stays until the round ends, because ext4 is slow to make files right after many were removed.
     let copy = temporary_folder()?;
     nix::unistd::sync();
@@ -137,7 +140,7 @@ fn measure_round(project: &Project) -> Result<Round> {
         Ok(())
     })?;
 
-    let site = Site::start(project)?;
+    let site = Site::start(project, in_bucket)?;
     let with_data = ["--data=../data", "--env=../env"];
     let array = format!("--array=1-{TASKS_AT_ONCE}");
     // This job brings the image to the node.
@@ -208,11 +211,12 @@ struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    fn start(project: &'a Project) -> Result<Self> {
+    fn start(project: &'a Project, in_bucket: bool) -> Result<Self> {
         let metrics = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let settings = format!("[controller]\nmetrics_address = \"{metrics}\"\n");
+        let settings = format!("[controller]\nmetrics_address = \"{metrics}\"\n[depot]\n");
         let cpus = TASKS_AT_ONCE.to_string();
-        let cluster = MeasuredCluster::up(&settings, &["--nodes", "1", "--cpus", &cpus, "--mem", "8000"])?;
+        let cluster =
+            MeasuredCluster::up_with_depot(&settings, in_bucket, &["--nodes", "1", "--cpus", &cpus, "--mem", "8000"])?;
         Ok(Self { project, cluster, metrics })
     }
 

@@ -41,6 +41,9 @@ pub struct Options {
     /// The size of all layers' files together
     #[arg(long, default_value_t = 2000)]
     megabytes: usize,
+    /// Put the depot into a bucket of Garage, on the same disk
+    #[arg(long)]
+    bucket: bool,
 }
 
 /// The seconds that each of the other tools took in one round.
@@ -72,11 +75,11 @@ pub fn run(options: &Options) -> Result<()> {
         eprintln!("round {}", round + 1);
         // Each round begins with another side, so that none is always the first.
         if round.is_multiple_of(2) {
-            gpunion.push(time_gpunion(&registry.address, &image)?);
+            gpunion.push(time_gpunion(&registry.address, &image, options.bucket)?);
             tools.push(time_tools(&folder.path().join("tools"), &image)?);
         } else {
             tools.push(time_tools(&folder.path().join("tools"), &image)?);
-            gpunion.push(time_gpunion(&registry.address, &image)?);
+            gpunion.push(time_gpunion(&registry.address, &image, options.bucket)?);
         }
     }
 
@@ -113,8 +116,9 @@ fn print_table(gpunion: &[f64], tools: &[ToolTimes]) {
 }
 
 /// Returns the seconds from the submission until the job's first command has written its output.
-fn time_gpunion(registry: &str, image: &str) -> Result<f64> {
-    let cluster = MeasuredCluster::up(&format!("[depot]\nregistries = [\"http://{registry}\"]\n"), &["--nodes", "1"])?;
+fn time_gpunion(registry: &str, image: &str, in_bucket: bool) -> Result<f64> {
+    let settings = format!("[depot]\nregistries = [\"http://{registry}\"]\n");
+    let cluster = MeasuredCluster::up_with_depot(&settings, in_bucket, &["--nodes", "1"])?;
     let folder = tempfile::Builder::new().prefix("gpun-image").tempdir_in("/var/tmp")?;
     let out = folder.path().join("out");
     let options = [format!("--container-image={image}"), format!("--output={}", out.display())];

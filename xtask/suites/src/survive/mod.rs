@@ -2,7 +2,7 @@
 //!
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
-//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`other_programs`], [`project`], [`proof`],
+//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`object_store`], [`other_programs`], [`project`], [`proof`],
 //! [`science`], [`servers`], [`slurm_owner`], [`students_scripts`], [`training`], [`lab_training`] and [`unlike`].
 
 mod bench;
@@ -16,6 +16,7 @@ mod machine;
 mod main_job;
 mod model_server;
 mod notebook;
+mod object_store;
 mod other_programs;
 mod pages_job;
 mod project;
@@ -66,6 +67,7 @@ pub struct Options {
     /// `three commands` for a lab that starts alone and joins a campus,
     /// `as the owner` for a machine that lends what its own Slurm leaves idle,
     /// `other programs` for inference, evaluation and other people's trainings that move between unlike labs,
+    /// `object store` for a depot in Garage or SeaweedFS that loses its controllers, and for moves over slow links,
     /// `unlike machines` for programs that start again, because no checkpoint fits another machine
     #[arg(default_value = "")]
     filter: String,
@@ -236,7 +238,10 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_journey = LAB_JOURNEY.contains(filter);
     let other_rows = other_programs::select(filter);
     let has_others = !other_rows.is_empty();
+    let store_rows = object_store::select(filter);
+    let has_store = !store_rows.is_empty();
     let has_scenario = has_slurm
+        || has_store
         || has_others
         || has_journey
         || has_scripts
@@ -335,7 +340,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if has_science {
         result = result.and(science::run(&site.cluster.gpun, &programs, &science_rows, &conda, &dir.join("science")));
     }
-    if (has_notebook || has_journey) && options.programs.is_none() {
+    if (has_notebook || has_journey || has_store) && options.programs.is_none() {
         build::everything(context, &options.profile)?;
     }
     if has_journey {
@@ -344,6 +349,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         result = result
             .and(shell::run(Command::new(context.root.join("e2e/sandbox")).current_dir(&context.root).arg(journey)));
     }
+    result = result.and(object_store::run(context, &site.cluster.gpun, &store_rows));
     if has_notebook {
         result = result.and(notebook::run(context, &site.cluster.gpun, &notebook_rows));
     }
