@@ -155,6 +155,7 @@ async fn update_depot(depot: Arc<gpun_depot_server::DepotHost>, config: Arc<Live
     loop {
         let current = config.current();
         depot.set_settings(current.depot.clone());
+        depot.start().warn_err("cannot start the depot's threads");
         config.wait_for(|next| !Arc::ptr_eq(next, &current)).await;
     }
 }

@@ -642,8 +642,8 @@ fn gpunion() -> Page {
          otherwise. An unknown key is an error that names its line.\n\nAfter a change, run `gpun reload`. \
          The file on any controller's machine then sets the whole cluster, unless it lacks a change that was made on \
          another machine.\n\nThese keys stay with their machine: rest_jwt_key, socket and create of [login], program \
-         of [mail], an smtp that holds a login, and logins of [depot]. So do these, which need a restart: [[node]]; \
-         folder, store, copy and their options files of [depot]; and the other keys of [controller], except rest_url, \
+         of [mail], an smtp that holds a login, and logins, the stores and their options files of [depot]. So do these, which need a restart: [[node]]; \
+         folder of [depot]; and the other keys of [controller], except rest_url, \
          rest_slurm_user and rest_token_max_s.\n\nSizes are strings such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \
          \"H:M:S\", or \"D-H:M:S\", or \"infinite\".\n\n`gpun import` creates such a file from a slurm.conf.",
     );

@@ -176,8 +176,7 @@ fn a_depot_that_has_moved_from_store_to_store_loses_nothing_with_its_controllers
     let keys = format!("{}former_store = '{share}'", bucket.depot_toml(&home.dir().join("store.toml")));
     let file = home.dir().join("gpunion.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap().replace(&format!("copy = '{share}'"), &keys)).unwrap();
-    home.gpun("down --keep-jobs");
-    home.gpun("up");
+    home.gpun("reload");
     wait_until_served(home, "s3://checkpoints/depot", 0);
     fs::remove_dir_all(share).unwrap();
 

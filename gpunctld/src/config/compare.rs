@@ -67,9 +67,8 @@ impl Config {
 
 /// Returns whether a controller reads a key only when it starts.
 pub(super) fn needs_restart(table: &str, key: &str, value: &toml::Value) -> bool {
-    is_machine_key(table, key, value)
-        && matches!(table, "controller" | "depot")
-        && !matches!(key, "rest_jwt_key" | "logins")
+    let is_read_once = (table == "controller" && key != "rest_jwt_key") || (table, key) == ("depot", "folder");
+    is_read_once && is_machine_key(table, key, value)
 }
 
 impl LiveConfig {

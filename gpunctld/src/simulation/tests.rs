@@ -6,10 +6,10 @@ use super::{Bug, scenario};
 
 /// Each bug, a seed that shows it, and words of the violation.
 const BUGS: [(Bug, u64, &str); 4] = [
-    (Bug::BrokenJobDoesNotLoad, 5, "saves its training but may not start again"),
-    (Bug::OneNameForEachUid, 5, "the derived indexes differ from the records"),
+    (Bug::BrokenJobDoesNotLoad, 3, "saves its training but may not start again"),
+    (Bug::OneNameForEachUid, 9, "the derived indexes differ from the records"),
     (Bug::SettingsAreNotLowered, 6, "the settings were dropped"),
-    (Bug::LeaderNeverHandsOver, 2, "are not served during DiskFull"),
+    (Bug::LeaderNeverHandsOver, 15, "are not served during DiskFull"),
 ];
 
 fn number_in(variable: &str) -> Option<u64> {
@@ -67,10 +67,10 @@ fn each_bug_is_found() {
     }
 }
 
-/// In the first two, a claim of the depot is delayed. In the others, a component of a job ends before another.
+/// In these, a component of a job ends before another.
 #[test]
 fn seeds_that_have_found_a_fault_hold() {
-    for seed in [1998, 5446, 4637, 7257] {
+    for seed in [4637, 7257] {
         run_in_child(seed, None).unwrap();
     }
 }

@@ -10,7 +10,10 @@ use std::{
     net::{Shutdown, TcpStream},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -58,8 +61,6 @@ const ANOTHER_LEADS: &str = "another controller has begun to lead";
 pub struct DepotHost {
     cluster: Arc<dyn ClusterLink>,
     folder: PathBuf,
-    /// The settings at the start, for the places of the depot's files.
-    started: Settings,
     settings: CurrentSettings,
     /// The bytes of the folder's disk that are left to the cluster's state.
     keep_free: u64,
@@ -68,6 +69,7 @@ pub struct DepotHost {
     /// Is held while this controller makes claims.
     opening: Mutex<()>,
     primary_heard: Mutex<Instant>,
+    has_threads: AtomicBool,
 }
 
 /// Why a controller serves nobody.
@@ -88,13 +90,13 @@ impl DepotHost {
         let host = Self {
             cluster,
             folder,
-            started: settings.clone(),
             settings: CurrentSettings::new(settings),
             keep_free,
             runtime: Handle::current(),
             current: Mutex::new(Err(Closed::Moving(0))),
             opening: Mutex::default(),
             primary_heard: Mutex::new(Instant::now()),
+            has_threads: false.into(),
         };
         if host.may_serve_folder() {
             host.serve_folder();
@@ -126,12 +128,13 @@ impl DepotHost {
         }
     }
 
-    /// Replaces the settings. The places of the files stay as they were at the start.
+    /// Replaces the settings. The folder stays as it was at the start.
     pub fn set_settings(&self, settings: Settings) {
         let current = self.current.lock();
-        let settings = Settings { store: self.started.store.clone(), copy: self.started.copy.clone(), ..settings };
+        let has_other_store = self.settings.get().store_location() != settings.store_location();
         self.settings.set(settings.clone());
         if let Ok(depot) = &*current {
+            depot.moving.lock().take_if(|_| has_other_store);
             depot.set_settings(settings);
         }
     }
@@ -148,9 +151,9 @@ impl DepotHost {
         }
     }
 
-    /// Starts the threads that keep the depot's store, if it has one. They run until the process ends.
+    /// Starts the threads that keep the depot's store, once the settings name one. They run until the process ends.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
-        if self.started.store_location().is_none() {
+        if self.settings.get().store_location().is_none() || self.has_threads.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
         self.repeat(|host| if host.step().is_ok() { POLL_INTERVAL } else { RETRY_INTERVAL })?;
@@ -210,7 +213,7 @@ impl DepotHost {
 
     fn describe(&self, closed: Closed, caller: &Caller) -> String {
         match closed {
-            _ if self.started.store_location().is_none() => lacks_setting(self.cluster.own_number()),
+            _ if self.settings.get().store_location().is_none() => lacks_setting(self.cluster.own_number()),
             Closed::NoLeader => NO_LEADER.to_owned(),
             Closed::Upgrading => "the depot is waiting until all controllers are upgraded".to_owned(),
             Closed::Moving(0) => "the depot is moving into its store".to_owned(),
@@ -264,7 +267,7 @@ impl DepotHost {
             // The store's failures are shown and logged where they occur.
             recall.finish(&depot)?;
         }
-        if self.started.store_location() == Some(catalogs.objects().location.as_str()) {
+        if self.settings.get().store_location().is_none_or(|wanted| wanted == catalogs.objects().location) {
             return Ok(());
         }
         self.change_store(catalogs).inspect_err(|error| self.note_failure(error))
@@ -273,8 +276,8 @@ impl DepotHost {
     /// Shows and logs why the store is not in use.
     fn note_failure(&self, error: &io::Error) {
         let why = error.to_string();
-        if why == ANOTHER_LEADS {
-            return tracing::debug!(why, "leaving the depot's store to the next leader");
+        if [ANOTHER_LEADS, moves::NO_LONGER_WANTED].contains(&why.as_str()) {
+            return tracing::debug!(why, "leaving the depot's store alone");
         }
         let former = match &mut *self.current.lock() {
             Ok(depot) => self.show_move(depot, |shown| std::mem::replace(&mut shown.problem, why.clone())),
@@ -289,7 +292,7 @@ impl DepotHost {
     }
 
     fn open_store(&self, latest: StoreClaim) -> io::Result<()> {
-        let objects = self.started.open_store_of(latest.cluster)?;
+        let objects = self.settings.get().open_store_of(latest.cluster)?;
         let opened = || {
             let (claim, loss) = self.claim(&objects, self.next_claim(latest, latest.cluster))?;
             let catalogs = Arc::new(Catalogs::load(objects.clone(), claim, Some(self.cluster.clone()), loss)?);

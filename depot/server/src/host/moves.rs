@@ -37,17 +37,25 @@ const MOVED_FILE: &str = "moved";
 /// In the mark of a former store, before the place of the next.
 const MOVED_TO: &str = "moved to ";
 
+pub(super) const NO_LONGER_WANTED: &str = "the settings name another store now";
+
 /// How long the other controllers may take to notice a store's mark.
 const VOUCH_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl DepotHost {
     /// A folder that had a copy is not served, because another controller may go on from that copy at any time.
     pub(super) fn may_serve_folder(&self) -> bool {
-        self.started.copy.is_none() && !self.folder.join(MOVED_FILE).exists()
+        self.settings.get().copy.is_none() && !self.folder.join(MOVED_FILE).exists()
     }
 
     /// Makes the first claim, if that falls to this controller now.
     pub(super) fn enter_store(&self, state: &State) -> io::Result<()> {
+        if self.settings.get().store_location().is_none() {
+            if self.depot().is_none() && self.may_serve_folder() {
+                self.serve_folder();
+            }
+            return Ok(());
+        }
         if state.entry_version() < version::DEPOT_STORE {
             if self.depot().is_none() {
                 self.close(Closed::Upgrading);
@@ -59,10 +67,10 @@ impl DepotHost {
             return Ok(());
         }
         // Released versions created the copy's folder.
-        if let Some(folder) = self.started.copy.as_ref().filter(|copy| copy.starts_with('/')) {
+        if let Some(folder) = self.settings.get().copy.as_ref().filter(|copy| copy.starts_with('/')) {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         }
-        let objects = self.started.open_store()?;
+        let objects = self.settings.get().open_store()?;
         let first = self.fill_store(&objects, state, has_folder).map_err(|error| {
             if self.depot().is_none() && self.may_serve_folder() {
                 self.serve_folder();
@@ -81,7 +89,7 @@ impl DepotHost {
         if !self.cluster.leads() || self.cluster.hears_primary() {
             *heard = Instant::now();
         }
-        let has_copy = self.started.copy.is_some() && state.depot_primary().is_some();
+        let has_copy = self.settings.get().copy.is_some() && state.depot_primary().is_some();
         let down_s = state.settings().node_down_s;
         has_copy && down_s > 0 && heard.elapsed().as_secs() >= down_s
     }
@@ -99,7 +107,7 @@ impl DepotHost {
         }
         let mark = read_mark(objects)?;
         let copy = ReleasedCopy::open(objects, cluster)?;
-        let lacks_copy = copy.is_none() && of_copy.is_some() && self.started.copy.is_some();
+        let lacks_copy = copy.is_none() && of_copy.is_some() && self.settings.get().copy.is_some();
         match mark {
             Some(mark) if mark != cluster || lacks_copy => return Err(is_in_use(objects)),
             None if lacks_copy => return Err(ReleasedCopy::missing(objects)),
@@ -117,7 +125,8 @@ impl DepotHost {
         }
         if has_folder {
             let pass = |count: &mut (dyn FnMut(u64) + Send)| {
-                import::copy_folder(&self.folder, copy.as_ref(), &catalogs, count)
+                import::copy_folder(&self.folder, copy.as_ref(), &catalogs, count)?;
+                self.check_wanted(objects)
             };
             self.copy_while_serving(&pass)?;
             self.close(Closed::Moving(0));
@@ -129,11 +138,11 @@ impl DepotHost {
 
     /// Moves the depot that is being served from `former_store` into `store`.
     pub(crate) fn change_store(&self, catalogs: &Catalogs) -> io::Result<()> {
-        let (from, to) = (catalogs.objects(), self.started.open_store()?);
+        let (from, to) = (catalogs.objects(), self.settings.get().open_store()?);
         // The log's claim thus says which of the two has the depot.
         let cluster = catalogs.claim().cluster.wrapping_add(1);
         let pass = |count: &mut (dyn FnMut(u64) + Send)| {
-            import::copy_objects(from, &to, &|| self.check_leading(), count)?;
+            import::copy_objects(from, &to, &|| self.check_leading().and_then(|()| self.check_wanted(&to)), count)?;
             // A share that is not mounted has looked empty, or has left the objects on this machine's disk.
             catalogs.check_mark()?;
             if read_mark(&to)? == Some(cluster) {
@@ -143,6 +152,9 @@ impl DepotHost {
             }
         };
         let moving = || {
+            if self.settings.get().former_store.as_ref() != Some(&from.location) {
+                return Err(io::Error::other(format!("`former_store` in [depot] does not name {}", from.location)));
+            }
             if read_mark(&to)?.is_some_and(|mark| mark != cluster) {
                 return Err(io::Error::other("it holds a depot already: choose another `store`, or empty this one"));
             }
@@ -169,10 +181,10 @@ impl DepotHost {
 
     /// Shows in the store into which the depot may move that this controller reaches it.
     pub(super) fn vouch_for_store(&self) -> io::Result<()> {
-        if self.cluster.state().store_claim().is_some() && self.started.former_store.is_none() {
+        if self.cluster.state().store_claim().is_some() && self.settings.get().former_store.is_none() {
             return Ok(());
         }
-        let (objects, key) = (self.started.open_store()?, voucher(self.cluster.own_number()));
+        let (objects, key) = (self.settings.get().open_store()?, voucher(self.cluster.own_number()));
         if read_mark(&objects)?.is_some() && if_found(objects.get(&key))?.is_none() {
             objects.put(&key, Bytes::new())?;
         }
@@ -186,14 +198,19 @@ impl DepotHost {
             while if_found(objects.get(&voucher(number)))?.is_none() {
                 if begun.elapsed() > VOUCH_TIMEOUT {
                     return Err(io::Error::other(format!(
-                        "controller {number} has not reached it: give that the same settings and mounts and restart \
-                         it, or remove it if it is gone"
+                        "controller {number} has not reached it: give that the same settings and mounts, and run `gpun \
+                         reload` there, or remove it if it is gone"
                     )));
                 }
                 thread::sleep(super::POLL_INTERVAL);
             }
         }
         Ok(())
+    }
+
+    fn check_wanted(&self, target: &Objects) -> io::Result<()> {
+        let is_wanted = self.settings.get().store_location() == Some(target.location.as_str());
+        if is_wanted { Ok(()) } else { Err(io::Error::other(NO_LONGER_WANTED)) }
     }
 
     fn check_leading(&self) -> io::Result<()> {
@@ -234,7 +251,7 @@ impl DepotHost {
 
     /// Changes what `gpun status` shows of the move of a depot that serves.
     pub(super) fn show_move<T>(&self, depot: &crate::Depot, change: impl FnOnce(&mut DepotStoreState) -> T) -> T {
-        let location = || self.started.store_location().unwrap_or_default().to_owned();
+        let location = || self.settings.get().store_location().unwrap_or_default().to_owned();
         let begin = || DepotStoreState { location: location(), is_moving: true, ..DepotStoreState::default() };
         change(depot.moving.lock().get_or_insert_with(begin))
     }
@@ -252,7 +269,9 @@ pub(super) fn explain_other_mark(objects: &Objects) -> io::Error {
     let mark = objects.get(MARK).unwrap_or_default();
     let remedy = "Until then, `gpun controller lead` lets another controller serve";
     io::Error::other(match String::from_utf8_lossy(&mark).trim().strip_prefix(MOVED_TO) {
-        Some(next) => format!("the depot has moved to {next}: set that as `store` there, and restart it. {remedy}"),
+        Some(next) => {
+            format!("the depot has moved to {next}: set that as `store` there, and run `gpun reload`. {remedy}")
+        }
         None => format!(
             "{} is missing or another cluster's: check `store` in [depot] of gpunion.toml there, and that a shared \
              folder is mounted. {remedy}. To move the depot, name its place as `former_store`. Only if the store is \

@@ -35,18 +35,18 @@ pub(super) async fn check_depot(config: &LiveConfig) -> CampusFinding {
 
 /// Returns `None` for a single controller without a store.
 pub(super) async fn check_store(store: &Store<StateMachine>, config: &LiveConfig) -> Option<CampusFinding> {
-    let (started, state) = (config.started.clone(), store.view().view.clone());
-    let Some(location) = config.started.depot.store_location() else {
+    let (current, state) = (config.current(), store.view().view.clone());
+    let Some(location) = current.depot.store_location().map(str::to_owned) else {
         if state.store_claim().is_some() {
             let advice =
-                "copy `store` and `store_options_file` under [depot] from another controller, and restart this one";
+                "copy `store` and `store_options_file` under [depot] from another controller, and run `gpun reload`";
             return Some(failed(STORE_CHECK, "the depot is in a store that this controller does not know", advice));
         }
         let warning = "no notebook starts while the depot's machine is down, unless you set `store` under [depot]";
         return (store.status().members.len() > 1).then(|| warned(COPY_CHECK, "the depot is on one machine", warning));
     };
-    let (check, key) = if started.depot.store.is_some() { (STORE_CHECK, "store") } else { (COPY_CHECK, "copy") };
-    let probed = async { spawn_blocking(move || probe_store(&started.depot, &state)).await? };
+    let (check, key) = if current.depot.store.is_some() { (STORE_CHECK, "store") } else { (COPY_CHECK, "copy") };
+    let probed = async { spawn_blocking(move || probe_store(&current.depot, &state)).await? };
     Some(match timeout(PROBE_TIMEOUT, probed).await.map_err(io::Error::from).flatten() {
         Ok(true) => passed(check, format!("{location} has the depot, and does what that relies on")),
         Ok(false) => {
