@@ -159,9 +159,8 @@ impl DepotHost {
         self.repeat(|host| if host.step().is_ok() { POLL_INTERVAL } else { RETRY_INTERVAL })?;
         self.repeat(|host| if host.gather_files().is_ok() { POLL_INTERVAL } else { RETRY_INTERVAL })?;
         self.repeat(|host| {
-            host.vouch_for_store().log_err();
-            // This notices a store that hangs, or has left or come back while nobody uses it.
-            host.catalogs().map_or(Ok(()), |catalogs| catalogs.check_mark()).log_err();
+            // The check notices a store that hangs, or has left or come back while nobody uses it.
+            host.catalogs().map_or_else(|| host.vouch_for_store(), |catalogs| catalogs.check_mark()).log_err();
             RETRY_INTERVAL
         })?;
         self.repeat(|host| {

@@ -153,16 +153,9 @@ fn lose_each_controller(kind: StoreKind<'_>) {
     campus.wait_whole(3);
     let [controllers @ .., login] = &campus.0;
     let labs = Labs::join(&controllers[0], 2);
-    println!(
-        "{}",
-        login
-            .try_gpun("doctor --campus")
-            .out
-            .lines()
-            .filter(|line| line.contains("depot"))
-            .collect::<Vec<_>>()
-            .join("\n")
-    );
+    login.wait("the depot is in the store", || login.try_gpun("status").out.find("its files are in"));
+    let report = login.try_gpun("doctor --campus").out;
+    assert_eq!(report.matches("does what that relies on").count(), controllers.len(), "{report}");
     small_image(login);
     labs.0[1].gpun("drain --now");
     let all: Vec<u32> = (0..JOBS).map(|_| submit(login, SMALL_STATE_MIB, "m[1-4]")).collect();
