@@ -4,7 +4,7 @@
 /** @import { Page } from "./parts.js" */
 import { get } from "./api.js";
 import { fill, h } from "./dom.js";
-import { count, duration, NONE, number, size } from "./format.js";
+import { count, NONE, number, size } from "./format.js";
 import { badge, card, failure, note, table, terms } from "./parts.js";
 
 const STRANDED_LINKS_MAX = 50;

@@ -56,6 +56,7 @@ impl DepotHost {
             }
             return Ok(());
         }
+        let may_go_on = self.may_go_on_without_folder(state);
         if state.entry_version() < version::DEPOT_STORE {
             if self.depot().is_none() {
                 self.close(Closed::Upgrading);
@@ -63,7 +64,7 @@ impl DepotHost {
             return Ok(());
         }
         let has_folder = self.cluster.keeps_folder();
-        if !has_folder && !self.may_go_on_without_folder(state) {
+        if !has_folder && !may_go_on {
             return Ok(());
         }
         // Released versions created the copy's folder.
