@@ -108,8 +108,7 @@ struct MachineFacts {
 /// Says how to get a current CRIU. The package's script takes it from the archive of Debian or Ubuntu.
 fn criu_advice(distribution: Distribution) -> String {
     if matches!(distribution, Distribution::Debian | Distribution::Ubuntu) {
-        let packaged = "/usr/lib/gpunion/install-criu";
-        let script = if Path::new(packaged).exists() { packaged } else { "packaging/install-criu of the sources" };
+        let script = "/usr/lib/gpunion/install-criu (packaging/install-criu in the sources)";
         return format!("run {script} and follow it, then {RESTART}");
     }
     let (major, minor) = CRIU_MIN;
