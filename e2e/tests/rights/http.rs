@@ -197,7 +197,12 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     for job in &scene.jobs {
         let is_listed = queue.as_array().unwrap().iter().any(|row| row["id"] == job.id);
         findings.record(caller, "GET campus", Call::ListJobs, Some(job), is_listed);
-        let is_yours = login.ask(&format!("GET jobs/{}", job.id), None).json["is_yours"] == true;
-        findings.record(caller, "is_yours", Call::InspectJob, Some(job), is_yours);
+        let line = format!("GET jobs/{}", job.id);
+        let page = login.ask(&line, None);
+        // The refusal of the whole page gets an entry of its own, unless the one above is recent.
+        if page.status == 403 {
+            findings.record(caller, &line, Call::ShowRecords, Some(job), false);
+        }
+        findings.record(caller, "is_yours", Call::InspectJob, Some(job), page.json["is_yours"] == true);
     }
 }
