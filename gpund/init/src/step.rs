@@ -90,9 +90,13 @@ fn first_child(pid: i32) -> Option<i32> {
 impl StepTasks {
     /// Starts the task with this number. An unusable task file cannot be reported, because the file names the socket.
     /// The process that wrote the file then times out.
-    pub fn start(&mut self, number: u32) {
+    pub fn start(&mut self, number: u32, is_job_terminated: bool) {
         let Ok(bytes) = std::fs::read(format!("{RUN_DIR}/steps/{number}")) else { return };
         let Ok(task) = Task::decode(&bytes) else { return };
+        // No step would end a task that reports to none, such as the SSH server, so it would keep the job until SIGKILL.
+        if is_job_terminated && task.status.is_empty() {
+            return;
+        }
         let Ok(status_socket) = c_string(&task.status) else { return };
         let terminal = if task.terminal.is_empty() {
             None

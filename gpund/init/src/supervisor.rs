@@ -167,7 +167,7 @@ impl Supervisor {
             Order::All(signal) => {
                 signal_whole_job(signal);
             }
-            Order::Start(number) => self.tasks.start(number),
+            Order::Start(number) => self.tasks.start(number, self.has_terminated_all),
             Order::Steps(signal) => self.tasks.signal(None, signal),
             Order::Step(step, signal) => self.tasks.signal(Some(step), signal),
             Order::Open(open) => raw::set_dumpable(open),

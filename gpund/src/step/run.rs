@@ -188,7 +188,7 @@ async fn serve_new(dir: &JobDir, step: u32, grant: StepGrant, files: &StepFiles,
         launch.rlimits.retain(|limit| spec.hooks.propagates(limit.resource));
     }
     if !launch.ssh_key.is_empty() {
-        // A server that started after SIGTERM would keep the job on this node until SIGKILL.
+        // Process 1 starts no server after SIGTERM.
         if attempts::is_ending(dir) {
             return refuse(&mut link, &spec, &io::Error::other("the job is ending")).await;
         }
