@@ -65,5 +65,35 @@ pub fn describe(error: &object_store::Error) -> String {
         }
         cause = next.source();
     }
-    text
+    without_xml(&text).unwrap_or(text)
+}
+
+/// Replaces the document with which an S3 service refuses a request by its code and its message.
+fn without_xml(text: &str) -> Option<String> {
+    let (before, document) = text.split_once("<?xml").or_else(|| text.split_once("<Error>"))?;
+    let element = |name: &str| Some(document.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    let parts: Vec<&str> = [Some(element("Code")?), element("Message")].into_iter().flatten().collect();
+    Some(format!("{before}{}", parts.join(": ").trim_end_matches(": ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_shown_without_its_xml() {
+        let declaration = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
+        let rows = [
+            (
+                declaration,
+                "<Code>AccessDenied</Code><Message>No such key</Message><Region>r</Region>",
+                Some("403: AccessDenied: No such key"),
+            ),
+            ("", "<Code>QuotaExceeded</Code><Message></Message>", Some("403: QuotaExceeded")),
+            (declaration, "<Other>text</Other>", None),
+        ];
+        for (start, elements, shown) in rows {
+            assert_eq!(without_xml(&format!("403: {start}<Error>{elements}</Error>")).as_deref(), shown);
+        }
+    }
 }
