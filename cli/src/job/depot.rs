@@ -10,7 +10,7 @@ use std::{
 };
 
 use gpun_depot::{
-    client::{Depot, patiently},
+    client::{Depot, is_passing, patiently},
     list,
     name::Name,
     outgoing::{self, OutgoingFiles},
@@ -29,7 +29,10 @@ use super::{
     request::CONTROLLER_WAIT,
     sending::{Amount, SendingLine},
 };
-use crate::{cluster, out::complain};
+use crate::{
+    cluster,
+    out::{complain, hint},
+};
 
 /// How often the depot is asked about a download.
 const DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,7 +62,14 @@ pub fn socket() -> PathBuf {
 /// Runs `action` on a new connection to the depot, and repeats it for a while if the depot may still be starting.
 pub fn with_depot<T>(mut action: impl FnMut(&mut Depot) -> io::Result<T>) -> io::Result<T> {
     let timeout = if cluster::dir().exists() { CONTROLLER_WAIT } else { Duration::ZERO };
-    patiently(timeout, || action(&mut Depot::connect(&socket())?))
+    let mut hint_due = Some(Instant::now() + PROGRESS_INTERVAL);
+    patiently(timeout, || {
+        Depot::connect(&socket()).and_then(|mut depot| action(&mut depot)).inspect_err(|error| {
+            if is_passing(error) && hint_due.take_if(|due| *due <= Instant::now()).is_some() {
+                hint(&format!("{error}; retrying"));
+            }
+        })
+    })
 }
 
 /// Prints the progress of a long transfer, if standard error is a terminal.
