@@ -135,6 +135,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     tasks.spawn(listeners.clone().accept_machines(link_listener));
     depot.start().context("cannot start the depot's threads")?;
     tasks.spawn(update_depot(depot.clone(), leadership.config.clone()));
+    tasks.spawn(depot::report_store_access(depot.clone(), leadership.store.clone()));
     tasks.spawn(depot.run());
     tasks.spawn(crate::audit::journal::run(leadership.store.clone(), started));
     if let Some(address) = leadership.config.started.rest.address {

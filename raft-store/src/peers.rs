@@ -62,6 +62,9 @@ pub(crate) struct PeerStatus {
     pub disk_hangs: bool,
     #[prost(bool, tag = "7")]
     pub was_rebuilt: bool,
+    /// See [`Store::set_degraded`].
+    #[prost(bool, tag = "8")]
+    pub is_degraded: bool,
 }
 
 impl PeerStatus {
@@ -93,6 +96,8 @@ pub(crate) struct Peers {
     pub differs: bool,
     /// See [`Store::was_rebuilt`].
     pub was_rebuilt: bool,
+    /// See [`Store::set_degraded`].
+    pub degraded_patience: Option<Duration>,
 }
 
 impl Peers {
@@ -102,9 +107,10 @@ impl Peers {
     }
 }
 
-/// Keeps [`Peers::statuses`] current, and hands over while this member is an impaired leader.
+/// Keeps [`Peers::statuses`] current, and hands over while this member is a leader that is impaired or degraded.
 pub(crate) async fn watch_peers<A: Apply>(inner: Weak<Inner<A>>) {
     let mut next_handover = Instant::now();
+    let mut replaceable_since = None;
     loop {
         sleep(POLL_INTERVAL).await;
         let Some(store) = inner.upgrade().map(|inner| Store { inner }) else { return };
@@ -112,12 +118,18 @@ pub(crate) async fn watch_peers<A: Apply>(inner: Weak<Inner<A>>) {
         let impairment = store.own_status().impairment();
         store.ask_statuses().await;
         let status = store.status();
-        if let Some(impairment) = impairment
-            && status.role.is_leader
+        let successor = store.successor(&status).filter(|_| status.role.is_leader);
+        let has_better = successor.is_some_and(|successor| !store.is_degraded(successor));
+        let patience = store.inner.peers.borrow().degraded_patience.filter(|_| has_better);
+        replaceable_since = patience.map(|_| replaceable_since.unwrap_or_else(Instant::now));
+        let is_overdue = replaceable_since.zip(patience).is_some_and(|(since, patience)| since.elapsed() >= patience);
+        if let Some(successor) = successor
+            && (impairment.is_some() || is_overdue)
             && next_handover <= Instant::now()
-            && let Some(successor) = store.successor(&status)
         {
-            tracing::warn!(why = %impairment, successor, "this member cannot lead; handing over");
+            let why = impairment
+                .map_or_else(|| "it lacks a service that the other reaches".to_owned(), |why| why.to_string());
+            tracing::warn!(why, successor, "this member cannot lead; handing over");
             next_handover = Instant::now() + HANDOVER_INTERVAL;
             let asked = timeout(ANSWER_TIMEOUT, store.transfer_leadership(successor)).await;
             if asked != Ok(Ok(())) {
@@ -131,6 +143,20 @@ impl<A: Apply> Store<A> {
     /// Returns why a member should not lead. `None` also means that it has not said.
     pub fn impairment_of(&self, node_id: u64) -> Option<Impairment> {
         self.status_of(node_id)?.impairment()
+    }
+
+    /// Says that this member lacks a service which a leader needs for a part of its work, or with `None` that it does not.
+    ///
+    /// As the leader, it hands over once another has had that service for `patience`. That time keeps an outage which
+    /// all members notice, one after the other, from changing the leader.
+    pub fn set_degraded(&self, patience: Option<Duration>) {
+        self.inner
+            .peers
+            .send_if_modified(|peers| std::mem::replace(&mut peers.degraded_patience, patience) != patience);
+    }
+
+    fn is_degraded(&self, node_id: u64) -> bool {
+        self.status_of(node_id).is_some_and(|status| status.is_degraded)
     }
 
     /// Returns whether a member still has the database from before a rebuild, in a folder `diverged-N`.
@@ -162,6 +188,7 @@ impl<A: Apply> Store<A> {
                 .lock()
                 .is_some_and(|since| since.elapsed() > SLOW_DISK_TIMEOUT.start),
             was_rebuilt: peers.was_rebuilt,
+            is_degraded: peers.degraded_patience.is_some(),
         }
     }
 
@@ -177,17 +204,18 @@ impl<A: Apply> Store<A> {
         self.inner.peers.send_modify(|peers| peers.statuses = statuses);
     }
 
-    /// Returns a voter that can take over from this leader.
+    /// Returns a voter that can take over from this leader, if possible one that is not degraded.
     fn successor(&self, status: &Status) -> Option<u64> {
         let least_index = status.last_log_index?.saturating_sub(SUCCESSOR_LAG_MAX);
         let current = status.members.iter().filter(|other| other.voter && other.matched_index >= Some(least_index));
-        current.map(|other| other.member.node_id).find(|id| {
+        let able = current.map(|other| other.member.node_id).filter(|id| {
             let Some(answer) = self.last_answer(*id).filter(|answer| answer.age < ANSWER_TIMEOUT) else { return false };
             match self.inner.peers.borrow().statuses.get(id) {
                 Some(reported) => reported.impairment().is_none(),
                 None => answer.version < self.inner.version,
             }
-        })
+        });
+        able.min_by_key(|id| self.is_degraded(*id))
     }
 
     /// Sends a request that consists of its envelope.

@@ -510,6 +510,18 @@ async fn messages_for_others_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_degraded_leader_hands_over_to_the_member_that_is_not() {
+    let cluster = RaftGroup::with_three_members().await;
+    let leader = cluster.put_on_new_leader(0, "first=").await.status().node_id;
+    let sound = if leader == 3 { 2 } else { 3 };
+    for id in [1, 2, 3].into_iter().filter(|id| *id != sound) {
+        cluster.store(id).set_degraded(Some(Duration::from_secs(1)));
+    }
+    wait_until("the sound member leads", || cluster.store(sound).status().role.is_leader).await;
+    cluster.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_or_a_follower_that_differs_is_rebuilt_under_load() {
     let cluster = RaftGroup::with_three_members().await;
     for (id, bug) in [(1, "bug=1"), (3, "bug=3")] {

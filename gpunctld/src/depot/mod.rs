@@ -24,6 +24,12 @@ use crate::{api::Error, audit, holder, log::app::StateMachine, users::UserDirect
 /// A member that is up has answered its leader within this time.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
 
+/// How long a leader may lack the depot's store while another controller reaches it. A check takes up to 20 s, so the
+/// controllers notice the start and the end of an outage that far apart.
+const STORE_PATIENCE: Duration = Duration::from_secs(25);
+
+const STORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
     store: Store<StateMachine>,
@@ -43,6 +49,14 @@ pub fn create(
     let users = UserDirectory::with_people_in(store.clone());
     let link = RaftLink { store, cluster_folder: cluster.to_owned(), own, users };
     DepotHost::new(Arc::new(link), cluster, settings, keep_free)
+}
+
+/// Has this member give up the lead while only others can serve the depot. Runs for ever.
+pub async fn report_store_access(depot: Arc<DepotHost>, store: Store<StateMachine>) {
+    loop {
+        store.set_degraded(depot.lacks_store().then_some(STORE_PATIENCE));
+        tokio::time::sleep(STORE_POLL_INTERVAL).await;
+    }
 }
 
 impl RaftLink {

@@ -70,6 +70,8 @@ pub struct DepotHost {
     opening: Mutex<()>,
     primary_heard: Mutex<Instant>,
     has_threads: AtomicBool,
+    /// The last check has found the store that has the depot.
+    reaches_store: AtomicBool,
 }
 
 /// Why a controller serves nobody.
@@ -97,6 +99,7 @@ impl DepotHost {
             opening: Mutex::default(),
             primary_heard: Mutex::new(Instant::now()),
             has_threads: false.into(),
+            reaches_store: false.into(),
         };
         if host.may_serve_folder() {
             host.serve_folder();
@@ -159,14 +162,36 @@ impl DepotHost {
         self.repeat(|host| if host.step().is_ok() { POLL_INTERVAL } else { RETRY_INTERVAL })?;
         self.repeat(|host| if host.gather_files().is_ok() { POLL_INTERVAL } else { RETRY_INTERVAL })?;
         self.repeat(|host| {
-            // The check notices a store that hangs, or has left or come back while nobody uses it.
-            host.catalogs().map_or_else(|| host.vouch_for_store(), |catalogs| catalogs.check_mark()).log_err();
+            host.check_store();
             RETRY_INTERVAL
         })?;
         self.repeat(|host| {
             host.catalogs().inspect(|catalogs| catalogs.keep_up());
             UPKEEP_INTERVAL
         })
+    }
+
+    /// Notices a store that hangs, or has left or come back while nobody uses it.
+    pub(crate) fn check_store(&self) {
+        let reached = match self.catalogs() {
+            Some(catalogs) => catalogs.check_mark().map(|()| true),
+            None => {
+                self.vouch_for_store().log_err();
+                self.finds_mark()
+            }
+        };
+        self.reaches_store.store(matches!(reached, Ok(true)), Ordering::SeqCst);
+        reached.log_err();
+    }
+
+    fn finds_mark(&self) -> io::Result<bool> {
+        let Some(claim) = self.cluster.state().store_claim() else { return Ok(true) };
+        Ok(read_mark(&self.settings.get().open_store_of(claim.cluster)?)? == Some(claim.cluster))
+    }
+
+    /// Returns true if the depot is in a store that this controller does not reach, so that it could not serve it.
+    pub fn lacks_store(&self) -> bool {
+        self.cluster.state().store_claim().is_some() && !self.reaches_store.load(Ordering::SeqCst)
     }
 
     /// Starts a thread that runs a task, and pauses for as long as that returns, for ever.

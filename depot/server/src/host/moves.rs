@@ -268,14 +268,11 @@ fn voucher(controller: u64) -> String {
 /// Says what to do about a store that lacks the cluster's mark.
 pub(super) fn explain_other_mark(objects: &Objects) -> io::Error {
     let mark = objects.get(MARK).unwrap_or_default();
-    let remedy = "Until then, `gpun controller lead` lets another controller serve";
     io::Error::other(match String::from_utf8_lossy(&mark).trim().strip_prefix(MOVED_TO) {
-        Some(next) => {
-            format!("the depot has moved to {next}: set that as `store` there, and run `gpun reload`. {remedy}")
-        }
+        Some(next) => format!("the depot has moved to {next}: set that as `store` there, and run `gpun reload`"),
         None => format!(
             "{} is missing or another cluster's: check `store` in [depot] of gpunion.toml there, and that a shared \
-             folder is mounted. {remedy}. To move the depot, name its place as `former_store`. Only if the store is \
+             folder is mounted. To move the depot, name its place as `former_store`. Only if the store is \
              lost, create the empty object {} to go on with what it has",
             objects.place_of(MARK),
             objects.place_of(ADOPT)
