@@ -68,7 +68,7 @@ impl DepotError {
     }
 
     /// The kind that callers of the functions with `io::Result` test for.
-    fn io_kind(&self) -> ErrorKind {
+    pub(crate) fn io_kind(&self) -> ErrorKind {
         match self {
             Self::Unavailable(_) => ErrorKind::TimedOut,
             Self::NoRoom(_) => ErrorKind::QuotaExceeded,

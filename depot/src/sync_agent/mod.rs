@@ -173,13 +173,20 @@ impl SyncAgent {
     ) -> Result<PullReport, DepotError> {
         let mut request = DepotPull { job_id, all: scope == PullScope::All, refresh: true };
         let mut files_on_node = None;
+        let mut lacked = None;
         loop {
             let state: DepotPullState = match self.depot.with(|depot| depot.call(Ask::Pull(request))) {
                 Err(DepotError::UnknownRequest) => return self.pull_in_version_20(job_id),
                 answered => answered?,
             };
             request.refresh = false;
-            self.carry_out_all(state.tasks)?;
+            match self.carry_out_all(state.tasks.clone()) {
+                // The depot leaves a file that it has lost out of the next delivery.
+                Err(error) if error.io_kind() == io::ErrorKind::NotFound && lacked.as_ref() != Some(&state.tasks) => {
+                    lacked = Some(state.tasks)
+                }
+                carried => carried?,
+            }
             if !state.waits_for.is_empty() {
                 waits(&state.waits_for);
             }

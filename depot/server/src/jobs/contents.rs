@@ -17,6 +17,7 @@ use prost::Message;
 
 use super::{
     JobContext, JobFiles,
+    lost::LostFiles,
     record::JobRecord,
     status::WithheldSummary,
     target::{EarlierRun, JobLists, TargetRules, Targets, only_in, targets},
@@ -39,6 +40,7 @@ pub struct DeliveryPlan {
     pub depot_files: u64,
     pub depot_bytes: u64,
     pub withheld: WithheldSummary,
+    pub(super) lost: Option<LostFiles>,
 }
 
 /// Says which of the unneeded contents are removed.
@@ -328,11 +330,12 @@ impl JobFiles {
                 depot_files: 0,
                 depot_bytes: 0,
                 withheld,
+                lost: None,
             });
         }
         let mut lists = self.lists();
         let delivered = lists.get(record.delivered_list())?;
-        let targets = lists.targets(record)?;
+        let (targets, lost) = self.deliverable(&mut lists)?;
         let target = if record.wants_all { &targets.complete } else { &targets.automatic };
         let in_depot = not_at_home(&delivered, &targets.complete);
         Ok(DeliveryPlan {
@@ -342,6 +345,7 @@ impl JobFiles {
             depot_files: in_depot.len() as u64,
             depot_bytes: total_size(&in_depot),
             withheld: WithheldSummary::of(&targets, record),
+            lost,
         })
     }
 

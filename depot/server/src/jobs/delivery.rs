@@ -120,6 +120,8 @@ impl JobFiles {
         let mut tasks = Vec::new();
         if claimant.is_pull {
             self.note_folder_of_pull(context, claimant)?;
+            // A pull does not report its failures.
+            self.drop_delivery_of_lost()?;
         } else {
             tasks.extend(self.copy_task(context, claimant));
         }
@@ -272,7 +274,7 @@ impl JobFiles {
                 format!("they total {}, but at most {} come back automatically", size(plan.new_bytes), size(limit));
             self.record.needs_pull = Some(why);
         } else {
-            let targets = self.lists().targets(&self.record)?;
+            let (targets, _) = self.deliverable(&mut self.lists())?;
             let target = if self.record.wants_all { &targets.complete } else { &targets.automatic };
             let restorable = if restores { self.store_restorable(target)? } else { Vec::new() };
             // `pull --all` also brings files of earlier attempts, which no round would bring again.
@@ -364,14 +366,15 @@ impl JobFiles {
 
     /// Returns the news about an ended job for which nothing can be done now, or `None` if there is nothing new.
     fn verdict(&mut self, context: JobContext<'_>, job: &Job) -> Result<Option<DepotEvent>, DepotError> {
-        let is_at_home = self.plan()?.is_at_home;
+        let plan = self.plan()?;
+        let lost_result = plan.lost.as_ref().filter(|lost| lost.has_result && plan.is_at_home);
         if job.state == JobState::Completed
-            && let Some(why) = self.why_results_are_lost(context)
+            && let Some(why) = self.why_results_are_lost(context).or(lost_result.map(|lost| lost.line.clone()))
         {
             return Ok(Some(DepotEvent::Failed(job.id, why)));
         }
         let why = if let Some(why) = &self.record.needs_pull
-            && !is_at_home
+            && !plan.is_at_home
         {
             why.clone()
         } else if let Some(node) = self.awaited_node(context) {
@@ -500,6 +503,9 @@ impl JobFiles {
                 self.piece_done(&piece, &done)?;
             }
             What::Files(_) | What::Delivery(_) if !done.problem.is_empty() => {
+                if self.drop_delivery_of_lost()? {
+                    return Ok(None);
+                }
                 SyncAgentProblem::record(&mut self.activity.files_problem, &done.problem);
                 if let Some(problem) =
                     self.activity.files_problem.take_if(|problem| problem.has_lasted(context.patience()))

@@ -2,9 +2,10 @@
 //! image or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
 //!
 //! The messages about lost results are here too. A node removes its files once the depot has confirmed them, and a
-//! depot that has lost that fact cannot tell whether the node still has them.
+//! depot that has lost that fact cannot tell whether the node still has them. A result whose contents are lost is left
+//! out of deliveries as if it were still on its node, so the others come home and nothing is deleted there.
 
-use std::io::ErrorKind;
+use std::{collections::HashSet, io::ErrorKind, sync::Arc};
 
 use gpun_core::{
     Digest,
@@ -12,9 +13,21 @@ use gpun_core::{
     job::Job,
 };
 use gpun_depot::{client::name, error::DepotError, list};
-use gpun_proto::pb::{DepotCopy, DepotDone};
+use gpun_proto::pb::{DepotCopy, DepotDone, FileEntry, FileList};
 
-use super::{JobContext, JobFiles};
+use super::{
+    JobContext, JobFiles,
+    contents::{ListReader, target_rules},
+    status::first_and_more,
+    target::{TargetRules, Targets, targets},
+};
+
+/// The files that cannot come home because the depot has lost their contents.
+pub(super) struct LostFiles {
+    pub line: String,
+    /// One of them would have come home by itself.
+    pub has_result: bool,
+}
 
 fn copy_of(list: Digest) -> DepotCopy {
     DepotCopy { expected: list.0.to_vec(), ..DepotCopy::default() }
@@ -38,6 +51,60 @@ impl JobFiles {
              they are gone: run the job again, or `gpun workspace discard {}` to stop waiting",
             self.label()
         )
+    }
+
+    /// Returns the entries of a target that are neither at home nor in the depot.
+    fn lost_entries<'a>(&self, delivered: &FileList, target: &'a FileList) -> Vec<&'a FileEntry> {
+        // Contents may still come from a released copy.
+        if self.store.recall.lock().is_some() {
+            return Vec::new();
+        }
+        let is_lost = |content| {
+            self.store.files.metadata(&self.locate(content)).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        let mut entries = list::with_new_contents(delivered, target);
+        entries.retain(|entry| list::stored_parts(entry).any(|(content, _)| is_lost(content)));
+        entries
+    }
+
+    /// Drops a delivery that can never succeed, and returns true if it was one. A merge fetches all contents
+    /// before it changes anything.
+    pub(super) fn drop_delivery_of_lost(&mut self) -> Result<bool, DepotError> {
+        let Some(delivery) = self.record.delivery.as_ref().filter(|delivery| !delivery.is_merged) else {
+            return Ok(false);
+        };
+        let mut lists = self.lists();
+        let (delivered, target) = (lists.get(self.record.delivered_list())?, lists.get(&delivery.target)?);
+        let restorable = lists.get(&delivery.restorable)?;
+        if self.lost_entries(&delivered, &target).is_empty()
+            && self.lost_entries(&FileList::default(), &restorable).is_empty()
+        {
+            return Ok(false);
+        }
+        self.record.delivery = None;
+        self.record.has_lost_contents = true;
+        self.plan = None;
+        self.save()?;
+        Ok(true)
+    }
+
+    /// Returns the targets of the job's deliveries, and the files that they leave out because those are lost.
+    pub(super) fn deliverable(&self, lists: &mut ListReader<'_>) -> Result<(Targets, Option<LostFiles>), DepotError> {
+        let whole = lists.targets(&self.record)?;
+        let delivered = lists.get(self.record.delivered_list())?;
+        let lost =
+            if self.record.has_lost_contents { self.lost_entries(&delivered, &whole.complete) } else { Vec::new() };
+        let Some(first) = lost.first() else { return Ok((whole, None)) };
+        let line = format!("the depot has lost {}", first_and_more(&first.path, lost.len() as u64));
+        let has_result = !self.lost_entries(&delivered, &whole.automatic).is_empty();
+
+        let contents: HashSet<&[u8]> = lost.iter().map(|entry| entry.content.as_slice()).collect();
+        let mut rest = lists.job_lists(&self.record)?;
+        for list in rest.offered_mut() {
+            Arc::make_mut(list).entries.retain(|entry| !contents.contains(entry.content.as_slice()));
+        }
+        let rules = TargetRules { has_unsent: true, ..target_rules(&self.record) };
+        Ok((Targets { postponed: Vec::new(), ..targets(&rest, rules) }, Some(LostFiles { line, has_result })))
     }
 
     /// Asks the sync agent for the folder to which the missing file `wanted` belongs. Returns false if it belongs to

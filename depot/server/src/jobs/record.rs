@@ -119,6 +119,9 @@ pub struct JobRecord {
     pub lost: Vec<u8>,
     #[prost(message, repeated, tag = "74")]
     pub before_restarts: Vec<FilesBeforeRestart>,
+    /// A delivery has failed for contents that the depot has lost, so later ones look for each.
+    #[prost(bool, tag = "75")]
+    pub has_lost_contents: bool,
 }
 
 /// The job's own files when it started again after a move.

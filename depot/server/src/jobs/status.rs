@@ -177,6 +177,7 @@ impl JobFiles {
         }
         let withheld = if context.has_ended() { &plan.withheld.lines } else { &plan.withheld.lines_before_end };
         lines.extend(withheld.iter().cloned());
+        lines.extend(plan.lost.iter().map(|lost| format!("{}, so nothing is deleted here", lost.line)));
         for attempt in &record.attempts {
             lines.extend(self.attempt_lines(context, attempt));
         }
@@ -375,7 +376,7 @@ impl JobFiles {
             return Ok(Vec::new());
         }
         let mut lists = self.lists();
-        let complete = lists.targets(&self.record)?.complete;
+        let complete = self.deliverable(&mut lists)?.0.complete;
         Ok(not_at_home(&*lists.get(self.record.delivered_list())?, &complete).into_iter().cloned().collect())
     }
 }

@@ -49,6 +49,14 @@ pub struct JobLists {
 }
 
 impl JobLists {
+    /// Returns the lists whose files can come home.
+    pub fn offered_mut(&mut self) -> impl Iterator<Item = &mut Arc<FileList>> {
+        [&mut self.results, &mut self.workspace, &mut self.home, &mut self.previous_round]
+            .into_iter()
+            .chain(self.earlier.iter_mut().map(|(_, list)| list))
+            .chain(self.before_restarts.iter_mut().map(|(_, list)| list))
+    }
+
     pub fn without_earlier_versions(self) -> Self {
         Self { earlier: Vec::new(), previous_round: Arc::default(), before_restarts: Vec::new(), ..self }
     }

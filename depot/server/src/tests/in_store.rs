@@ -2,22 +2,26 @@
 
 use std::{
     fs, io,
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
-use gpun_core::{Digest, command::EndKind, spec::JobSpec};
+use gpun_core::{Digest, command::EndKind, job::JobState, spec::JobSpec};
 use gpun_depot::{
-    client::{Depot as Client, Source},
+    client::{Depot as Client, Source, patiently},
     direct::{PART_BYTES, StoreClient, http::HttpClient},
     error::DepotError,
+    sync_agent::PullScope,
 };
 use gpun_proto::{
     background::TrafficClass,
     pb::{
-        DepotGrant, DepotLink, DepotLinks, DepotObject, DepotOccasion, DepotStored, depot_ask::Ask, depot_object::Act,
+        DepotGrant, DepotJobStatuses, DepotLink, DepotLinks, DepotObject, DepotOccasion, DepotStored, depot_ask::Ask,
+        depot_object::Act,
     },
     vault::CHUNKS,
 };
@@ -153,11 +157,76 @@ fn a_store_that_is_empty_or_another_clusters_is_used_only_on_an_operators_order(
     assert!(host.step().unwrap_err().to_string().contains("it holds a depot already"));
     assert!(host.depot().unwrap().check_open().is_ok() && other.state().store_claim().is_none());
 
+    let follower = world.host();
+    follower.check_store();
+    assert!(!follower.lacks_store() && !host.lacks_store());
     objects.delete([MARK.to_owned()]).unwrap();
+    follower.check_store();
+    assert!(follower.lacks_store());
     assert!(world.host().step().unwrap_err().to_string().contains("gpunion-store/adopt to go on"));
     objects.put(ADOPT, Default::default()).unwrap();
     assert!(sent > 0 && world.depot_bytes() == sent);
     objects.get(ADOPT).unwrap_err();
+}
+
+/// Ends a job whose results are then only in a store, lets that store lose objects, and returns what the user is told.
+fn lines_after_loss(world: &World, is_pulled: bool, lose: impl FnOnce(&Path)) -> String {
+    world.use_shared_folder();
+    write(&world.workspace(), "input", "of the job");
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    fs::remove_file(attempt.files.workspace.join("input")).unwrap();
+    for (seed, name, size) in [(1, "first", 2 << 20), (2, "second", 2 << 20), (3, "whole", 3 << 20)] {
+        write(&attempt.files.workspace, name, noise(seed, size));
+    }
+    world.end(&attempt, EndKind::Exited);
+    world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
+    lose(&world.path("share/gpunion-store"));
+
+    let statuses: DepotJobStatuses = world.with_depot(|| {
+        // The connection on which the depot notices a loss breaks.
+        let deliver = || {
+            if is_pulled {
+                world.sync_agent()?.pull(job.0, PullScope::Results, &mut |_| {})?;
+            }
+            Ok(world.run_sync_agent()?)
+        };
+        patiently(Duration::from_secs(60), deliver).unwrap();
+        Client::connect(&world.socket()).unwrap().call(Ask::Jobs(job.to_string())).unwrap()
+    });
+    assert!(world.workspace().join("input").exists());
+    statuses.jobs[0].lines.join("\n")
+}
+
+#[test]
+fn results_that_an_adopted_empty_store_lacks_are_named_as_lost() {
+    let (_temp, world) = World::create();
+    let lines = lines_after_loss(&world, false, |store| {
+        fs::remove_dir_all(store).unwrap();
+        write(store, ADOPT, "");
+    });
+    assert!(lines.contains("the depot has lost the job's last files"), "{lines}");
+}
+
+#[test]
+fn results_whose_objects_are_missing_are_named_and_the_others_come_home() {
+    check_missing_objects(false);
+    check_missing_objects(true);
+}
+
+fn check_missing_objects(is_pulled: bool) {
+    let (_temp, world) = World::create();
+    let lines = lines_after_loss(&world, is_pulled, |store| {
+        for pack in fs::read_dir(store.join("users/0/packs")).unwrap().map(Result::unwrap) {
+            if pack.metadata().unwrap().len() == 2 << 20 {
+                fs::remove_file(pack.path()).unwrap();
+            }
+        }
+    });
+    assert_eq!(lines, "the depot has lost \"first\" and 1 more file, so nothing is deleted here");
+    assert!(world.output().contains(&lines), "{}", world.output());
+    assert!(fs::read(world.workspace().join("whole")).unwrap() == noise(3, 3 << 20));
+    assert!(world.state().jobs().all(|job| job.state == JobState::Failed));
 }
 
 #[test]

@@ -419,7 +419,7 @@ impl World {
         self.apply(Command::Act { who: ROOT, act });
     }
 
-    fn sync_agent(&self) -> Result<SyncAgent, DepotError> {
+    pub fn sync_agent(&self) -> Result<SyncAgent, DepotError> {
         Ok(SyncAgent::connect(&self.socket(), Some(&self.path("home")))?.with_store_access())
     }
 
