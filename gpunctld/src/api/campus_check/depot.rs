@@ -1,6 +1,6 @@
 //! Tests whether this controller reaches the depot, and its store.
 
-use std::{io, time::Duration};
+use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf, time::Duration};
 
 use gpun_depot_server::probe_store;
 use gpun_proto::{
@@ -46,8 +46,14 @@ pub(super) async fn check_store(store: &Store<StateMachine>, config: &LiveConfig
         return (store.status().members.len() > 1).then(|| warned(COPY_CHECK, "the depot is on one machine", warning));
     };
     let (check, key) = if current.depot.store.is_some() { (STORE_CHECK, "store") } else { (COPY_CHECK, "copy") };
+    let is_public = |file: &PathBuf| fs::metadata(file).is_ok_and(|file| file.mode() & 0o004 != 0);
+    let public_keys = current.depot.store_options_file.clone().filter(is_public);
     let probed = async { spawn_blocking(move || probe_store(&current.depot, &state)).await? };
     Some(match timeout(PROBE_TIMEOUT, probed).await.map_err(io::Error::from).flatten() {
+        Ok(_) if let Some(file) = public_keys => {
+            let advice = format!("run `chmod 600 {}`, and replace the key", file.display());
+            warned(check, format!("all users may read the key of {location}"), &advice)
+        }
         Ok(true) => passed(check, format!("{location} has the depot, and does what that relies on")),
         Ok(false) => {
             let finding = format!("{location} works, but the depot is not in it yet");
@@ -55,7 +61,8 @@ pub(super) async fn check_store(store: &Store<StateMachine>, config: &LiveConfig
         }
         Err(error) => {
             let advice = format!(
-                "check `{key}` and `{key}_options_file` under [depot] on this controller, and the store itself"
+                "check that the store runs and has room, and `{key}` and `{key}_options_file` under [depot] on this \
+                 controller"
             );
             failed(check, format!("cannot use {location}: {error}"), &advice)
         }
