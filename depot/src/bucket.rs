@@ -65,6 +65,9 @@ pub fn describe(error: &object_store::Error) -> String {
         }
         cause = next.source();
     }
+    if text.contains("URL scheme is not allowed") {
+        return format!("{text}; an endpoint without HTTPS needs `allow_http = true`");
+    }
     without_xml(&text).unwrap_or(text)
 }
 
