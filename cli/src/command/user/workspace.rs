@@ -202,7 +202,7 @@ fn check_job_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fetches the files of the jobs that `name` names. The exit status is 1 if some are still on a node.
+/// Fetches the files of the jobs that `name` names. The exit status is 1 if some are lost, or still on a node.
 fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
     check_job_name(name)?;
     let job_ids = match (fetch_statuses(name), name.parse()) {

@@ -382,7 +382,7 @@ impl JobFiles {
         let mut lists = self.lists();
         let needed = lists.needed_contents(&self.record, has_ended)?;
         let mut kept: HashSet<Digest> = needed.into_iter().map(|(content, _)| content).collect();
-        let delivered = lists.get(&self.record.delivered)?;
+        let delivered = if_usable(lists.get(&self.record.delivered))?.unwrap_or_default();
         let has_training = !lists.saved_training(&self.record)?.entries.is_empty();
         if has_ended {
             // A file that the job has only moved has its contents among the user's files.

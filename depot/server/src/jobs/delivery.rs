@@ -120,13 +120,22 @@ impl JobFiles {
         let mut tasks = Vec::new();
         if claimant.is_pull {
             self.note_folder_of_pull(context, claimant)?;
-            // A pull does not report its failures.
+            // A pull does not report its failures, and an operator may have put back what was lost.
+            self.plan.take_if(|plan| plan.lost.is_some());
             self.drop_delivery_of_lost()?;
         } else {
             tasks.extend(self.copy_task(context, claimant));
         }
         tasks.extend(self.output_tasks(context, claimant)?);
-        tasks.extend(self.delivery_task(context, claimant)?);
+        let kept = context.job.filter(|job| !claimant.is_pull && matches!(job.undelivered, Some(Undelivered::Kept(_))));
+        match kept.and_then(|job| Some((job, self.why_lists_are_lost()?))) {
+            None => tasks.extend(self.delivery_task(context, claimant)?),
+            Some((job, why)) if tasks.is_empty() => {
+                return Ok(self.news_of_kept(job, why).map_or(Work::Nothing, Work::Tell));
+            }
+            // The output does not depend on those lists.
+            Some(_) => {}
+        }
         if tasks.is_empty()
             && let Some(job) = context.job
             && context.has_ended()
@@ -367,9 +376,10 @@ impl JobFiles {
     /// Returns the news about an ended job for which nothing can be done now, or `None` if there is nothing new.
     fn verdict(&mut self, context: JobContext<'_>, job: &Job) -> Result<Option<DepotEvent>, DepotError> {
         let plan = self.plan()?;
-        let lost_result = plan.lost.as_ref().filter(|lost| lost.has_result && plan.is_at_home);
+        let lost = plan.lost.as_ref().filter(|lost| lost.results > 0 && plan.is_at_home);
+        let lost = lost.map(|lost| format!("the depot has lost {} of its results", file_count(lost.results)));
         if job.state == JobState::Completed
-            && let Some(why) = self.why_results_are_lost(context).or(lost_result.map(|lost| lost.line.clone()))
+            && let Some(why) = self.why_results_are_lost(context).or(lost)
         {
             return Ok(Some(DepotEvent::Failed(job.id, why)));
         }
@@ -391,11 +401,15 @@ impl JobFiles {
         } else {
             return Ok(Some(DepotEvent::Delivered(job.id)));
         };
+        Ok(self.news_of_kept(job, why))
+    }
+
+    fn news_of_kept(&mut self, job: &Job, why: String) -> Option<DepotEvent> {
         // This is reached at each of the sync agent's checks, and each piece of news costs an entry in the log.
         let is_known =
             matches!(&job.undelivered, Some(Undelivered::Kept(_))) && self.activity.told_kept.as_ref() == Some(&why);
         self.activity.told_kept = Some(why.clone());
-        Ok((!is_known).then_some(DepotEvent::Kept(job.id, why)))
+        (!is_known).then_some(DepotEvent::Kept(job.id, why))
     }
 
     /// Returns the reason if the last attempt's node had results that it will never send.
@@ -624,7 +638,9 @@ impl JobFiles {
 
     /// Returns the status with which a pull ends.
     pub fn pull_status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
-        let mut status = DepotJobStatus { is_incomplete: false, ..self.status(context)? };
+        let wants_all = self.record.wants_all;
+        let is_incomplete = self.plan()?.lost.as_ref().is_some_and(|lost| wants_all || lost.results > 0);
+        let mut status = DepotJobStatus { is_incomplete, ..self.status(context)? };
         status.lines.extend(self.record.other_folder.iter().flat_map(|other| other.lines.clone()));
         let Some(node) = self.node_with_files(context) else { return Ok(status) };
         if context.job.is_some_and(Job::holds_resources) {
@@ -632,7 +648,7 @@ impl JobFiles {
             if is_silent {
                 status.lines.push(format!("{node} is not responding, so the job's current files could not be fetched"));
             }
-            status.is_incomplete = is_silent || self.record.attempt_with_unsent_results().is_some();
+            status.is_incomplete |= is_silent || self.record.attempt_with_unsent_results().is_some();
         } else {
             status.is_incomplete = true;
         }

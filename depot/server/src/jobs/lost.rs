@@ -12,21 +12,21 @@ use gpun_core::{
     depot::{DataFolder, DepotEvent},
     job::Job,
 };
-use gpun_depot::{client::name, error::DepotError, list};
+use gpun_depot::{client::name, error::DepotError, file_count, list};
 use gpun_proto::pb::{DepotCopy, DepotDone, FileEntry, FileList};
 
 use super::{
     JobContext, JobFiles,
     contents::{ListReader, target_rules},
-    status::first_and_more,
+    status::{LINES_MAX, quoted},
     target::{TargetRules, Targets, targets},
 };
 
 /// The files that cannot come home because the depot has lost their contents.
 pub(super) struct LostFiles {
-    pub line: String,
-    /// One of them would have come home by itself.
-    pub has_result: bool,
+    pub lines: Vec<String>,
+    /// How many of them would have come home by themselves.
+    pub results: u64,
 }
 
 fn copy_of(list: Digest) -> DepotCopy {
@@ -51,6 +51,12 @@ impl JobFiles {
              they are gone: run the job again, or `gpun workspace discard {}` to stop waiting",
             self.label()
         )
+    }
+
+    /// Returns the reason if none of the job's files can come home, because a list of them is lost.
+    pub(super) fn why_lists_are_lost(&mut self) -> Option<String> {
+        let Err(DepotError::Missing(why)) = self.plan() else { return None };
+        Some(why)
     }
 
     /// Returns the entries of a target that are neither at home nor in the depot.
@@ -94,9 +100,13 @@ impl JobFiles {
         let delivered = lists.get(self.record.delivered_list())?;
         let lost =
             if self.record.has_lost_contents { self.lost_entries(&delivered, &whole.complete) } else { Vec::new() };
-        let Some(first) = lost.first() else { return Ok((whole, None)) };
-        let line = format!("the depot has lost {}", first_and_more(&first.path, lost.len() as u64));
-        let has_result = !self.lost_entries(&delivered, &whole.automatic).is_empty();
+        if lost.is_empty() {
+            return Ok((whole, None));
+        }
+        let named = lost.iter().take(LINES_MAX).map(|entry| format!("the depot has lost {}", quoted(&entry.path)));
+        let total = format!("with {} lost, nothing is deleted here", file_count(lost.len() as u64));
+        let lines = named.chain([total]).collect();
+        let results = self.lost_entries(&delivered, &whole.automatic).len() as u64;
 
         let contents: HashSet<&[u8]> = lost.iter().map(|entry| entry.content.as_slice()).collect();
         let mut rest = lists.job_lists(&self.record)?;
@@ -104,7 +114,7 @@ impl JobFiles {
             Arc::make_mut(list).entries.retain(|entry| !contents.contains(entry.content.as_slice()));
         }
         let rules = TargetRules { has_unsent: true, ..target_rules(&self.record) };
-        Ok((Targets { postponed: Vec::new(), ..targets(&rest, rules) }, Some(LostFiles { line, has_result })))
+        Ok((Targets { postponed: Vec::new(), ..targets(&rest, rules) }, Some(LostFiles { lines, results })))
     }
 
     /// Asks the sync agent for the folder to which the missing file `wanted` belongs. Returns false if it belongs to

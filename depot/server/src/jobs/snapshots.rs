@@ -259,6 +259,8 @@ impl JobFiles {
         self.store.files.flush(&found.present)?;
         self.flush_output()?;
         lists.store_derived()?;
+        // The same lists may have brought contents again that were lost.
+        self.plan.take_if(|plan| plan.lost.is_some());
 
         if unsent_amount(&record, ticket.attempt) != unsent_amount(&self.record, ticket.attempt) {
             self.activity.last_progress = Some(Instant::now());

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The most lines of one kind. If more files wait, each line is about a folder.
-const LINES_MAX: usize = 20;
+pub(super) const LINES_MAX: usize = 20;
 
 /// Most bytes of a path that a line shows.
 const PATH_SHOWN_MAX_BYTES: usize = 300;
@@ -48,7 +48,7 @@ struct FileGroup {
     bytes: u64,
 }
 
-fn quoted(path: &[u8]) -> String {
+pub(super) fn quoted(path: &[u8]) -> String {
     format!("{:?}", list::as_path(&path[..path.len().min(PATH_SHOWN_MAX_BYTES)]))
 }
 
@@ -177,7 +177,7 @@ impl JobFiles {
         }
         let withheld = if context.has_ended() { &plan.withheld.lines } else { &plan.withheld.lines_before_end };
         lines.extend(withheld.iter().cloned());
-        lines.extend(plan.lost.iter().map(|lost| format!("{}, so nothing is deleted here", lost.line)));
+        lines.extend(plan.lost.iter().flat_map(|lost| lost.lines.clone()));
         for attempt in &record.attempts {
             lines.extend(self.attempt_lines(context, attempt));
         }
@@ -343,6 +343,16 @@ impl JobFiles {
 
     /// Returns what `gpun workspace list` and `pull` show of the job.
     pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+        if let Some(why) = self.why_lists_are_lost() {
+            let label = self.label().to_owned();
+            return Ok(DepotJobStatus {
+                job_id: self.key.id.0,
+                lines: vec![format!("{why}: run the job again, or `gpun workspace discard {label}` to stop waiting")],
+                label,
+                folder: self.record.workspace().to_owned(),
+                ..DepotJobStatus::default()
+            });
+        }
         let plan = self.plan()?;
         let mut lines = self.round_lines(context);
         if let Some(problem) = self.delivery_problem().filter(|_| self.record.needs_pull.is_none()) {
@@ -371,8 +381,8 @@ impl JobFiles {
     }
 
     /// Returns the files in the depot that are not at home, under the paths that they get there.
-    pub fn waiting_files(&self) -> Result<Vec<FileEntry>, DepotError> {
-        if !self.record.holds_files {
+    pub fn waiting_files(&mut self) -> Result<Vec<FileEntry>, DepotError> {
+        if !self.record.holds_files || self.why_lists_are_lost().is_some() {
             return Ok(Vec::new());
         }
         let mut lists = self.lists();
