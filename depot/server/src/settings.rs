@@ -202,7 +202,16 @@ impl Settings {
 
     pub(crate) fn open_store(&self) -> io::Result<Objects> {
         let location = self.store_location().ok_or_else(|| io::Error::other("`store` in [depot] is not set"))?;
-        Objects::open(location, self.store_options_file.as_deref().or(self.copy_options_file.as_deref()))
+        Objects::open(location, self.options_file())
+    }
+
+    fn options_file(&self) -> Option<&Path> {
+        self.store_options_file.as_deref().or(self.copy_options_file.as_deref())
+    }
+
+    /// Returns true if the store would now be opened with another endpoint or key.
+    pub(crate) fn has_new_options(&self, open: &Objects) -> bool {
+        self.store_location() == Some(&open.location) && self.options_file().is_some_and(|file| open.differs_from(file))
     }
 
     /// Opens the former store while that has this mark, and else the store.

@@ -164,7 +164,9 @@ impl Catalog {
         // An import has no claim.
         let term = if store.cluster.is_some() { store.claim.term } else { 0 };
         let name = ManifestName::new(term, committed.last_number, store.claim.epoch, hash);
-        store.put(&manifest::key_of(&self.packs, name), bytes.into())?;
+        // An emptied bucket must get no manifest, because that names packs which it lacks and could be adopted.
+        store.check_mark()?;
+        store.objects.put(&manifest::key_of(&self.packs, name), bytes.into())?;
         store.log(&DepotEvent::Commit(self.owner, name))?;
         Ok(name)
     }

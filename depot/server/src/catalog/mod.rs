@@ -76,6 +76,7 @@ struct Store {
     /// `None` during an import, whose manifests the first leader adopts.
     cluster: Option<Arc<dyn ClusterLink>>,
     is_closed: AtomicBool,
+    has_lacked_mark: AtomicBool,
     blocks: BlockCache,
 }
 
@@ -102,6 +103,7 @@ impl Store {
         if read_mark(&self.objects)? == Some(self.claim.cluster) {
             return Ok(());
         }
+        self.has_lacked_mark.store(true, Ordering::SeqCst);
         Err(self.objects.fail(format!("{} is missing or has changed", self.objects.place_of(MARK))))
     }
 
@@ -162,7 +164,14 @@ impl Catalogs {
         if let Some(cluster) = &cluster {
             logged.extend(cluster.state().depot_catalogs().map(|(owner, name)| (owner, Some(name))));
         }
-        let store = Arc::new(Store { objects, claim, cluster, is_closed: false.into(), blocks: BlockCache::default() });
+        let store = Arc::new(Store {
+            objects,
+            claim,
+            cluster,
+            is_closed: false.into(),
+            has_lacked_mark: false.into(),
+            blocks: BlockCache::default(),
+        });
         let catalogs = Mutex::new(BTreeMap::new());
         in_parallel(logged.into_iter(), |(owner, name)| {
             let catalog =
@@ -189,6 +198,11 @@ impl Catalogs {
 
     pub(crate) fn check_mark(&self) -> io::Result<()> {
         self.store.check_mark()
+    }
+
+    /// Returns true once any check has found that the store is not the one that was opened.
+    pub(crate) fn has_lacked_mark(&self) -> bool {
+        self.store.has_lacked_mark.load(Ordering::SeqCst)
     }
 
     /// Returns true if a leader has written one of the manifests, and not an import.

@@ -84,6 +84,8 @@ pub(crate) struct Objects {
     /// The beginning of all keys.
     top: &'static str,
     store: Arc<dyn ObjectStore>,
+    /// A bucket's endpoint and keys.
+    options: Option<BTreeMap<String, String>>,
     /// `None` for a folder, which only the controllers reach.
     signer: Option<Arc<dyn Signer>>,
     runtime: &'static Runtime,
@@ -97,11 +99,12 @@ impl Objects {
     /// Checks the address and the options. A service is not contacted yet.
     pub(crate) fn open(location: &str, options_file: Option<&Path>) -> io::Result<Self> {
         if let Some(file) = options_file.filter(|_| location.starts_with(S3_SCHEME)) {
-            let mut options = read_options(file)?;
+            let given = read_options(file)?;
+            let mut options = given.clone();
             // Garage fails a request that deletes several objects if one of them is missing.
             options.insert("aws_disable_bulk_delete".to_owned(), "true".to_owned());
             let bucket = Arc::new(bucket::open_signing(location, &options, &file.to_string_lossy())?);
-            return Self::new(location, bucket.clone(), Some(bucket));
+            return Ok(Self { options: Some(given), ..Self::new(location, bucket.clone(), Some(bucket))? });
         }
         // The folder itself is not created, because it may belong to a share that is not mounted.
         match DirBuilder::new().mode(0o700).create(Path::new(location).join(TOP)) {
@@ -126,11 +129,17 @@ impl Objects {
             location: location.to_owned(),
             top: TOP,
             store,
+            options: None,
             signer,
             runtime: runtime()?,
             failures: Arc::default(),
             logs_failures: Arc::default(),
         })
+    }
+
+    /// Returns true if the file has other options than those with which this bucket was opened.
+    pub(crate) fn differs_from(&self, options_file: &Path) -> bool {
+        self.options.as_ref().is_some_and(|options| read_options(options_file).is_ok_and(|now| now != *options))
     }
 
     /// Returns the other objects of the same bucket or folder.

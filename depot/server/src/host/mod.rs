@@ -174,7 +174,7 @@ impl DepotHost {
     /// Notices a store that hangs, or has left or come back while nobody uses it.
     pub(crate) fn check_store(&self) {
         let reached = match self.catalogs() {
-            Some(catalogs) => catalogs.check_mark().map(|()| true),
+            Some(catalogs) => self.check_served_store(&catalogs),
             None => {
                 self.vouch_for_store().log_err();
                 self.finds_mark()
@@ -182,6 +182,17 @@ impl DepotHost {
         };
         self.reaches_store.store(matches!(reached, Ok(true)), Ordering::SeqCst);
         reached.log_err();
+    }
+
+    /// Has the store opened again if it has new keys that work, or has lost its mark and may be given an order to adopt.
+    fn check_served_store(&self, catalogs: &Catalogs) -> io::Result<bool> {
+        let has_new_keys =
+            self.settings.get().has_new_options(catalogs.objects()) && matches!(self.finds_mark(), Ok(true));
+        let checked = if has_new_keys { Ok(()) } else { catalogs.check_mark() };
+        if has_new_keys || catalogs.has_lacked_mark() {
+            self.close(Closed::NoLeader);
+        }
+        checked.map(|()| true)
     }
 
     fn finds_mark(&self) -> io::Result<bool> {

@@ -10,7 +10,13 @@ use std::{
     time::Duration,
 };
 
-use gpun_core::{Digest, command::EndKind, job::JobState, spec::JobSpec};
+use gpun_core::{
+    Digest,
+    command::EndKind,
+    depot::{DepotEvent, Undelivered},
+    job::JobState,
+    spec::JobSpec,
+};
 use gpun_depot::{
     client::{Depot as Client, Source, patiently},
     direct::{PART_BYTES, StoreClient, http::HttpClient},
@@ -223,10 +229,68 @@ fn check_missing_objects(is_pulled: bool) {
             }
         }
     });
-    assert_eq!(lines, "the depot has lost \"first\" and 1 more file, so nothing is deleted here");
-    assert!(world.output().contains(&lines), "{}", world.output());
+    let expected =
+        ["the depot has lost \"first\"", "the depot has lost \"second\"", "with 2 files lost, nothing is deleted here"];
+    assert_eq!(lines, expected.join("\n"));
+    assert!(expected.iter().all(|line| world.output().contains(line)), "{}", world.output());
     assert!(fs::read(world.workspace().join("whole")).unwrap() == noise(3, 3 << 20));
     assert!(world.state().jobs().all(|job| job.state == JobState::Failed));
+}
+
+#[test]
+fn a_job_whose_lists_are_lost_says_so_and_can_be_discarded() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "result", "of the job");
+    world.end(&attempt, EndKind::Exited);
+    world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
+    world.tell(&DepotEvent::Kept(job, "they are too large".to_owned())).unwrap();
+    let folder = fs::read_dir(world.path("depot/users/0/jobs")).unwrap().next().unwrap().unwrap().path();
+    fs::remove_dir_all(folder.join("files")).unwrap();
+
+    world.with_depot(|| {
+        world.run_sync_agent().unwrap();
+        let undelivered = world.job(job).undelivered;
+        assert!(matches!(&undelivered, Some(Undelivered::Kept(why)) if why.contains("has lost")), "{undelivered:?}");
+        let mut depot = Client::connect(&world.socket()).unwrap();
+        for name in [String::new(), job.to_string()] {
+            let statuses: DepotJobStatuses = depot.call(Ask::Jobs(name)).unwrap();
+            assert!(statuses.jobs[0].lines[0].contains("has lost a list"), "{statuses:?}");
+        }
+        depot.ask(Ask::Discard(job.0)).unwrap();
+        world.run_sync_agent().unwrap();
+    });
+    assert!(world.job(job).is_settled());
+}
+
+#[test]
+fn a_leader_takes_new_keys_and_adopts_an_emptied_bucket_without_a_restart() {
+    let (_temp, world) = World::create();
+    let Some(_garage) = world.use_garage() else { return };
+    world.submit(JobSpec::default());
+    let host = world.host();
+    let check = || {
+        host.check_store();
+        host.step().map(|()| world.state().store_claim())
+    };
+    let first = check().unwrap();
+    let file = world.settings().store_options_file.unwrap();
+    let options = fs::read_to_string(&file).unwrap();
+    fs::write(&file, options.replace("secret_access_key", "token")).unwrap();
+    assert_eq!(check().unwrap(), first, "keys that do not work are not taken");
+    fs::write(&file, format!("{options}\nuser_agent = 'next'\n")).unwrap();
+    assert_ne!(check().unwrap(), first);
+
+    let objects = world.settings().open_store().unwrap();
+    objects.delete(objects.sizes("users").unwrap().into_keys().chain([MARK.to_owned()])).unwrap();
+    let store = &host.depot().unwrap().store;
+    store.files.replace(&store.user(0).join("late"), b"record").unwrap_err();
+    assert!(objects.list("users/0/manifests").is_ok_and(|manifests| manifests.is_empty()));
+    assert!(check().unwrap_err().to_string().contains("adopt to go on"));
+    objects.put(ADOPT, Default::default()).unwrap();
+    check().unwrap();
+    host.depot().unwrap().check_open().unwrap();
 }
 
 #[test]
