@@ -299,6 +299,8 @@ fn outcome(job: &Job) -> String {
                 "could not be started".to_owned()
             }
             (_, exit) if exit.signal > 0 => format!("was ended by signal {}", exit.signal),
+            // The depot fails a job whose files do not come home. Its exit code is then not the script's.
+            (reason, _) if reason != Reason::NonZeroExitCode && job.spec.is_sealed() => "failed".to_owned(),
             (_, exit) => format!("failed with exit code {}", exit.code),
         },
     }

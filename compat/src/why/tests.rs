@@ -258,6 +258,16 @@ Job 7_50 (train) of alice completed at 1970-01-01T00:00:50.
 }
 
 #[test]
+fn an_exit_code_that_the_depot_has_set_is_not_shown_as_the_scripts() {
+    let spec = Shared::new(JobSpec { workspace: Some(Box::default()), ..JobSpec::default() });
+    for (reason, expected) in [(Reason::None, "failed"), (Reason::NonZeroExitCode, "failed with exit code 1")] {
+        let exit = ExitStatus { code: 1, signal: 0 };
+        let job = Job { state: JobState::Failed, reason, exit, spec: spec.clone(), ..gpun_core::testing::job() };
+        assert_eq!(outcome(&job), expected);
+    }
+}
+
+#[test]
 fn a_job_that_is_root_in_its_image_is_told_that_it_is_not_saved() {
     for (image, is_told) in [(Some("ubuntu".to_owned()), true), (None, false)] {
         let spec = JobSpec { container_image: image, container_remap_root: true, ..JobSpec::default() };

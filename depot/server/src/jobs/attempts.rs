@@ -54,7 +54,10 @@ impl JobFiles {
         if starts_from_files {
             self.await_earlier_attempt(context)?;
             self.await_workspace(job)?;
+            self.give_up_lost_start(job.attempt.0)?;
             self.refresh_workspace(job)?;
+        } else {
+            self.give_up_lost_lists()?;
         }
         let has_home_files = self.record.snapshot.as_ref().is_some_and(|snapshot| !snapshot.home.is_empty());
         // An older checkpoint lacks the latest snapshot, and a node of version 20 does not fetch the job's home.
@@ -160,18 +163,28 @@ impl JobFiles {
             Some(DepotCopy { expected: image.0.to_vec(), is_image: true, ..DepotCopy::default() });
     }
 
-    /// Makes a new copy of the workspace the job's base. Files of earlier runs that are not at home stay for a pull,
-    /// except a saved training, from which the job resumes.
+    /// Makes a new copy of the workspace the job's base.
     pub(super) fn take_copy(&mut self, list: Digest) -> Result<(), DepotError> {
+        self.reset_record(list)?;
+        // A merge compares this time with those of the files at home, to tell which were changed after the copy.
+        self.record.copied_ms = unix_ms();
+        Ok(self.save()?)
+    }
+
+    /// Makes the job start from the files in `list`, and does not save the record. Files of earlier runs that are not at
+    /// home stay for a pull, except a saved training, from which the job resumes.
+    pub(super) fn reset_record(&mut self, list: Digest) -> Result<(), DepotError> {
         self.adopt_pinned()?;
         let mut earlier = Vec::new();
         let mut training = FileList::default();
-        if self.record.holds_files {
+        if self.record.holds_files && !self.has_lost_lists() {
             let mut lists = self.lists();
             let delivered = lists.get(self.record.delivered_list())?;
             let mut left = only_in(&lists.targets(&self.record)?.complete, &[&delivered]);
-            if self.record.saves_training {
-                training = lists.saved_training(&self.record)?;
+            left.entries.retain(|entry| !self.is_lost(entry));
+            let saves = lists.saved_training(&self.record)?;
+            if self.record.saves_training && !saves.entries.iter().any(|entry| self.is_lost(entry)) {
+                training = saves;
                 left = without_training(&left);
             }
             earlier.push(EarlierFiles { attempt: self.record.attempt, list: self.store_list(&left)?, is_round: false });
@@ -188,10 +201,9 @@ impl JobFiles {
         self.record.earlier = earlier;
         self.record.snapshot = snapshot;
         self.record.base = list.0.to_vec();
-        // A merge compares this time with those of the files at home, to tell which were changed after the copy.
-        self.record.copied_ms = unix_ms();
+        self.record.copied_ms = old.copied_ms;
         self.forget_last_lines();
-        Ok(self.save()?)
+        Ok(())
     }
 
     /// Returns the snapshot of a new copy of the workspace together with a saved training, if there is one.

@@ -26,6 +26,7 @@ use gpun_proto::pb::{
 use super::{
     JobContext, JobFiles, SyncAgentProblem,
     contents::Garbage,
+    output::output_files,
     record::{AttemptRecord, DeliveryRecord},
     successors::is_copy_due,
     unix_ms,
@@ -126,9 +127,13 @@ impl JobFiles {
         } else {
             tasks.extend(self.copy_task(context, claimant));
         }
-        tasks.extend(self.output_tasks(context, claimant)?);
         let kept = context.job.filter(|job| !claimant.is_pull && matches!(job.undelivered, Some(Undelivered::Kept(_))));
-        match kept.and_then(|job| Some((job, self.why_lists_are_lost()?))) {
+        let lost = kept.and_then(|job| Some((job, self.why_lists_are_lost()?)));
+        if let Some((_, why)) = &lost {
+            self.tell_lost_lists(why)?;
+        }
+        tasks.extend(self.output_tasks(context, claimant)?);
+        match lost {
             None => tasks.extend(self.delivery_task(context, claimant)?),
             Some((job, why)) if tasks.is_empty() => {
                 return Ok(self.news_of_kept(job, why).map_or(Work::Nothing, Work::Tell));
@@ -357,6 +362,9 @@ impl JobFiles {
 
     /// Adds to the job's errors the notes of deliveries, and what is not at home if that has changed.
     fn write_last_lines(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        if let Some(job) = context.job.filter(|_| self.node_of_unrecorded_attempt(context).is_some()) {
+            self.name_streams(output_files(context.state, job));
+        }
         let status = self.status_lines(context)?;
         let mut lines: Vec<String> = self.record.notes.iter().skip(self.record.notes_told as usize).cloned().collect();
         if status != self.record.status_told {
@@ -371,6 +379,17 @@ impl JobFiles {
         self.record.notes_told = self.record.notes.len() as u32;
         self.record.status_told = status;
         self.save_and_collect(context, Garbage::Delivered)
+    }
+
+    /// Adds to the job's errors that its lists are lost, unless they end with that.
+    fn tell_lost_lists(&mut self, why: &str) -> Result<(), DepotError> {
+        let status = vec![self.lost_lists_line(why)];
+        if status != self.record.status_told {
+            self.add_last_lines(&status);
+            self.record.status_told = status;
+            self.save()?;
+        }
+        Ok(())
     }
 
     /// Returns the news about an ended job for which nothing can be done now, or `None` if there is nothing new.

@@ -1,6 +1,9 @@
 //! Has the sync agent send again what a starting job needs and the depot has lost: a data folder, or a part of its
 //! image or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
 //!
+//! Nobody can send the job's own files of an earlier attempt again. If some are lost, the job goes on as it would after
+//! the loss of the whole depot.
+//!
 //! The messages about lost results are here too. A node removes its files once the depot has confirmed them, and a
 //! depot that has lost that fact cannot tell whether the node still has them. A result whose contents are lost is left
 //! out of deliveries as if it were still on its node, so the others come home and nothing is deleted there.
@@ -17,7 +20,7 @@ use gpun_proto::pb::{DepotCopy, DepotDone, FileEntry, FileList};
 
 use super::{
     JobContext, JobFiles,
-    contents::{ListReader, target_rules},
+    contents::{ListReader, lists_of, target_rules},
     status::{LINES_MAX, quoted},
     target::{TargetRules, Targets, targets},
 };
@@ -59,18 +62,74 @@ impl JobFiles {
         Some(why)
     }
 
+    /// Returns the last line of a job for which [`Self::why_lists_are_lost`] has given this reason.
+    pub(super) fn lost_lists_line(&self, why: &str) -> String {
+        format!("{why}: run the job again, or `gpun workspace discard {}` to stop waiting", self.label())
+    }
+
+    /// Returns true while missing files may still come from a released copy.
+    fn is_recalling(&self) -> bool {
+        self.store.recall.lock().is_some()
+    }
+
+    fn is_lost_content(&self, content: Digest) -> bool {
+        !self.is_recalling()
+            && self.store.files.metadata(&self.locate(content)).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    }
+
+    pub(super) fn is_lost(&self, entry: &FileEntry) -> bool {
+        list::stored_parts(entry).any(|(content, _)| self.is_lost_content(content))
+    }
+
     /// Returns the entries of a target that are neither at home nor in the depot.
     fn lost_entries<'a>(&self, delivered: &FileList, target: &'a FileList) -> Vec<&'a FileEntry> {
-        // Contents may still come from a released copy.
-        if self.store.recall.lock().is_some() {
-            return Vec::new();
-        }
-        let is_lost = |content| {
-            self.store.files.metadata(&self.locate(content)).is_err_and(|error| error.kind() == ErrorKind::NotFound)
-        };
         let mut entries = list::with_new_contents(delivered, target);
-        entries.retain(|entry| list::stored_parts(entry).any(|(content, _)| is_lost(content)));
+        entries.retain(|entry| self.is_lost(entry));
         entries
+    }
+
+    /// Returns true if a list is lost that the record names. The base does not count, because it can be sent again.
+    pub(super) fn has_lost_lists(&self) -> bool {
+        let mut lists = self.lists();
+        let mut own = lists_of(&self.record).into_iter().filter(|list| *list != self.record.base);
+        !self.is_recalling() && own.any(|list| matches!(lists.get(list), Err(DepotError::Missing(_))))
+    }
+
+    /// Lets an attempt start from the files that were sent from home, if some of the job's own are lost.
+    pub(super) fn give_up_lost_start(&mut self, attempt: u32) -> Result<(), DepotError> {
+        if !self.has_lost_lists() && !self.has_lost_start_contents()? {
+            return Ok(());
+        }
+        self.give_up_own_files(&format!(
+            "attempt {attempt} started with the files that were sent from here, because the depot had lost some of \
+             the job's own"
+        ))
+    }
+
+    fn has_lost_start_contents(&self) -> Result<bool, DepotError> {
+        let Some(snapshot) = &self.record.snapshot else { return Ok(false) };
+        let mut lists = self.lists();
+        let (workspace, home) = (lists.get(&snapshot.restart)?, lists.get(&snapshot.home)?);
+        // A list of the job's may name contents that came from home, and the sync agent can send those again.
+        let sent = self.sent_contents()?;
+        let mut contents = list::stored(&workspace).chain(list::stored(&home));
+        Ok(contents.any(|content| !sent.contains(&content) && self.is_lost_content(content)))
+    }
+
+    /// Lets a node that has the job's latest files send them all again, if a list of earlier ones is lost.
+    pub(super) fn give_up_lost_lists(&mut self) -> Result<(), DepotError> {
+        if !self.has_lost_lists() {
+            return Ok(());
+        }
+        self.give_up_own_files("the depot lost the job's earlier files, so it got only those that its node still had")
+    }
+
+    fn give_up_own_files(&mut self, note: &str) -> Result<(), DepotError> {
+        let notes = self.record.notes.clone();
+        self.reset_record(name(&self.record.base)?)?;
+        self.record.notes = notes;
+        self.add_note(note);
+        Ok(self.save()?)
     }
 
     /// Drops a delivery that can never succeed, and returns true if it was one. A merge fetches all contents

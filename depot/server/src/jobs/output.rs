@@ -87,11 +87,16 @@ impl JobFiles {
         streams.map(|(number, stream)| self.stream_length(number).saturating_sub(stream.base)).collect()
     }
 
-    /// Truncates the streams to those with which an attempt begins. No lengths means that it starts from its beginning.
-    pub(super) fn begin_streams(&mut self, job: &Job, lengths: &[u64], paths: [String; 2]) -> io::Result<()> {
+    /// Notes the files at home that get the job's output and errors, unless the record has them.
+    pub(super) fn name_streams(&mut self, paths: [String; 2]) {
         if self.record.streams.is_empty() {
             self.record.streams = paths.map(|path| StreamRecord { path, ..StreamRecord::default() }).into();
         }
+    }
+
+    /// Truncates the streams to those with which an attempt begins. No lengths means that it starts from its beginning.
+    pub(super) fn begin_streams(&mut self, job: &Job, lengths: &[u64], paths: [String; 2]) -> io::Result<()> {
+        self.name_streams(paths);
         let had_last_lines = !self.record.last_lines.is_empty();
         self.forget_last_lines();
         for number in 0..JOB_STREAMS {

@@ -120,7 +120,7 @@ impl JobFiles {
         // The next snapshot leaves that save out, so its node need not wait for room for it.
         let awaits_obsolete_save = is_save_obsolete
             && attempt.unsent().flat_map(|unsent| &unsent.first).any(|file| is_training_path(&file.path));
-        if context.has_ended() && !self.record.is_released && self.lists().get(&self.record.base).is_ok() {
+        if context.has_ended() && !self.record.is_released && self.lists().job_lists(&self.record).is_ok() {
             // This removes the ended job's checkpoints, which makes room for its results.
             self.save_and_collect(context, Garbage::Delivered)?;
         }
@@ -197,6 +197,9 @@ impl JobFiles {
         snapshot: &DepotSnapshot,
     ) -> Result<Vec<(Digest, u64)>, DepotError> {
         self.recover_base(snapshot)?;
+        if ticket.attempt == self.record.attempt && ticket.occasion != DepotOccasion::Rescued {
+            self.give_up_lost_lists()?;
+        }
         let mut lists = self.lists();
         let record = record_with(&mut lists, &self.record, context, ticket, snapshot)?;
         let lacking = self.find_contents(&mut lists, context, &record, snapshot)?.lacking;

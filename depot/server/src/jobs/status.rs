@@ -344,11 +344,10 @@ impl JobFiles {
     /// Returns what `gpun workspace list` and `pull` show of the job.
     pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
         if let Some(why) = self.why_lists_are_lost() {
-            let label = self.label().to_owned();
             return Ok(DepotJobStatus {
                 job_id: self.key.id.0,
-                lines: vec![format!("{why}: run the job again, or `gpun workspace discard {label}` to stop waiting")],
-                label,
+                lines: vec![self.lost_lists_line(&why)],
+                label: self.label().to_owned(),
                 folder: self.record.workspace().to_owned(),
                 ..DepotJobStatus::default()
             });

@@ -192,6 +192,7 @@ fn results_that_only_the_lost_depot_had_are_reported_as_lost() {
         let undelivered = world.job(job).undelivered;
         let is_told = matches!(&undelivered, Some(Undelivered::Kept(why)) if why.contains("lost with the depot"));
         assert!(is_told, "{undelivered:?}");
+        assert_eq!(world.output().matches("the depot has lost the job's last files").count(), 1, "{}", world.output());
     }
 }
 

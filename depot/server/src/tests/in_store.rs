@@ -253,6 +253,7 @@ fn a_job_whose_lists_are_lost_says_so_and_can_be_discarded() {
         world.run_sync_agent().unwrap();
         let undelivered = world.job(job).undelivered;
         assert!(matches!(&undelivered, Some(Undelivered::Kept(why)) if why.contains("has lost")), "{undelivered:?}");
+        assert_eq!(world.output().matches("has lost a list").count(), 1, "{}", world.output());
         let mut depot = Client::connect(&world.socket()).unwrap();
         for name in [String::new(), job.to_string()] {
             let statuses: DepotJobStatuses = depot.call(Ask::Jobs(name)).unwrap();

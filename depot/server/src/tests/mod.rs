@@ -13,6 +13,7 @@ mod handover;
 mod in_store;
 mod instants;
 mod kill;
+mod losses;
 mod operations;
 mod outliving;
 mod packs;
