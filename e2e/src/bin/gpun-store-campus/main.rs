@@ -71,7 +71,7 @@ impl Store {
             }
         });
         let file = site.work().join("store.toml");
-        fs::write(&file, options).unwrap();
+        gpun_host::file::replace(&file, options.as_bytes(), 0o600).unwrap();
         let toml = format!("[depot]\nstore = 's3://{BUCKET}'\nstore_options_file = '{}'\n", file.display());
         Self { toml, _service: service, site }
     }
