@@ -362,7 +362,9 @@ impl JobFiles {
 
     /// Adds to the job's errors the notes of deliveries, and what is not at home if that has changed.
     fn write_last_lines(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
-        if let Some(job) = context.job.filter(|_| self.node_of_unrecorded_attempt(context).is_some()) {
+        if let Some(job) = context.job
+            && self.node_of_unrecorded_attempt(context).is_some()
+        {
             self.name_streams(output_files(context.state, job));
         }
         let status = self.status_lines(context)?;

@@ -1,8 +1,8 @@
 //! Has the sync agent send again what a starting job needs and the depot has lost: a data folder, or a part of its
 //! image or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
 //!
-//! Nobody can send the job's own files of an earlier attempt again. If some are lost, the job goes on as it would after
-//! the loss of the whole depot.
+//! The job's own files of an earlier attempt cannot be sent again. If some are lost, the job continues as it would
+//! after the loss of the whole depot.
 //!
 //! The messages about lost results are here too. A node removes its files once the depot has confirmed them, and a
 //! depot that has lost that fact cannot tell whether the node still has them. A result whose contents are lost is left
@@ -109,7 +109,8 @@ impl JobFiles {
     fn has_lost_start_contents(&self) -> Result<bool, DepotError> {
         let Some(snapshot) = &self.record.snapshot else { return Ok(false) };
         let mut lists = self.lists();
-        let (workspace, home) = (lists.get(&snapshot.restart)?, lists.get(&snapshot.home)?);
+        let workspace = lists.get(&snapshot.restart)?;
+        let home = lists.get(&snapshot.home)?;
         // A list of the job's may name contents that came from home, and the sync agent can send those again.
         let sent = self.sent_contents()?;
         let mut contents = list::stored(&workspace).chain(list::stored(&home));
