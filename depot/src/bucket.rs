@@ -65,11 +65,19 @@ pub fn describe(error: &object_store::Error) -> String {
         }
         cause = next.source();
     }
-    if text.contains("URL scheme is not allowed") {
-        return format!("{text}; an endpoint without HTTPS needs `allow_http = true`");
+    let text = without_xml(&text).unwrap_or(text);
+    match ADVICE.iter().find(|(symptom, _)| text.contains(symptom)) {
+        Some((_, advice)) => format!("{text}; {advice}"),
+        None => text,
     }
-    without_xml(&text).unwrap_or(text)
 }
+
+/// Words of an error that a wrong option causes, and what to do about it.
+const ADVICE: [(&str, &str); 3] = [
+    ("URL scheme is not allowed", "an endpoint without HTTPS needs `allow_http = true`"),
+    ("Invalid URI", "`endpoint` must be a URL, such as https://s3.example.edu"),
+    ("AuthorizationHeaderMalformed", "check `region`"),
+];
 
 /// Replaces the document with which an S3 service refuses a request by its code and its message.
 fn without_xml(text: &str) -> Option<String> {

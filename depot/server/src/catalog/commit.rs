@@ -98,7 +98,8 @@ impl Catalog {
             };
             let objects = &self.packs.store.objects;
             io::Error::other(format!(
-                "{} or a part of it is {fault}; put it back, or create the empty object {} to go on without it",
+                "{} or a part of it is {fault} (the log names a missing part); put it back, or create the empty object \
+                 {} to go on without it",
                 objects.place_of(&manifest::key_of(&self.packs, name)),
                 objects.place_of(ADOPT)
             ))

@@ -219,6 +219,16 @@ impl Catalogs {
         Ok(())
     }
 
+    /// Asks the store for the files below a folder. Without that, a lost file counts as present until it is read.
+    pub(crate) fn find_lost_below(&self, folder: &Path) -> io::Result<()> {
+        let Some((catalog, key)) = if_found(self.find(folder))? else { return Ok(()) };
+        let mut packs = BTreeMap::new();
+        for (_, entry) in catalog.tree.lock().below(key) {
+            packs.extend(entry.extents().iter().filter_map(Extent::pack).map(|pack| (pack.id, pack.clone())));
+        }
+        in_parallel(packs.into_values(), |pack| catalog.packs.check(&pack))
+    }
+
     fn all(&self) -> Vec<Arc<Catalog>> {
         self.catalogs.lock().values().cloned().collect()
     }

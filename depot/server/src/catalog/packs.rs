@@ -15,6 +15,7 @@ use super::{
     Store,
     tree::{Extent, Pack, PackId},
 };
+use crate::files::if_found;
 
 /// Small files are read in blocks of their pack, because their neighbours are usually read next.
 const BLOCK_BYTES: u64 = OWN_OBJECT_BYTES_MIN;
@@ -144,6 +145,14 @@ impl Packs {
         let block =
             self.store.blocks.get_or_read((pack.id, block_start), || self.read_range(pack, block_start, block_end))?;
         Ok(block.slice((start - block_start) as usize..(end.min(block_end) - block_start) as usize))
+    }
+
+    /// Marks a pack of a kept file as lost, if the store no longer has it.
+    pub(super) fn check(&self, pack: &Pack) -> io::Result<()> {
+        if pack.unsent.lock().is_some() || pack.size() == 0 {
+            return Ok(());
+        }
+        if_found(self.read_range(pack, 0, 1)).map(drop)
     }
 
     fn read_range(&self, pack: &Pack, start: u64, end: u64) -> io::Result<Bytes> {

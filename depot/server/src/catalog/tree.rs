@@ -204,7 +204,7 @@ impl Tree {
     }
 
     /// Returns an entry and all below it.
-    fn below<'a>(&'a self, top: &str) -> impl Iterator<Item = (&'a Key, &'a Entry)> + use<'a> {
+    pub(super) fn below<'a>(&'a self, top: &str) -> impl Iterator<Item = (&'a Key, &'a Entry)> + use<'a> {
         let prefix = prefix_of(top);
         let inside = self.entries.range::<str, _>((Bound::Excluded(prefix.as_str()), Bound::Unbounded));
         self.entries.get_key_value(top).into_iter().chain(inside.take_while(move |(key, _)| key.starts_with(&prefix)))

@@ -154,7 +154,10 @@ impl DepotHost {
         };
         let moving = || {
             if self.settings.get().former_store.as_ref() != Some(&from.location) {
-                return Err(io::Error::other(format!("`former_store` in [depot] does not name {}", from.location)));
+                return Err(io::Error::other(format!(
+                    "the depot is in {}: to move it, name that as `former_store` in [depot]; otherwise correct `store`",
+                    from.location
+                )));
             }
             if read_mark(&to)?.is_some_and(|mark| mark != cluster) {
                 return Err(io::Error::other("it holds a depot already: choose another `store`, or empty this one"));

@@ -84,6 +84,7 @@ impl JobFiles {
         self.record.has_saved_itself = false;
         self.record.is_discarded = false;
         self.record.has_discarded_files = false;
+        self.record.has_discarded_loss = false;
         if has_launched {
             self.note_repeated_output(job);
         }

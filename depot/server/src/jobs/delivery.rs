@@ -399,8 +399,9 @@ impl JobFiles {
         let plan = self.plan()?;
         let lost = plan.lost.as_ref().filter(|lost| lost.results > 0 && plan.is_at_home);
         let lost = lost.map(|lost| format!("the depot has lost {} of its results", file_count(lost.results)));
+        let discarded = self.record.has_discarded_loss.then(|| "the depot has lost its results".to_owned());
         if job.state == JobState::Completed
-            && let Some(why) = self.why_results_are_lost(context).or(lost)
+            && let Some(why) = self.why_results_are_lost(context).or(lost).or(discarded)
         {
             return Ok(Some(DepotEvent::Failed(job.id, why)));
         }
@@ -684,6 +685,7 @@ impl JobFiles {
         if self.activity.is_claimed {
             return Err(DepotError::Unavailable(format!("the files of job {} are being delivered", self.label())));
         }
+        self.record.has_discarded_loss |= self.has_lost_results(context);
         // After a pull, the depot may hold nothing but its own copy of a training's saves.
         let is_all_at_home = self.plan().is_ok_and(|plan| plan.is_at_home && plan.depot_files == 0);
         self.record.has_discarded_files |=

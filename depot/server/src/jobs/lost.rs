@@ -37,10 +37,15 @@ fn copy_of(list: Digest) -> DepotCopy {
 }
 
 impl JobFiles {
+    /// Returns true if the last snapshot that an ended job waits for may have been in a depot that was lost.
+    fn may_have_lost_snapshot(&self, context: JobContext<'_>) -> bool {
+        let is_recalled = self.record.attempt > 0 && self.record.recalled_attempt == self.record.attempt;
+        (is_recalled && self.awaited_node(context).is_some()) || self.node_of_unrecorded_attempt(context).is_some()
+    }
+
     /// Returns why an ended job's files are not at home while it waits for the last snapshot of `node`.
     pub(super) fn why_awaited(&self, context: JobContext<'_>, node: &str) -> String {
-        let is_recalled = self.record.attempt > 0 && self.record.recalled_attempt == self.record.attempt;
-        if is_recalled || self.node_of_unrecorded_attempt(context).is_some() {
+        if self.may_have_lost_snapshot(context) {
             format!("they were lost with the depot, unless {node} still has them")
         } else {
             format!("they are still on {node}")
@@ -97,13 +102,24 @@ impl JobFiles {
 
     /// Lets an attempt start from the files that were sent from home, if some of the job's own are lost.
     pub(super) fn give_up_lost_start(&mut self, attempt: u32) -> Result<(), DepotError> {
+        if let Some(catalogs) = &self.store.catalogs {
+            catalogs.find_lost_below(&self.folder.join("files"))?;
+        }
         if !self.has_lost_lists() && !self.has_lost_start_contents()? {
             return Ok(());
         }
-        self.give_up_own_files(&format!(
-            "attempt {attempt} started with the files that were sent from here, because the depot had lost some of \
-             the job's own"
-        ))
+        self.give_up_own_files()?;
+        self.record.attempt_after_loss = attempt;
+        Ok(self.save()?)
+    }
+
+    pub(super) fn start_after_loss_line(&self) -> Option<String> {
+        let attempt = self.record.attempt_after_loss;
+        (attempt > 0).then(|| {
+            format!(
+                "attempt {attempt} started with the submitted files, because the depot had lost some of the job's own"
+            )
+        })
     }
 
     fn has_lost_start_contents(&self) -> Result<bool, DepotError> {
@@ -122,15 +138,22 @@ impl JobFiles {
         if !self.has_lost_lists() {
             return Ok(());
         }
-        self.give_up_own_files("the depot lost the job's earlier files, so it got only those that its node still had")
+        self.give_up_own_files()?;
+        self.add_note("the depot lost the job's earlier files, so it got only those that its node still had");
+        Ok(self.save()?)
     }
 
-    fn give_up_own_files(&mut self, note: &str) -> Result<(), DepotError> {
+    fn give_up_own_files(&mut self) -> Result<(), DepotError> {
         let notes = self.record.notes.clone();
         self.reset_record(name(&self.record.base)?)?;
         self.record.notes = notes;
-        self.add_note(note);
-        Ok(self.save()?)
+        Ok(())
+    }
+
+    /// Returns true if the depot has lost results of an ended job that have not come home.
+    pub(super) fn has_lost_results(&mut self, context: JobContext<'_>) -> bool {
+        let has_lost_contents = self.plan().is_ok_and(|plan| plan.lost.as_ref().is_some_and(|lost| lost.results > 0));
+        has_lost_contents || self.why_lists_are_lost().is_some() || self.may_have_lost_snapshot(context)
     }
 
     /// Drops a delivery that can never succeed, and returns true if it was one. A merge fetches all contents
@@ -164,7 +187,10 @@ impl JobFiles {
             return Ok((whole, None));
         }
         let named = lost.iter().take(LINES_MAX).map(|entry| format!("the depot has lost {}", quoted(&entry.path)));
-        let total = format!("with {} lost, nothing is deleted here", file_count(lost.len() as u64));
+        let total = format!(
+            "with {} lost, nothing is deleted here that the job has deleted; run it again to get them",
+            file_count(lost.len() as u64)
+        );
         let lines = named.chain([total]).collect();
         let results = self.lost_entries(&delivered, &whole.automatic).len() as u64;
 

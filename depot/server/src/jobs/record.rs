@@ -122,6 +122,12 @@ pub struct JobRecord {
     /// A delivery has failed for contents that the depot has lost, so later ones look for each.
     #[prost(bool, tag = "75")]
     pub has_lost_contents: bool,
+    /// The last attempt that has started from `base` because the job's own files were lost, or 0.
+    #[prost(uint32, tag = "76")]
+    pub attempt_after_loss: u32,
+    /// The user has stopped waiting for results that the depot has lost.
+    #[prost(bool, tag = "77")]
+    pub has_discarded_loss: bool,
 }
 
 /// The job's own files when it started again after a move.

@@ -166,7 +166,7 @@ impl JobFiles {
         let plan = self.plan()?;
         let record = &self.record;
         let label = record.label();
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(self.start_after_loss_line());
         if let Some(why) = &record.needs_pull
             && !plan.is_at_home
         {

@@ -6,6 +6,7 @@ use gpun_core::{
     Command as LogCommand, Digest, JobId,
     command::{Act, EndKind},
     depot::{DepotEvent, DepotPrimary, Undelivered},
+    job::JobState,
     partition::Partition,
     spec::JobSpec,
 };
@@ -193,6 +194,12 @@ fn results_that_only_the_lost_depot_had_are_reported_as_lost() {
         let is_told = matches!(&undelivered, Some(Undelivered::Kept(why)) if why.contains("lost with the depot"));
         assert!(is_told, "{undelivered:?}");
         assert_eq!(world.output().matches("the depot has lost the job's last files").count(), 1, "{}", world.output());
+
+        world.with_depot(|| {
+            Client::connect(&world.socket()).unwrap().ask(Ask::Discard(job.0)).unwrap();
+            world.run_sync_agent().unwrap();
+        });
+        assert_eq!(world.job(job).state, JobState::Failed, "no job may start that depends on its success");
     }
 }
 

@@ -229,8 +229,11 @@ fn check_missing_objects(is_pulled: bool) {
             }
         }
     });
-    let expected =
-        ["the depot has lost \"first\"", "the depot has lost \"second\"", "with 2 files lost, nothing is deleted here"];
+    let expected = [
+        "the depot has lost \"first\"",
+        "the depot has lost \"second\"",
+        "with 2 files lost, nothing is deleted here that the job has deleted; run it again to get them",
+    ];
     assert_eq!(lines, expected.join("\n"));
     assert!(expected.iter().all(|line| world.output().contains(line)), "{}", world.output());
     assert!(fs::read(world.workspace().join("whole")).unwrap() == noise(3, 3 << 20));
@@ -262,7 +265,7 @@ fn a_job_whose_lists_are_lost_says_so_and_can_be_discarded() {
         depot.ask(Ask::Discard(job.0)).unwrap();
         world.run_sync_agent().unwrap();
     });
-    assert!(world.job(job).is_settled());
+    assert!(world.job(job).is_settled() && world.job(job).state == JobState::Failed);
 }
 
 #[test]

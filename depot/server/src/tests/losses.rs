@@ -8,6 +8,7 @@ use gpun_proto::pb::DepotOccasion;
 
 use super::{
     cases::{finish, read},
+    training::noise,
     world::{World, write},
 };
 use crate::{ClusterLink, store::entries};
@@ -51,12 +52,30 @@ fn a_job_that_has_left_its_node_starts_with_all_of_its_own_files_or_says_that_it
         write(&second.files.workspace, "model", "final");
         finish(world, &second);
 
-        let is_told = world.output().contains("attempt 2 started with the files that were sent from here");
+        let is_told = world.output().contains("attempt 2 started with the submitted files");
         assert_eq!(files, if is_told { ["sent", "", ""] } else { ["sent", "trained", "7"] }, "{}", world.output());
         assert!(entries(&world.workspace()).any(|file| fs::read(file).is_ok_and(|bytes| bytes == b"final")));
         let pulled = world.with_depot(|| world.pull(&second, PullScope::All)).unwrap();
         assert!(!pulled.status.unwrap().is_incomplete);
     });
+}
+
+#[test]
+fn a_store_is_asked_for_the_files_before_a_node_starts_with_them() {
+    let (_temp, world) = World::create();
+    world.use_shared_folder();
+    let first = start_and_work(&world);
+    write(&first.files.workspace, "large", noise(1, 2 << 20));
+    world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
+    world.end(&first, EndKind::Released);
+    let mut packs = entries(&world.path("share/gpunion-store/users/0/packs"));
+    fs::remove_file(packs.find(|pack| fs::metadata(pack).unwrap().len() == 2 << 20).unwrap()).unwrap();
+
+    let second = world.start();
+    assert_eq!(["input", "step"].map(|name| read(&second.files.workspace, name)), ["sent", ""]);
+    finish(&world, &second);
+    assert!(!world.with_depot(|| world.pull(&second, PullScope::All)).unwrap().status.unwrap().is_incomplete);
+    assert_eq!(read(&world.workspace(), "job-1.attempt-1/step"), "7");
 }
 
 #[test]
