@@ -186,6 +186,21 @@ fn job_with_kept_files() -> (World, JobId) {
 }
 
 #[test]
+fn the_record_of_a_failed_restore_promises_nothing() {
+    let mut world = World::new();
+    let job = world.start_job(tasks(1));
+    world.advance(117);
+    world.report("n1", job, 1, released_with(world.now, small_checkpoint()));
+    let outcomes = ["it tries another restore", "up to 117 s of its work lost; it starts again from its beginning"];
+    for (attempt, outcome) in (2..).zip(outcomes) {
+        world.place(job, &["n1"]);
+        world.end("n1", job, attempt, EndKind::RestoreFailed, EXIT_OK);
+        let text = nth_record(&world, attempt as usize - 1).view.job.reason_text.clone();
+        assert_eq!(text, Some(format!("it could not be restored on n1; {outcome}")));
+    }
+}
+
+#[test]
 fn the_record_of_a_move_is_corrected_when_the_job_starts_over() {
     let mut world = World::new();
     let job = world.start_job(tasks(1));

@@ -252,6 +252,9 @@ pub const AUDIT: u16 = LOCAL_FOLDERS;
 /// The depot can be in an object store. See [`crate::depot::StoreClaim`].
 pub const DEPOT_STORE: u16 = LOCAL_FOLDERS;
 
+/// The history does not say that a job continues after a failed restore.
+pub(crate) const RETRIED_RESTORES: u16 = LOCAL_FOLDERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -297,6 +297,14 @@ impl Move {
             Course::StartsAgain => "it starts again from its beginning",
         };
         let detail = if self.detail.is_empty() { String::new() } else { format!(": {}", self.detail) };
+        // The next restore may fail too, so this promises nothing.
+        if !self.failed_on.is_empty() && entry_version >= version::RETRIED_RESTORES {
+            let source = match self.course {
+                Course::GoesBack => format!(" from a checkpoint that lacks up to {} s of its work", self.lost_s),
+                _ => String::new(),
+            };
+            return format!("{}; it tries another restore{source}{alternative}{detail}", self.why);
+        }
         if let Some(training) = self.training_outcome() {
             // The node's explanation is about the job's memory, and matters less than the reason of a failed save.
             return match self.training.as_ref().and_then(|training| training.why_unsaved.as_ref()) {

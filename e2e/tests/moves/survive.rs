@@ -280,7 +280,7 @@ fn a_job_gets_the_next_nodes_address_and_passes_over_one_that_has_its_port() {
     let job = start_program(&cluster, "address", &[]);
     assert_contains_in_order(&gpun(&cluster, "drain --now --node n1"), &["continues on n3."]);
     finish(&cluster, job, "address", 1);
-    let failed = ["n2|REQUEUED|it could not be restored on n2; 0 s", "it continues", "it listens on port 29500"];
+    let failed = ["n2|REQUEUED|it could not be restored on n2; it tries another restore", "it listens on port 29500"];
     assert_contains_in_order(&list_attempts(&cluster, job)[1], &failed);
     port_holder.kill().unwrap();
     port_holder.wait().unwrap();
