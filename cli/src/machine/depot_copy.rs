@@ -83,13 +83,16 @@ pub(crate) fn describe(state: &DepotCopyState) -> String {
 /// Says where the depot's files are, or how far their move is.
 pub(crate) fn describe_store(store: &DepotStoreState, is_recalling: bool) -> String {
     let location = &store.location;
-    let text = match (store.is_moving, store.problem.as_str()) {
+    let mut text = match (store.is_moving, store.problem.as_str()) {
         (false, "") if is_recalling => format!("its files are in {location}, where its former copy is being converted"),
         (false, "") => format!("its files are in {location}"),
         (true, "") => format!("its files are being copied into {location}, {} so far", size(store.moved_bytes)),
         (false, why) => format!("sealed jobs and their results wait, because {location} cannot be used: {why}"),
         (true, why) => format!("it stays where it is, because {location} cannot be used: {why}"),
     };
+    if store.lost_objects > 0 {
+        text = format!("{text}; objects that it has LOST: {} (that controller's log names them)", store.lost_objects);
+    }
     printable(&text).to_string()
 }
 
@@ -99,6 +102,7 @@ pub(crate) fn store_json(controller: u64, store: &DepotStoreState) -> Value {
         "store": store.location,
         "is_moving": store.is_moving,
         "moved_bytes": store.moved_bytes,
+        "lost_objects": store.lost_objects,
         "problem": (!store.problem.is_empty()).then_some(&store.problem),
     })
 }

@@ -198,7 +198,7 @@ impl Job {
     }
 
     /// Records that the job's saves are gone, or belong to another job now.
-    pub(crate) fn give_up_saves(&mut self) {
+    pub fn give_up_saves(&mut self) {
         if let Some(training) = &mut self.training {
             training.saved = None;
             training.has_saves = false;

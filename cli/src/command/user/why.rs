@@ -30,7 +30,7 @@ use gpun_proto::{
         view::{Cause, WhyView},
     },
     decode, encode,
-    pb::{self, DepotJobStatuses, DepotProgress, depot_ask::Ask},
+    pb::{self, DepotJobStatus, DepotJobStatuses, DepotProgress, depot_ask::Ask},
     quick::BlockingClient,
 };
 use jiff::tz::TimeZone;
@@ -84,6 +84,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let zone = crate::zone::local();
     let statuses = fetch_depot_statuses(&answers);
+    for job in answers.iter_mut().map(|answer| &mut answer.job.job) {
+        if job.is_resumable() && statuses.get(&job.id).is_some_and(|status| status.has_lost_saves) {
+            job.make_mut().give_up_saves();
+        }
+    }
     out.text(&array::summary(&answers, &zone, |job: &Job| {
         let mut lines = depot_lines(job, &statuses);
         lines.extend(warnings.get(&job.id).cloned());
@@ -175,8 +180,8 @@ fn fetch_jobs_with_containers(client: &mut BlockingClient, reference: &JobRef) -
 }
 
 /// Returns the lines about a job's files from `statuses`, and the progress of an image that the job waits for.
-fn depot_lines(job: &Job, statuses: &BTreeMap<JobId, Vec<String>>) -> Vec<String> {
-    let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
+fn depot_lines(job: &Job, statuses: &BTreeMap<JobId, DepotJobStatus>) -> Vec<String> {
+    let mut lines = statuses.get(&job.id).map(|status| status.lines.clone()).unwrap_or_default();
     // The sentences about the job itself have said this.
     lines.retain(|line| !line.ends_with(&why::training::how_to_continue(job)));
     lines.extend(job.awaited_image().and_then(|image| download_line(image, depot::progress)));
@@ -198,7 +203,7 @@ fn download_line(image: &PinnedImage, ask_depot: impl Fn(&PinnedImage) -> io::Re
 
 /// Returns the depot's lines on the transfers of sealed jobs, and on the missing files of those that have ended or started
 /// again. The depot answers only for the caller's own jobs.
-fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
+fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, DepotJobStatus> {
     let has_past_run = |job: &Job| job.state.is_final() || job.restarts > 0;
     let sealed = answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed());
     let (with_past_run, others): (Vec<_>, Vec<_>) = sealed.partition(|job| has_past_run(job));
@@ -208,10 +213,10 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
         let Ok(mut depot) = Depot::connect(&depot::socket()) else { break };
         match depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
             Ok(found) => {
-                for status in found.jobs {
+                for mut status in found.jobs {
                     let mut lines: Vec<String> = status.transfers.iter().map(depot::transfer_line).collect();
-                    lines.extend(status.lines.into_iter().filter(|_| has_past_run(job)));
-                    statuses.entry(JobId(status.job_id)).or_insert(lines);
+                    lines.extend(status.lines.drain(..).filter(|_| has_past_run(job)));
+                    statuses.entry(JobId(status.job_id)).or_insert(DepotJobStatus { lines, ..status });
                 }
             }
             Err(DepotError::Unavailable(_)) => break,
@@ -227,6 +232,7 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
             statuses
                 .entry(job.id)
                 .or_default()
+                .lines
                 .push(format!("its files wait where they are until the depot is back: {why}"));
         }
     }

@@ -23,10 +23,13 @@ use super::{
     packs::Packs,
     tree::{Entry, Extent, PackId, Tree},
 };
-use crate::{clock_now, files::OUTAGE};
+use crate::{clock_now, files::OUTAGE, parallel::in_parallel};
 
 /// The shortest time between two collections of a catalog that is in use.
 const COLLECTION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A catalog that is not in use is collected this much later, which finds the packs that the store has lost.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The next collection also waits for this many times as long as the last one took.
 const COLLECTION_PAUSE_FACTOR: u32 = 20;
@@ -175,7 +178,8 @@ impl Catalog {
     pub(super) fn collect_if_due(&self) -> io::Result<()> {
         let begun = Instant::now();
         let schedule = self.schedule.lock();
-        if begun < schedule.next || schedule.quiet_from.is_none() {
+        let due = if schedule.quiet_from.is_some() { schedule.next } else { schedule.next + SCRUB_INTERVAL };
+        if begun < due {
             return Ok(());
         }
         drop(schedule);
@@ -195,7 +199,7 @@ impl Catalog {
         let store = &self.packs.store;
         // The objects are listed first. So none is that of a later leader, if the claim still holds afterwards.
         let manifests = self.manifests()?;
-        let packs = store.objects.list(&format!("{}/packs", self.packs.prefix))?;
+        let packs = self.scrub()?;
         let latest = self.latest();
         let in_use = self.packs.in_use();
 
@@ -209,14 +213,10 @@ impl Catalog {
             let may_be_committed = Some(*name) == latest || (name.term == store.claim.term && Some(*name) > latest);
             garbage.extend((!may_be_committed).then(|| (name.epoch, manifest::key_of(&self.packs, *name))));
         }
-        for object in packs {
-            let Some(id) = object.location.filename().and_then(|name| PackId::from_str_radix(name, 16).ok()) else {
-                continue;
-            };
+        for (id, size) in packs {
             // A node can write more than it was granted, but no file then gets that object.
-            match in_use.get(&id).filter(|pack| object.size <= pack.size().into()) {
-                Some(pack) => pack.is_lost.store(false, Ordering::SeqCst),
-                None => garbage.push((TimeMs((id >> 64) as u64), self.packs.key_of(id))),
+            if in_use.get(&id).is_none_or(|pack| size > pack.size().into()) {
+                garbage.push((TimeMs((id >> 64) as u64), self.packs.key_of(id)));
             }
         }
         let (deleted, spared): (Vec<_>, Vec<_>) =
@@ -229,8 +229,20 @@ impl Catalog {
             store.objects.delete(manifests)?;
             store.objects.delete(packs)?;
         }
-        let has_lost_packs = in_use.values().any(|pack| pack.is_lost.load(Ordering::SeqCst));
-        tidied.map(|()| spared.is_empty() && !has_lost_packs)
+        tidied.map(|()| spared.is_empty() && self.packs.lost().is_empty())
+    }
+
+    /// Finds the packs of files that the store has lost or has got back. Returns the size of each pack that it has.
+    pub(super) fn scrub(&self) -> io::Result<HashMap<PackId, u64>> {
+        let listed = self.packs.list()?;
+        for pack in self.packs.lost().iter().filter(|pack| listed.get(&pack.id) == Some(&pack.size().into())) {
+            pack.is_lost.store(false, Ordering::SeqCst);
+        }
+        let mut unlisted = self.tree.lock().packs_below("");
+        unlisted.retain(|id, _| !listed.contains_key(id));
+        // A pack may have been written since the listing, so only a read shows that it is lost.
+        in_parallel(unlisted.into_values(), |pack| self.packs.check(&pack))?;
+        Ok(listed)
     }
 
     /// Moves files out of the packs that are mostly garbage.

@@ -219,14 +219,21 @@ impl Catalogs {
         Ok(())
     }
 
-    /// Asks the store for the files below a folder. Without that, a lost file counts as present until it is read.
+    /// Reads a byte of each pack below a folder. For one job, that is quicker than [`Catalogs::scrub`].
     pub(crate) fn find_lost_below(&self, folder: &Path) -> io::Result<()> {
         let Some((catalog, key)) = if_found(self.find(folder))? else { return Ok(()) };
-        let mut packs = BTreeMap::new();
-        for (_, entry) in catalog.tree.lock().below(key) {
-            packs.extend(entry.extents().iter().filter_map(Extent::pack).map(|pack| (pack.id, pack.clone())));
-        }
+        let packs = catalog.tree.lock().packs_below(key);
         in_parallel(packs.into_values(), |pack| catalog.packs.check(&pack))
+    }
+
+    /// Compares the catalog of a path with the store. Until then, a lost file counts as present unless it was read.
+    pub(crate) fn scrub(&self, path: &Path) -> io::Result<()> {
+        if_found(self.find(path))?.map_or(Ok(()), |(catalog, _)| catalog.scrub().map(drop))
+    }
+
+    /// Returns the number of objects that files still need, and that are known to be lost.
+    pub(crate) fn count_lost(&self) -> u64 {
+        self.all().iter().map(|catalog| catalog.packs.lost().len() as u64).sum()
     }
 
     fn all(&self) -> Vec<Arc<Catalog>> {

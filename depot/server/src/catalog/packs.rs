@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use gpun_core::depot::CatalogOwner;
 use gpun_depot::direct::{OWN_OBJECT_BYTES_MIN, PART_BYTES};
+use object_store::ObjectMeta;
 use parking_lot::Mutex;
 
 use super::{
@@ -53,6 +54,8 @@ pub(super) struct Packs {
     pub prefix: String,
     known: Mutex<HashMap<PackId, Weak<Pack>>>,
     shared: Mutex<Option<SharedPack>>,
+    /// The packs that were found to be lost. They may have come back, or be needed no longer.
+    once_lost: Mutex<HashMap<PackId, Weak<Pack>>>,
 }
 
 impl Packs {
@@ -61,7 +64,7 @@ impl Packs {
             CatalogOwner::User(uid) => format!("users/{uid}"),
             _ => "images".to_owned(),
         };
-        Self { store, prefix, known: Mutex::default(), shared: Mutex::default() }
+        Self { store, prefix, known: Mutex::default(), shared: Mutex::default(), once_lost: Mutex::default() }
     }
 
     pub(super) fn key_of(&self, id: PackId) -> String {
@@ -88,6 +91,20 @@ impl Packs {
         let mut known = self.known.lock();
         known.retain(|_, pack| pack.strong_count() > 0);
         known.iter().filter_map(|(id, pack)| Some((*id, pack.upgrade()?))).collect()
+    }
+
+    /// Returns the size of each pack that the store has.
+    pub(super) fn list(&self) -> io::Result<HashMap<PackId, u64>> {
+        let listed = self.store.objects.list(&format!("{}/packs", self.prefix))?;
+        let id_of = |object: &ObjectMeta| PackId::from_str_radix(object.location.filename()?, 16).ok();
+        Ok(listed.iter().filter_map(|object| Some((id_of(object)?, object.size))).collect())
+    }
+
+    /// Returns the packs that are in use, and are known to be lost.
+    pub(super) fn lost(&self) -> Vec<Arc<Pack>> {
+        let mut once_lost = self.once_lost.lock();
+        once_lost.retain(|_, pack| pack.upgrade().is_some_and(|pack| pack.is_lost.load(Ordering::SeqCst)));
+        once_lost.values().filter_map(Weak::upgrade).collect()
     }
 
     /// Stores at most [`PART_BYTES`] as a pack of their own.
@@ -148,14 +165,14 @@ impl Packs {
     }
 
     /// Marks a pack of a kept file as lost, if the store no longer has it.
-    pub(super) fn check(&self, pack: &Pack) -> io::Result<()> {
-        if pack.unsent.lock().is_some() || pack.size() == 0 {
+    pub(super) fn check(&self, pack: &Arc<Pack>) -> io::Result<()> {
+        if pack.unsent.lock().is_some() || pack.size() == 0 || pack.is_lost.load(Ordering::SeqCst) {
             return Ok(());
         }
         if_found(self.read_range(pack, 0, 1)).map(drop)
     }
 
-    fn read_range(&self, pack: &Pack, start: u64, end: u64) -> io::Result<Bytes> {
+    fn read_range(&self, pack: &Arc<Pack>, start: u64, end: u64) -> io::Result<Bytes> {
         let key = self.key_of(pack.id);
         match self.store.objects.get_range(&key, start..end) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -164,6 +181,7 @@ impl Packs {
                 self.store.check_open()?;
                 if !pack.is_lost.swap(true, Ordering::SeqCst) {
                     tracing::error!(object = self.store.objects.place_of(&key), "the depot's store has lost an object");
+                    self.once_lost.lock().insert(pack.id, Arc::downgrade(pack));
                 }
                 Err(io::Error::new(ErrorKind::NotFound, "the depot's store has lost the file"))
             }

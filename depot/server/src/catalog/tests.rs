@@ -312,6 +312,14 @@ fn a_share_that_is_not_mounted_is_an_outage_and_only_a_store_that_is_there_can_l
     fs::rename(&away, &pack).unwrap();
     leader.collect(root()).unwrap();
     assert!(leader.read(&path).unwrap() == bytes);
+
+    // A collection finds a loss that nothing has read. It counts until no file needs the object.
+    assert_eq!(leader.count_lost(), 0);
+    fs::remove_file(&pack).unwrap();
+    leader.collect(root()).unwrap();
+    assert!(!leader.exists(&path) && leader.count_lost() == 1);
+    leader.remove(&path).and_then(|()| leader.flush_all()).unwrap();
+    assert_eq!(leader.count_lost(), 0);
 }
 
 #[test]

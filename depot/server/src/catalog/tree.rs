@@ -210,6 +210,12 @@ impl Tree {
         self.entries.get_key_value(top).into_iter().chain(inside.take_while(move |(key, _)| key.starts_with(&prefix)))
     }
 
+    /// Returns the packs of an entry and all below it.
+    pub(super) fn packs_below(&self, top: &str) -> HashMap<PackId, Arc<Pack>> {
+        let extents = self.below(top).flat_map(|(_, entry)| entry.extents());
+        extents.filter_map(Extent::pack).map(|pack| (pack.id, pack.clone())).collect()
+    }
+
     /// Returns the names in a folder, without visiting what its folders hold.
     pub(super) fn names_in(&self, folder: &str) -> Vec<&str> {
         let prefix = prefix_of(folder);

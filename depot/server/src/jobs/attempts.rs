@@ -184,7 +184,7 @@ impl JobFiles {
             let mut left = only_in(&lists.targets(&self.record)?.complete, &[&delivered]);
             left.entries.retain(|entry| !self.is_lost(entry));
             let saves = lists.saved_training(&self.record)?;
-            if self.record.saves_training && !saves.entries.iter().any(|entry| self.is_lost(entry)) {
+            if self.record.saves_training && !self.has_lost_any(&saves) {
                 training = saves;
                 left = without_training(&left);
             }

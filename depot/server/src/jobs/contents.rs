@@ -41,6 +41,8 @@ pub struct DeliveryPlan {
     pub depot_bytes: u64,
     pub withheld: WithheldSummary,
     pub(super) lost: Option<LostFiles>,
+    /// A part of the job's saved training is lost.
+    pub(super) has_lost_saves: bool,
 }
 
 /// Says which of the unneeded contents are removed.
@@ -331,6 +333,7 @@ impl JobFiles {
                 depot_bytes: 0,
                 withheld,
                 lost: None,
+                has_lost_saves: false,
             });
         }
         let mut lists = self.lists();
@@ -346,6 +349,7 @@ impl JobFiles {
             depot_bytes: total_size(&in_depot),
             withheld: WithheldSummary::of(&targets, record),
             lost,
+            has_lost_saves: self.has_lost_any(&lists.saved_training(record)?),
         })
     }
 
@@ -394,7 +398,7 @@ impl JobFiles {
         kept.extend(lists_of(&self.record).into_iter().filter_map(|list| name(list).ok()));
 
         let plan = self.plan()?;
-        self.record.holds_files = plan.depot_files > 0 || !plan.is_at_home || has_training;
+        self.record.holds_files = plan.depot_files > 0 || !plan.is_at_home || plan.lost.is_some() || has_training;
         // A state that does not know the job may only be behind.
         self.record.is_released |= has_ended && context.job.is_some();
         self.save()?;

@@ -660,9 +660,9 @@ impl JobFiles {
 
     /// Returns the status with which a pull ends.
     pub fn pull_status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+        let mut status = self.status(context)?;
         let wants_all = self.record.wants_all;
-        let is_incomplete = self.plan()?.lost.as_ref().is_some_and(|lost| wants_all || lost.results > 0);
-        let mut status = DepotJobStatus { is_incomplete, ..self.status(context)? };
+        status.is_incomplete = self.plan()?.lost.as_ref().is_some_and(|lost| wants_all || lost.results > 0);
         status.lines.extend(self.record.other_folder.iter().flat_map(|other| other.lines.clone()));
         let Some(node) = self.node_with_files(context) else { return Ok(status) };
         if context.job.is_some_and(Job::holds_resources) {

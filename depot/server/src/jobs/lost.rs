@@ -38,7 +38,7 @@ fn copy_of(list: Digest) -> DepotCopy {
 
 impl JobFiles {
     /// Returns true if the last snapshot that an ended job waits for may have been in a depot that was lost.
-    fn may_have_lost_snapshot(&self, context: JobContext<'_>) -> bool {
+    pub(super) fn may_have_lost_snapshot(&self, context: JobContext<'_>) -> bool {
         let is_recalled = self.record.attempt > 0 && self.record.recalled_attempt == self.record.attempt;
         (is_recalled && self.awaited_node(context).is_some()) || self.node_of_unrecorded_attempt(context).is_some()
     }
@@ -84,6 +84,10 @@ impl JobFiles {
 
     pub(super) fn is_lost(&self, entry: &FileEntry) -> bool {
         list::stored_parts(entry).any(|(content, _)| self.is_lost_content(content))
+    }
+
+    pub(super) fn has_lost_any(&self, files: &FileList) -> bool {
+        files.entries.iter().any(|entry| self.is_lost(entry))
     }
 
     /// Returns the entries of a target that are neither at home nor in the depot.
@@ -165,13 +169,10 @@ impl JobFiles {
         let mut lists = self.lists();
         let (delivered, target) = (lists.get(self.record.delivered_list())?, lists.get(&delivery.target)?);
         let restorable = lists.get(&delivery.restorable)?;
-        if self.lost_entries(&delivered, &target).is_empty()
-            && self.lost_entries(&FileList::default(), &restorable).is_empty()
-        {
+        if self.lost_entries(&delivered, &target).is_empty() && !self.has_lost_any(&restorable) {
             return Ok(false);
         }
         self.record.delivery = None;
-        self.record.has_lost_contents = true;
         self.plan = None;
         self.save()?;
         Ok(true)
@@ -181,8 +182,7 @@ impl JobFiles {
     pub(super) fn deliverable(&self, lists: &mut ListReader<'_>) -> Result<(Targets, Option<LostFiles>), DepotError> {
         let whole = lists.targets(&self.record)?;
         let delivered = lists.get(self.record.delivered_list())?;
-        let lost =
-            if self.record.has_lost_contents { self.lost_entries(&delivered, &whole.complete) } else { Vec::new() };
+        let lost = self.lost_entries(&delivered, &whole.complete);
         if lost.is_empty() {
             return Ok((whole, None));
         }

@@ -119,9 +119,6 @@ pub struct JobRecord {
     pub lost: Vec<u8>,
     #[prost(message, repeated, tag = "74")]
     pub before_restarts: Vec<FilesBeforeRestart>,
-    /// A delivery has failed for contents that the depot has lost, so later ones look for each.
-    #[prost(bool, tag = "75")]
-    pub has_lost_contents: bool,
     /// The last attempt that has started from `base` because the job's own files were lost, or 0.
     #[prost(uint32, tag = "76")]
     pub attempt_after_loss: u32,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use gpun_core::job::Job;
 use gpun_depot::{
     KEPT_DAYS, error::DepotError, file_count, list, merge::unsafe_link_note, size, training::is_training_path,
 };
@@ -193,8 +194,12 @@ impl JobFiles {
         }
         let reason = context.job.and_then(|job| job.reason_text.clone());
         lines.extend(reason.filter(|text| text.ends_with(gpun_core::moves::MOVE_IS_LIKELY_CAUSE)));
-        if let Some(job) = context.job.filter(|job| job.is_resumable()) {
-            lines.push(format!("its {}", gpun_compat::why::training::how_to_continue(job)));
+        if let Some(job) = context.job.filter(|job| job.is_resumable() && !self.may_have_lost_snapshot(context)) {
+            lines.push(if plan.has_lost_saves {
+                "the depot has lost its last save".to_owned()
+            } else {
+                format!("its {}", gpun_compat::why::training::how_to_continue(job))
+            });
         }
         if record.has_discarded_files {
             lines.push("some of its files never came home, because you discarded them".to_owned());
@@ -343,12 +348,15 @@ impl JobFiles {
 
     /// Returns what `gpun workspace list` and `pull` show of the job.
     pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+        // Files may have been lost or put back since the plan was made. A running job's node sends them again.
+        self.plan.take_if(|_| !context.job.is_some_and(Job::holds_resources));
         if let Some(why) = self.why_lists_are_lost() {
             return Ok(DepotJobStatus {
                 job_id: self.key.id.0,
                 lines: vec![self.lost_lists_line(&why)],
                 label: self.label().to_owned(),
                 folder: self.record.workspace().to_owned(),
+                has_lost_saves: true,
                 ..DepotJobStatus::default()
             });
         }
@@ -370,6 +378,7 @@ impl JobFiles {
             notes: record.notes.clone(),
             is_incomplete: record.attempts.iter().any(AttemptRecord::is_open),
             lacks_older_checkpoint: context.job.is_some_and(|job| self.lacks_older_checkpoint(job)),
+            has_lost_saves: plan.has_lost_saves || self.may_have_lost_snapshot(context),
             ..DepotJobStatus::default()
         };
         for unsent in record.attempts.iter().filter(|attempt| attempt.is_open()).flat_map(AttemptRecord::unsent) {

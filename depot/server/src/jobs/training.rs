@@ -89,12 +89,12 @@ impl JobFiles {
         }))
     }
 
-    /// Returns the job's saves if they are in `folder` of its workspace.
+    /// Returns the job's saves if they are in `folder` of its workspace, and whole.
     fn saves_in(&self, folder: &[u8]) -> io::Result<Option<Saves>> {
         let saved = self.lists().saved_training(&self.record);
         let saved = saved.inspect_err(|error| tracing::warn!(job = self.key.id.0, %error, "cannot read its saves"));
         let list = if_usable(saved)?.unwrap_or_default();
-        if !list.entries.iter().any(|entry| entry.path == folder) {
+        if !list.entries.iter().any(|entry| entry.path == folder) || self.has_lost_any(&list) {
             return Ok(None);
         }
         let contents = list::stored(&list).map(|content| (content, self.locate(content))).collect();

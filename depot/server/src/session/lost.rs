@@ -65,6 +65,7 @@ impl Session<'_> {
         let serving = self.depot.store.catalogs.as_ref().map(|catalogs| DepotStoreState {
             location: catalogs.objects().location.clone(),
             problem: catalogs.objects().problem().unwrap_or_default(),
+            lost_objects: catalogs.count_lost(),
             ..DepotStoreState::default()
         });
         match serving {

@@ -344,13 +344,19 @@ impl Session<'_> {
     /// Returns the statuses of the caller's jobs that `job_name` names: a job's number, an array's number, or
     /// `ARRAY_TASK`. An empty name selects all ended jobs that still have files in the depot or on a node.
     pub(super) fn statuses(&self, job_name: &str) -> Result<DepotJobStatuses, DepotError> {
-        // A person is waiting, and the jobs' locks may be held by requests to a store that does not answer.
-        self.depot.store.catalogs.iter().try_for_each(|catalogs| catalogs.objects().check_readable())?;
         let state = self.depot.cluster.state();
+        let named = job_name.split('_').next().and_then(|number| number.parse().ok());
+        if let Some(catalogs) = &self.depot.store.catalogs {
+            // A person is waiting, and the jobs' locks may be held by requests to a store that does not answer.
+            catalogs.objects().check_readable()?;
+            // `gpun checkpoint` asks about a running job again and again.
+            if !named.and_then(|job_id| state.job(JobId(job_id))).is_some_and(|job| job.holds_resources()) {
+                catalogs.scrub(&self.depot.store.user(self.caller.uid()))?;
+            }
+        }
         let mut keys = self.depot.jobs.keys_of(self.caller.uid())?;
         // A job that has not begun has no folder, and is found only in the state.
-        if let Some(number) = job_name.split('_').next()
-            && let Ok(job_id) = number.parse()
+        if let Some(job_id) = named
             && let Ok(key) = self.own_job(&state, job_id)
             && !keys.contains(&key)
         {

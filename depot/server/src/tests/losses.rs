@@ -1,14 +1,21 @@
-//! Tests that a job which has not ended finishes, whichever file of its folder the depot loses.
+//! Tests that a job which has not ended finishes, whichever file of its folder the depot loses, and that a lost file
+//! never counts as present.
 
 use std::{fs, path::PathBuf};
 
-use gpun_core::{command::EndKind, job::JobState, spec::JobSpec};
-use gpun_depot::{attempt::SealedAttempt, sync_agent::PullScope};
-use gpun_proto::pb::DepotOccasion;
+use gpun_core::{
+    command::{EndKind, JobEvent},
+    job::JobState,
+    spec::JobSpec,
+    training::{PartTraining, TrainingSave},
+};
+use gpun_depot::{attempt::SealedAttempt, client::Depot as Client, sync_agent::PullScope};
+use gpun_proto::pb::{DepotCopyState, DepotJobStatus, DepotJobStatuses, DepotNothing, DepotOccasion, depot_ask::Ask};
 
 use super::{
     cases::{finish, read},
-    training::noise,
+    outliving::lent_world,
+    training::{STATE, noise, save, start, submit},
     world::{World, write},
 };
 use crate::{ClusterLink, store::entries};
@@ -43,6 +50,17 @@ fn after_each_loss(occasion: DepotOccasion, check: impl Fn(&World, &SealedAttemp
     }
 }
 
+/// A file of this size shares no object with others.
+const LARGE: usize = 2 << 20;
+
+/// Returns the largest file of the depot's folder, or the largest object of its store.
+fn largest_file(world: &World) -> PathBuf {
+    let in_folder =
+        entries(&world.path("depot/users/0/jobs")).flat_map(|job| entries(&job.join("files")).collect::<Vec<_>>());
+    let files = entries(&world.path("share/gpunion-store/users/0/packs")).chain(in_folder);
+    files.max_by_key(|file| fs::metadata(file).unwrap().len()).unwrap()
+}
+
 #[test]
 fn a_job_that_has_left_its_node_starts_with_all_of_its_own_files_or_says_that_it_has_none() {
     after_each_loss(DepotOccasion::Evicted, |world, first| {
@@ -65,11 +83,10 @@ fn a_store_is_asked_for_the_files_before_a_node_starts_with_them() {
     let (_temp, world) = World::create();
     world.use_shared_folder();
     let first = start_and_work(&world);
-    write(&first.files.workspace, "large", noise(1, 2 << 20));
+    write(&first.files.workspace, "large", noise(1, LARGE));
     world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
     world.end(&first, EndKind::Released);
-    let mut packs = entries(&world.path("share/gpunion-store/users/0/packs"));
-    fs::remove_file(packs.find(|pack| fs::metadata(pack).unwrap().len() == 2 << 20).unwrap()).unwrap();
+    fs::remove_file(largest_file(&world)).unwrap();
 
     let second = world.start();
     assert_eq!(["input", "step"].map(|name| read(&second.files.workspace, name)), ["sent", ""]);
@@ -86,4 +103,49 @@ fn the_node_of_a_running_job_replaces_what_is_lost() {
         assert_eq!(read(&world.workspace(), "step"), "8", "{}", world.output());
         assert!(entries(&world.workspace()).any(|file| fs::read(file).is_ok_and(|bytes| bytes == b"trained")));
     });
+}
+
+#[test]
+fn a_list_shows_a_loss_at_once_and_no_longer_when_the_file_is_back() {
+    for is_in_store in [false, true] {
+        let (_temp, world) = lent_world(None);
+        if is_in_store {
+            world.use_shared_folder();
+        }
+        let source = submit(&world);
+        let attempt = start(&world);
+        save(&attempt, 10, LARGE);
+        let saved = Some(TrainingSave { step: 10, ..TrainingSave::default() });
+        world.report(&attempt, JobEvent::Training(Box::new(PartTraining { saved, ..PartTraining::default() })));
+        world.end(&attempt, EndKind::TimeLimit);
+        world.deliver(&attempt);
+
+        let (file, away) = (largest_file(&world), world.path("away"));
+        world.with_depot(|| {
+            let mut depot = Client::connect(&world.socket()).unwrap();
+            let mut list = || -> (DepotJobStatus, u64) {
+                let mut statuses: DepotJobStatuses = depot.call(Ask::Jobs(String::new())).unwrap();
+                let state: DepotCopyState = depot.call(Ask::CopyState(DepotNothing {})).unwrap();
+                (statuses.jobs.remove(0), state.store.unwrap_or_default().lost_objects)
+            };
+            let whole = list();
+            assert_eq!((whole.0.depot_bytes, whole.0.has_lost_saves, whole.1), (LARGE as u64, false, 0));
+
+            fs::rename(&file, &away).unwrap();
+            let (status, lost_objects) = list();
+            assert_eq!((status.depot_bytes, status.has_lost_saves, lost_objects), (0, true, is_in_store.into()));
+            let lines = status.lines.join("\n");
+            assert!(lines.contains("/10/weights") && !lines.contains("--resume"), "{lines}");
+
+            fs::rename(&away, &file).unwrap();
+            assert_eq!(list(), whole);
+        });
+
+        // A job that resumes a lost save starts without it.
+        fs::remove_file(&file).unwrap();
+        let mut spec = JobSpec::clone(&world.job(source).spec);
+        spec.take_over_training(&world.job(source)).unwrap();
+        world.submit(spec);
+        assert!(!start(&world).files.workspace.join(STATE).join("10").exists());
+    }
 }

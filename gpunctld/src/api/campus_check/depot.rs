@@ -27,8 +27,17 @@ pub(super) async fn check_depot(config: &LiveConfig) -> CampusFinding {
             "`gpun status` says why. If its controller is down, start that; with a store, another one takes over";
         return failed("depot", "it does not answer, so no notebook can start", advice);
     };
-    if let Some(failing) = depot.store.filter(|store| !store.problem.is_empty()) {
-        return failed("depot", format!("it cannot use {}", failing.location), "`gpun status` shows root the reason");
+    let store = depot.store.unwrap_or_default();
+    if !store.problem.is_empty() {
+        return failed("depot", format!("it cannot use {}", store.location), "`gpun status` shows root the reason");
+    }
+    if store.lost_objects > 0 {
+        let advice = format!(
+            "check that no rule of the store expires objects. The log of controller {} names them; put them back if \
+             you can",
+            depot.keeper
+        );
+        return warned("depot", format!("objects that {} has lost: {}", store.location, store.lost_objects), &advice);
     }
     passed("depot", format!("it answers from controller {}", depot.keeper))
 }
