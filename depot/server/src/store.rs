@@ -292,6 +292,11 @@ impl BlobStore {
         self.folder.iter().for_each(|folder| folder.remove_discarded());
     }
 
+    /// Finds the files below a path that a store has lost or has got back. A folder shows that by itself.
+    pub(crate) fn scrub_below(&self, path: &Path) -> io::Result<()> {
+        self.catalogs.as_ref().map_or(Ok(()), |catalogs| catalogs.scrub_below(path))
+    }
+
     /// Deletes the objects of the files that have been removed below a path. A folder has none.
     pub(crate) fn collect_objects(&self, top: &Path) -> io::Result<()> {
         self.catalogs.as_ref().map_or(Ok(()), |catalogs| catalogs.collect(top))

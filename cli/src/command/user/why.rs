@@ -215,7 +215,9 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, DepotJobStatus> 
             Ok(found) => {
                 for mut status in found.jobs {
                     let mut lines: Vec<String> = status.transfers.iter().map(depot::transfer_line).collect();
-                    lines.extend(status.lines.drain(..).filter(|_| has_past_run(job)));
+                    if has_past_run(job) {
+                        lines.append(&mut status.lines);
+                    }
                     statuses.entry(JobId(status.job_id)).or_insert(DepotJobStatus { lines, ..status });
                 }
             }

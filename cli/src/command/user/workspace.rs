@@ -371,6 +371,9 @@ fn list_jobs(out: &mut Out) -> anyhow::Result<()> {
             format_amount(job.node_files, job.node_bytes)
         };
         out.line(&printable(&format!("{:<10} {in_depot:<24} {on_node:<24} {}", job.label, job.folder)));
+        if job.lost_files > 0 {
+            out.line(&format!("{:<10} and {} lost", "", file_count(job.lost_files)));
+        }
     }
     out.flush();
     crate::out::hint(
@@ -401,7 +404,12 @@ fn discard(name: &str, out: &mut Out) -> anyhow::Result<()> {
         }
         let files = file_count(job.depot_files + job.node_files);
         let bytes = size(job.depot_bytes.saturating_add(job.node_bytes));
-        out.line(&format!("Job {}: discarded {files} ({bytes}).", job.label));
+        let lost = if job.lost_files > 0 {
+            format!(", and {} that the depot had lost", job.lost_files)
+        } else {
+            String::new()
+        };
+        out.line(&format!("Job {}: discarded {files} ({bytes}){lost}.", job.label));
     }
     Ok(())
 }

@@ -178,7 +178,8 @@ impl Catalog {
     pub(super) fn collect_if_due(&self) -> io::Result<()> {
         let begun = Instant::now();
         let schedule = self.schedule.lock();
-        let due = if schedule.quiet_from.is_some() { schedule.next } else { schedule.next + SCRUB_INTERVAL };
+        let is_quiet = schedule.quiet_from.is_none() && self.packs.lost().is_empty();
+        let due = if is_quiet { schedule.next + SCRUB_INTERVAL } else { schedule.next };
         if begun < due {
             return Ok(());
         }
@@ -229,7 +230,7 @@ impl Catalog {
             store.objects.delete(manifests)?;
             store.objects.delete(packs)?;
         }
-        tidied.map(|()| spared.is_empty() && self.packs.lost().is_empty())
+        tidied.map(|()| spared.is_empty())
     }
 
     /// Finds the packs of files that the store has lost or has got back. Returns the size of each pack that it has.

@@ -69,6 +69,9 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 /// The most files and folders in a catalog, which bounds the leader's memory.
 const FILES_MAX: usize = 5_000_000;
 
+/// For more packs than these, a listing of all is quicker than a request for each.
+const SINGLY_CHECKED_MAX: usize = 256;
+
 /// The store as one claim uses it.
 struct Store {
     objects: Objects,
@@ -219,16 +222,24 @@ impl Catalogs {
         Ok(())
     }
 
-    /// Reads a byte of each pack below a folder. For one job, that is quicker than [`Catalogs::scrub`].
-    pub(crate) fn find_lost_below(&self, folder: &Path) -> io::Result<()> {
-        let Some((catalog, key)) = if_found(self.find(folder))? else { return Ok(()) };
+    /// Like [`Catalogs::scrub`], for the files below a path. It is quick if those are few.
+    pub(crate) fn scrub_below(&self, path: &Path) -> io::Result<()> {
+        let Some((catalog, key)) = if_found(self.find(path))? else { return Ok(()) };
         let packs = catalog.tree.lock().packs_below(key);
+        if packs.len() > SINGLY_CHECKED_MAX || !catalog.packs.lost().is_empty() {
+            return catalog.scrub().map(drop);
+        }
         in_parallel(packs.into_values(), |pack| catalog.packs.check(&pack))
     }
 
     /// Compares the catalog of a path with the store. Until then, a lost file counts as present unless it was read.
     pub(crate) fn scrub(&self, path: &Path) -> io::Result<()> {
         if_found(self.find(path))?.map_or(Ok(()), |(catalog, _)| catalog.scrub().map(drop))
+    }
+
+    /// Returns true if a file below a folder is known to be lost.
+    pub(crate) fn has_lost_below(&self, folder: &Path) -> bool {
+        self.find(folder).is_ok_and(|(catalog, key)| catalog.tree.lock().below(key).any(|(_, entry)| entry.is_lost()))
     }
 
     /// Returns the number of objects that files still need, and that are known to be lost.

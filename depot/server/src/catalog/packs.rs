@@ -9,7 +9,6 @@ use std::{
 use bytes::Bytes;
 use gpun_core::depot::CatalogOwner;
 use gpun_depot::direct::{OWN_OBJECT_BYTES_MIN, PART_BYTES};
-use object_store::ObjectMeta;
 use parking_lot::Mutex;
 
 use super::{
@@ -95,9 +94,13 @@ impl Packs {
 
     /// Returns the size of each pack that the store has.
     pub(super) fn list(&self) -> io::Result<HashMap<PackId, u64>> {
-        let listed = self.store.objects.list(&format!("{}/packs", self.prefix))?;
-        let id_of = |object: &ObjectMeta| PackId::from_str_radix(object.location.filename()?, 16).ok();
-        Ok(listed.iter().filter_map(|object| Some((id_of(object)?, object.size))).collect())
+        let mut sizes = HashMap::new();
+        for object in self.store.objects.list(&format!("{}/packs", self.prefix))? {
+            if let Ok(id) = PackId::from_str_radix(object.location.filename().unwrap_or_default(), 16) {
+                sizes.insert(id, object.size);
+            }
+        }
+        Ok(sizes)
     }
 
     /// Returns the packs that are in use, and are known to be lost.

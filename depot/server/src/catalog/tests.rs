@@ -318,6 +318,12 @@ fn a_share_that_is_not_mounted_is_an_outage_and_only_a_store_that_is_there_can_l
     fs::remove_file(&pack).unwrap();
     leader.collect(root()).unwrap();
     assert!(!leader.exists(&path) && leader.count_lost() == 1);
+    fs::write(&pack, &bytes).unwrap();
+    leader.scrub_below(&root().join("users/1/other")).unwrap();
+    assert!(leader.exists(&path));
+    fs::remove_file(&pack).unwrap();
+    leader.scrub_below(&path).unwrap();
+    assert!(leader.has_lost_below(&root().join("users/1/files")));
     leader.remove(&path).and_then(|()| leader.flush_all()).unwrap();
     assert_eq!(leader.count_lost(), 0);
 }

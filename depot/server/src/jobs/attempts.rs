@@ -47,6 +47,7 @@ impl JobFiles {
         if self.record.attempt >= job.attempt.0 {
             return Ok(());
         }
+        self.plan.take_if(|plan| plan.lost.is_some());
         let is_resumed = !start.lengths.is_empty();
         // An attempt that already runs is announced again after the depot has lost its record.
         let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());

@@ -13,7 +13,7 @@ use std::{collections::HashSet, io::ErrorKind, sync::Arc};
 use gpun_core::{
     Digest,
     depot::{DataFolder, DepotEvent},
-    job::Job,
+    job::{Job, JobState},
 };
 use gpun_depot::{client::name, error::DepotError, file_count, list};
 use gpun_proto::pb::{DepotCopy, DepotDone, FileEntry, FileList};
@@ -21,13 +21,15 @@ use gpun_proto::pb::{DepotCopy, DepotDone, FileEntry, FileList};
 use super::{
     JobContext, JobFiles,
     contents::{ListReader, lists_of, target_rules},
-    status::{LINES_MAX, quoted},
+    status::{LINES_MAX, first_and_more, quoted},
     target::{TargetRules, Targets, targets},
 };
+use crate::catalog::Catalogs;
 
 /// The files that cannot come home because the depot has lost their contents.
 pub(super) struct LostFiles {
     pub lines: Vec<String>,
+    pub files: u64,
     /// How many of them would have come home by themselves.
     pub results: u64,
 }
@@ -72,6 +74,25 @@ impl JobFiles {
         format!("{why}: run the job again, or `gpun workspace discard {}` to stop waiting", self.label())
     }
 
+    /// Returns the lines on the lost files that a plan names, and on a waiting job's lost checkpoint.
+    pub(super) fn loss_lines(&self, context: JobContext<'_>, lost: Option<&LostFiles>) -> Vec<String> {
+        let mut lines = lost.map(|lost| lost.lines.clone()).unwrap_or_default();
+        if lost.is_some() && context.has_ended() {
+            lines
+                .push("unless an operator can put lost files back, only a new run of the job replaces them".to_owned());
+        }
+        let awaits_restore = context.job.is_some_and(|job| job.checkpoint.is_some() && job.state == JobState::Pending);
+        let has_lost_in_vault = |catalogs: &Arc<Catalogs>| catalogs.has_lost_below(&self.folder.join("vault"));
+        if awaits_restore && (lost.is_some() || self.store.catalogs.as_ref().is_some_and(has_lost_in_vault)) {
+            lines.push(
+                "its restore may fail, because the depot has lost some of what it had saved; it then goes back to an \
+                 earlier checkpoint, or starts again"
+                    .to_owned(),
+            );
+        }
+        lines
+    }
+
     /// Returns true while missing files may still come from a released copy.
     fn is_recalling(&self) -> bool {
         self.store.recall.lock().is_some()
@@ -106,9 +127,7 @@ impl JobFiles {
 
     /// Lets an attempt start from the files that were sent from home, if some of the job's own are lost.
     pub(super) fn give_up_lost_start(&mut self, attempt: u32) -> Result<(), DepotError> {
-        if let Some(catalogs) = &self.store.catalogs {
-            catalogs.find_lost_below(&self.folder.join("files"))?;
-        }
+        self.store.scrub_below(&self.folder.join("files"))?;
         if !self.has_lost_lists() && !self.has_lost_start_contents()? {
             return Ok(());
         }
@@ -186,12 +205,12 @@ impl JobFiles {
         if lost.is_empty() {
             return Ok((whole, None));
         }
+        let files = lost.len() as u64;
         let named = lost.iter().take(LINES_MAX).map(|entry| format!("the depot has lost {}", quoted(&entry.path)));
-        let total = format!(
-            "with {} lost, nothing is deleted here that the job has deleted; run it again to get them",
-            file_count(lost.len() as u64)
-        );
-        let lines = named.chain([total]).collect();
+        let mut lines: Vec<String> = named.collect();
+        if lost.len() > LINES_MAX {
+            lines.push(format!("in total, the depot has lost {}", file_count(files)));
+        }
         let results = self.lost_entries(&delivered, &whole.automatic).len() as u64;
 
         let contents: HashSet<&[u8]> = lost.iter().map(|entry| entry.content.as_slice()).collect();
@@ -200,7 +219,13 @@ impl JobFiles {
             Arc::make_mut(list).entries.retain(|entry| !contents.contains(entry.content.as_slice()));
         }
         let rules = TargetRules { has_unsent: true, ..target_rules(&self.record) };
-        Ok((Targets { postponed: Vec::new(), ..targets(&rest, rules) }, Some(LostFiles { lines, results })))
+        let mut targets = targets(&rest, rules);
+        let postponed = std::mem::take(&mut targets.postponed);
+        if let Some(first) = postponed.first() {
+            let files = first_and_more(first, postponed.len() as u64);
+            lines.push(format!("it deleted or changed {files}, but nothing is deleted here while files are lost"));
+        }
+        Ok((targets, Some(LostFiles { lines, files, results })))
     }
 
     /// Asks the sync agent for the folder to which the missing file `wanted` belongs. Returns false if it belongs to

@@ -124,6 +124,10 @@ impl JobFiles {
             // This removes the ended job's checkpoints, which makes room for its results.
             self.save_and_collect(context, Garbage::Delivered)?;
         }
+        // The node may remove its files after this snapshot, so it must send again what the store has lost.
+        if !is_periodic {
+            self.store.scrub_below(&self.folder.join("files"))?;
+        }
         let needs_room = has_deposited && !is_requested && !awaits_obsolete_save;
         Ok(if needs_room { Admission::SendIfRoom(wanted) } else { Admission::Send })
     }

@@ -178,7 +178,7 @@ impl JobFiles {
         }
         let withheld = if context.has_ended() { &plan.withheld.lines } else { &plan.withheld.lines_before_end };
         lines.extend(withheld.iter().cloned());
-        lines.extend(plan.lost.iter().flat_map(|lost| lost.lines.clone()));
+        lines.extend(self.loss_lines(context, plan.lost.as_ref()));
         for attempt in &record.attempts {
             lines.extend(self.attempt_lines(context, attempt));
         }
@@ -374,6 +374,7 @@ impl JobFiles {
             taken_ms: record.snapshot.as_ref().map_or(0, |snapshot| snapshot.taken_ms),
             depot_files: plan.depot_files,
             depot_bytes: plan.depot_bytes,
+            lost_files: plan.lost.as_ref().map_or(0, |lost| lost.files),
             lines,
             notes: record.notes.clone(),
             is_incomplete: record.attempts.iter().any(AttemptRecord::is_open),

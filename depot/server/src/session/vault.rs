@@ -66,6 +66,10 @@ impl Session<'_> {
 
     pub(super) fn open_object(&self, object: &DepotObject) -> Result<Box<dyn FileReader>, DepotError> {
         let path = self.object_path(object)?;
+        // A restore begins with the list, and must find what an operator has put back.
+        if object.kind == LISTS {
+            self.depot.store.scrub_below(&path)?;
+        }
         // A node removes the chunks of a list that is missing, so no other failure may pass for that.
         read_if_present(&path, |path| self.depot.store.files.open(path))?.ok_or_else(missing)
     }

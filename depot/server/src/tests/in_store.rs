@@ -232,7 +232,8 @@ fn check_missing_objects(is_pulled: bool) {
     let expected = [
         "the depot has lost \"first\"",
         "the depot has lost \"second\"",
-        "with 2 files lost, nothing is deleted here that the job has deleted; run it again to get them",
+        "it deleted or changed \"input\", but nothing is deleted here while files are lost",
+        "unless an operator can put lost files back, only a new run of the job replaces them",
     ];
     assert_eq!(lines, expected.join("\n"));
     assert!(expected.iter().all(|line| world.output().contains(line)), "{}", world.output());

@@ -96,6 +96,18 @@ fn a_store_is_asked_for_the_files_before_a_node_starts_with_them() {
 }
 
 #[test]
+fn a_store_is_asked_for_the_files_before_a_node_gives_up_its_own() {
+    let (_temp, world) = World::create();
+    world.use_shared_folder();
+    let attempt = start_and_work(&world);
+    write(&attempt.files.workspace, "large", noise(1, LARGE));
+    world.with_depot(|| attempt.deposit(DepotOccasion::Checkpoint)).unwrap();
+    fs::remove_file(largest_file(&world)).unwrap();
+    finish(&world, &attempt);
+    assert!(fs::read(world.workspace().join("large")).unwrap() == noise(1, LARGE));
+}
+
+#[test]
 fn the_node_of_a_running_job_replaces_what_is_lost() {
     after_each_loss(DepotOccasion::Checkpoint, |world, attempt| {
         write(&attempt.files.workspace, "step", "8");
@@ -120,7 +132,8 @@ fn a_list_shows_a_loss_at_once_and_no_longer_when_the_file_is_back() {
         world.end(&attempt, EndKind::TimeLimit);
         world.deliver(&attempt);
 
-        let (file, away) = (largest_file(&world), world.path("away"));
+        let file = largest_file(&world);
+        let away = world.path("away");
         world.with_depot(|| {
             let mut depot = Client::connect(&world.socket()).unwrap();
             let mut list = || -> (DepotJobStatus, u64) {
@@ -134,6 +147,7 @@ fn a_list_shows_a_loss_at_once_and_no_longer_when_the_file_is_back() {
             fs::rename(&file, &away).unwrap();
             let (status, lost_objects) = list();
             assert_eq!((status.depot_bytes, status.has_lost_saves, lost_objects), (0, true, is_in_store.into()));
+            assert_eq!(status.lost_files, 1);
             let lines = status.lines.join("\n");
             assert!(lines.contains("/10/weights") && !lines.contains("--resume"), "{lines}");
 
