@@ -18,7 +18,7 @@ _COUNT = re.compile(r"epochs\b|\b(n|num|max|total|end)_?epoch\b", re.IGNORECASE)
 _BEST = re.compile(r"best|lowest|highest|(min|max)_?(val|acc|loss|score)", re.IGNORECASE)
 _RANGES = ("range", "trange")
 # The script's name for `_epochs`.
-_FUNCTION = "__gpunion_epochs__"
+FUNCTION = "__gpunion_epochs__"
 # The script's name for `_watched`, and the methods that it is given.
 _WATCHER = "__gpunion_watched__"
 _SAVING = {"save_state", "load_state"}
@@ -32,7 +32,7 @@ def run(path: str) -> None:
     if _job.active():
         _attach(tree, path)
     main = sys.modules["__main__"] = types.ModuleType("__main__")
-    vars(main).update({"__file__": path, _FUNCTION: _epochs, _WATCHER: _watched})
+    vars(main).update({"__file__": path, FUNCTION: _epochs, _WATCHER: _watched})
     sys.path[0] = os.path.dirname(os.path.realpath(path))
     exec(compile(tree, path, "exec", dont_inherit=True), vars(main))  # noqa: S102
 
@@ -40,7 +40,7 @@ def run(path: str) -> None:
 def _attach(tree: ast.AST, path: str) -> None:
     loops = list(_loops(tree))
     for loop, call in loops:
-        call.func = ast.copy_location(ast.Name(_FUNCTION, ast.Load()), call.func)
+        call.func = ast.copy_location(ast.Name(FUNCTION, ast.Load()), call.func)
         # A finished loop is empty in a later attempt. That equals a `break` only if the same code follows both.
         may_break = not loop.orelse and not any(isinstance(each, ast.Return) for each in ast.walk(loop))
         call.keywords = [ast.keyword("ends_at_break", ast.Constant(may_break))]
@@ -75,7 +75,7 @@ def script_in_loop(frames: Iterable[types.FrameType]) -> str | None:
     """Returns the main script's path if one of the frames is in a loop that `run` would attach."""
     main: Any = sys.modules["__main__"]
     path: str = getattr(main, "__file__", "")
-    if not path.endswith(".py") or main.__spec__ is not None or hasattr(main, _FUNCTION):
+    if not path.endswith(".py") or main.__spec__ is not None or hasattr(main, FUNCTION):
         return None
     lines = [frame.f_lineno for frame in frames if frame.f_globals is vars(main)]
     loops = [loop for loop, _ in _loops(ast.parse(Path(path).read_bytes()))]

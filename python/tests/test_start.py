@@ -183,6 +183,20 @@ def test_an_optimizer_without_a_training_is_named_once_in_an_attempt_and_then_co
     assert python("-c", code).count("not attached") == 1
 
 
+@pytest.mark.parametrize(
+    ("code", "lines"),
+    [
+        ("import gpunion; warm_up(3); list(gpunion.resume().range(1))", 0),
+        ("warm_up(3); import gpunion; list(gpunion.resume().range(1))", 0),
+        ("from gpunion import resume; [(warm_up(150), list(resume().range(1))) for _ in range(2)]", 0),
+        ("import gpunion; warm_up(201)", 1),
+    ],
+)
+def test_a_warm_up_before_resume_is_not_called_unattached(python, torch, code, lines):
+    start = "from torch import optimizer; warm_up = lambda steps: [optimizer.step() for _ in range(steps)]"
+    assert python("-c", f"{start}; {code}").count("not attached") == lines
+
+
 def test_a_later_hook_of_the_program_still_runs(python, torch):
     code = "from torch import optimizer as o; o.register_optimizer_step_pre_hook(print); o.step(); o.step()"
     output = python("-c", code)
