@@ -62,9 +62,16 @@ def restore(states: dict[str, Any], own: Sequence[Any] = ()) -> None:
         torch = __import__("torch")
         torch.set_rng_state(states["torch"])
         if "cuda" in states and torch.cuda.is_available():
-            # A CUDA generator is a seed and an offset, which suit any model of GPU. The devices' numbers may differ.
-            torch.cuda.set_rng_state_all(states["cuda"][: torch.cuda.device_count()])
-            torch.cuda.set_rng_state(states["cuda"][states["current cuda"]], torch.cuda.current_device())
+            _restore_cuda(torch.cuda, states["cuda"], states["current cuda"])
+
+
+def _restore_cuda(cuda: Any, states: Sequence[Any], saved_current: int) -> None:
+    """Sets only the generators that differ. After any setting, cuDNN's recurrent layers seed their dropout anew."""
+    # A CUDA generator is a seed and an offset, which suit any model of GPU. The devices' numbers may differ.
+    wanted = {**dict(enumerate(states[: cuda.device_count()])), cuda.current_device(): states[saved_current]}
+    for device, state in wanted.items():
+        if not cuda.get_rng_state(device).equal(state):
+            cuda.set_rng_state(state, device)
 
 
 @contextlib.contextmanager
