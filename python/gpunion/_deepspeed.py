@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from . import _files, _ranks, _versions, _weights
+from . import _ranks, _versions, _weights
 from ._messages import TrainingError, say_once
 from ._tensors import is_instance
 
@@ -95,5 +95,5 @@ def restore(engine: Any, saved: dict[str, Any]) -> None:
     else:
         optimizer.load_state_dict(state)
     if saved["scheduler"] is not None:
-        engine.lr_scheduler.load_state_dict(_files.unmapped(saved["scheduler"]))
+        _weights.restore_scheduler(engine.lr_scheduler, saved["scheduler"])
     vars(engine).update(saved["counters"])

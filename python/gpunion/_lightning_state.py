@@ -174,7 +174,8 @@ class TrainerState:
         self.missing = _weights.restore_outside([self.model], self._optimizers(), own.get("outside"))
         if self.engine is not None:
             _deepspeed.restore(self.engine, own["engine"])
-        connector.restore_lr_schedulers()
+        for config, state in zip(self._trainer.lr_scheduler_configs, connector._loaded_checkpoint["lr_schedulers"]):
+            _weights.restore_scheduler(config.scheduler, state)
         connector._loaded_checkpoint = {}
         _restore_buffers(self._module, own["buffers"])
         _weights.restore_gradients(self._module, own["gradients"])
@@ -348,7 +349,14 @@ def _restore_groups(optimizer: Any, groups: list[dict[str, Any]], parameters: di
     def find(key: int | str) -> Any:
         return by_position[key] if isinstance(key, int) else parameters[_weights.plain_name(key)]
 
-    optimizer.param_groups[:] = [{**_detached(group), "params": list(map(find, group["params"]))} for group in groups]
+    members = [list(map(find, group["params"])) for group in groups]
+    defaults = getattr(optimizer, "defaults", {})
+    kernels = {key: value for key, value in defaults.items() if key in _weights.KERNEL_SETTINGS}
+    present = optimizer.param_groups
+    present[:] = [present[index] if index < len(present) else dict(kernels) for index in range(len(groups))]
+    for group, its_parameters in zip(present, members):
+        group["params"] = its_parameters
+    _weights.restore_settings(present, groups)
 
 
 def _restore_buffers(module: Any, buffers: dict[str, Any]) -> None:

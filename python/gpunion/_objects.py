@@ -10,10 +10,9 @@ from . import _deepspeed, _digest, _files, _generators, _shards, _weights
 from ._checkpoint import Checkpoint
 from ._messages import TrainingError
 from ._numbers import Numbers
-from ._tensors import fingerprint, is_torch
+from ._tensors import fingerprint, is_instance, is_torch
 
-# Settings of an optimiser that a program may choose by its GPU.
-_KERNEL_SETTINGS = ("params", "param_names", "fused", "foreach", "capturable")
+_NOT_COMPARED = ("params", "param_names", *_weights.KERNEL_SETTINGS)
 
 
 class _Nested(NamedTuple):
@@ -91,7 +90,7 @@ class Objects:
             settings = [item for module in value.modules() for item in vars(module).items() if type(item[1]) is float]
             return _digest.shapes(value), [item for item in settings if not item[0].startswith("_")]
         if is_torch(value, "Optimizer") or self._is_of_engine(value):
-            return [{key: group[key] for key in group if key not in _KERNEL_SETTINGS} for group in value.param_groups]
+            return [{key: group[key] for key in group if key not in _NOT_COMPARED} for group in value.param_groups]
         if is_torch(value, "Tensor"):
             return tuple(value.shape)
         if has_state(value):
@@ -132,6 +131,8 @@ class Objects:
             _weights.restore_module(target, state)
         elif is_torch(target, "Optimizer"):
             _weights.restore_optimizer(target, state)
+        elif _is_scheduler(target):
+            _weights.restore_scheduler(target, state, self._parameters())
         elif has_state(target):
             if state or not _is_scaler(target):
                 target.load_state_dict(self._copy(state))
@@ -160,7 +161,10 @@ class Objects:
     def _copy(self, saved: Any) -> Any:
         if saved is None or type(saved) in (bool, int, float, str):
             return saved
-        return _weights.into(None, saved, [parameter for module in self._modules for parameter in module.parameters()])
+        return _weights.into(None, saved, self._parameters())
+
+    def _parameters(self) -> list[Any]:
+        return [parameter for module in self._modules for parameter in module.parameters()]
 
 
 def has_state(value: object) -> bool:
@@ -182,6 +186,12 @@ def _is_restored_in_place(value: object) -> bool:
 
 def _is_trained(value: Any) -> bool:
     return is_torch(value, "Tensor") and value.requires_grad and value.is_leaf
+
+
+def _is_scheduler(value: object) -> bool:
+    """Other objects load copies: an average, for one, may begin with the model's own tensors."""
+    kinds = [("torch.optim.lr_scheduler", "LRScheduler"), ("accelerate.scheduler", "AcceleratedScheduler")]
+    return any(is_instance(value, *kind) for kind in kinds)
 
 
 def _is_scaler(value: object) -> bool:

@@ -90,7 +90,9 @@ class Contents:
         if self._engine is not None:
             _deepspeed.restore(self._engine, trained["engine"])
         for name, part in self._parts().items():
-            if name in shared["parts"]:
+            if name == "scheduler" and name in shared["parts"]:
+                _weights.restore_scheduler(part, shared["parts"][name])
+            elif name in shared["parts"]:
                 part.load_state_dict(_files.unmapped(shared["parts"][name]))
         roles = {name: getattr(trainer, name)() for name in ("is_world_process_zero", "is_local_process_zero")}
         vars(trainer.state).update(copy.deepcopy(saved.own["state"]), **roles)
@@ -198,7 +200,9 @@ class Contents:
             _weights.restore_module(model, weights)
         buffers = _weights.by_plain_name(saved.own["buffers"])
         for name, buffer in _weights.by_plain_name(model.named_buffers()).items():
-            if name in buffers:
+            if name in buffers and buffer.shape == buffers[name].shape and is_dense(buffer) and buffer.is_contiguous():
+                _shards.fill(buffer, buffers[name])
+            elif name in buffers:
                 # A cache may have grown, so the buffer takes the saved shape too.
                 buffer.data = buffers[name].to(buffer.device, buffer.dtype, copy=True)
         _weights.restore_modes(model, saved.own["trainable"], saved.own["modes"])

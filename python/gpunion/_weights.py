@@ -1,25 +1,33 @@
 """Takes and restores what a rank holds of a model and of an optimiser, whether these are whole or sharded.
 
 A save is copied into the tensors that are there, and only missing ones are allocated. So a resumption needs no more
-memory than the training did. Nothing is gathered from other ranks.
+memory than the training did, and a captured CUDA graph sees what was loaded. Nothing is gathered from other ranks.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import functools
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, Callable
 
 from . import _files, _shards, _tensor_files
 from ._messages import TrainingError
-from ._tensors import is_instance, is_torch
+from ._patches import replaced
+from ._tensors import found, is_dense, is_instance, is_torch, mapped
+
+# Settings of an optimiser that a program may choose by its GPU. Each attempt keeps its own.
+KERNEL_SETTINGS = ("fused", "foreach", "capturable")
 
 _FSDP = "torch.distributed.fsdp"
 # FSDP1 sets this attribute on the parameters that it has joined into a flat one.
 _JOINED = "_fsdp_flattened"
 # The key of a state that has only this rank's part, and that `load_state_dict` would not take.
 _PARTITION = "gpunion partition"
+# The key, in an optimiser's state, of the types that its parameters had. A save of an older version lacks it.
+_TYPES = "gpunion parameter types"
 
 
 def plain_name(name: str) -> str:
@@ -70,16 +78,24 @@ def for_file(state: Any, modules: Iterable[Any]) -> Any:
     return _tensor_files.mark_frozen(_shards.to_local(state), map(_shards.local, frozen))
 
 
-def into(present: Any, saved: Any, parameters: Sequence[Any] = ()) -> Any:
-    """Returns a state from a file, in the tensors of the `present` state where that has ones of the same shape."""
+def into(present: Any, saved: Any, parameters: Sequence[Any] = (), filled: set[int] | None = None) -> Any:
+    """Returns a state from a file, in the tensors of the `present` state where that has ones of the same shape.
+
+    `filled` collects the IDs of those tensors. With it, one that is at several places takes only the first's value.
+    """
     if isinstance(saved, dict) and isinstance(present, dict):
         result = copy.copy(saved)
-        result.update((key, into(present.get(key), item, parameters)) for key, item in saved.items())
+        # The `update` of a `Counter`, such as a scheduler's milestones, would add.
+        for key, item in saved.items():
+            result[key] = into(present.get(key), item, parameters, filled)
         return result
-    if type(saved) is type(present) is list and len(saved) == len(present):
-        return [into(*pair, parameters) for pair in zip(present, saved)]
-    if _fits(present, saved):
+    if type(saved) is type(present) and type(saved) in (list, tuple) and len(saved) == len(present):
+        return type(saved)(into(*pair, parameters, filled) for pair in zip(present, saved))
+    is_taken = filled is not None and id(present) in filled and is_dense(present) and is_dense(saved)
+    if _fits(present, saved) and not (is_taken and not present.equal(saved.to(present))):
         _shards.fill(present, saved)
+        if filled is not None:
+            filled.add(id(present))
         return present
     return _shards.from_local(_files.unmapped(saved), parameters)
 
@@ -143,26 +159,59 @@ def optimized(optimizer: Any) -> list[Any]:
 
 def capture_optimizer(optimizer: Any) -> Any:
     outer = _redundancy_optimizer(optimizer)
-    if outer is None:
-        return optimizer.state_dict()
-    settings = [{key: value for key, value in group.items() if key != "params"} for group in outer.param_groups]
-    return {_PARTITION: outer.optim.state_dict(), "settings": settings}
+    if outer is not None:
+        return {_PARTITION: capture_optimizer(outer.optim), "settings": list(map(_settings, outer.param_groups))}
+    state = copy.copy(optimizer.state_dict())
+    state[_TYPES] = [str(parameter.dtype) for parameter in optimized(optimizer)]
+    return state
 
 
 def restore_optimizer(optimizer: Any, saved: Any) -> None:
+    """Fills the optimiser's tensors, and keeps its `load_state_dict` from copying or rounding them."""
     outer = _redundancy_optimizer(optimizer)
     if _PARTITION in saved:
         restore_optimizer(outer.optim, saved[_PARTITION])
-        for group, settings in zip(outer.param_groups, saved["settings"]):
-            group.update(_files.unmapped(settings))
+        restore_settings(outer.param_groups, saved["settings"])
         return
-    state = into({"state": _state_to_fill(optimizer, saved)}, saved, optimized(optimizer))
+    parameters = optimized(optimizer)
+    held = set(map(id, _tensors_in([getattr(optimizer, "state", None), optimizer.param_groups])))
+    state = into(_state_to_fill(optimizer, saved), saved, parameters, set())
+    adaptable = set(map(id, _adaptable(state, parameters, state.pop(_TYPES, None))))
     # Loading makes new groups, but the program may set the learning rate through a variable that has an old one.
     groups = list(optimizer.param_groups)
-    optimizer.load_state_dict(state)
+    for group, loaded in zip(groups, state.get("param_groups", ())):
+        if _counts_on_device(loaded) and not _counts_on_device(group):
+            _move_steps_to_cpu(state.get("state", {}), loaded["params"])
+        loaded.update(_kernel_settings(group))
+    with contextlib.ExitStack() as stack:
+        for tensor in _tensors_in(state):
+            stack.enter_context(replaced(tensor, "__deepcopy__", functools.partial(_itself, tensor)))
+            if id(tensor) in held:
+                stack.enter_context(replaced(tensor, "to", functools.partial(_itself, tensor)))
+            elif id(tensor) not in adaptable:
+                stack.enter_context(replaced(tensor, "to", functools.partial(_moved, tensor)))
+        optimizer.load_state_dict(state)
     for group, loaded in zip(groups, optimizer.param_groups):
         group.update(loaded)
     optimizer.param_groups[: len(groups)] = groups
+
+
+def restore_settings(groups: Sequence[dict[str, Any]], saved: Sequence[dict[str, Any]]) -> None:
+    """Restores all of an optimiser's groups but their parameters."""
+    filled: set[int] = set()
+    for group, settings in zip(groups, saved):
+        loaded = {**into(group, _settings(settings), filled=filled), **_kernel_settings(group)}
+        for key in group.keys() - {"params", *loaded}:
+            del group[key]
+        group.update(loaded)
+
+
+def restore_scheduler(scheduler: Any, saved: Any, parameters: Sequence[Any] = ()) -> None:
+    """A scheduler may begin with a tensor of its optimiser for a value that differs later. That one is not filled."""
+    optimizer = getattr(getattr(scheduler, "scheduler", scheduler), "optimizer", None)
+    borrowed = set(map(id, _tensors_in(getattr(optimizer, "param_groups", None))))
+    present = mapped(scheduler.state_dict(), lambda value: None if id(value) in borrowed else value)
+    scheduler.load_state_dict(into(present if _tensors_in(present) else None, saved, parameters, set()))
 
 
 def capture_outside(modules: Sequence[Any], optimizers: Sequence[Any]) -> dict[tuple[int, int], Any]:
@@ -193,11 +242,12 @@ def restore_outside(modules: Sequence[Any], optimizers: Sequence[Any], saved: di
     return []
 
 
-def _state_to_fill(optimizer: Any, saved: Any) -> dict[int, Any]:
-    """Returns the optimiser's state by position, with a new tensor for each saved one that is like its parameter."""
-    states = {}
+def _state_to_fill(optimizer: Any, saved: Any) -> dict[str, Any]:
+    """Returns the optimiser's `state_dict()`, with a new tensor for each saved one that is like its parameter."""
+    whole = dict(optimizer.state_dict())
+    states = whole["state"] = dict(whole.get("state", {}))
     for position, parameter in enumerate(optimized(optimizer)):
-        present = getattr(optimizer, "state", {}).get(parameter, {})
+        present = states.get(position, {})
         wanted = saved.get("state", {}).get(position)
         if isinstance(present, dict) and isinstance(wanted, dict):
             states[position] = dict(present)
@@ -205,7 +255,53 @@ def _state_to_fill(optimizer: Any, saved: Any) -> dict[int, Any]:
                 is_distributed = _shards.is_distributed(parameter) or _shards.is_shard(value)
                 if key not in present and is_distributed and _fits(parameter, value):
                     states[position][key] = sys.modules["torch"].empty_like(parameter.detach(), dtype=value.dtype)
-    return states
+    return whole
+
+
+def _adaptable(state: Any, parameters: Sequence[Any], saved_types: Sequence[str] | None) -> list[Any]:
+    """Returns the tensors whose type the optimiser may change: those that had a type that their parameter has lost."""
+    if saved_types is None:
+        return _tensors_in(state)
+    return [
+        tensor
+        for position, (parameter, saved_type) in enumerate(zip(parameters, saved_types))
+        if str(parameter.dtype) != saved_type
+        for tensor in _tensors_in(state.get("state", {}).get(position))
+        if str(tensor.dtype) == saved_type
+    ]
+
+
+def _itself(tensor: Any, *_arguments: object, **_options: object) -> Any:
+    return tensor
+
+
+def _moved(tensor: Any, *arguments: object, **options: object) -> Any:
+    """Is like `tensor.to`, but keeps the type."""
+    device = sys.modules["torch"].empty(0, device=tensor.device).to(*arguments, **options).device
+    return type(tensor).to(tensor, device)
+
+
+def _counts_on_device(group: dict[str, Any]) -> bool:
+    """PyTorch's loading moves `step` to the parameter's device for these kernels, but not back for the others."""
+    return bool(group.get("fused") or group.get("capturable"))
+
+
+def _move_steps_to_cpu(states: dict[Any, Any], positions: Iterable[Any]) -> None:
+    for state in map(states.get, positions):
+        if isinstance(state, dict) and is_torch(state.get("step"), "Tensor"):
+            state["step"] = state["step"].cpu()
+
+
+def _settings(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in group.items() if key != "params"}
+
+
+def _kernel_settings(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: group[key] for key in KERNEL_SETTINGS if key in group}
+
+
+def _tensors_in(state: Any) -> list[Any]:
+    return found(state, lambda value: is_torch(value, "Tensor"))
 
 
 def _fits(present: Any, saved: Any) -> bool:

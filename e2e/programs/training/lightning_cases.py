@@ -197,6 +197,22 @@ class WithoutScheduler(Model):
         return torch.optim.SGD([each for each in self.parameters() if each.requires_grad], lr=0.02, momentum=0.9)
 
 
+class HeldRate(Model):
+    """Holds the tensor of its learning rate, as a CUDA graph does, and names another kernel in each attempt."""
+
+    def configure_optimizers(self) -> Any:
+        self._rate = torch.tensor(0.02)
+        self._foreach = None if int(os.environ["SLURM_RESTART_COUNT"]) % 2 else False
+        optimizer = torch.optim.Adam(self.parameters(), lr=self._rate, foreach=self._foreach)
+        scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [1, 4, 12], 0.5)
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
+
+    def training_step(self, batch: Any) -> Any:
+        (group,) = self.trainer.optimizers[0].param_groups
+        assert group["lr"] is self._rate and group["foreach"] is self._foreach
+        return super().training_step(batch)
+
+
 class Curriculum(Model):
     """Chooses other samples whenever it is asked for a loader, and changes them at the start of each epoch."""
 
@@ -505,6 +521,7 @@ CASES: dict[str, Callable[[], object]] = {
     "estimated-steps": case([2, 4, 9], model_class=OneCycle, data=lambda: loader(num_workers=1)),
     "slow-data": slow_data,
     "manual-optimization": case([3, 8], model_class=Manual),
+    "held-rate": case([2, 9], model_class=HeldRate),
     "fine-tuning": case([8, 14], model_class=WithoutScheduler, callbacks=lambda: [pl.callbacks.BackboneFinetuning(1)]),
     "weight-averaging": case(
         [8, 14], model_class=WithoutScheduler, callbacks=lambda: [pl.callbacks.StochasticWeightAveraging(0.01, 2)]

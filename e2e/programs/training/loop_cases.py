@@ -382,6 +382,46 @@ def mistakes() -> None:
             job.expect(warning in job.output(), f"nothing says {warning!r}")
 
 
+def with_precise_state() -> None:
+    """Has weights of 16 bits, and a momentum of 32."""
+    import gpunion
+
+    class Precise(torch.optim.Optimizer):  # type: ignore[name-defined,misc]
+        def step(self) -> None:
+            for weight in self.param_groups[0]["params"]:
+                momentum = self.state[weight].setdefault("momentum", torch.zeros(weight.shape))
+                weight.data.sub_(momentum.mul_(0.9).add_(weight.grad), alpha=0.01)
+
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 4).bfloat16()
+    optimizer = Precise(model.parameters(), {})
+    for _ in gpunion.resume(model, optimizer).range(8):
+        model(torch.randn(4).bfloat16()).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        harness.step()
+    harness.result(model, optimizer)
+
+
+def other_type_of_weights() -> None:
+    """The state of PyTorch's own optimisers must have the type of the weights."""
+
+    def program() -> None:
+        import gpunion
+
+        dtype = torch.float32 if os.environ["SLURM_RESTART_COUNT"] == "0" else torch.bfloat16
+        model = torch.nn.Linear(4, 4, dtype=dtype)
+        optimizer = torch.optim.Adam(model.parameters())
+        for _ in gpunion.resume(model, optimizer).range(6):
+            model(torch.ones(4, dtype=dtype)).sum().backward()
+            optimizer.step()
+            harness.step(int(optimizer.state[model.weight]["step"]))
+
+    with harness.new_job(requests={3: "leave"}) as job:
+        job.complete(program)
+        job.expect(job.steps() == list("123456"), f"the steps are {job.steps()}")
+
+
 CASES: dict[str, harness.Program] = {
     "one-rank": functools.partial(equal, Training(), [1, 4, 5, 6, 10, 14]),
     "workers": functools.partial(equal, Training(workers=2), [2, 5, 8]),
@@ -413,6 +453,8 @@ CASES: dict[str, harness.Program] = {
     "uneven-streams-under-join": uneven_streams_under_join,
     "swapped-tasks": swapped_tasks,
     "mistakes": mistakes,
+    "precise-state": functools.partial(equal, with_precise_state, [3]),
+    "other-type-of-weights": other_type_of_weights,
 }
 
 if __name__ == "__main__":

@@ -146,6 +146,18 @@ def case(stops: Sequence[int], ranks: int = 1, **settings: Any) -> Callable[[], 
     return partial(equal, partial(train, **settings), stops, ranks)
 
 
+def with_held_tensors() -> None:
+    """Holds a buffer as a CUDA graph does, has a tensor for its rate, and names another kernel in each attempt."""
+    trainer = make_trainer(model=Annealed)
+    rate, mean = torch.tensor(0.01), trainer.model.norm.running_mean.detach()
+    foreach = None if int(os.environ["SLURM_RESTART_COUNT"]) % 2 else False
+    trainer.optimizer = torch.optim.Adam(trainer.model.parameters(), lr=rate, foreach=foreach)
+    record(trainer, trainer.train())
+    (group,) = trainer.optimizer.param_groups
+    assert group["foreach"] is foreach
+    assert mean.data_ptr() == trainer.model.norm.running_mean.data_ptr()
+
+
 def names_the_step() -> None:
     expect_in(equal(train, [1, 6, 7, 13]), *(f"gpunion: training resumes at step {step}\n" for step in (1, 6, 7, 13)))
 
@@ -441,6 +453,7 @@ CASES: dict[str, Callable[[], object]] = {
     "stream": case([2, 5, 8], data=Stream),
     "stream-with-accumulation": case([2, 3, 4], data=Stream, gradient_accumulation_steps=2),
     "ignore-data-skip": case([4], ignore_data_skip=True, eval_on_start=True, save_only_model=True, **EVALUATING),
+    "held-tensors": partial(equal, with_held_tensors, [3]),
     "lora": partial(equal, with_lora, [3, 8]),
     "changed-base": names_a_changed_base,
     "callback": partial(equal, with_meddling_callback, [2, 4, 7]),
