@@ -33,6 +33,10 @@ _PR_SET_PDEATHSIG = 1
 Program = Callable[[], object]
 
 
+class Skipped(Exception):
+    """This machine cannot run a case. The argument says why."""
+
+
 @dataclass
 class Job:
     """A job's folders and attempts. Each rank has a door of its own, as on a node of its own."""
@@ -309,14 +313,43 @@ def main(cases: Mapping[str, Callable[[], object]]) -> None:
     """Runs the cases that the command line names, or all, and exits with 1 if any fails."""
     # A collection in a forked attempt would copy all that has been imported.
     gc.freeze()
-    failed = []
-    for name in sys.argv[1:] or cases:
-        started = time.monotonic()
-        try:
-            cases[name]()
-            print(f"ok {name} ({time.monotonic() - started:.1f} s)", flush=True)
-        except AssertionError as error:
-            failed.append(name)
-            print(f"FAILED {name}", flush=True)
-            print(f"{name}: {error}", file=sys.stderr, flush=True)
-    sys.exit(1 if failed else 0)
+    outcomes = [_run_case(name, cases[name]) for name in sys.argv[1:] or cases]
+    sys.exit(0 if all(outcomes) else 1)
+
+
+@_compiled_package()
+def main_side_by_side(cases: Mapping[str, Callable[[], object]], where: str) -> None:
+    """Is like `main`, with a process for each case. Its line has `where`, and the text that the case returns."""
+    gc.freeze()
+    children = []
+    for name, case in [(name, cases[name]) for name in sys.argv[1:] or cases]:
+        child = os.fork()
+        if child == 0:
+            status = 1
+            try:
+                ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+                status = 0 if _run_case(f"{name} {where}", case, shows_remark=True) else 1
+            except BaseException:  # noqa: BLE001
+                print(f"FAILED {name} {where}", flush=True)
+                traceback.print_exc()
+            finally:
+                os._exit(status)
+        children.append(child)
+    statuses = [os.waitpid(child, 0)[1] for child in children]
+    sys.exit(1 if any(statuses) else 0)
+
+
+def _run_case(name: str, case: Callable[[], object], *, shows_remark: bool = False) -> bool:
+    started = time.monotonic()
+    try:
+        remark = case()
+    except Skipped as reason:
+        print(f"skipped {name}: {reason}", flush=True)
+    except AssertionError as error:
+        print(f"FAILED {name}", flush=True)
+        print(f"{name}: {error}", file=sys.stderr, flush=True)
+        return False
+    else:
+        ending = f": {remark}" if remark and shows_remark else ""
+        print(f"ok {name} ({time.monotonic() - started:.1f} s){ending}", flush=True)
+    return True
