@@ -12,7 +12,7 @@ use std::{
 };
 
 use gpun_core::Digest;
-use gpun_host::sockets::HangWatch;
+use gpun_host::{outage::Outage, sockets::HangWatch};
 use gpun_proto::{
     background::{TrafficClass, background_socket},
     pb::{DepotAnswer, DepotAsk, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
@@ -117,7 +117,7 @@ pub fn is_passing(error: &io::Error) -> bool {
     error.kind() == ErrorKind::TimedOut
 }
 
-/// Repeats `act` while the depot is unavailable, for at most `patience`.
+/// Repeats `act` while the depot is unavailable, for at most `patience` after its first failure.
 pub fn patiently<T>(patience: Duration, act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     patiently_since_progress(patience, || (), act)
 }
@@ -128,17 +128,19 @@ pub fn patiently_since_progress<T, P: PartialEq>(
     progress: impl Fn() -> P,
     mut act: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let mut latest = (progress(), Instant::now());
+    let mut latest = progress();
+    let mut outage = Outage::default();
     loop {
         let outcome = act();
         if !outcome.as_ref().is_err_and(is_passing) {
             return outcome;
         }
         let reached = progress();
-        if reached != latest.0 {
-            latest = (reached, Instant::now());
+        if reached != latest {
+            latest = reached;
+            outage.end();
         }
-        if latest.1.elapsed() >= patience {
+        if outage.note_failure() >= patience {
             return outcome;
         }
         thread::sleep(RETRY_INTERVAL);

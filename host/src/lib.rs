@@ -12,6 +12,7 @@ pub mod folders;
 pub mod gres;
 pub mod log;
 pub mod mountinfo;
+pub mod outage;
 pub mod sockets;
 
 /// The version that the programs show. Only packages and `cargo xtask build --release` name the commit, since each new

@@ -86,7 +86,35 @@ mod tests {
         process::{Command, Stdio},
     };
 
+    use gpun_proto::pb::DepotAsk;
+
     use super::*;
+    use crate::client::read_frame;
+
+    /// A failure kills the test's process.
+    #[test]
+    fn work_outlasts_the_lease_under_which_it_began() {
+        const FIRST_LEASE_MS: u64 = 6000;
+        let temp = tempfile::tempdir().unwrap();
+        let socket = temp.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let depot = SharedDepot::new(Depot::connect(&socket).unwrap());
+        let (mut stream, _) = listener.accept().unwrap();
+        thread::spawn(move || {
+            let mut lease_ms = FIRST_LEASE_MS;
+            while read_frame::<DepotAsk>(&mut stream).is_ok() {
+                stream
+                    .write_all(&gpun_proto::step::frame(&DepotAnswer { lease_ms, ..DepotAnswer::default() }))
+                    .unwrap();
+                lease_ms = 120_000;
+            }
+        });
+        let work = || {
+            thread::sleep(Duration::from_millis(FIRST_LEASE_MS + 500));
+            Ok(())
+        };
+        depot.under_lease(work).unwrap();
+    }
 
     #[test]
     fn an_agent_is_killed_when_its_lease_expires_even_if_it_is_stopped() {

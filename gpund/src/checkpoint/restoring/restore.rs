@@ -11,11 +11,12 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use gpun_disk::Need;
 use gpun_host::file::ignore_not_found;
 use gpun_host::log::Discard as _;
+use gpun_host::outage::Outage;
 use gpun_init::ssh_files;
 use gpun_proto::background::TrafficClass;
 use gpund_store::data::Cache;
@@ -120,14 +121,14 @@ fn open_for_replica(spec: &LaunchSpec, class: TrafficClass) -> io::Result<Vault>
 
 /// With `source_wait_s`, a node that has the checkpoint and stays silent for that long makes the restore fail.
 fn retry_while_unreachable<T>(source_wait_s: Option<u64>, mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let started = Instant::now();
+    let mut outage = Outage::default();
     let source_wait = source_wait_s.map(|seconds| Duration::from_secs(seconds).min(UNREACHABLE_TIMEOUT));
     loop {
         match act() {
-            Err(error) if is_source_silent(&error) && source_wait.is_some_and(|wait| started.elapsed() >= wait) => {
+            Err(error) if is_source_silent(&error) && source_wait.is_some_and(|wait| outage.note_failure() >= wait) => {
                 return Err(io::Error::other(error.to_string()));
             }
-            Err(error) if is_unreachable(&error) && started.elapsed() < UNREACHABLE_TIMEOUT => {
+            Err(error) if is_unreachable(&error) && outage.note_failure() < UNREACHABLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_secs(1));
             }
             Err(error) if is_unreachable(&error) => return Err(Shortage(error.to_string()).into()),
