@@ -11,8 +11,9 @@ use gpun_core::{
 
 use crate::{Act, HoldId};
 
-/// How long a client has to call again after its call has ended.
-const RECONNECT_MS: u64 = 1_000;
+/// How long a client has to call again after its call has ended. The call of a living client ends too, when a daemon
+/// that passes it on is restarted or loses sight of the leader.
+const RECONNECT_MS: u64 = 10_000;
 /// How long a client has to call if this leader has never heard from it.
 const FIRST_CALL_MS: u64 = 60_000;
 
@@ -57,11 +58,8 @@ impl AllocationClients {
                 None => missed_ms + FIRST_CALL_MS,
             };
             if now_ms >= deadline_ms {
-                let owner = Identity { uid: job.owner.uid, gid: job.owner.gid };
-                // A barred user may not even cancel.
-                let who = if state.is_barred(owner.uid) { Identity::ROOT } else { owner };
                 let act = UserAct::Cancel(JobRef { job: job.id, tasks: None, component: None });
-                acts.push(Act::propose(Command::Act { who, act }));
+                acts.push(Act::propose(Command::Act { who: Identity::CONTROLLER, act }));
             }
         }
         acts

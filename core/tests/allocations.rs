@@ -3,12 +3,13 @@
 use gpun_core::{
     Command, JobId, Outcome, Refusal, RequestId,
     client::Client,
-    command::{Act, EndKind, JobEvent, StepEnded},
+    command::{Act, EndKind, Identity, JobEvent, StepEnded},
     desired::desired,
     job::{ExitStatus, JobState, Reason},
     spec::JobSpec,
     step::{NewStep, StepSpec},
     task_usage::{Spread, TaskUsage},
+    version::LOST_CLIENTS,
 };
 
 use crate::build::*;
@@ -153,6 +154,54 @@ fn salloc_ends_its_allocation_and_no_other() {
 
     let batch = world.submit(tasks(1));
     assert!(matches!(world.act(&ALICE, finish(batch, 0)), Err(Refusal::Invalid { .. })));
+}
+
+#[test]
+fn an_allocation_whose_client_has_gone_does_not_blame_its_user() {
+    for (version, client, who, cancelled_by, text) in [
+        (LOST_CLIENTS, Client::Srun, Identity::CONTROLLER, None, Some("its srun has exited or stopped answering")),
+        (LOST_CLIENTS, Client::Salloc, Identity::CONTROLLER, None, Some("its salloc has exited or stopped answering")),
+        (LOST_CLIENTS, Client::Srun, ALICE, Some(ALICE.uid), None),
+        (LOST_CLIENTS, Client::Srun, Identity::ROOT, Some(0), None),
+        (LOST_CLIENTS - 1, Client::Srun, Identity::CONTROLLER, Some(0), None),
+    ] {
+        let (mut world, running) = start_allocation(client, JobSpec::default());
+        let waiting = world.submit(JobSpec { client: Some(client), ..tasks(1) });
+        world.version = version;
+        for job in [running, waiting] {
+            assert_eq!(world.act(&who, Act::Cancel(one(job))), Ok(1));
+        }
+        for node in ["n1", "n2"] {
+            world.end(node, running, 1, EndKind::Ordered, BY_SIGTERM);
+        }
+        for job in [running, waiting].map(|id| world.job(id)) {
+            assert_eq!((job.state, job.is_over()), (JobState::Cancelled, true));
+            assert_eq!((job.cancelled_by, job.reason_text.as_deref()), (cancelled_by, text), "{version} {who:?}");
+        }
+    }
+}
+
+#[test]
+fn an_allocation_names_srun_if_a_node_has_killed_its_step_unasked() {
+    for (version, is_asked, ran_ms, names_srun) in [
+        (LOST_CLIENTS, false, Some(5), true),
+        (LOST_CLIENTS, true, Some(5), false),
+        (LOST_CLIENTS, false, None, false),
+        (LOST_CLIENTS - 1, false, Some(5), false),
+    ] {
+        let (mut world, job) = start_allocation(Client::Srun, JobSpec::default());
+        world.version = version;
+        create_step(&mut world, job, StepSpec { nodes: Some(1), ..StepSpec::default() }).unwrap();
+        if is_asked {
+            world.act(&ALICE, Act::SignalStep { jobs: one(job), step: 0, signal: 9 }).unwrap();
+        }
+        let ended = StepEnded { cancelled: true, ran_ms, ..step_ended(0, world.now, BY_SIGKILL) };
+        world.report("n1", job, 1, JobEvent::StepEnded(ended));
+        let job = world.job(job);
+        assert_eq!((job.state.is_final(), job.cancelled_by), (true, None));
+        let text = job.reason_text.as_deref().unwrap_or_default();
+        assert_eq!(text.contains("srun has exited"), names_srun, "{version} {is_asked} {ran_ms:?}");
+    }
 }
 
 #[test]

@@ -248,10 +248,15 @@ impl Applier<'_> {
         self.disable_cron_entry(id);
         let now = self.now;
         let uid = who.uid;
+        let is_client_lost = *who == Identity::CONTROLLER && self.version >= version::LOST_CLIENTS;
         self.change_job(id, |job| {
+            if is_client_lost {
+                job.note_lost_client();
+            } else {
+                job.cancelled_by = Some(uid);
+            }
             // No node will report the end of a component without containers, so it is finished at once.
             if !job.has_containers() && job.holds_resources() {
-                job.cancelled_by = Some(uid);
                 job.finish(now, JobState::Cancelled, Reason::None);
                 return;
             }
@@ -259,7 +264,6 @@ impl Applier<'_> {
                 job.reason = Reason::None;
             }
             job.state = JobState::Cancelled;
-            job.cancelled_by = Some(uid);
             job.ended = Some(now);
             if job.holds_resources() {
                 job.end_order = Some(EndOrder { cause: EndCause::Cancelled { uid }, since: now });

@@ -26,6 +26,9 @@ const SHORT_NAME_CHARS: usize = 32;
 
 const SIGKILL: i32 = 9;
 
+/// A node's report does not say why it has killed a step, so this names the usual cause without asserting it.
+const LOST_SRUN_TEXT: &str = "a node has killed its step, as it does when srun has exited or stopped answering";
+
 /// The end of a step's tasks on one node.
 struct TasksEnded {
     node: NodeId,
@@ -280,7 +283,19 @@ impl Applier<'_> {
             let was_step_killed = step.record.cancelled_by.is_some() && end.exit != ExitStatus::default();
             let result =
                 if was_step_killed && self.version >= version::REQUEST_RULES { JobState::Failed } else { result };
-            self.change_job(job.id, |job| job.end_for_client(ended, result, end.exit));
+            // A node usually notices before the controller that `srun` is gone. A step whose own process was lost has
+            // no duration.
+            let has_lost_srun = self.version >= version::LOST_CLIENTS
+                && end.cancelled
+                && i32::from(end.exit.signal) == SIGKILL
+                && step.record.cancelled_by.is_none()
+                && last.ran_ms.is_some();
+            self.change_job(job.id, |job| {
+                if has_lost_srun {
+                    job.reason_text = Some(LOST_SRUN_TEXT.to_owned());
+                }
+                job.end_for_client(ended, result, end.exit);
+            });
         }
     }
 

@@ -38,6 +38,12 @@ impl Job {
         self.runs_script() && self.spec.client.is_none()
     }
 
+    /// Records why the controller cancels an allocation by itself.
+    pub(crate) fn note_lost_client(&mut self) {
+        let client = if self.spec.client == Some(Client::Salloc) { "salloc" } else { "srun" };
+        self.reason_text = Some(format!("its {client} has exited or stopped answering"));
+    }
+
     /// Ends an allocation with the exit status of the command that its client ran.
     pub(crate) fn end_for_client(&mut self, now: TimeMs, state: JobState, exit: ExitStatus) {
         self.exit = exit;

@@ -444,7 +444,7 @@ pub struct Job {
     /// Set from the order to end the run until the run's resources are released.
     #[n(20)]
     pub end_order: Option<EndOrder>,
-    /// The uid of the user who cancelled the job.
+    /// The uid of the user who cancelled the job. `None` if nobody did, as when its client has gone.
     #[n(21)]
     pub cancelled_by: Option<u32>,
     /// The signals that were ordered for the current run, or that wait for the next.

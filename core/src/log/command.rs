@@ -32,7 +32,7 @@ pub use crate::former::command::*;
 /// The leader writes it once all members can read it, and uses [`Command::lower_to`] until then. Anything that an older
 /// build could not decode, or would apply differently, needs a new version: that is how the older build knows that it
 /// must stop.
-pub const ENTRY_VERSION: u16 = crate::version::LOCAL_FOLDERS;
+pub const ENTRY_VERSION: u16 = crate::version::LOST_CLIENTS;
 
 /// An entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]

@@ -14,6 +14,9 @@ pub struct Identity {
 impl Identity {
     /// The superuser, who may do everything.
     pub const ROOT: Self = Self { uid: 0, gid: 0 };
+    /// The leader, when it ends an allocation whose client has gone. No group has this id. Builds before
+    /// [`crate::version::LOST_CLIENTS`] take it for root.
+    pub const CONTROLLER: Self = Self { uid: 0, gid: u32::MAX };
     /// The user `nobody`, who has no privilege.
     pub const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
     /// Stands for the accounts of a desk that have not signed in. Nobody has jobs under this uid.

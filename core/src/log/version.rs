@@ -255,6 +255,10 @@ pub const DEPOT_STORE: u16 = LOCAL_FOLDERS;
 /// The history does not say that a job continues after a failed restore.
 pub(crate) const RETRIED_RESTORES: u16 = LOCAL_FOLDERS;
 
+/// An allocation whose client has gone says so, and nobody counts as having cancelled it. No command has changed, so
+/// none is lowered.
+pub const LOST_CLIENTS: u16 = 35;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

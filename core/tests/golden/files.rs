@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// All recorded logs, the newest last.
-pub const FILES: [&str; 48] = [
+pub const FILES: [&str; 49] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -52,6 +52,7 @@ pub const FILES: [&str; 48] = [
     "entries_v46",
     "entries_v47",
     "entries_v48",
+    "entries_v49",
 ];
 
 pub fn golden(name: &str) -> PathBuf {
