@@ -2,7 +2,7 @@
 //! nodes, and holds it for as long as this process lives.
 //!
 //! A thread keeps a call open on which the controller reports each change of the job. If the controller goes away, the
-//! thread calls again. The controller waits a minute for its clients to come back before it ends their jobs.
+//! thread calls again. A new leader waits a minute for its clients to come back before it ends their jobs.
 
 use std::{
     io::{Read, Write},
@@ -10,13 +10,14 @@ use std::{
         fd::{AsFd, BorrowedFd},
         unix::net::UnixStream,
     },
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::mpsc::{Receiver, Sender, channel},
     thread,
     time::{Duration, Instant},
 };
 
 use gpun_compat::{names::error, option::OptionError, submit::components, text::printable::printable};
+use gpun_host::outage::Outage;
 use gpun_proto::{
     core::{
         Refusal,
@@ -45,15 +46,21 @@ pub use crate::former::job::allocation::*;
 
 /// The user is told that the job is queued once it has waited this long.
 const QUEUED_NOTICE_DELAY: Duration = Duration::from_millis(600);
-/// How long the thread tries to reach a controller. The controller waits equally long for its client.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest silence on the call. The controller sends an update at least every twenty seconds.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
+const HOLD_TIMEOUTS: HoldTimeouts =
+    HoldTimeouts { update: Duration::from_secs(60), reconnect: Duration::from_secs(60) };
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the end of a job whose node has reported that it cannot be saved.
 const UNSAVED_END_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the controller may take to learn what a node has just done.
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy)]
+struct HoldTimeouts {
+    /// The longest silence on the call. The controller sends an update at least every twenty seconds.
+    update: Duration,
+    /// How long the thread tries to reach a controller after the call has failed.
+    reconnect: Duration,
+}
 
 /// A message from the thread that holds the call.
 enum Update {
@@ -206,7 +213,7 @@ impl Allocation {
         let (wakeup, wakeup_writer) = UnixStream::pair()?;
         wakeup.set_nonblocking(true)?;
         let (sender, updates) = channel();
-        thread::spawn(move || hold_call(job, &UpdateSender { sender, wakeup_writer }));
+        thread::spawn(move || hold_call(&cluster::dir(), job, HOLD_TIMEOUTS, &UpdateSender { sender, wakeup_writer }));
         Ok(Self {
             job,
             program: requester.program,
@@ -507,14 +514,13 @@ impl UpdateSender {
 }
 
 /// Keeps the call that holds the job open, and forwards its updates, until the job has ended completely.
-fn hold_call(job: u32, updates: &UpdateSender) {
-    let dir = cluster::dir();
-    let mut last_heard = Instant::now();
+fn hold_call(dir: &Path, job: u32, timeouts: HoldTimeouts, updates: &UpdateSender) {
+    let mut outage = Outage::default();
     loop {
-        let result = controller::connect_to(&dir, Duration::ZERO).and_then(|mut client| {
-            client.set_timeout(Some(UPDATE_TIMEOUT))?;
+        let result = controller::connect_to(dir, Duration::ZERO).and_then(|mut client| {
+            client.set_timeout(Some(timeouts.update))?;
             client.hold(&pb::HoldRequest { job_id: job }, |reply| {
-                last_heard = Instant::now();
+                outage.end();
                 if let Ok(view) = decode::<JobView>(&reply.job) {
                     updates.send(Update::Job {
                         view: Box::new(view),
@@ -525,7 +531,7 @@ fn hold_call(job: u32, updates: &UpdateSender) {
             })
         });
         match result {
-            Err(error) if !error.is_refusal() && last_heard.elapsed() < RECONNECT_TIMEOUT => {
+            Err(error) if !error.is_refusal() && outage.note_failure() < timeouts.reconnect => {
                 thread::sleep(RETRY_INTERVAL)
             }
             Ok(()) | Err(_) => return updates.send(Update::Closed),
@@ -557,4 +563,30 @@ pub(crate) fn immediate_status() -> u8 {
 /// Replaces sbatch's wording in an option error with `refused`, the wording of the command that was called.
 pub fn reworded(error: OptionError, refused: &str) -> OptionError {
     OptionError { text: error.text.replace("Batch job submission failed", refused), ..error }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::net::UnixListener};
+
+    use super::*;
+
+    #[test]
+    fn a_call_that_has_been_silent_for_too_long_is_made_again() {
+        let update = Duration::from_millis(50);
+        for (reconnect, calls) in [(update, 2), (Duration::ZERO, 1)] {
+            let dir = tempfile::tempdir().unwrap();
+            let socket = cluster::socket(dir.path());
+            fs::create_dir_all(socket.parent().unwrap()).unwrap();
+            let silent = UnixListener::bind(socket).unwrap();
+            let (_wakeup, wakeup_writer) = UnixStream::pair().unwrap();
+            let (sender, updates) = channel();
+
+            hold_call(dir.path(), 1, HoldTimeouts { update, reconnect }, &UpdateSender { sender, wakeup_writer });
+
+            assert!(matches!(updates.try_recv(), Ok(Update::Closed)));
+            silent.set_nonblocking(true).unwrap();
+            assert_eq!(silent.incoming().map_while(Result::ok).count(), calls);
+        }
+    }
 }

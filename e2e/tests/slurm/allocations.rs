@@ -3,6 +3,8 @@
 use std::{
     io::Write,
     process::{Child, Stdio},
+    thread,
+    time::{Duration, Instant},
 };
 
 use gpun_e2e::{Cluster, User};
@@ -10,6 +12,8 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+
+use crate::cluster::controllers::wait_for_leader;
 
 const TOML: &str = "[cluster]\nname = \"allocations\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n[[partition]]\nname = \"shut\"\nstate = \"down\"\n";
 const ALICE: User = User::Guest(61001);
@@ -203,6 +207,13 @@ fn an_allocation_ends_with_its_client() {
         child.wait().expect("the client exits");
         assert_ne!(cluster.wait_over(job), "COMPLETED", "{client}");
         cluster.wait_clean();
+        // Either the node or the controller notices first.
+        let program = client.split(' ').next().unwrap();
+        let record = cluster.sh(ALICE, &format!("sacct -nXP -j {job} -o state,systemcomment"));
+        let cause = format!("{program} has exited or stopped answering");
+        assert!(record.starts_with("CANCELLED|") && record.contains(&cause), "{client}: {record}");
+        let why = cluster.sh(ALICE, &format!("gpun why {job}"));
+        assert!(why.contains(&cause), "{client}: {why}");
     }
 
     // With `--no-shell`, the allocation outlives its client and accepts steps.
@@ -237,6 +248,32 @@ fn the_controller_restarts_and_allocations_go_on() {
     cluster.wait_over(salloc_job);
     let _ = std::io::stderr().flush();
     cluster.wait_clean();
+}
+
+/// A client waits a minute for a reply, and a new leader as long for a client. The nodes' leases are shorter.
+#[test]
+fn allocations_outlast_a_minute_on_a_busy_cluster_with_a_new_leader() {
+    let args = ["--controllers", "3", "--nodes", "1", "--cpus", "2", "--mem", "1000"];
+    let cluster = Cluster::up(&args, "[cluster]\nnode_down_s = 40\ndef_mem_per_cpu = 100\n");
+    let command = "sh -c 'echo $SLURM_JOB_ID > job.new; mv job.new job; until [ -e stop ]; do sleep 1; done'";
+    let clients = ["srun", "salloc srun"].map(|client| start_client(&cluster, &format!("{client} {command}")));
+
+    let successor = wait_for_leader(&cluster) % 3 + 1;
+    cluster.wait("another controller leads", || {
+        (cluster.run(User::Root, "gpun", &["controller", "lead", &successor.to_string()]).code == 0).then_some(())
+    });
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(70) {
+        cluster.sbatch(User::Guest(61002), &["-H", "-o", "/dev/null", "--wrap", "true"]);
+        thread::sleep(Duration::from_secs(5));
+    }
+
+    cluster.touch("stop");
+    for (client, job) in clients {
+        assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+        let ended = client.wait_with_output().expect("the client exits");
+        assert_eq!(ended.status.code(), Some(0), "{ended:?}");
+    }
 }
 
 fn squeue(cluster: &Cluster, args: &[&str]) -> String {

@@ -21,7 +21,10 @@ use gpun_core::{
 use gpun_host::log::Discard as _;
 use gpun_proto::{encode, pb};
 use gpun_raft_store::Store;
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep_until},
+};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 
 use super::{Error, read::views, service::Service};
@@ -30,7 +33,7 @@ use crate::{
     log::app::StateMachine,
 };
 
-/// Longest time between two replies. Without them the connection would be closed as idle.
+/// Longest time between two replies. Without them the client would give the call up after a minute.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The state that all such calls share.
@@ -111,16 +114,26 @@ impl JobWatcher {
         mut stopping: watch::Receiver<bool>,
     ) {
         let mut applied = self.store.watch_applied();
+        // Each entry of the log begins a new round, whichever job it is about. Only a reply moves this deadline.
+        let mut reply_due = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
             applied.mark_unchanged();
-            match self.poll() {
+            let is_due = Instant::now() >= reply_due;
+            if is_due {
+                // The job is sent again, because its view also depends on the last plan.
+                self.last_sent = None;
+            }
+            let update = match self.poll() {
                 JobUpdate::Removed => return,
-                JobUpdate::Unchanged => {}
-                JobUpdate::Changed { reply, is_over } => {
-                    if replies.send(Ok(reply)).await.is_err() || is_over {
-                        return;
-                    }
+                // A job that may be refused is not shown. Clients of all versions skip a reply without a job.
+                JobUpdate::Unchanged => is_due.then(|| (pb::HoldReply::default(), false)),
+                JobUpdate::Changed { reply, is_over } => Some((reply, is_over)),
+            };
+            if let Some((reply, is_over)) = update {
+                if replies.send(Ok(reply)).await.is_err() || is_over {
+                    return;
                 }
+                reply_due = Instant::now() + KEEP_ALIVE_INTERVAL;
             }
             tokio::select! {
                 () = wait_until_true(&mut stopping) => {
@@ -129,8 +142,7 @@ impl JobWatcher {
                     return;
                 }
                 changed = applied.changed() => if changed.is_err() { return },
-                // Forgetting the last reply makes the next round send it again.
-                () = tokio::time::sleep(KEEP_ALIVE_INTERVAL) => self.last_sent = None,
+                () = sleep_until(reply_due) => {}
                 () = replies.closed() => return,
             }
         }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::leadership::Leadership;
 
-fn submission(request: RequestId) -> Command {
+pub(super) fn submission(request: RequestId) -> Command {
     let blobs =
         [(7, "#!/bin/sh\n"), (8, "")].map(|(byte, text)| Blob { digest: Digest([byte; 32]), bytes: text.into() });
     // A few jobs are long enough to outlast their node's connection.

@@ -3,6 +3,7 @@
 //! The store with openraft and RocksDB, the state machine, a leader's whole term and the nodes' sessions are the real
 //! code. Sockets, TLS and the jobs' processes are not.
 
+mod allocation;
 mod clients;
 mod controller;
 mod entropy;

@@ -44,7 +44,7 @@ pub(super) fn run(seed: u64, bug: Option<Bug>) -> String {
 }
 
 /// tokio would only end the task, where a release build ends the controller.
-fn fail_at_any_panic() {
+pub(super) fn fail_at_any_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         report(info);
@@ -56,12 +56,12 @@ thread_local! {
     static HAS_PANICKED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-struct Run {
-    sim: Sim<'static>,
+pub(super) struct Run {
+    pub(super) sim: Sim<'static>,
 }
 
 impl Run {
-    fn start(seed: u64) -> Self {
+    pub(super) fn start(seed: u64) -> Self {
         let mut builder = turmoil::Builder::new();
         builder.rng_seed(seed).enable_random_order().udp_capacity(1 << 16).max_message_latency(LATENCY_MAX);
         let mut sim = builder.tick_duration(Duration::from_millis(10)).simulation_duration(Duration::MAX).build();
@@ -77,7 +77,7 @@ impl Run {
         self.sim.elapsed().as_millis() as Ms
     }
 
-    fn pass(&mut self, ms: Ms) {
+    pub(super) fn pass(&mut self, ms: Ms) {
         let end = self.now() + ms;
         while self.now() < end {
             self.sim.step().expect("no controller exits");
@@ -89,7 +89,7 @@ impl Run {
         }
     }
 
-    fn wait(&mut self, longest: Ms, failure: &str, is_done: impl Fn() -> bool) {
+    pub(super) fn wait(&mut self, longest: Ms, failure: &str, is_done: impl Fn() -> bool) {
         let end = self.now() + longest;
         while !is_done() {
             assert!(self.now() < end, "{failure}, at {end} ms");
