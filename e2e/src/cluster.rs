@@ -15,7 +15,7 @@ use nix::{
 
 use gpun_testkit::disk::{FileSystem, LARGE_DISK_GIB};
 
-use crate::{DEADLINE, Leftovers, poll, program, wait_until};
+use crate::{DEADLINE, Leftovers, poll, program, traffic::Traffic, wait_until};
 
 /// The user who runs a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +37,8 @@ pub struct Ran {
 }
 
 /// A cluster in a temporary folder. On drop it is stopped with `gpun down`, and its files are removed.
+///
+/// Its log gets an entry without effect every few seconds.
 pub struct Cluster {
     dir: PathBuf,
     work: PathBuf,
@@ -44,6 +46,7 @@ pub struct Cluster {
     args: Vec<String>,
     /// The daemons' limit of open files. `None` means that they inherit the test's.
     open_files_limit: Option<u64>,
+    _traffic: Traffic,
     _temp: tempfile::TempDir,
 }
 
@@ -128,7 +131,8 @@ impl Cluster {
         if fs::hard_link(LINKED_PROGRAM, &copy).is_err() {
             fs::copy(program("gpun"), copy).expect("the program can be copied");
         }
-        Self { dir, work, args: Vec::new(), open_files_limit: None, _temp: temp }
+        let traffic = Traffic::start(dir.clone());
+        Self { dir, work, args: Vec::new(), open_files_limit: None, _traffic: traffic, _temp: temp }
     }
 
     fn up_with(setup: &ClusterSetup<'_>) -> Self {
@@ -444,7 +448,7 @@ pub(crate) fn run(mut command: Command, stdin: Option<&[u8]>) -> Ran {
     }
 }
 
-fn has_exited(pid: i32) -> bool {
+pub(crate) fn has_exited(pid: i32) -> bool {
     // A zombie counts as exited, because its parent may not have reaped it yet. But while it has other threads, they
     // still hold its files.
     if fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {

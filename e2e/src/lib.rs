@@ -30,6 +30,7 @@ pub mod linear;
 mod machines;
 mod registry;
 mod terminal;
+mod traffic;
 
 use std::{
     path::PathBuf,
@@ -52,6 +53,7 @@ pub use leftovers::Leftovers;
 pub use machines::{CONTROLLER, Machine, Network};
 pub use registry::Registry;
 pub use terminal::Terminal;
+pub use traffic::pause_traffic;
 
 /// Returns the path of one of our programs in this test's target folder. Panics if it has not been built.
 pub fn program(name: &str) -> PathBuf {

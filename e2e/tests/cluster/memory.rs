@@ -43,6 +43,7 @@ fn check_shown_in_full(cluster: &Cluster, job: u32, line: &str, when: &str) {
 
 /// Connects to the controller as [`UID`]. The kernel tells the controller the effective user id at `connect`.
 fn connect_as_user(cluster: &Cluster) -> BlockingClient {
+    let _paused = gpun_e2e::pause_traffic();
     seteuid(Uid::from_raw(UID)).expect("root can become any user");
     let client = BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET));
     seteuid(Uid::from_raw(0)).expect("the test can become root again");

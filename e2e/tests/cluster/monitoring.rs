@@ -27,6 +27,24 @@ fn assert_has_lines(text: &str, lines: &[&str]) {
 }
 
 #[test]
+fn the_log_of_a_test_cluster_is_never_at_rest_and_nothing_else_shows_it() {
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "100"], "");
+    let applied = || {
+        let list: serde_json::Value = serde_json::from_str(&cluster.sh(ALICE, "gpun controller list --json")).unwrap();
+        list["controllers"][0]["applied"].as_u64().unwrap()
+    };
+    let records = || cluster.sh(User::Root, "sacctmgr -Pn show transactions; sacctmgr -Pn show accounts; sacct -an");
+    let before = records();
+    for _ in 0..3 {
+        let last = applied();
+        cluster.wait("the log grows", || (applied() > last).then_some(()));
+    }
+    assert_eq!(records(), before);
+    assert_eq!(cluster.sbatch(ALICE, &["-H", "--wrap", "true"]), 1);
+    assert_ne!(records(), before);
+}
+
+#[test]
 fn its_figures_are_read_by_people_and_programs() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let toml = format!("[controller]\nmetrics_address = \"127.0.0.1:{port}\"\n");

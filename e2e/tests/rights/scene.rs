@@ -200,6 +200,7 @@ pub fn as_uid<T>(uid: u32, act: impl FnOnce() -> T) -> T {
             setegid(Gid::from_raw(0)).unwrap();
         }
     }
+    let _paused = gpun_e2e::pause_traffic();
     let _back = BackToRoot;
     setegid(Gid::from_raw(uid)).unwrap();
     seteuid(Uid::from_raw(uid)).unwrap();

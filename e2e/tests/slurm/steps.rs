@@ -241,6 +241,7 @@ fn steps_go_on_while_the_daemons_are_killed() {
 /// Returns whether the controller relays a connection of the user `uid` to the job's node.
 fn is_relayed(cluster: &Cluster, uid: u32, job_id: u32) -> bool {
     // The controller learns from the kernel which user has connected.
+    let _paused = gpun_e2e::pause_traffic();
     seteuid(Uid::from_raw(uid)).unwrap();
     let connected = UnixStream::connect(cluster.dir().join(RELAY_SOCKET));
     seteuid(Uid::from_raw(0)).unwrap();

@@ -18,6 +18,7 @@ const TOO_LONG: &str = "Pathname of a file, directory or other parameter too lon
 /// Connects to the controller as [`USER`], which bypasses the checks in our commands.
 fn connect_as_user(cluster: &Cluster) -> BlockingClient {
     // The controller learns from the kernel which user has connected.
+    let _paused = gpun_e2e::pause_traffic();
     seteuid(Uid::from_raw(UID)).expect("root may become any user");
     let client = BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET));
     seteuid(Uid::from_raw(0)).expect("the process may become root again");
