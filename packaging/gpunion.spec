@@ -17,7 +17,7 @@ Group: System Environment/Daemons
 Packager: The gpunion project <gpunion@invalid.invalid>
 AutoProv: no
 Requires: ca-certificates, coreutils, e2fsprogs, findutils, iptables, nftables
-Recommends: openssh-clients, passt, pmix
+Recommends: openssh-clients, pmix
 # Version 10 of RHEL and its clones has no runc, and the package for x86-64 brings one.
 %ifarch x86_64
 Recommends: runc

@@ -44,15 +44,10 @@ const MESSAGES_MAX_BYTES: u64 = 64 << 10;
 
 const PASTA_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the system's pasta, or else the package's. The system's comes first, because it gets security updates and
-/// has an AppArmor profile.
+/// Returns the package's pasta, which is the tested one, or else the system's.
 pub(crate) fn find_pasta() -> Option<PathBuf> {
-    find_program("pasta").or_else(bundled_pasta)
-}
-
-fn bundled_pasta() -> Option<PathBuf> {
-    let pasta = std::env::current_exe().ok()?.with_file_name("pasta");
-    pasta.is_file().then_some(pasta)
+    let bundled = std::env::current_exe().ok().map(|program| program.with_file_name("pasta"));
+    bundled.filter(|path| path.is_file()).or_else(|| find_program("pasta"))
 }
 
 /// Returns the reason why this machine cannot run sealed jobs, or `None` if it can.

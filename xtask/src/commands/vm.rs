@@ -345,7 +345,7 @@ fn check_apart(n1: &Machine, n2: &Machine) -> Result<()> {
     )?;
     let output_grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
     n1.wait_until(output_grows)?;
-    n2.run("grep -x 'pasta (enforce)' /proc/$(pgrep -f '^[/a-z]*pasta')/attr/current")?;
+    n2.run("pgrep -f '^/usr/libexec/gpunion/pasta '")?;
     check_helper_limits(n2)?;
     // Remove the AppArmor profile that the job's label names from n1. Debian 12 lacks it too.
     n2.run("grep runc /proc/$(pgrep -f '^/.gpun/init')/attr/current")?;
