@@ -18,7 +18,7 @@ pub(super) fn read_status(pid: i32) -> String {
 }
 
 /// Returns the status of each of a job's processes except its process 1.
-pub(super) fn read_statuses(pids: &[i32]) -> BTreeMap<i32, String> {
+fn read_statuses(pids: &[i32]) -> BTreeMap<i32, String> {
     pids.iter().map(|&pid| (pid, read_status(pid))).filter(|(_, status)| pid_in_job(status) != Some(1)).collect()
 }
 
@@ -32,17 +32,6 @@ pub(super) fn dies_of(status: &str, signal: i32) -> bool {
     let masks = ["SigBlk:", "SigIgn:", "SigCgt:"].map(|label| status_field(status, label).unwrap_or_default());
     let survived = masks.iter().fold(0, |all, mask| all | u64::from_str_radix(mask, 16).unwrap_or(0));
     (1..=64).contains(&signal) && survived & (1 << (signal - 1)) == 0
-}
-
-/// Returns whether a job could save its own work after SIGTERM. `programs` are the processes that do that work.
-///
-/// The processes that a program has started, such as data loader workers, have nothing to save if it dies at once.
-pub(super) fn uses_last_signal(statuses: &BTreeMap<i32, String>, programs: &[i32]) -> bool {
-    let mut survivors = statuses.iter().filter(|(_, status)| !dies_of(status, libc::SIGTERM));
-    survivors.any(|(&pid, status)| {
-        programs.contains(&pid)
-            || !(is_named(status, &LAUNCHERS) || ancestors(pid, statuses).any(|parent| programs.contains(&parent)))
-    })
 }
 
 /// What a job's processes would do on SIGTERM.
@@ -64,7 +53,7 @@ pub(crate) fn find_handler(pids: &[i32]) -> Handler {
     handler_of(&statuses)
 }
 
-/// This is stricter than [`uses_last_signal`], because a job that is mistaken for one with a handler loses its checkpoint.
+/// This is strict, because a job that is mistaken for one with a handler loses its checkpoint.
 fn handler_of(statuses: &BTreeMap<i32, String>) -> Handler {
     let of_process = |(&pid, status): (&i32, &String)| {
         let executable = status_field(status, EXECUTABLE);
@@ -128,29 +117,24 @@ mod tests {
     #[test]
     fn only_a_handler_that_could_save_work_counts() {
         use Handler::{CleanUp, None, Program};
-        // Each row says whether the job keeps its GPUs for a last signal, and which handler it has.
         let rows = [
-            ("bash cuda", false, None),
-            ("bash cuda worker!", false, None),
-            ("bash cuda forkserver worker!", false, None),
-            ("bash srun! uv! pt_elastic! cuda worker!", false, None),
-            ("bash cuda! worker!", true, Program),
-            ("bash cuda cuda!", true, None),
-            ("bash! cuda worker!", true, CleanUp),
-            ("bash bash! cuda", true, CleanUp),
-            ("bash make! bash cuda", true, CleanUp),
-            ("bash python gmx!", true, Program),
-            ("bash* cuda", true, None),
-            ("bash* cuda!", true, Program),
-            ("bash python! cuda", true, Program),
-            ("bash cuda +database!", true, Program),
+            ("bash cuda", None),
+            ("bash cuda worker!", None),
+            ("bash cuda forkserver worker!", None),
+            ("bash srun! uv! pt_elastic! cuda worker!", None),
+            ("bash cuda! worker!", Program),
+            ("bash cuda cuda!", None),
+            ("bash! cuda worker!", CleanUp),
+            ("bash bash! cuda", CleanUp),
+            ("bash make! bash cuda", CleanUp),
+            ("bash python gmx!", Program),
+            ("bash* cuda", None),
+            ("bash* cuda!", Program),
+            ("bash python! cuda", Program),
+            ("bash cuda +database!", Program),
         ];
-        for (processes, keeps_gpus, handler) in rows {
-            let statuses = statuses_of(processes);
-            let cuda_pids: Vec<i32> =
-                statuses.keys().copied().filter(|pid| is_named(&statuses[pid], &["cuda"])).collect();
-            assert_eq!(uses_last_signal(&statuses, &cuda_pids), keeps_gpus, "{processes}");
-            assert_eq!(handler_of(&statuses), handler, "{processes}");
+        for (processes, handler) in rows {
+            assert_eq!(handler_of(&statuses_of(processes)), handler, "{processes}");
         }
     }
 }

@@ -21,9 +21,7 @@
 //! A checkpoint needs the same number and model of GPUs, and the same driver. The module `obstacle` lists the jobs that
 //! are not tried at all.
 //!
-//! The test doubles cannot show whether a restored program minds that its socket `@cuda-uvmfd-…` has a new name, or
-//! whether a real driver accepts pairs of UUIDs for only the job's GPUs, or a forked child without its descriptors and
-//! device mappings.
+//! No test on real hardware has shown whether a driver accepts pairs of UUIDs for only the job's GPUs.
 
 mod memory;
 mod mover;
@@ -136,12 +134,9 @@ struct MoveRecord {
     spare_mib: u64,
     /// The bytes of the job's own memory that CRIU has to restore. Set only for [`MoveStage::Arriving`].
     arriving_bytes: u64,
-    /// No process of the job has one of its GPUs open, or memory on it. Set only for [`MoveStage::Off`].
+    /// No process of the job has one of its GPUs open or mapped. Set only for [`MoveStage::Off`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_vacated: bool,
-    /// The job could save its own work on the SIGTERM that follows a failed dump.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    uses_last_signal: bool,
 }
 
 impl MoveRecord {
@@ -255,6 +250,17 @@ pub(super) fn put_on(dir: &JobDir, deadline: Instant) -> io::Result<()> {
 pub(super) fn thaw_briefly(dir: &JobDir, deadline: Instant) -> io::Result<()> {
     let time = deadline.saturating_duration_since(Instant::now());
     Ok(run_mover(dir, &mut mover_command(dir, "thaw", time), time)?)
+}
+
+/// Notes that these processes are ended on purpose, so that a job which is off its GPUs returns there without them.
+pub(super) fn forget_programs(dir: &JobDir, pids: impl Iterator<Item = i32>) -> io::Result<()> {
+    if !is_off(dir) {
+        return Ok(());
+    }
+    let ended: Vec<i32> = pids.filter_map(pid_in_job).collect();
+    let mut record: MoveRecord = read_json(&record_file(dir))?;
+    record.programs.retain(|pid| !ended.contains(pid));
+    record.enter(record.stage, dir)
 }
 
 /// Returns whether the job has programs that the driver has restored, and that can be asked to leave their GPUs.

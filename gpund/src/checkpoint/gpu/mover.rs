@@ -184,19 +184,9 @@ impl<'a> Mover<'a> {
         }
         record.enter(MoveStage::Off, self.dir)?;
         self.freeze()?;
-        record.is_vacated = self.has_vacated_gpus();
+        // A process may have opened a GPU since the move was planned. NVML is not asked, because it can be late.
+        record.is_vacated = find_holders(&self.cgroups, &self.spec, &self.given.found).is_empty();
         record.enter(MoveStage::Off, self.dir)
-    }
-
-    /// Returns whether both the kernel and the driver show nothing of the frozen job on its GPUs. A process may have
-    /// opened one since the move was planned.
-    fn has_vacated_gpus(&self) -> bool {
-        if !find_holders(&self.cgroups, &self.spec, &self.given.found).is_empty() {
-            return false;
-        }
-        let Ok(sampler) = Sampler::open(&self.driver) else { return false };
-        let members = self.members();
-        sampler.sample().iter().all(|sample| account::job_share(sample, &members).memory.0 == 0)
     }
 
     /// Lets all processes except the CUDA programs run between two tries of a dump.
@@ -237,14 +227,13 @@ impl<'a> Mover<'a> {
         let group = self.spec.cgroup();
         let holders = find_holders(&self.cgroups, &self.spec, &self.given.found);
         let pids: Vec<i32> = holders.iter().map(|holder| holder.pid).collect();
-        let threads = self.find_restore_threads(pids.iter().copied())?;
+        let threads =
+            self.find_restore_threads(holders.iter().filter(|holder| !holder.is_nvidia_smi).map(|holder| holder.pid))?;
         let samples = Sampler::open(&self.driver)?.sample();
         let members = self.members();
         let used_bytes: Vec<u64> =
             samples.iter().map(|sample| account::job_share(sample, &members).memory.0 << 20).collect();
         let used_gpus = samples.iter().zip(&used_bytes).filter(|(_, bytes)| **bytes > 0);
-        let statuses = handlers::read_statuses(&members);
-        let cuda_pids: Vec<i32> = threads.keys().copied().collect();
         let record = MoveRecord {
             stage: MoveStage::Locking,
             programs: threads.keys().filter_map(|pid| pid_in_job(*pid)).collect(),
@@ -255,7 +244,6 @@ impl<'a> Mover<'a> {
             spare_mib: used_gpus.filter_map(|(sample, _)| sample.free_mib).min().unwrap_or(0),
             arriving_bytes: 0,
             is_vacated: false,
-            uses_last_signal: handlers::uses_last_signal(&statuses, &cuda_pids),
         };
 
         let (with_cuda, without_cuda): (Vec<&GpuHolder>, Vec<&GpuHolder>) =

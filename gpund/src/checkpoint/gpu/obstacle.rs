@@ -36,6 +36,8 @@ pub(super) struct GpuHolder {
     pub mappings: Vec<(u64, u64)>,
     /// The process has mapped more of `/dev/nvidia-uvm` than its contexts explain.
     pub seems_managed: bool,
+    /// The process is `nvidia-smi`. That initialises CUDA, but the driver leaves one of its devices open at a checkpoint.
+    pub is_nvidia_smi: bool,
     /// A reason why the process cannot be saved.
     pub obstacle: Option<&'static str>,
     /// A weaker sign that an attempt to save the process would kill it.
@@ -54,7 +56,9 @@ impl GpuHolder {
         if is_stopped(pid) {
             holder.obstacle = Some("its GPU program is stopped by a signal");
         }
-        if fs::read(process.join("comm")).is_ok_and(|name| name.starts_with(b"nvidia-cuda-mps")) {
+        let name = fs::read(process.join("comm")).unwrap_or_default();
+        holder.is_nvidia_smi = name == b"nvidia-smi\n";
+        if name.starts_with(b"nvidia-cuda-mps") {
             holder.obstacle = Some("it uses MPS");
         }
         if holder.descriptors.is_empty() && holder.mappings.is_empty() {

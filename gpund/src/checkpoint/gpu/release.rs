@@ -4,7 +4,8 @@
 //! file, so a claim that was withdrawn cannot be released. Only the daemon removes either file.
 //!
 //! A job is not put back on GPUs that are released. If its dump fails, it is killed without a signal, because a program
-//! that began to save its own work would block on its first CUDA call. So a job that could do that keeps its GPUs.
+//! that began to save its own work would block on its first CUDA call. So the dumper releases them only
+//! after it has found room for the dump, and none of the known obstacles.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -36,11 +37,9 @@ pub(crate) fn withdraw_claim(dir: &JobDir) -> io::Result<()> {
     ignore_not_found(fs::remove_file(release_file(dir)))
 }
 
-/// Releases the job's GPUs if they are claimed, nothing of the job is left on them, and it needs no last signal.
+/// Releases the job's GPUs if they are claimed, and nothing of the job is left on them.
 pub(in crate::checkpoint) fn release_if_claimed(dir: &JobDir) {
-    if claim_file(dir).exists()
-        && read_json::<MoveRecord>(&record_file(dir)).is_ok_and(|record| record.is_vacated && !record.uses_last_signal)
-    {
+    if claim_file(dir).exists() && read_json::<MoveRecord>(&record_file(dir)).is_ok_and(|record| record.is_vacated) {
         // This fails if the claim has just been withdrawn.
         fs::rename(claim_file(dir), release_file(dir)).log_err();
     }
@@ -59,14 +58,12 @@ mod tests {
     #[test]
     fn only_gpus_that_are_claimed_and_vacated_are_released() {
         // The events are a claim, its withdrawal, a move that leaves something or nothing on the GPUs, and a release.
-        // The move `t` leaves nothing, but its job handles SIGTERM.
         let rows = [
             ("cnr", true),
             ("nrcr", true),
             ("cr", false),
             ("nr", false),
             ("csr", false),
-            ("ctr", false),
             ("cnwr", false),
             ("cnrw", false),
             ("cnrcw", false),
@@ -80,11 +77,7 @@ mod tests {
                     'w' => withdraw_claim(&dir).unwrap(),
                     'r' => release_if_claimed(&dir),
                     moved => {
-                        let mut record = MoveRecord {
-                            is_vacated: moved != 's',
-                            uses_last_signal: moved == 't',
-                            ..MoveRecord::default()
-                        };
+                        let mut record = MoveRecord { is_vacated: moved == 'n', ..MoveRecord::default() };
                         record.enter(MoveStage::Off, &dir).unwrap();
                     }
                 }

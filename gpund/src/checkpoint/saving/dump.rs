@@ -280,13 +280,11 @@ impl Dumper<'_> {
             failed.is_late = Instant::now() + RETRY_INTERVAL >= self.deadline;
             match tries.after(failed) {
                 NextTry::AfterThawing => gpu::thaw_briefly(self.dir, self.deadline).map_err(cannot_save)?,
-                NextTry::AfterResuming => {
-                    self.resume_briefly()?;
-                    if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
-                        tries.restart();
-                    }
-                }
+                NextTry::AfterResuming => self.resume_briefly()?,
                 _ => return Err(cannot_save(error)),
+            }
+            if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
+                tries.restart();
             }
         }
     }
@@ -323,11 +321,10 @@ impl Dumper<'_> {
         Ok(())
     }
 
-    /// Releases the job's GPUs to an owner who waits for them. A session keeps them, because it must be able to run
-    /// while the processes that are in the way are ended.
+    /// Releases the job's GPUs to an owner who waits for them.
     fn release_gpus(&self) {
         let has_to_leave = self.purpose == DumpPurpose::Leaving || handover::leaving_deadline(self.dir).is_some();
-        if has_to_leave && self.spec.gpus.is_some() && !self.spec.moves.session {
+        if has_to_leave && self.spec.gpus.is_some() {
             gpu::release_if_claimed(self.dir);
         }
     }
@@ -342,13 +339,14 @@ impl Dumper<'_> {
         Err(cannot_save(cause))
     }
 
-    /// Enlarges the claim on the disk if the job's GPU memory has been moved into host memory.
+    /// Finds room on the disk and in the vault again if the job's GPU memory has been moved into host memory.
     fn reserve_for_gpu_memory(&self) -> io::Result<()> {
         if !gpu::is_off(self.dir) {
             return Ok(());
         }
         let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
-        reserve_disk(self.claim, self.dir, memory_bytes.saturating_add(self.copy_bytes))
+        reserve_disk(self.claim, self.dir, memory_bytes.saturating_add(self.copy_bytes))?;
+        vault_room::check_before_dump(self.dir, self.spec, self.purpose, memory_bytes)
     }
 
     fn freeze_and_dump(&self, paused_steps: &mut PausedSteps) -> io::Result<()> {

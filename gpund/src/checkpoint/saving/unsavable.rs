@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use gpun_host::log::Discard as _;
 use gpun_init::ssh_files;
 
-use crate::checkpoint::{DumpPurpose, criu};
+use crate::checkpoint::{DumpPurpose, criu, gpu};
 use crate::launch::attempts::read_record;
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::JobDir;
@@ -99,7 +99,7 @@ impl<'a> ObstacleRemover<'a> {
     /// Ends the processes on which CRIU has failed twice in a row, and returns whether there were any. A single failure
     /// may come from a command that was just talking to the controller.
     ///
-    /// Call it with the log of a failed dump, once the job runs again.
+    /// Call it with the log of a failed dump, once the job has run again.
     pub(crate) fn end_culprits(&mut self, log: &str, why: &str) -> io::Result<bool> {
         let members = self.processes();
         let blamed = match find_culprit(log) {
@@ -138,6 +138,7 @@ impl<'a> ObstacleRemover<'a> {
             names.push(format!("{} more", victims.len() - NAMES_MAX));
         }
         self.record(&format!("{} could not be saved and was ended ({why})", names.join(", ")))?;
+        gpu::forget_programs(self.dir, victims.iter().map(|(pid, _)| *pid))?;
         // A stopped process handles SIGTERM only once it is continued.
         self.signal_and_wait(&victims, &[libc::SIGTERM, libc::SIGCONT]);
         self.signal_and_wait(&victims, &[libc::SIGKILL]);
@@ -157,7 +158,11 @@ impl<'a> ObstacleRemover<'a> {
             if !victims.iter().any(|(pid, _)| members.contains(pid)) {
                 return;
             }
-            std::thread::sleep(Duration::from_millis(10));
+            if gpu::is_off(self.dir) {
+                gpu::thaw_briefly(self.dir, Instant::now() + EXIT_TIMEOUT).log_err();
+            } else {
+                std::thread::sleep(Duration::from_millis(10));
+            }
         }
     }
 
