@@ -73,7 +73,8 @@ impl World {
             toml += &format!("[[node]]\nname = \"{name}\"\ncpus = 8\nmem = 4000\ndriver_root = {root:?}\n{keys}\n");
         }
         // The doubles in a job keep its GPU memory as files in the world, so jobs must be able to write there.
-        let cluster = Cluster::up_on(&toml, &format!("writable = [{world:?}]\n{machine_toml}"));
+        // A node's own trial would keep every test off the GPUs at first.
+        let cluster = Cluster::up_on(&toml, &format!("writable = [{world:?}]\ntest_gpus = false\n{machine_toml}"));
         Self { cluster, folder }
     }
 

@@ -28,10 +28,7 @@ fn prepare_machines(hardware: &Path) -> GuideMachines {
 fn the_guides_lead_from_three_machines_to_a_result() {
     let hardware = build_hardware(&[("lab1", "", gpu("A100", 128, 0, 1)), ("lab2", "", gpu("A100", 128, 1, 1))]);
     let mut pilot = prepare_machines(hardware.path());
-    let page = |guide: &str| {
-        let text = fs::read_to_string(format!("{CLONE}/docs/guides/{guide}.md")).unwrap();
-        text.replace("doctor --gpu", "doctor --gpu --yes --settle 0")
-    };
+    let page = |guide: &str| fs::read_to_string(format!("{CLONE}/docs/guides/{guide}.md")).unwrap();
     for (lab, cpuinfo) in UNLIKE_PROCESSORS {
         fs::write(pilot.folders.work().join(lab).join("cpuinfo"), cpuinfo).unwrap();
     }

@@ -5,8 +5,8 @@ use std::path::Path;
 use crate::sys::text::to_hex;
 use sha2::{Digest as _, Sha256};
 
-/// The folder, within the cluster's, for the trials of plain jobs and of GPUs.
-pub(crate) const TRIAL_FOLDER: &str = "doctor";
+/// The folder, within the cluster's, for the trials of GPUs. They have their own, so that `gpun up` does not wait for one.
+pub(crate) const GPU_TRIAL_FOLDER: &str = "doctor-gpu";
 
 /// Returns the parent cgroup of a node's jobs. It differs between the nodes and clusters that share a machine.
 pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
@@ -17,7 +17,7 @@ pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
 /// Returns what [`cgroup_parent`] begins with for the cluster of the node in `node_dir`, and for the trials of its GPUs.
 pub(crate) fn own_cgroups(node_dir: &Path) -> Vec<String> {
     let cluster_dir = node_dir.ancestors().nth(2).unwrap_or(node_dir);
-    vec![cgroup_prefix(cluster_dir), cgroup_prefix(&cluster_dir.join(TRIAL_FOLDER))]
+    vec![cgroup_prefix(cluster_dir), cgroup_prefix(&cluster_dir.join(GPU_TRIAL_FOLDER))]
 }
 
 fn cgroup_prefix(cluster_dir: &Path) -> String {

@@ -204,6 +204,8 @@ pub struct MachineConfig {
     pub tmp_percent: u32,
     /// The node looks for GPUs, and offers them unless `gres` names others.
     pub find_gpus: bool,
+    /// The node runs `gpun doctor --gpu` by itself when it has no current result.
+    pub test_gpus: bool,
     /// A job gets a notice when it has not used its GPUs for this long. 0 means never.
     pub gpu_idle_s: u64,
     /// A job is ended after `gpu_idle_s`, and gets its warning after half of that time.
@@ -291,6 +293,7 @@ impl Default for MachineConfig {
             image_cache_percent: 25,
             tmp_percent: 25,
             find_gpus: true,
+            test_gpus: true,
             gpu_idle_s: 3600,
             gpu_idle_ends: false,
         }

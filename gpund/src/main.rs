@@ -74,9 +74,9 @@ enum Subtask {
         /// Test only the GPUs of this node
         #[arg(long)]
         node: Option<String>,
-        /// Seconds to wait after a restored program was killed
-        #[arg(long, default_value_t = 60)]
-        settle: u64,
+        /// Also kill a restored program on its GPU, and then wait this long
+        #[arg(long, value_name = "SECONDS")]
+        crash: Option<u64>,
         /// Describe the machine too, and print a line with all results so far at each step
         #[arg(long, conflicts_with = "node")]
         report: bool,
@@ -124,14 +124,14 @@ impl Subtask {
                 }
                 Ok(serde_json::to_writer(std::io::stdout(), &findings)?)
             }
-            Self::TryGpus { dir, node, settle, report } => {
+            Self::TryGpus { dir, node, crash, report } => {
                 lift_hard_limits();
                 let machine = read_machine(&dir)?;
-                let settle = Duration::from_secs(settle);
+                let crash = crash.map(Duration::from_secs);
                 let results = if report {
-                    doctor::gpus::run_for_report(&machine, &dir, &shim()?, settle)
+                    doctor::gpus::run_for_report(&machine, &dir, &shim()?, crash)
                 } else {
-                    doctor::gpus::run(&machine, &dir, &shim()?, node.as_deref(), settle)?
+                    doctor::gpus::run(&machine, &dir, &shim()?, node.as_deref(), crash)?
                 };
                 Ok(serde_json::to_writer(std::io::stdout(), &results)?)
             }
@@ -407,7 +407,8 @@ fn watch_gpus(site: &NodeSettings, machine: &MachineConfig, shim: &Path, dir: &P
     let mut trial = Command::new(std::env::current_exe()?);
     trial.arg("try-gpus").arg(dir).args(["--node", &site.node_name]);
     let idle = monitor::IdleGpuPolicy { after_s: machine.gpu_idle_s, ends: machine.gpu_idle_ends };
-    monitor::start(site.gpus.clone(), shim.to_owned(), idle, trial).context("cannot monitor the GPUs")?;
+    monitor::start(site.gpus.clone(), shim.to_owned(), idle, machine.test_gpus.then_some(trial))
+        .context("cannot monitor the GPUs")?;
     Ok(())
 }
 

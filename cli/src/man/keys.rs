@@ -421,8 +421,7 @@ const MACHINE: &[Key] = &[
     (
         "runc",
         "path",
-        "the newest of the package's own, /opt/gpunion/runc/runc and runc from the usual folders; one with all known \
-         security fixes comes first",
+        "the package's own, else /opt/gpunion/runc/runc, else runc from the usual folders",
         "The OCI runtime. It is needed also with `direct_start`. A job keeps the one with which it began on its node.",
     ),
     (
@@ -617,6 +616,13 @@ const MACHINE: &[Key] = &[
          --tmp` asks for more. A job that writes more is ended.",
     ),
     ("find_gpus", "true or false", "true", "Whether this machine's GPUs are detected and offered."),
+    (
+        "test_gpus",
+        "true or false",
+        "true",
+        "Whether the node runs `gpun doctor --gpu` by itself when a GPU is idle: on a new machine, and after an update. \
+         Programs on a GPU are saved only after that test has passed.",
+    ),
     (
         "gpu_idle_s",
         "number",

@@ -13,7 +13,7 @@ const REPORT_FILE: &str = "report.json";
 
 /// Runs `gpun doctor --gpu --report` with more options. Returns what it has printed, and the report.
 fn run_doctor(world: &World, options: &[&str]) -> (Ran, Value) {
-    let args = [&["doctor", "--gpu", "--yes", "--settle", "0", "--report", REPORT_FILE][..], options].concat();
+    let args = [&["doctor", "--gpu", "--report", REPORT_FILE][..], options].concat();
     let ran = world.cluster.run(User::Root, "gpun", &args);
     let text = world.cluster.read(REPORT_FILE);
     assert!(!text.contains(world.cluster.dir().to_str().unwrap()), "{text}");

@@ -420,7 +420,7 @@ fn gpus_are_offered_while_cuda_works_and_return_without_a_command() {
     // A trial while CUDA is not ready records nothing.
     world.fault("n1", "cuda_init = 802");
     let trial = cluster.wait("a GPU is idle", || {
-        Some(cluster.run(User::Root, "gpun", &["doctor", "--gpu", "--yes"]).out).filter(|out| !out.contains("is idle"))
+        Some(cluster.run(User::Root, "gpun", &["doctor", "--gpu"]).out).filter(|out| !out.contains("is idle"))
     });
     assert!(trial.contains("nvidia-fabricmanager") && trial.contains("the earlier result still holds"), "{trial}");
     assert!(!cluster.dir().join("nodes/n1/gpu-proof.json").exists());

@@ -34,7 +34,7 @@ fn state_of(world: &World, job: u32) -> String {
 }
 
 fn run_doctor(world: &World) -> String {
-    world.gpun(&["doctor", "--gpu", "--yes", "--settle", "0"])
+    world.gpun(&["doctor", "--gpu"])
 }
 
 #[test]

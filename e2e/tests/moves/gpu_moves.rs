@@ -1,10 +1,10 @@
 //! Tests that CUDA programs survive a drain, or else start again with a reason that their user can see. Containers and
 //! CRIU are real, and NVIDIA's libraries are test doubles.
 
-use std::{fs, thread};
+use std::{collections::BTreeSet, fs, os::unix::fs::symlink, thread};
 
 use gpun_e2e::{
-    DEADLINE, User,
+    Account, DEADLINE, User,
     gpus::{World, gpu, uuid},
     poll, processes,
 };
@@ -33,8 +33,8 @@ fn start_world(nodes: &[&str]) -> World {
 }
 
 /// Runs `gpun doctor --gpu`, and returns its report.
-fn run_doctor(world: &World) -> Value {
-    let ran = world.cluster.run(User::Root, "gpun", &["doctor", "--gpu", "--yes", "--settle", "0", "--json"]);
+fn run_doctor(world: &World, options: &[&str]) -> Value {
+    let ran = world.cluster.run(User::Root, "gpun", &[&["doctor", "--gpu", "--json"], options].concat());
     serde_json::from_str(&ran.out).unwrap_or_else(|_| panic!("{ran:?}"))
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn certify(world: &World, nodes: &[&str]) {
     for node in nodes {
         world.fault(node, "fail_in = lock");
     }
-    assert_eq!(run_doctor(world)["ok"], false);
+    assert_eq!(run_doctor(world, &[])["ok"], false);
     world.until(&["devices"], "`gpun doctor --gpu` has failed on its node");
     for node in nodes {
         world.fault(node, NO_FAULT);
@@ -73,6 +73,28 @@ fn record_passed_trial(world: &World, node: &str, bytes_s: u64) {
 fn count_calls(world: &World, name: &str) -> usize {
     let calls = fs::read_to_string(world.path("calls")).unwrap_or_default();
     calls.lines().filter(|call| call.split(' ').nth(1) == Some(name)).count()
+}
+
+/// Returns how many processes the driver has restored, and not taken off their GPUs again.
+fn count_left_on_gpus(world: &World) -> usize {
+    let mut restored = BTreeSet::new();
+    for call in fs::read_to_string(world.path("calls")).unwrap().lines() {
+        match call.split(' ').collect::<Vec<_>>()[..] {
+            [_, "restore", pid, "0"] => restored.insert(pid.to_owned()),
+            [_, "checkpoint", pid, "0"] => restored.remove(pid),
+            _ => continue,
+        };
+    }
+    restored.len()
+}
+
+/// Restarts a node's daemon with a setting in `gpund.toml` turned on.
+fn restart_with(world: &World, node: &str, setting: &str) {
+    let file = world.cluster.dir().join("gpund.toml");
+    let settings = fs::read_to_string(&file).unwrap();
+    fs::write(&file, settings.replace(&format!("{setting} = false"), &format!("{setting} = true"))).unwrap();
+    world.cluster.kill(&format!("nodes/{node}/gpund.pid"));
+    world.cluster.start();
 }
 
 /// Makes others hold this much memory of the first GPU of `n1`.
@@ -235,19 +257,35 @@ fn nothing_is_saved_before_the_doctor_has_proved_use_save_and_move() {
     job.cancel();
     assert!(!world.path("calls").exists(), "the driver's checkpoint functions must not be called");
 
-    // The doctor warns of its risk, and does nothing without `--yes`.
-    let unconfirmed = world.cluster.run(User::Root, "gpun", &["doctor", "--gpu"]);
+    // The doctor warns of the risk of `--crash`, and does nothing without `--yes`.
+    let unconfirmed = world.cluster.run(User::Root, "gpun", &["doctor", "--gpu", "--crash"]);
     assert_eq!(unconfirmed.code, 1, "{unconfirmed:?}");
     assert!(unconfirmed.err.contains("issue 53") && unconfirmed.err.contains("--yes"), "{unconfirmed:?}");
 
-    // With `--yes`, all its checks pass.
-    let report = run_doctor(&world);
+    // With `--yes`, all its checks pass. Only the last one kills a program that the driver has restored.
+    let report = run_doctor(&world, &["--crash", "--yes", "--settle", "0"]);
+    assert_eq!(count_left_on_gpus(&world), 1);
     let checks: Vec<&Value> = report["checks"].as_array().unwrap().iter().map(|entry| &entry["check"]).collect();
-    assert!(report["ok"] == true && checks == ["use", "free", "save", "fork", "move", "monitor", "kill"], "{report:#}");
+    assert!(
+        report["ok"] == true && checks == ["use", "free", "save", "fork", "move", "monitor", "kill", "crash"],
+        "{report:#}"
+    );
     assert!(report["checks"][4]["found"].as_str().unwrap().ends_with("moved to 0000:02:00.0 and back"), "{report:#}");
     let calls = report["calls"].as_array().unwrap();
     assert!(calls.iter().any(|call| call.as_str().unwrap().starts_with("Restore ")), "{report:#}");
     world.until(&["devices"], "programs can move within n1");
+}
+
+#[test]
+fn a_new_node_tests_its_gpu_before_the_first_job_and_kills_no_restored_program() {
+    let world = World::up(&[("n1", "", gpu("A100", 128, 0, 1))], "", "");
+    restart_with(&world, "n1", "test_gpus");
+    let job = GpuJob::start(&world, &["--gpus=1"], "program 1");
+    assert!(count_calls(&world, "restore") > 0 && count_left_on_gpus(&world) == 0);
+    job.drain(LONG_GRACE);
+    job.wait_for_why("continues");
+    job.wait_for_step();
+    job.assert_no_step_lost();
 }
 
 #[test]
@@ -460,14 +498,8 @@ fn a_job_whose_dump_fails_does_not_return_to_a_gpu_that_the_owner_was_given() {
     let line = "python3 -c 'import ctypes, os; ctypes.CDLL(None).mq_open(b\"/queue\", os.O_CREAT, 0o600, None); \
         os.system(\"program 1\")'";
     let trapping = format!("trap 'exit 1' TERM; {line}");
-    let with_worker = line.replace("program 1", "(trap exit TERM; sleep 1000 & wait) & exec program 1");
-    // A job that has asked for a last signal, or whose script handles SIGTERM, needs its GPU to act on it. A handler in
-    // a child of the GPU program does not count.
-    let rows = [
-        (&["--gpus=1"][..], with_worker.as_str(), true),
-        (&["--gpus=1", "--signal=B:USR1"][..], line, false),
-        (&["--gpus=1"][..], trapping.as_str(), false),
-    ];
+    // Only a job that has asked for a last signal keeps its GPU to act on it.
+    let rows = [(&["--gpus=1", "--signal=B:USR1"][..], line, false), (&["--gpus=1"][..], trapping.as_str(), true)];
     for (options, line, is_released) in rows {
         let job = GpuJob::start(&world, options, line);
         let restores = count_calls(&world, "restore");
@@ -480,6 +512,33 @@ fn a_job_whose_dump_fails_does_not_return_to_a_gpu_that_the_owner_was_given() {
         job.wait_for_step();
         job.cancel();
     }
+}
+
+#[test]
+fn a_session_gives_its_gpu_back_at_once_and_loses_only_what_is_in_the_way() {
+    let world = start_certified_world(&["n1"]);
+    let alice = Account::new(&world.cluster, "alice", 61001);
+    let job = GpuJob { world: &world, id: alice.session("--gpus=1") };
+    // The second program has a message queue open, which CRIU cannot save.
+    let with_queue = "import ctypes, os, sys; queue = ctypes.CDLL(None).mq_open(b'/queue', os.O_CREAT, 0o600, None); \
+        os.set_inheritable(queue, True); os.execv(sys.argv[1], sys.argv[1:])";
+    let work = world.cluster.work();
+    fs::write(work.join("alice/with_queue.py"), with_queue).unwrap();
+    symlink("alice/out", work.join("slurm-1.out")).unwrap();
+    let program = world.path("program");
+    alice.sh(&format!(
+        "ssh gpun-1 'setsid -f {program:?} 1 > out 2>&1; \
+         setsid -f python3 with_queue.py {program:?} 1 > other 2>&1' < /dev/null"
+    ));
+    world.cluster.wait_more_lines("alice/other", 1);
+    job.wait_for_step();
+
+    let printed = job.drain(LONG_GRACE);
+    assert!(printed.starts_with("GPU 0 of n1 is yours after "), "{printed}");
+    job.wait_for_why("`program` could not be saved and was ended");
+    job.wait_for_step();
+    job.assert_no_step_lost();
+    job.cancel();
 }
 
 #[test]
@@ -521,8 +580,7 @@ fn on_another_gpu_model_a_job_starts_again_at_once_if_it_may() {
 
     // The node n2 gets a GPU model for which its trial does not count, so it repeats the doctor's trial by itself.
     world.edit("n2", |ini| ini.replace("0x20B210DE", "0x20B510DE"));
-    world.cluster.kill("nodes/n2/gpund.pid");
-    world.cluster.start();
+    restart_with(&world, "n2", "test_gpus");
     world.until(&["devices"], "n2: GPU 0 is out of service: `gpun doctor --gpu` is testing it");
 
     // A job that cannot start again waits until n1 is lent again.
@@ -636,10 +694,7 @@ fn a_checkpoint_from_before_the_gpus_were_found_is_restored() {
     world.gpun(&["drain", "--now", "--node", "n1"]);
 
     // While the job is saved, the node restarts with `find_gpus` turned on.
-    let file = world.cluster.dir().join("gpund.toml");
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace("false", "true")).unwrap();
-    world.cluster.kill("nodes/n1/gpund.pid");
-    world.cluster.start();
+    restart_with(&world, "n1", "find_gpus");
     world.until(&["devices"], "A100");
 
     // The job is restored, and can be saved and restored again.

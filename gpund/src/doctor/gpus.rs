@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{Write, stderr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use super::model_trial::{ModelTrial, TrialSettings, program_mib};
 use super::recording::Recording;
 use super::report::{MachineReport, describe_system};
 use super::{CONFIG_CHECK, Finding, examine, trial, try_move, try_sealed};
-use crate::cgroup_names::{TRIAL_FOLDER, own_cgroups};
+use crate::cgroup_names::{GPU_TRIAL_FOLDER, own_cgroups};
 use crate::config::MachineConfig;
 use crate::gpu::monitor::GpuJobCache;
 use crate::gpu::probe::Prober;
@@ -56,23 +57,23 @@ struct ModelGpus<'a> {
 }
 
 /// Tries the GPUs of all nodes in a cluster's folder, or of the named one, and records the outcomes there. Fails if
-/// there is no GPU to try. `settle` is how long the machine has to stay healthy after a restored program was killed.
+/// there is no GPU to try. With `crash`, a restored program is killed on its GPU, and the machine watched that long.
 pub fn run(
     machine: &MachineConfig,
     cluster_dir: &Path,
     shim: &Path,
     node: Option<&str>,
-    settle: Duration,
+    crash: Option<Duration>,
 ) -> Result<GpuReport> {
     outlive_ctrl_c();
     let mut report = GpuReport::default();
-    try_nodes(TrialSettings { machine, shim, settle }, cluster_dir, node, &mut report)?;
+    try_nodes(TrialSettings { machine, shim, crash }, cluster_dir, node, &mut report)?;
     Ok(report)
 }
 
 /// Works like [`run`] for all nodes, and describes the machine first. Prints the report so far as a line of JSON at
 /// each step. An error becomes a failed check, so that the description is not lost.
-pub fn run_for_report(machine: &MachineConfig, cluster_dir: &Path, shim: &Path, settle: Duration) -> GpuReport {
+pub fn run_for_report(machine: &MachineConfig, cluster_dir: &Path, shim: &Path, crash: Option<Duration>) -> GpuReport {
     outlive_ctrl_c();
     let mut machine_checks = examine(machine);
     // These findings quote the owner's settings.
@@ -90,7 +91,7 @@ pub fn run_for_report(machine: &MachineConfig, cluster_dir: &Path, shim: &Path, 
     checks.extend(try_sealed(machine, cluster_dir, shim));
 
     report.begin("use");
-    if let Err(error) = try_nodes(TrialSettings { machine, shim, settle }, cluster_dir, None, &mut report) {
+    if let Err(error) = try_nodes(TrialSettings { machine, shim, crash }, cluster_dir, None, &mut report) {
         report.checks.push(Finding::failed("GPUs", format!("{error:#}"), "fix the cause, and try again"));
     }
     report.running = None;
@@ -162,7 +163,11 @@ fn try_model(
 ) -> Result<()> {
     // The daemon gives no job a GPU of this model while this lock is held and the outcome is `Begun`.
     let lock = TrialResults::lock_file(node_dir)?;
-    lock.lock()?;
+    if lock.try_lock().is_err() {
+        #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
+        let _ = writeln!(stderr(), "waiting for the end of a test that is running, such as the node's own");
+        lock.lock()?;
+    }
     trial::yield_to_claims(node_dir);
     let mut gpus = ModelGpus::sample(node_dir, found, model, settings.shim)?;
     if gpus.idle.is_empty() {
@@ -181,7 +186,7 @@ fn try_model(
     let mut results = TrialResults::read(node_dir, settings.machine.criu().as_deref());
     let earlier_results = results.clone();
     results.record(&model.chip, TrialOutcome::Begun)?;
-    let outcome = trial::in_scratch_folder(settings.machine, cluster_dir, TRIAL_FOLDER, |machine, dir| {
+    let outcome = trial::in_scratch_folder(settings.machine, cluster_dir, GPU_TRIAL_FOLDER, |machine, dir| {
         Ok(ModelTrial::new(TrialSettings { machine, ..settings }, dir, found, report).run_checks(&gpus.idle))
     })?;
 

@@ -13,7 +13,7 @@ use gpun_node::shimlink::{ShimCommand, Target};
 use super::Finding;
 use super::driver_child::{DriverTask, parse_calls};
 use super::report::GpuReport;
-use super::trial::{self, TrialJob};
+use super::trial::{self, TERMINATE, TrialJob};
 use crate::checkpoint::gpu;
 use crate::config::MachineConfig;
 use crate::gpu::program::{self, ProgramMode};
@@ -67,8 +67,8 @@ fn checkpoint_advice(gpu: &GpuUnit) -> String {
 pub(super) struct TrialSettings<'a> {
     pub machine: &'a MachineConfig,
     pub shim: &'a Path,
-    /// How long the machine has to stay healthy after a restored program was killed.
-    pub settle: Duration,
+    /// How long the machine has to stay healthy after the check `crash`. `None` leaves that check out.
+    pub crash: Option<Duration>,
 }
 
 /// The result of a check that has passed.
@@ -159,6 +159,9 @@ impl<'a> ModelTrial<'a> {
         self.check("move", SAVE_ADVICE, gpu, |trial| trial.try_moving(gpu, second_gpu))?;
         self.check("monitor", SAVE_ADVICE, gpu, |trial| trial.try_monitor(gpu))?;
         self.check("kill", KILL_ADVICE, gpu, |trial| trial.try_killing_a_caller(gpu))?;
+        if let Some(settle) = self.settings.crash {
+            self.check("crash", SAVE_ADVICE, gpu, |trial| trial.try_crashing(gpu, settle))?;
+        }
         Ok(SavePermit { bytes_s, forks })
     }
 
@@ -242,15 +245,21 @@ impl<'a> ModelTrial<'a> {
         job.checkpoint()?;
         let copy_ms = read_mover_calls(&job.dir).iter().rev().find_map(|call| checkpoint_duration_ms(call));
         wait_for_new_step(&job.dir)?;
-        self.end(job, ShimCommand::Kill)?;
+        self.end(job, TERMINATE)?;
         Ok((program_mib(gpu) << 20) * 1000 / copy_ms.unwrap_or(0).max(1))
     }
 
     fn try_saving(&mut self, gpu: &GpuUnit) -> Result<Success> {
         let job = self.move_along(ProgramMode::Compute, &[gpu, gpu, gpu])?;
+        self.end(job, TERMINATE)?;
+        Ok(Success::new("it was saved twice and continued in a new container with its memory intact"))
+    }
+
+    /// Kills a restored program on its GPU, which has hung a machine (NVIDIA/cuda-checkpoint, issue 53).
+    fn try_crashing(&mut self, gpu: &GpuUnit, settle: Duration) -> Result<Success> {
+        let job = self.move_along(ProgramMode::Compute, &[gpu, gpu])?;
         // Unlike `Kill`, the signal does not take the program off the GPU first, so it acts like a crash.
         self.end(job, ShimCommand::Signal { signal: libc::SIGKILL, to: Target::Script })?;
-        let settle = self.settings.settle;
         let settle_s = settle.as_secs();
         #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(
@@ -261,12 +270,12 @@ impl<'a> ModelTrial<'a> {
         while started.elapsed() < settle && !trial::is_abandoned() {
             std::thread::sleep(Duration::from_millis(100));
         }
-        Ok(Success::new("it was saved twice and continued in a new container with its memory intact"))
+        Ok(Success::new(format!("the machine ran on for {settle_s} s after a restored program was killed")))
     }
 
     fn try_forking(&mut self, gpu: &GpuUnit) -> Result<Success> {
         let job = self.move_along(ProgramMode::Fork, &[gpu, gpu])?;
-        self.end(job, ShimCommand::Kill)?;
+        self.end(job, TERMINATE)?;
         Ok(Success::new("a program with a forked child was saved"))
     }
 
@@ -275,7 +284,7 @@ impl<'a> ModelTrial<'a> {
             return Ok(Success::not_tested("there is no second idle GPU of this model"));
         };
         let job = self.move_along(ProgramMode::Compute, &[gpu, second_gpu, gpu])?;
-        self.end(job, ShimCommand::Kill)?;
+        self.end(job, TERMINATE)?;
         Ok(Success::new(format!("it moved to {} and back", second_gpu.pci)))
     }
 
@@ -307,7 +316,7 @@ impl<'a> ModelTrial<'a> {
             Ok(()) => "its monitor did too".to_owned(),
             Err(why) => format!("its monitor could no longer read the GPU ({why:#})"),
         };
-        self.end(job, ShimCommand::Kill)?;
+        self.end(job, TERMINATE)?;
         Ok(Success::new(format!("{checkpoint}; after a move its program continued, and {monitor}")))
     }
 
@@ -333,7 +342,7 @@ impl<'a> ModelTrial<'a> {
             bail!("after a caller of the driver was killed, {why}");
         }
         wait_for_new_step(&job.dir)?;
-        self.end(job, ShimCommand::Kill)?;
+        self.end(job, TERMINATE)?;
         Ok(Success::new("the driver answers correctly after a caller was killed during a call"))
     }
 

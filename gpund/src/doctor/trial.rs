@@ -18,9 +18,9 @@ use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpun_proto::pb;
 
-use crate::cgroup_names::TRIAL_FOLDER;
 use crate::claims::{self, Claims};
 use crate::config::MachineConfig;
+use crate::launch::entry::JobEntry;
 use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_client::ShimClient;
@@ -30,11 +30,15 @@ use crate::shim::recover;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, firewall, slot, tree};
 
+/// The folder, within the cluster's, for the trial of a plain job.
+const TRIAL_FOLDER: &str = "doctor";
 pub(super) const NODES: [&str; 2] = ["from", "to"];
 const NOBODY: u32 = 65_534;
 const MEMORY_MIB: u64 = 256;
 /// The timeout of each wait. It is generous, and only ends a hang.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// This exceeds the time that a supervisor allows for taking programs off their GPUs.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A script that answers SIGUSR1 by exiting with a number from its memory. It ends by itself if the trial is broken
 /// off.
@@ -201,11 +205,15 @@ pub(super) fn launch() -> pb::Launch {
     }
 }
 
+/// Unlike SIGKILL, this signal waits until the programs that the driver has restored have left their GPUs.
+pub(super) const TERMINATE: ShimCommand = ShimCommand::Signal { signal: libc::SIGTERM, to: Target::All };
+
 /// A job with its supervisor. Dropping this kills the supervisor.
 pub(super) struct TrialJob {
     pub dir: JobDir,
     client: ShimClient,
     shim: Child,
+    has_ended: bool,
 }
 
 impl TrialJob {
@@ -214,14 +222,17 @@ impl TrialJob {
         let mut command = dir.shim_command(shim)?;
         let client = ShimClient::connect(dir.path())?;
         client.set_timeout(WAIT_TIMEOUT)?;
-        Ok(Self { dir, client, shim: command.spawn()? })
+        Ok(Self { dir, client, shim: command.spawn()?, has_ended: false })
     }
 
     /// Waits for the job's next phase. Returns `None` if a checkpoint was taken instead.
     fn next_phase(&mut self) -> Result<Option<Phase>> {
         loop {
             match self.client.next_event().context("the job's supervisor is not responding")? {
-                Some(Event::Phase(phase)) => return Ok(Some(phase)),
+                Some(Event::Phase(phase)) => {
+                    self.has_ended = matches!(phase, Phase::Ended(_));
+                    return Ok(Some(phase));
+                }
                 Some(Event::Saved(_)) => return Ok(None),
                 Some(Event::NotSaved { why, .. } | Event::Done { error: Some(why), .. }) => bail!(why),
                 Some(_) => {}
@@ -262,6 +273,10 @@ impl TrialJob {
 
     /// Sends a command to the supervisor, and waits until the job has ended.
     pub fn end_by(mut self, command: ShimCommand) -> Result<ExitRecord> {
+        self.send_and_await_end(command)
+    }
+
+    fn send_and_await_end(&mut self, command: ShimCommand) -> Result<ExitRecord> {
         self.client.send(command)?;
         loop {
             if let Some(Phase::Ended(exit)) = self.next_phase()? {
@@ -273,6 +288,11 @@ impl TrialJob {
 
 impl Drop for TrialJob {
     fn drop(&mut self) {
+        // Not even a trial that fails or is interrupted may kill a restored program on its GPU.
+        if !self.has_ended && self.dir.entry(JobEntry::GpusRestored).exists() {
+            self.client.set_timeout(TERMINATE_TIMEOUT).log_err();
+            self.send_and_await_end(TERMINATE).log_err();
+        }
         // Whatever the job leaves is removed with the node's control group and folder.
         self.shim.kill().log_err();
         self.shim.wait().log_err();

@@ -15,6 +15,7 @@ pub mod monitor;
 pub(crate) mod nvidia;
 mod offer;
 mod others;
+mod own_trial;
 pub(crate) mod probe;
 pub(crate) mod program;
 pub(crate) mod proof;

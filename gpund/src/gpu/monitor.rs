@@ -29,11 +29,13 @@ use super::guests::{GuestProcesses, JobPids};
 use super::meter::GpuMeter;
 use super::offer::{GpuCondition, IdleWarnings, LatestSamples, has_running_jobs, list_file};
 use super::others::{self, OthersHistory, OthersWork};
+use super::own_trial::OwnTrial;
 use super::probe::{self, Prober};
+use super::proof::BEING_TESTED;
 use super::sample::{EMPTY_TIMEOUT, GpuSample};
 use super::slice::{self, HostMemory};
 use super::split::{GpuHolder, split};
-use super::{NodeGpus, driver_command, health, nvidia};
+use super::{NodeGpus, driver_command, health};
 use crate::launch::entry::JobEntry;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{GpuUnit, JobGpus};
@@ -42,7 +44,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
 use crate::sys::{Linux, wait_until};
-use crate::{cgroup_names, claims, notice};
+use crate::{cgroup_names, notice};
 
 #[doc(hidden)]
 pub use crate::former::gpu::monitor::*;
@@ -55,9 +57,6 @@ const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the monitor waits before it starts a new sampler.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-
-/// How long the monitor waits before it starts `gpun doctor --gpu` again, which may have found no idle GPU.
-const TRIAL_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The policy for jobs that leave their GPUs idle.
 #[derive(Clone, Copy, Debug)]
@@ -160,11 +159,11 @@ pub(crate) fn wait_until_empty(dir: &JobDir, given: &JobGpus) {
     }
 }
 
-/// Starts the monitor's thread, if the node has GPUs. `trial` is the command that repeats `gpun doctor --gpu`.
+/// Starts the monitor's thread, if the node has GPUs. `trial` runs `gpun doctor --gpu`, if the node may do that.
 ///
 /// The call waits briefly for the first probes and the first sample, so that the node offers what works and is free. It does
 /// not wait while jobs run: a driver that hangs must delay neither the owner's orders nor the renewal of their lease.
-pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Command) -> io::Result<()> {
+pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Option<Command>) -> io::Result<()> {
     if gpus.found.units.is_empty() {
         return Ok(());
     }
@@ -184,8 +183,7 @@ pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Com
         gpus,
         idle,
         cgroups: Cgroups::detect(&Linux)?,
-        trial,
-        trial_started: None,
+        trial: trial.map(OwnTrial::new),
         starting: Some(starting),
     };
     std::thread::Builder::new().name("gpus".to_owned()).spawn(move || monitor.run(&shim))?;
@@ -205,9 +203,7 @@ struct GpuMonitor {
     /// The history of each GPU, by position.
     others: Vec<OthersHistory>,
     meter: GpuMeter,
-    trial: Command,
-    /// When `trial` was last started.
-    trial_started: Option<Instant>,
+    trial: Option<OwnTrial>,
     /// Ends the wait in [`start`].
     starting: Option<mpsc::Sender<()>>,
 }
@@ -265,8 +261,10 @@ impl GpuMonitor {
         self.record_guests(&samples, &jobs);
         let work = self.observe_others(&samples, &jobs);
         let jobs_mj = self.meter_use(&samples, &jobs);
+        // No job may take the trial's GPU before the trial has recorded its start.
+        let being_tested = self.advance_trial(&jobs, &work).then_some(BEING_TESTED);
         // The controller must hear of a fault before the job that leaves for it.
-        self.refresh_descriptions(samples.iter().map(health::reason_to_withhold));
+        self.refresh_descriptions(samples.iter().map(|sample| health::reason_to_withhold(sample).or(being_tested)));
         let mut readings: Vec<GpuReading> =
             (0..).zip(&samples).map(|(position, sample)| to_reading(position, sample)).collect();
         let mut idle = IdleWarnings::new();
@@ -279,10 +277,6 @@ impl GpuMonitor {
                 &mut readings,
                 &mut idle,
             );
-        }
-        // The trial needs an idle GPU, and keeps new jobs off all GPUs of that model while it runs.
-        if jobs.is_empty() {
-            self.repeat_trial_if_stale();
         }
         self.publish(LatestSamples { samples, readings, work, idle });
     }
@@ -418,25 +412,12 @@ impl GpuMonitor {
         faults
     }
 
-    /// Starts `gpun doctor --gpu` if its result is out of date, unless the owner has taken the node back, a reboot is
-    /// due, or CUDA does not work.
-    fn repeat_trial_if_stale(&mut self) {
-        let is_due = self.trial_started.is_none_or(|started| started.elapsed() > TRIAL_RETRY_INTERVAL);
-        let units = self.gpus.found.units.iter();
-        let working: Vec<GpuUnit> =
-            units.filter(|unit| probe::reason_to_withhold(&self.gpus.node_dir, unit).is_none()).cloned().collect();
-        if !is_due || !self.gpus.trial_results().is_stale(&working) {
-            return;
-        }
-        if nvidia::is_driver_replaced(&self.gpus.found) || !claims::read(&self.gpus.node_dir).is_empty() {
-            return;
-        }
-        self.trial_started = Some(Instant::now());
-        tracing::info!("the result of `gpun doctor --gpu` is out of date; running it again");
-        match self.trial.spawn() {
-            Ok(trial) => reap_in_background(trial),
-            Err(error) => tracing::error!(%error, "cannot start `gpun doctor --gpu`"),
-        }
+    /// Returns whether the node's own trial runs.
+    fn advance_trial(&mut self, jobs: &[SampledJob<'_>], work: &BTreeMap<u32, OthersWork>) -> bool {
+        let idle = (0..).zip(&self.gpus.found.units).filter(|(position, unit)| {
+            !work.contains_key(position) && !jobs.iter().any(|sampled| sampled.job.has(unit))
+        });
+        self.trial.as_mut().is_some_and(|trial| trial.advance(&self.gpus, idle.map(|(_, unit)| unit)))
     }
 
     fn publish(&mut self, newest: LatestSamples) {

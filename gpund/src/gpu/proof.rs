@@ -11,6 +11,7 @@ use std::time::Duration;
 use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
+use crate::launch::attempts::boot_id;
 use crate::launch::folder::{read_json, write_json};
 use crate::launch::gpus::{GpuKind, GpuUnit, SavePermit};
 
@@ -22,6 +23,8 @@ const SPARK_DRIVER_UNFIT: u32 = 580;
 
 /// A model that a trial could not use is tried again after this time.
 const UNUSABLE_FOR: Duration = Duration::from_secs(3600);
+
+pub(super) const BEING_TESTED: &str = "`gpun doctor --gpu` is testing it";
 
 /// How a trial ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +44,9 @@ struct TrialRecord {
     chip: Chip,
     software: String,
     outcome: TrialOutcome,
+    /// The boot in which the outcome was recorded.
+    #[serde(default)]
+    boot_id: String,
 }
 
 /// The last trial of each model.
@@ -72,7 +78,12 @@ impl TrialResults {
     /// Replaces the outcome for a model. It is on disk when this returns.
     pub(crate) fn record(&mut self, chip: &Chip, outcome: TrialOutcome) -> io::Result<()> {
         self.records.retain(|record| record.chip.name != chip.name);
-        self.records.push(TrialRecord { chip: chip.clone(), software: self.software.clone(), outcome });
+        self.records.push(TrialRecord {
+            chip: chip.clone(),
+            software: self.software.clone(),
+            outcome,
+            boot_id: boot_id(),
+        });
         self.write()
     }
 
@@ -88,24 +99,25 @@ impl TrialResults {
             .map(|record| &record.outcome)
     }
 
-    /// Returns whether a trial has passed for one of these GPUs but something was updated since, or could not use it some
-    /// time ago.
-    pub(super) fn is_stale(&self, units: &[GpuUnit]) -> bool {
-        units.iter().any(|unit| match self.current(unit) {
-            None => self.has_passed_with_any_software(unit),
-            Some(TrialOutcome::Unusable(_)) => self.age().is_some_and(|age| age > UNUSABLE_FOR),
-            Some(_) => false,
-        })
+    /// Returns whether the node should try a GPU without being asked.
+    pub(super) fn is_due(&self, unit: &GpuUnit) -> bool {
+        let unfinished =
+            self.records.iter().find(|record| record.chip == unit.chip && record.outcome == TrialOutcome::Begun);
+        match (unfinished, self.current(unit)) {
+            // A trial that has ended together with its boot may have taken the machine down.
+            (Some(record), _) => record.boot_id == boot_id() && !self.is_trial_running(),
+            (None, None) => why_never_saved(unit).is_none(),
+            (None, Some(TrialOutcome::Unusable(_))) => self.age().is_some_and(|age| age > UNUSABLE_FOR),
+            (None, Some(_)) => false,
+        }
+    }
+
+    fn is_trial_running(&self) -> bool {
+        Self::lock_file(&self.node_dir).is_ok_and(|file| file.try_lock().is_err())
     }
 
     fn age(&self) -> Option<Duration> {
         fs::metadata(Self::file(&self.node_dir)).ok()?.modified().ok()?.elapsed().ok()
-    }
-
-    fn has_passed_with_any_software(&self, unit: &GpuUnit) -> bool {
-        self.records
-            .iter()
-            .any(|record| record.chip.name == unit.chip.name && matches!(record.outcome, TrialOutcome::Passed(_)))
     }
 
     /// Returns the terms on which programs on a GPU may be saved, or why they may not.
@@ -128,9 +140,7 @@ impl TrialResults {
         match self.current(unit)? {
             TrialOutcome::Unusable(why) => Some(format!("`gpun doctor --gpu` could not use it: {why}")),
             // A trial that was killed leaves `Begun` too, but must not keep jobs off the GPU.
-            TrialOutcome::Begun if Self::lock_file(&self.node_dir).ok()?.try_lock().is_err() => {
-                Some("`gpun doctor --gpu` is testing it".to_owned())
-            }
+            TrialOutcome::Begun if self.is_trial_running() => Some(BEING_TESTED.to_owned()),
             _ => None,
         }
     }
@@ -155,42 +165,56 @@ pub(crate) fn why_never_saved(unit: &GpuUnit) -> Option<String> {
 mod tests {
     use super::*;
 
+    fn unit(driver: &str) -> GpuUnit {
+        GpuUnit { chip: Chip { driver: driver.to_owned(), ..Chip::default() }, ..GpuUnit::default() }
+    }
+
     #[test]
     fn a_trial_holds_for_one_driver_and_one_that_never_ended_has_failed() {
         let dir = tempfile::tempdir().unwrap();
-        let unit = |driver: &str| GpuUnit {
-            chip: Chip { driver: driver.to_owned(), ..Chip::default() },
-            ..GpuUnit::default()
-        };
         let gpu = unit("595.1");
-        let updated = [unit("595.2")];
+        let updated = unit("595.2");
         let read = || TrialResults::read(dir.path(), None);
-        assert!(read().permit(&gpu).unwrap_err().contains("has not passed") && !read().is_stale(&updated));
-        assert!(read().permit(&unit("575.9")).unwrap_err().contains("older than 580"));
+        assert!(read().permit(&gpu).unwrap_err().contains("has not passed") && read().is_due(&gpu));
+        assert!(
+            read().permit(&unit("575.9")).unwrap_err().contains("older than 580") && !read().is_due(&unit("575.9"))
+        );
 
         let lock = TrialResults::lock_file(dir.path()).unwrap();
         lock.lock().unwrap();
         read().record(&gpu.chip, TrialOutcome::Begun).unwrap();
-        assert!(read().fault(&gpu).is_some());
+        assert!(read().fault(&gpu).is_some() && !read().is_due(&gpu));
         lock.unlock().unwrap();
-        assert!(read().fault(&gpu).is_none() && read().permit(&gpu).is_err() && !read().is_stale(&updated));
+        assert!(read().fault(&gpu).is_none() && read().permit(&gpu).is_err());
 
         let permit = SavePermit { bytes_s: 1, forks: true };
         read().record(&gpu.chip, TrialOutcome::Passed(permit)).unwrap();
-        assert_eq!(read().permit(&gpu), Ok(permit));
-        assert!(read().permit(&updated[0]).is_err() && read().is_stale(&updated));
-        assert!(TrialResults::read(dir.path(), Some(Path::new("/bin/sh"))).is_stale(&[gpu]), "another CRIU");
+        assert!(read().permit(&gpu) == Ok(permit) && !read().is_due(&gpu));
+        assert!(read().permit(&updated).is_err() && read().is_due(&updated));
+        assert!(TrialResults::read(dir.path(), Some(Path::new("/bin/sh"))).is_due(&gpu), "another CRIU");
+    }
+
+    #[test]
+    fn a_trial_that_may_have_hung_the_machine_is_repeated_only_with_another_driver() {
+        let dir = tempfile::tempdir().unwrap();
+        let gpu = unit("595.1");
+        let mut results = TrialResults::read(dir.path(), None);
+        results.record(&gpu.chip, TrialOutcome::Begun).unwrap();
+        assert!(results.is_due(&gpu), "the trial was merely killed");
+        results.records[0].boot_id = "an earlier one".to_owned();
+        results.software = "a later release".to_owned();
+        assert!(!results.is_due(&gpu) && results.is_due(&unit("595.2")));
     }
 
     #[test]
     fn a_model_that_could_not_be_used_is_tried_again_later() {
         let dir = tempfile::tempdir().unwrap();
-        let gpus = [GpuUnit::default()];
+        let gpu = GpuUnit::default();
         let mut results = TrialResults::read(dir.path(), None);
-        results.record(&gpus[0].chip, TrialOutcome::Unusable("802".to_owned())).unwrap();
-        assert!(!results.is_stale(&gpus));
+        results.record(&gpu.chip, TrialOutcome::Unusable("802".to_owned())).unwrap();
+        assert!(!results.is_due(&gpu));
         File::open(TrialResults::file(dir.path())).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-        assert!(results.is_stale(&gpus));
+        assert!(results.is_due(&gpu));
     }
 
     #[test]

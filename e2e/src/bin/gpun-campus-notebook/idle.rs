@@ -35,7 +35,7 @@ fn start_cluster(programs: &Path) -> World {
          [[preset]]\nname = 'JupyterLab'\nimage = '{IMAGE}'\ngpus = 1\nmem = 1500\ntime = '1:00:00'\n"
     );
     let world = World::up(&[("n1", "", gpu("A100", 128, 0, 1) + &gpu("A100", 128, 1, 2))], &toml, "");
-    world.gpun(&["doctor", "--gpu", "--yes"]);
+    world.gpun(&["doctor", "--gpu"]);
     world
 }
 

@@ -207,14 +207,18 @@ impl LabMachine {
     fn join_with_gpu(&self, invitation: &str, world: &Path) -> Result<()> {
         // The job of `gpun doctor --gpu` is not sealed, and uses the world itself.
         let memory = (self.hardware.gpus * 4000).to_string();
-        self.join(invitation, &format!("writable = [{world:?}]\n"), &["--cpus", "4", "--mem", &memory])?;
+        self.join(
+            invitation,
+            &format!("writable = [{world:?}]\ntest_gpus = false\n"),
+            &["--cpus", "4", "--mem", &memory],
+        )?;
 
         // `gpun join` has no option for the driver's root. The file that it writes ends with the node's table.
         let mut settings = File::options().append(true).open(self.cluster.dir.join("gpunion.toml"))?;
         writeln!(settings, "driver_root = {:?}", driver_root(world, self.name))?;
         self.cluster.run_gpun(&["down"])?;
         self.power_on()?;
-        shell::run(self.cluster.command(&["gpun", "doctor", "--gpu", "--yes", "--settle", "0"])?.current_dir("/"))
+        shell::run(self.cluster.command(&["gpun", "doctor", "--gpu"])?.current_dir("/"))
     }
 
     fn leave(&self) -> Result<()> {

@@ -14,7 +14,6 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use gpun_compat::text::printable::printable;
-use gpun_host::folders::GPU_PROOF_FILE;
 use serde_json::{Value, json};
 
 use self::{cluster_move::MoveRequest, report_file::ReportFile};
@@ -40,7 +39,7 @@ use crate::{
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun doctor", "before lending a machine, and after a kernel update"),
-    ("gpun doctor --gpu", "once after gpun up or gpun join; takes a few minutes"),
+    ("gpun doctor --gpu", "see whether programs on the GPUs can be saved; takes a minute or two"),
     ("gpun doctor --gpu --report gpus.json", "write a file for gpunion's developers, also if checks fail"),
     ("gpun doctor --gpu --from lab1 --to lab2", "prove that a program moves between two machines"),
     ("gpun doctor --campus carol", "test what this student's notebooks need, on every controller"),
@@ -49,15 +48,18 @@ pub struct Options {
     #[command(flatten)]
     dir: Folder,
     /// Instead, run, save and move a CUDA job on an idle GPU of each model. Until that has passed, no GPU job is saved
-    /// here
+    /// here. A node also does this by itself
     #[arg(long)]
     gpu: bool,
-    /// With --gpu: do not ask for confirmation before the first run
+    /// With --gpu: also kill a restored program on its GPU, as its crash would. This can hang the machine
+    #[arg(long, requires = "gpu")]
+    crash: bool,
+    /// With --crash: do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// With --gpu: how long to watch the machine after a kill (default 60)
-    #[arg(long, value_name = "SECONDS")]
-    settle: Option<String>,
+    /// With --crash: how long to watch the machine afterwards
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    settle: u64,
     /// With --gpu: write versions, each check, each call of the driver and a recording of the GPUs to this file. It has
     /// no secret and no name of a user or a machine
     #[arg(long, value_name = "FILE", requires = "gpu")]
@@ -88,9 +90,8 @@ impl Options {
 /// How long a node may take to tell the controller that its GPUs have just passed.
 const REGISTRATION_PATIENCE: Duration = Duration::from_secs(15);
 
-/// The warning that is shown before the first trial of a machine's GPUs.
-const GPU_TRIAL_RISK: &str = "This saves, restores and kills a CUDA program. One machine with driver 595 is known to \
-    hang during this test until it is reset (issue 53 of NVIDIA/cuda-checkpoint).";
+const CRASH_RISK: &str = "--crash kills a restored CUDA program on its GPU. One machine with driver 595 is known to hang \
+    after that until it is reset (issue 53 of NVIDIA/cuda-checkpoint).";
 
 /// Runs the checks. The exit status is 1 if any of them fails.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
@@ -187,17 +188,17 @@ fn prevents_saving(failure: &Value) -> bool {
 /// Runs the checks of `--gpu`, keeps the file of `--report` up to date, and returns the report.
 fn check_gpus(dir: &Path, args: &Options) -> anyhow::Result<Value> {
     let mut trial_options = Vec::new();
-    if let Some(text) = &args.settle {
-        let seconds: u64 = text.parse().context("--settle takes a number of seconds")?;
-        trial_options.push(format!("--settle={seconds}"));
-    }
     let mut nodes = cluster::local_nodes(dir).unwrap_or_default();
     let request = match &args.to {
         Some(to) => Some(MoveRequest::new(dir, args.from.as_deref(), &nodes, to)?),
         None => None,
     };
-    if args.tries_own_gpus() && !args.yes && !has_tried_gpus(dir) {
-        confirm_gpu_trial()?;
+    if args.crash {
+        ensure!(args.tries_own_gpus(), "--crash tests this machine's own GPUs: run it as root, and without --from");
+        if !args.yes {
+            confirm_crash()?;
+        }
+        trial_options.push(format!("--crash={}", args.settle));
     }
     nodes.extend(args.from.iter().chain(&args.to).cloned());
     let mut report = json!({ "checks": [] });
@@ -226,16 +227,10 @@ fn check_gpus(dir: &Path, args: &Options) -> anyhow::Result<Value> {
     Ok(report)
 }
 
-/// Returns whether any node of this machine has the record of an earlier trial.
-fn has_tried_gpus(dir: &Path) -> bool {
-    let Ok(nodes) = std::fs::read_dir(dir.join("nodes")) else { return false };
-    nodes.flatten().any(|node| node.path().join(GPU_PROOF_FILE).exists())
-}
-
 /// Fails unless the user accepts the risk at a terminal.
-fn confirm_gpu_trial() -> anyhow::Result<()> {
-    ensure!(stdin().is_terminal(), "{GPU_TRIAL_RISK} Add --yes to try it");
-    complain(&format!("{GPU_TRIAL_RISK}\nTry it now? [y/N]"));
+fn confirm_crash() -> anyhow::Result<()> {
+    ensure!(stdin().is_terminal(), "{CRASH_RISK} Add --yes to try it");
+    complain(&format!("{CRASH_RISK}\nTry it now? [y/N]"));
     let mut answer = String::new();
     stdin().read_line(&mut answer)?;
     ensure!(matches!(answer.trim(), "y" | "Y" | "yes"), "the test was not run");
