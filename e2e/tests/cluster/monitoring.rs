@@ -41,6 +41,7 @@ fn the_log_of_a_test_cluster_is_never_at_rest_and_nothing_else_shows_it() {
     }
     assert_eq!(records(), before);
     assert_eq!(cluster.sbatch(ALICE, &["-H", "--wrap", "true"]), 1);
+    cluster.sh(User::Root, "sacctmgr -i add account lab");
     assert_ne!(records(), before);
 }
 
