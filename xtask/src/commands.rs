@@ -7,6 +7,7 @@ pub mod ci;
 pub mod demo;
 pub mod env;
 pub mod fuzz;
+pub mod gpu;
 pub mod load;
 pub mod man;
 pub mod package;

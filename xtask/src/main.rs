@@ -39,6 +39,8 @@ enum Task {
     Book,
     /// Make a Debian package, an RPM and a tarball for the machines of a cluster
     Package(commands::package::Options),
+    /// Make an archive that moves real CUDA programs through a drain on a borrowed machine, and times that
+    Gpu,
     /// Install the package on emulated Debian machines, follow the manual there, and move jobs between them
     Vm(commands::vm::Options),
     /// Take real programs through a drain, and measure a move beside bare runc; installs 9 GB of packages
@@ -86,6 +88,7 @@ fn run(task: Task) -> Result<()> {
         Task::Man(options) => commands::man::run(&context, &options),
         Task::Book => commands::book::run(&context),
         Task::Package(options) => commands::package::run(&mut context, &options),
+        Task::Gpu => commands::gpu::run(&context),
         Task::Vm(options) => commands::vm::run(&mut context, &options),
         Task::Survive(options) => commands::suite::run(&context, "survive", &options),
         Task::Compare(options) => commands::load::compare(&mut context, &options),

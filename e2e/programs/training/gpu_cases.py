@@ -102,7 +102,8 @@ def captured(model: Any, optimizer: Any) -> Callable[[], object]:
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(graph):
             step()
-        return functools.partial(graph.replay)
+        # A graph does not keep its input alive.
+        return lambda: (graph.replay(), x)
     step()
     parameters = list(model.parameters())
     first, second, steps = ([optimizer.state[p][key] for p in parameters] for key in ("exp_avg", "exp_avg_sq", "step"))

@@ -27,7 +27,7 @@ class Model(lightning.LightningModule):  # type: ignore[misc]
         if self.trainer.is_global_zero:
             print(f"step {self.global_step} {outputs['loss'].item()}", flush=True)
         if self.global_step >= 5 and os.path.exists("slow"):
-            time.sleep(0.5)
+            time.sleep(float(os.environ.get("SLOW_STEP_S", "0.5")))
 
     def configure_optimizers(self) -> Any:
         optimizer = torch.optim.Adam(self.parameters(), lr=0.02)
@@ -43,7 +43,8 @@ def main() -> None:
     data = torch.utils.data.TensorDataset(inputs, inputs.sum(1, keepdim=True))
     model = Model()
     trainer = lightning.Trainer(
-        accelerator="cpu",
+        accelerator=os.environ.get("MIXED_PRECISION_ON", "cpu"),
+        precision="16-mixed" if "MIXED_PRECISION_ON" in os.environ else None,
         strategy="ddp" if ranks > 1 else "auto",
         devices=devices,
         num_nodes=ranks // devices,

@@ -30,7 +30,7 @@ class StepPrinter(TrainerCallback):  # type: ignore[misc]
         if state.is_world_process_zero:
             print(f"step {state.global_step}", flush=True)
         if state.global_step >= FIRST_SLOW_STEP and os.path.exists("slow"):
-            time.sleep(0.5)
+            time.sleep(float(os.environ.get("SLOW_STEP_S", "0.5")))
 
 
 def make_samples(count: int) -> list[dict[str, Any]]:
@@ -41,7 +41,8 @@ def make_samples(count: int) -> list[dict[str, Any]]:
 def make_arguments(**changes: Any) -> Any:
     defaults = {
         "output_dir": "output",
-        "use_cpu": True,
+        "use_cpu": os.environ.get("MIXED_PRECISION_ON") != "cuda",
+        "bf16": "MIXED_PRECISION_ON" in os.environ,
         "ddp_backend": "gloo" if "WORLD_SIZE" in os.environ else None,
         "per_device_train_batch_size": 4,
         "learning_rate": 0.01,
@@ -55,7 +56,7 @@ def make_arguments(**changes: Any) -> Any:
 def digest_weights(model: Any) -> str:
     digest = hashlib.sha256()
     for tensor in model.state_dict().values():
-        digest.update(tensor.numpy().tobytes())
+        digest.update(tensor.cpu().numpy().tobytes())
     return digest.hexdigest()[:16]
 
 

@@ -120,7 +120,12 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
 
 /// Builds the programs with the pinned toolchain, and puts them into the package together with CRIU, runc and pasta.
 /// Returns the Debian packages of the libraries that they need.
-fn install_portable_programs(context: &Context, profile: &str, version: &str, root: &Path) -> Result<String> {
+pub(super) fn install_portable_programs(
+    context: &Context,
+    profile: &str,
+    version: &str,
+    root: &Path,
+) -> Result<String> {
     setup::install_packages()?;
     let mut portable = toolchain::prepare(context)?;
     let tools = toolchain::prepare_tools(context, &portable)?;
@@ -189,7 +194,7 @@ fn install_manual(context: &Context, root: &Path) -> Result<()> {
     Ok(())
 }
 
-fn link_folders(root: &Path) -> Result<()> {
+pub(super) fn link_folders(root: &Path) -> Result<()> {
     for program in build::PROGRAMS {
         symlink(format!("../../libexec/gpunion/{program}"), root.join(LIBRARY_DIR).join(program))?;
     }
