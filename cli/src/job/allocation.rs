@@ -20,7 +20,7 @@ use gpun_compat::{names::error, option::OptionError, submit::components, text::p
 use gpun_host::outage::Outage;
 use gpun_proto::{
     core::{
-        Refusal,
+        Attempt, Refusal,
         bounds::check_submission,
         command::Act,
         job::{ExitStatus, Job, JobState, Reason},
@@ -342,17 +342,20 @@ impl Allocation {
         self.latest().is_some_and(|view| view.job.unsaved.is_some())
     }
 
-    /// Tells the user when the job has left its node, and when it runs on another. `is_away` remembers between calls
-    /// which of the two was reported last.
-    pub(crate) fn say_moves(&self, is_away: &mut bool) {
+    pub(crate) fn attempt(&self) -> Option<Attempt> {
+        self.latest().map(|view| view.job.attempt)
+    }
+
+    /// Tells the user when the job has left its node, and when it runs on another. `known` is the attempt in which the
+    /// user believes it to run, or `None` once she was told that it waits. Updates can skip a short wait.
+    pub(crate) fn say_moves(&self, known: &mut Option<Attempt>) {
         let Some(view) = self.latest() else { return };
-        let is_moving = view.job.is_moving();
-        if is_moving && !*is_away {
-            *is_away = true;
-            let cause = view.job.moved.as_ref().map(|moved| moved.cause()).unwrap_or_default();
-            self.say(&format!("job {} is waiting for a node: {}", self.job, printable(&cause)));
-        } else if !is_moving && *is_away && self.is_ready() {
-            *is_away = false;
+        if view.job.is_moving() {
+            if known.take().is_some() {
+                let cause = view.job.moved.as_ref().map(|moved| moved.cause()).unwrap_or_default();
+                self.say(&format!("job {} is waiting for a node: {}", self.job, printable(&cause)));
+            }
+        } else if self.is_ready() && known.replace(view.job.attempt) != Some(view.job.attempt) {
             self.say(&format!("job {} continues on {}", self.job, view.nodes.join(",")));
         }
     }

@@ -228,7 +228,7 @@ impl AllocationRequest {
         let has_terminal = io::stdin().is_terminal();
         let mut is_revoked = false;
         let mut was_killed = false;
-        let mut is_away = false;
+        let mut known_attempt = allocation.attempt();
         loop {
             // The child is reaped only here, so its process id cannot be reused while it may still be signalled.
             if let Ok(Some(status)) = child.try_wait() {
@@ -263,7 +263,7 @@ impl AllocationRequest {
                 }
             }
             allocation.apply_updates();
-            allocation.say_moves(&mut is_away);
+            allocation.say_moves(&mut known_attempt);
             if !is_revoked && allocation.is_over() {
                 is_revoked = true;
                 report_revocation(allocation);
