@@ -10,6 +10,7 @@ from . import _deepspeed, _digest, _files, _generators, _shards, _weights
 from ._checkpoint import Checkpoint
 from ._messages import TrainingError
 from ._numbers import Numbers
+from ._own_tensors import OwnTensors
 from ._tensors import fingerprint, is_instance, is_torch
 
 _NOT_COMPARED = ("params", "param_names", *_weights.KERNEL_SETTINGS)
@@ -34,6 +35,7 @@ class Objects:
             _deepspeed.check(engine)
         # An engine's own attributes are its settings and its counters, which `_deepspeed` saves.
         self._numbers = [Numbers(each.module if _deepspeed.is_engine(each) else each) for each in self._modules]
+        self._own_tensors = OwnTensors(self._objects, self._modules)
 
     def describe(self) -> list[object]:
         return [self._describe(each) for each in self._objects]
@@ -54,19 +56,22 @@ class Objects:
         outside = _weights.capture_outside(self._modules, self._optimizers())
         # Each rank saves its own optimiser here, so only the weights are missing.
         weights = {key: (weight, None) for key, (weight, _) in outside.items()}
-        states.append({"outside": weights, "engines": list(map(_deepspeed.capture, self._engines))})
+        engines = list(map(_deepspeed.capture, self._engines))
+        states.append({"outside": weights, "engines": engines, "in place": self._own_tensors.in_place()})
         numbered = enumerate(_weights.for_file(states, self._modules))
         return {f"object-{index}" + (f"-{fingerprint(state)}" if shared else ""): state for index, state in numbered}
 
     def load(self, checkpoint: Checkpoint, names: Sequence[str]) -> None:
         states = map(checkpoint.read, names)
-        for each in self._objects:
-            self._restore(each, next(states))
-        for module, numbers, (rest, changed) in zip(self._modules, self._numbers, next(states)):
-            _restore_module_rest(module, rest)
-            numbers.restore(_files.unmapped(changed))
-        # A save of an older version lacks this file.
-        last: dict[str, Any] = next(states, {"outside": {}, "engines": []})
+        # A save of an older version lacks the last file.
+        has_last = len(names) > len(self._objects) + 1
+        last: dict[str, Any] = checkpoint.read(names[-1]) if has_last else {"outside": {}, "engines": []}
+        with self._own_tensors.keeping(last.get("in place", ())):
+            for each in self._objects:
+                self._restore(each, next(states))
+            for module, numbers, (rest, changed) in zip(self._modules, self._numbers, next(states)):
+                _restore_module_rest(module, rest)
+                numbers.restore(_files.unmapped(changed))
         if len(last["engines"]) != len(self._engines):
             raise TrainingError("it lacks the state of DeepSpeed")
         _weights.restore_outside(self._modules, self._optimizers(), last["outside"])

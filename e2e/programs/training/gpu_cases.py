@@ -85,13 +85,18 @@ def eight_bit_optimizer() -> str:
     return f"{resumed} MiB resumed, {first} MiB undisturbed" if HAS_GPU else ""
 
 
-def captured(model: Any, optimizer: Any) -> Callable[[], object]:
-    """Takes a step to warm up. Returns a step that uses the tensors which the optimiser has now."""
+def captured(model: Any, optimizer: Any, averages: list[Any]) -> Callable[[], object]:
+    """Takes a step to warm up. Returns a step that uses these averages, and the tensors which the optimiser has now."""
     x = torch.ones(4, 8, device=DEVICE)
+
+    def average(held: Any = averages) -> None:
+        for each in held:
+            each.lerp_(model.weight.detach(), 0.1)
 
     def step() -> None:
         model(x).square().sum().backward()
         optimizer.step()
+        average()
 
     if HAS_GPU:
         torch.cuda.synchronize()
@@ -102,8 +107,8 @@ def captured(model: Any, optimizer: Any) -> Callable[[], object]:
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(graph):
             step()
-        # A graph does not keep its input alive.
-        return lambda: (graph.replay(), x)
+        # A graph does not keep its tensors alive.
+        return lambda held=(x, averages): graph.replay()
     step()
     parameters = list(model.parameters())
     first, second, steps = ([optimizer.state[p][key] for p in parameters] for key in ("exp_avg", "exp_avg_sq", "step"))
@@ -115,6 +120,7 @@ def captured(model: Any, optimizer: Any) -> Callable[[], object]:
         gradients = list(torch.autograd.grad(model(x).square().sum(), parameters))
         with torch.no_grad():
             adam(parameters, gradients, *held, lr=rate, **settings)
+        average()
 
     return replay
 
@@ -126,11 +132,15 @@ def with_a_graph() -> None:
     model = torch.nn.Linear(8, 8, device=DEVICE)
     optimizer = torch.optim.Adam(model.parameters(), lr=torch.tensor(0.1, device=DEVICE), capturable=HAS_GPU)
     plan = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)
-    replay = captured(model, optimizer)
-    for _ in gpunion.resume(model, optimizer, plan).range(STEPS):
+    model.average = torch.zeros(8, 8, device=DEVICE)
+    # The last of these is replaced at each step, so the tensor that it begins with must stay as it is.
+    rest = {"averages": [torch.ones(8, 8, device=DEVICE)], "last": model.weight.detach()}
+    replay = captured(model, optimizer, [model.average, *rest["averages"]])
+    for _ in gpunion.resume(model, optimizer, plan, rest).range(STEPS):
+        rest["last"] = model.weight.detach().clone()
         replay()
         plan.step()
-        harness.step(model.weight.sum().item())
+        harness.step([each.sum().item() for each in (model.weight, model.average, *rest["averages"], rest["last"])])
     harness.result(model, optimizer, plan)
 
 
