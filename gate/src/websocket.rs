@@ -73,7 +73,8 @@ pub(crate) async fn carry(
 ) -> io::Result<()> {
     let (from_browser, to_browser) = tokio::io::split(browser);
     let (from_app, to_app) = tokio::io::split(app);
-    tokio::try_join!(copy_to_app(from_browser, to_app, &tunnel), copy_to_browser(from_app, to_browser, &tunnel))?;
+    let to_browser = copy_to_browser(from_app, to_browser, || tunnel.is_away());
+    tokio::try_join!(copy_to_app(from_browser, to_app, &tunnel), to_browser)?;
     Ok(())
 }
 
@@ -97,7 +98,7 @@ async fn copy_to_app(
 async fn copy_to_browser(
     mut app: impl AsyncRead + Unpin,
     mut browser: impl AsyncWrite + Unpin,
-    tunnel: &Tunnel,
+    is_away: impl Fn() -> bool,
 ) -> io::Result<()> {
     let mut frames = FrameScanner::default();
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -105,7 +106,7 @@ async fn copy_to_browser(
         let bytes = match tokio::time::timeout(HEARTBEAT_INTERVAL, app.read(&mut buffer)).await {
             Ok(Ok(0)) => return browser.shutdown().await,
             Ok(count) => &buffer[..count?],
-            Err(_) if tunnel.is_away() && frames.is_between_frames() => &PONG,
+            Err(_) if is_away() && frames.is_between_frames() => &PONG,
             Err(_) => continue,
         };
         frames.scan(bytes);
@@ -117,6 +118,19 @@ async fn copy_to_browser(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_browser_gets_heartbeats_between_frames_while_the_app_is_away() {
+        const FRAME: [u8; 3] = [0x81, 1, b'a'];
+        for (is_away, from_app, heartbeats) in [(true, &FRAME[..], 3), (true, &FRAME[..2], 0), (false, &FRAME[..], 0)] {
+            let (mut app, proxy) = tokio::io::duplex(BUFFER_BYTES);
+            app.write_all(from_app).await.unwrap();
+            let mut browser = Vec::new();
+            let copy = copy_to_browser(proxy, &mut browser, || is_away);
+            assert!(tokio::time::timeout(HEARTBEAT_INTERVAL * 7 / 2, copy).await.is_err());
+            assert_eq!(browser, [from_app, &PONG.repeat(heartbeats)].concat());
+        }
+    }
 
     #[test]
     fn only_data_frames_count_however_the_stream_is_cut() {
