@@ -3,12 +3,17 @@
 
 use std::fs;
 use std::io;
+use std::ops::BitOr;
 use std::path::{Path, PathBuf};
+
+use serde_json::json;
 
 use super::driver_copy::{self, LIBRARY_FOLDER, PROGRAM_FOLDER, VENDOR_FILES, VENDOR_FOLDER};
 use super::hostroot::Bind;
 use super::image_files::ImageFiles;
 use super::linker_cache;
+use crate::gpu::nvidia::NVIDIA_MAJOR;
+use crate::launch::gpus::GpuSet;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::cuda::library_folders;
 use crate::sys::text::RawText;
@@ -19,6 +24,9 @@ const DRIVER_IN_IMAGE: &str = "/usr/local/nvidia";
 
 /// The folder in which a job without an image finds a driver that is not installed under the machine's own `/`.
 const DRIVER_WITHOUT_IMAGE: &str = "/run/gpunion-driver";
+
+/// EGL and Vulkan find all of the machine's GPUs, also those that they may not open, unless this file hides them.
+const APPLICATION_PROFILE: &str = "/etc/nvidia/nvidia-application-profiles-rc.d/10-container.conf";
 
 fn copies_folder(spec: &LaunchSpec) -> PathBuf {
     spec.share.join("drivers")
@@ -86,6 +94,9 @@ pub(super) fn add_to_image(driver: &Bind, rootfs: &Path, spec: &LaunchSpec) -> i
             image.put_link(&Path::new("/").join(folder).join(path), &driver.target.join(in_copy))?;
         }
     }
+    if let Some(profile) = spec.equipped().and_then(|gpus| application_profile(&gpus.found)) {
+        image.put_file(Path::new(APPLICATION_PROFILE), profile.as_bytes())?;
+    }
     // A restored job has brought its cache along, and one of its processes may have that mapped.
     if libraries.is_empty() || spec.resume.is_some() {
         return Ok(());
@@ -98,13 +109,23 @@ pub(super) fn add_to_image(driver: &Bind, rootfs: &Path, spec: &LaunchSpec) -> i
     }
 }
 
+/// Returns the [`APPLICATION_PROFILE`] for these GPUs, if they are NVIDIA's. Its mask has a bit for each minor number.
+fn application_profile(found: &GpuSet) -> Option<String> {
+    let own_devices = found.units.iter().filter_map(|unit| unit.devices.first());
+    let bits =
+        own_devices.filter(|device| device.major == NVIDIA_MAJOR).filter_map(|device| 1_u32.checked_shl(device.minor));
+    let mask = bits.reduce(BitOr::bitor)?;
+    Some(json!({"rules": [{"pattern": [], "profile": ["EGLVisibleDGPUDevices", mask]}]}).to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
     use std::process::Command;
 
     use super::*;
-    use crate::launch::gpus::JobGpus;
+    use crate::gpu::character_device;
+    use crate::launch::gpus::{GpuUnit, JobGpus};
 
     fn spec_with_driver(folder: &Path) -> LaunchSpec {
         let found = driver_copy::tests::install_like_debian(&folder.join("machine"));
@@ -144,6 +165,25 @@ mod tests {
         let listed =
             Command::new("/sbin/ldconfig").args(["-p", "-C"]).arg(image.join("etc/ld.so.cache")).output().unwrap();
         assert!(String::from_utf8_lossy(&listed.stdout).contains("/usr/local/nvidia/lib64/libcuda.so.1\n"));
+    }
+
+    #[test]
+    fn graphics_in_an_image_see_only_the_jobs_gpus() {
+        // The minor number 1 stands twice for two MIG instances of one GPU. 226 is the major number of AMD's GPUs.
+        for (major, minors, mask) in [(195, [1, 4, 1], Some(18)), (226, [0, 1, 2], None)] {
+            let temp = tempfile::tempdir().unwrap();
+            let mut spec = spec_with_driver(temp.path());
+            let driver = bind_driver(&spec).unwrap().unwrap();
+            let devices = minors.map(|minor| vec![character_device(String::new(), major, minor)]);
+            spec.gpus.as_mut().unwrap().found.units =
+                devices.map(|devices| GpuUnit { devices, ..GpuUnit::default() }).into();
+            add_to_image(&driver, temp.path(), &spec).unwrap();
+
+            let profile = fs::read_to_string(temp.path().join(&APPLICATION_PROFILE[1..])).ok();
+            let expected = mask.map(|mask| format!(r#"["EGLVisibleDGPUDevices",{mask}]"#));
+            assert_eq!(profile.is_some(), expected.is_some());
+            assert!(profile.unwrap_or_default().contains(&expected.unwrap_or_default()));
+        }
     }
 
     #[test]

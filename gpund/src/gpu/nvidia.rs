@@ -20,7 +20,7 @@ use crate::sys::cuda::{self, Cuda, library_path};
 use crate::sys::device::Device;
 
 /// The major number of `/dev/nvidiaN` and `/dev/nvidiactl`.
-const NVIDIA_MAJOR: u32 = 195;
+pub(crate) const NVIDIA_MAJOR: u32 = 195;
 const CONTROL_MINOR: u32 = 255;
 
 /// The value of `NVML_NVLINK_MAX_LINKS`.
