@@ -34,7 +34,7 @@ impl Device<'_> {
 
     /// Returns one word that says who has the GPU, or why nobody can have it.
     pub fn state(&self) -> &'static str {
-        if self.gpu.fault.is_some() {
+        if self.gpu.fault.is_some() && !self.gpu.is_being_tested() {
             "fault"
         } else if self.is_allocated_as(GPU) {
             "used"
@@ -42,6 +42,8 @@ impl Device<'_> {
             "shared"
         } else if self.is_taken_back() {
             "owner"
+        } else if self.gpu.is_being_tested() {
+            "testing"
         } else if self.view.node.takes_jobs() {
             "free"
         } else {
@@ -166,7 +168,9 @@ pub fn summary(nodes: &[NodeView]) -> Vec<String> {
         for same_model in inventory.gpus.chunk_by(|a, b| a.model == b.model) {
             let first = &same_model[0];
             let mut line = format!("{name} offers {} x {}.", same_model.len(), first.model.name);
-            if let Some(reason) = &first.unsaved {
+            if first.is_being_tested() {
+                line.push_str(" It is testing whether programs there can be saved, which takes a minute or two.");
+            } else if let Some(reason) = &first.unsaved {
                 line.push_str(&format!(" Programs there cannot be saved: {reason}."));
             }
             lines.push(line);

@@ -119,6 +119,15 @@ pub struct Gpu {
     pub is_unified: bool,
 }
 
+/// The [`Gpu::fault`] of a GPU that is withheld only for its node's test.
+pub const BEING_TESTED: &str = "`gpun doctor --gpu` is testing it";
+
+impl Gpu {
+    pub fn is_being_tested(&self) -> bool {
+        self.fault.as_deref() == Some(BEING_TESTED)
+    }
+}
+
 /// Returns the new value of [`Gpu::held_by_others`], given the one that was `reported` last.
 ///
 /// Each change is an entry of the log, so the value follows a measurement only in coarse steps. It is rounded up, so

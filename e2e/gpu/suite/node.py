@@ -90,7 +90,7 @@ def await_trial() -> str | None:
 
     def find_verdict() -> str | None:
         devices = gpun("devices")
-        is_open = any(words in devices for words in ("is testing it", "has not passed", "has not finished"))
+        is_open = any(words in devices for words in ("is testing it", "has not tested", "has not finished"))
         return None if is_open else devices
 
     devices = wait("the node had tested its GPU", find_verdict)

@@ -112,6 +112,12 @@ impl Daemon {
             _ => self.site.spec(launch),
         };
         let mut spec = spec.map_err(|error| LaunchFailure { kind: error.kind(), reason: error.to_string() })?;
+        // A job on several nodes cannot always be turned away, and is not saved anyway.
+        if spec.job_nodes.len() <= 1 && spec.gpus.as_ref().is_some_and(|gpus| self.site.gpus.is_trial_next(&gpus.found))
+        {
+            let reason = "`gpun doctor --gpu` tests its GPU first".to_owned();
+            return Err(LaunchFailure { kind: ExitKind::Shortage, reason });
+        }
         spec.kill_wait_s = u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX);
         spec.moves.by_itself = record.wish.by_itself;
         if spec.hooks.prolog.is_some() || spec.hooks.epilog.is_some() {

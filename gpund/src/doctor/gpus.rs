@@ -29,6 +29,8 @@ pub use super::report::GpuReport;
 #[doc(hidden)]
 pub use crate::former::doctor::gpus::*;
 
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 const IDLE_ADVICE: &str = "wait until one is idle, or move the jobs away with `gpun drain --now`";
 const SHORTAGE_ADVICE: &str = "this says nothing about the GPU, so the earlier result still holds; try again when \
                                other programs leave more memory free";
@@ -137,7 +139,7 @@ fn try_nodes(
         let nvidia_gpus = found.units.iter().filter(|unit| unit.sort != GpuKind::Amd);
         let one_per_model: BTreeMap<_, _> = nvidia_gpus.map(|unit| (&unit.chip, unit)).collect();
         for model in one_per_model.into_values() {
-            ensure!(!trial::is_abandoned(), "the trial was interrupted");
+            trial::ensure_wanted()?;
             let earlier_checks = report.checks.len();
             try_model(settings, cluster_dir, &node_dir, &found, model, report)?;
             for finding in &mut report.checks[earlier_checks..] {
@@ -166,7 +168,10 @@ fn try_model(
     if lock.try_lock().is_err() {
         #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(stderr(), "waiting for the end of a test that is running, such as the node's own");
-        lock.lock()?;
+        while lock.try_lock().is_err() {
+            trial::ensure_wanted()?;
+            std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
     }
     trial::yield_to_claims(node_dir);
     let mut gpus = ModelGpus::sample(node_dir, found, model, settings.shim)?;

@@ -125,18 +125,25 @@ pub(super) fn yield_to_claims(node_dir: &Path) {
     TRIED_NODE.get_or_init(|| (node_dir.to_owned(), claims::read(node_dir)));
 }
 
-/// Returns whether the process that asked for the trial has exited since the first call of this function, or the trial
-/// has to [yield](yield_to_claims).
-pub(super) fn is_abandoned() -> bool {
+/// Fails if the process that asked for the trial has exited since the first call of this function, or the trial has to
+/// [yield](yield_to_claims).
+pub(super) fn ensure_wanted() -> Result<()> {
     static PARENT: LazyLock<u32> = LazyLock::new(parent_id);
-    *PARENT != parent_id() || TRIED_NODE.get().is_some_and(|(dir, earlier)| claims::read(dir).has_more_than(earlier))
+    ensure!(*PARENT == parent_id(), "the trial was interrupted");
+    let is_claimed = TRIED_NODE.get().is_some_and(|(dir, earlier)| claims::read(dir).has_more_than(earlier));
+    ensure!(!is_claimed, "the trial was interrupted, because the owner has taken the machine back");
+    Ok(())
+}
+
+pub(super) fn is_abandoned() -> bool {
+    ensure_wanted().is_err()
 }
 
 /// Waits until `is_done` holds. Fails with `failure` if the job ends or takes too long.
 pub(super) fn wait_for(dir: &JobDir, failure: &'static str, is_done: impl Fn() -> bool) -> Result<()> {
     let started = Instant::now();
     while !is_done() {
-        ensure!(!is_abandoned(), "the trial was interrupted");
+        ensure_wanted()?;
         ensure!(dir.shim_alive()? && started.elapsed() < WAIT_TIMEOUT, failure);
         std::thread::sleep(Duration::from_millis(5));
     }

@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use gpun_core::gpu::{GpuReading, GpuUsage};
+use gpun_core::gpu::{BEING_TESTED, GpuReading, GpuUsage};
 use gpun_core::gpu_use::GpuUse;
 use gpun_core::{Attempt, JobId, MemoryMib};
 use gpun_host::log::Discard as _;
@@ -31,7 +31,6 @@ use super::offer::{GpuCondition, IdleWarnings, LatestSamples, has_running_jobs, 
 use super::others::{self, OthersHistory, OthersWork};
 use super::own_trial::OwnTrial;
 use super::probe::{self, Prober};
-use super::proof::BEING_TESTED;
 use super::sample::{EMPTY_TIMEOUT, GpuSample};
 use super::slice::{self, HostMemory};
 use super::split::{GpuHolder, split};
@@ -75,7 +74,7 @@ pub(crate) struct GpuJob<'a> {
 }
 
 impl GpuJob<'_> {
-    fn has(&self, unit: &GpuUnit) -> bool {
+    pub(super) fn has(&self, unit: &GpuUnit) -> bool {
         self.given.found.units.iter().any(|own| own.uuid == unit.uuid)
     }
 }
@@ -278,7 +277,8 @@ impl GpuMonitor {
                 &mut idle,
             );
         }
-        self.publish(LatestSamples { samples, readings, work, idle });
+        let awaiting_trial = self.trial.as_ref().map(|trial| trial.awaited.clone()).unwrap_or_default();
+        self.publish(LatestSamples { samples, readings, work, idle, awaiting_trial });
     }
 
     /// Adds a job's shares to `readings` and to its totals. Acts if one of its GPUs has failed, or all are idle.
@@ -414,10 +414,10 @@ impl GpuMonitor {
 
     /// Returns whether the node's own trial runs.
     fn advance_trial(&mut self, jobs: &[SampledJob<'_>], work: &BTreeMap<u32, OthersWork>) -> bool {
-        let idle = (0..).zip(&self.gpus.found.units).filter(|(position, unit)| {
-            !work.contains_key(position) && !jobs.iter().any(|sampled| sampled.job.has(unit))
-        });
-        self.trial.as_mut().is_some_and(|trial| trial.advance(&self.gpus, idle.map(|(_, unit)| unit)))
+        let units = (0..).zip(&self.gpus.found.units);
+        let candidates = units.filter(|(position, _)| !work.contains_key(position)).map(|(_, unit)| unit);
+        let is_idle = |unit: &GpuUnit| !jobs.iter().any(|sampled| sampled.job.has(unit));
+        self.trial.as_mut().is_some_and(|trial| trial.advance(&self.gpus, candidates, is_idle))
     }
 
     fn publish(&mut self, newest: LatestSamples) {

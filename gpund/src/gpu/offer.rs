@@ -60,6 +60,8 @@ pub(super) struct LatestSamples {
     /// The GPUs on which a program outside of the jobs works.
     pub work: BTreeMap<u32, OthersWork>,
     pub idle: IdleWarnings,
+    /// See [`super::own_trial::OwnTrial::awaited`].
+    pub awaiting_trial: Vec<String>,
 }
 
 /// The part of a GPU's description that only the monitor knows.

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use gpun_core::gpu::BEING_TESTED;
 use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
@@ -23,8 +24,6 @@ const SPARK_DRIVER_UNFIT: u32 = 580;
 
 /// A model that a trial could not use is tried again after this time.
 const UNUSABLE_FOR: Duration = Duration::from_secs(3600);
-
-pub(super) const BEING_TESTED: &str = "`gpun doctor --gpu` is testing it";
 
 /// How a trial ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,7 +130,7 @@ impl TrialResults {
                 Err(format!("`gpun doctor --gpu` has failed on its node: {why}"))
             }
             Some(TrialOutcome::Begun) => Err("`gpun doctor --gpu` has not finished on its node".to_owned()),
-            None => Err("`gpun doctor --gpu` has not passed on its node".to_owned()),
+            None => Err("`gpun doctor --gpu` has not tested its node yet".to_owned()),
         }
     }
 
@@ -175,7 +174,7 @@ mod tests {
         let gpu = unit("595.1");
         let updated = unit("595.2");
         let read = || TrialResults::read(dir.path(), None);
-        assert!(read().permit(&gpu).unwrap_err().contains("has not passed") && read().is_due(&gpu));
+        assert!(read().permit(&gpu).unwrap_err().contains("has not tested") && read().is_due(&gpu));
         assert!(
             read().permit(&unit("575.9")).unwrap_err().contains("older than 580") && !read().is_due(&unit("575.9"))
         );

@@ -15,7 +15,7 @@ use gpun_core::{
     JobId, NodeId, State,
     accounting::PreemptMode,
     dependency::{Condition, Dependency, DependencyKind},
-    gpu::GpuModel,
+    gpu::{BEING_TESTED, GpuModel},
     job::{Hold, Job, Reason},
     layout::GPU,
     lending::TermsViolation,
@@ -298,6 +298,7 @@ fn withheld_gpus(state: &State, why: &Why) -> Vec<Cause> {
     for node in nodes_short_of(state, why, &Shortage::Gres(GPU.to_owned())) {
         for position in node.gres_withheld(GPU).iter() {
             let cause = match node.inventory.gpus.get(position as usize).and_then(|gpu| gpu.fault.as_ref()) {
+                Some(fault) if fault == BEING_TESTED => format!("gets no job for a minute or two: {fault}"),
                 Some(fault) => format!("is faulty: {fault}"),
                 None => "is withheld by its owner".to_owned(),
             };
