@@ -17,6 +17,7 @@
 #include "mailbox.h"
 
 #define MOST_ALLOCATIONS 256
+#define MOST_DESCRIPTORS 1024
 /* A device pointer is the allocation's number plus one, and below that this many bits of offset. */
 #define OFFSET_BITS 40
 #define KERNEL "gpun_step"
@@ -25,6 +26,8 @@ static struct mailbox *box;
 /* For each device of the program, its place in `box->gpus`. */
 static int visible[MOST_GPUS], visible_count;
 static int held[MOST_GPUS + 2], held_count;
+/* While the process is checkpointed, the descriptors of /dev/nvidiactl that NVML had. */
+static bool was_of_nvml[MOST_DESCRIPTORS];
 static struct CUctx_st { bool is_retained; } contexts[MOST_GPUS];
 static _Thread_local CUcontext current;
 static struct allocation {
@@ -166,6 +169,20 @@ static bool hold_devices(const struct gpu *gpus, int count) {
     return has_all;
 }
 
+static void release_nvml(void) {
+    struct stat control, other;
+    for (int fd = 0; fd < MOST_DESCRIPTORS && !stat("/dev/nvidiactl", &control); fd++)
+        if ((was_of_nvml[fd] = !fstat(fd, &other) && S_ISCHR(other.st_mode) && other.st_rdev == control.st_rdev)) close(fd);
+}
+
+static bool restore_nvml(void) {
+    for (int fd = 0; fd < MOST_DESCRIPTORS; fd++) {
+        int opened = was_of_nvml[fd] ? open("/dev/nvidiactl", O_PATH | O_CLOEXEC) : fd;
+        if (opened != fd && (dup3(opened, fd, O_CLOEXEC) < 0 || close(opened))) return false;
+    }
+    return true;
+}
+
 static CUresult fail(CUresult result) {
     box->state = CU_PROCESS_STATE_FAILED;
     return result;
@@ -202,13 +219,14 @@ static CUresult checkpoint(void) {
         if (contexts[gpu].is_retained && !(put(gpu, "utilisation", "0\n") && put(gpu, "released", "")))
             return fail(CUDA_ERROR_OPERATING_SYSTEM);
     release_devices();
+    release_nvml();
     box->state = CU_PROCESS_STATE_CHECKPOINTED;
     return CUDA_SUCCESS;
 }
 
 static CUresult restore(const struct request *request) {
     if (has_imported) return fail(CUDA_ERROR_INVALID_VALUE);
-    if (!hold_devices(request->gpus, box->gpu_count)) return fail(CUDA_ERROR_NOT_SUPPORTED);
+    if (!restore_nvml() || !hold_devices(request->gpus, box->gpu_count)) return fail(CUDA_ERROR_NOT_SUPPORTED);
     memcpy(box->gpus, request->gpus, sizeof box->gpus);
     remove_old_contexts();
     for (int gpu = 0; gpu < box->gpu_count; gpu++)

@@ -2,12 +2,14 @@
 #define _GNU_SOURCE
 #include <cuda.h>
 #include <fcntl.h>
+#include <glob.h>
 #include <signal.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -110,13 +112,21 @@ static void start_monitor(void) {
     exit(0);
 }
 
+/* Like `nvidia-smi -l`, opens a GPU's device beside CUDA. A checkpoint does not close that. */
+static void act_as_nvidia_smi(void) {
+    glob_t devices;
+    if (prctl(PR_SET_NAME, "nvidia-smi") || glob("/dev/nvidia[0-9]*", 0, NULL, &devices)) exit(1);
+    for (size_t i = 0; i < devices.gl_pathc; i++) open(devices.gl_pathv[i], O_PATH);
+}
+
 /* Starts a process that has a restore thread, but nothing on a GPU. */
-static void start_bystander(void) {
+static void start_bystander(bool is_nvidia_smi) {
     int ready[2];
     char byte;
     if (pipe(ready)) exit(1);
     bool is_child = !fork();
     if (is_child) CHECK(cuInit(0));
+    if (is_child && is_nvidia_smi) act_as_nvidia_smi();
     close(ready[1]);
     if (read(ready[0], &byte, 1)) exit(1);
     close(ready[0]);
@@ -132,14 +142,14 @@ static void report_signal(int signal) {
 int main(int argc, char **argv) {
     bool is_forking = has(argv, "fork"), is_managed = has(argv, "managed"), is_importing = has(argv, "imported");
     bool is_idle = has(argv, "idle"), is_paged = has(argv, "paged");
-    bool has_monitor = has(argv, "monitor"), has_bystander = has(argv, "bystander");
-    int modes = is_forking + is_managed + is_importing + is_idle + is_paged + has_monitor + has_bystander;
+    bool has_monitor = has(argv, "monitor"), has_bystander = has(argv, "bystander"), has_smi = has(argv, "smi");
+    int modes = is_forking + is_managed + is_importing + is_idle + is_paged + has_monitor + has_bystander + has_smi;
     if (argc != 2 + modes || atoi(argv[1]) < 1) {
-        fprintf(stderr, "usage: program MIB [fork] [managed] [paged] [imported] [idle] [monitor] [bystander]\n");
+        fprintf(stderr, "usage: program MIB [fork] [managed] [paged] [imported] [idle] [monitor] [bystander] [smi]\n");
         return 1;
     }
     if (has_monitor) start_monitor();
-    if (has_bystander) start_bystander();
+    if (has_bystander || has_smi) start_bystander(has_smi);
     signal(SIGUSR2, report_signal);
     struct gpu gpus[MOST_GPUS];
     int count;

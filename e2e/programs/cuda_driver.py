@@ -7,6 +7,8 @@ take MIB     prints when it can allocate this much more GPU memory than is free 
 
 import ctypes
 import functools
+import glob
+import os
 import sys
 import time
 
@@ -50,9 +52,14 @@ def free_mib() -> int:
     return int(free >> 20)
 
 
+def has_device(pid: int) -> bool:
+    """A monitor that has lost its devices in a move still has CUDA's thread, which must not be asked."""
+    return any(os.path.realpath(file).startswith("/dev/nvidia") for file in glob.glob(f"/proc/{pid}/fd/*"))
+
+
 def is_on_gpu(pid: int) -> bool:
     number = ctypes.c_int()
-    if library().cuCheckpointProcessGetRestoreThreadId(pid, ctypes.byref(number)):
+    if not has_device(pid) or library().cuCheckpointProcessGetRestoreThreadId(pid, ctypes.byref(number)):
         return False
     call("cuCheckpointProcessGetState", pid, ctypes.byref(number))
     return number.value == RUNNING

@@ -251,7 +251,7 @@ fn nothing_is_saved_before_the_doctor_has_proved_use_save_and_move() {
 
     // Before the doctor has run, a drain makes the job start again.
     let job = GpuJob::start(&world, &["--gpus=1"], "program 1");
-    job.wait_for_why("Programs on its GPU cannot be saved: `gpun doctor --gpu` has not passed");
+    job.wait_for_why("Programs on its GPU cannot be saved: `gpun doctor --gpu` has not tested");
     job.drain("10");
     assert!(job.wait_for_why("starts again").contains("Last move"));
     job.cancel();
@@ -387,15 +387,16 @@ fn a_checkpoint_that_could_harm_the_job_is_skipped() {
         ("program 1 paged", "it seems to use managed memory"),
         ("unshare -U sleep 999 & program 1", "has namespaces of its own"),
         ("program 1 monitor", "as a monitor does"),
+        ("program 1 smi", "as a monitor does"),
     ];
-    let locks_of_doctor = count_calls(&world, "lock");
     for (line, reason) in rows {
         let job = GpuJob::start(&world, &["--gpus=1"], line);
+        let earlier_locks = count_calls(&world, "lock");
         world.gpun(&["checkpoint", &job.id.to_string()]);
         job.wait_for_why(reason);
         job.wait_for_step();
-        assert_eq!(count_calls(&world, "lock"), locks_of_doctor, "{line}");
-        if line.ends_with("monitor") {
+        assert_eq!(count_calls(&world, "lock"), earlier_locks, "{line}");
+        if reason.contains("monitor") {
             // The monitor loses its device only when the job has to leave.
             assert!(!job.output().contains("has lost its device"));
             job.drain(LONG_GRACE);
@@ -598,6 +599,26 @@ fn on_another_gpu_model_a_job_starts_again_at_once_if_it_may() {
     job.wait_for_why("was expected soon enough. It starts again from its beginning");
     let history = world.gpun(&["sacct", "-D", "-X", "-n", "-o", "SystemComment%200"]);
     assert_eq!(["continues where", "starts again"].map(|words| history.matches(words).count()), [1, 1], "{history}");
+}
+
+#[test]
+fn a_node_tests_its_gpus_before_the_next_job_and_again_after_a_drain() {
+    let world = start_certified_world(&["n1"]);
+    restart_with(&world, "n1", "test_gpus");
+    let first = GpuJob::start(&world, &["--gpus=2"], "program 1");
+    let next = world.cluster.sbatch(ALICE, &["--gpus=2", "--wrap", "touch started"]).to_string();
+    fs::remove_file(world.cluster.dir().join("nodes/n1/gpu-proof.json")).unwrap();
+    world.until(&["devices"], "has not tested its node yet");
+
+    world.gpun(&["scancel", &first.id.to_string()]);
+    for _ in 0..2 {
+        world.gpun(&["resume", "--node", "n1"]);
+        world.until(&["devices"], "has not finished on its node");
+        world.until(&["devices", "--json"], "\"testing\"");
+        world.gpun(&["drain", "--now", "--node", "n1"]);
+        world.cluster.wait("the test has ended", || (!world.gpun(&["devices"]).contains("is testing")).then_some(()));
+        assert!(!world.cluster.work().join("started").exists(), "{}", world.gpun(&["why", &next]));
+    }
 }
 
 #[test]
