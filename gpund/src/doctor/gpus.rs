@@ -5,7 +5,7 @@
 //! says nothing about saving, so the earlier outcome stays.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, TryLockError};
 use std::io::{Write, stderr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -168,7 +168,8 @@ fn try_model(
     if lock.try_lock().is_err() {
         #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
         let _ = writeln!(stderr(), "waiting for the end of a test that is running, such as the node's own");
-        while lock.try_lock().is_err() {
+        while let Err(error) = lock.try_lock() {
+            ensure!(matches!(error, TryLockError::WouldBlock), error);
             trial::ensure_wanted()?;
             std::thread::sleep(LOCK_POLL_INTERVAL);
         }
