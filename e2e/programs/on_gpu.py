@@ -158,7 +158,9 @@ def jax() -> Steps:
     os.environ["XLA_FLAGS"] = "--xla_gpu_autotune_level=0"
     library = package("jax")
     assert library.default_backend() == ("gpu" if IS_REAL else "cpu")
-    step = library.jit(lambda state, key: library.numpy.tanh(state @ library.random.normal(key, state.shape) / 16))
+    # With a gain below 1, the state would decay to zero, which equals any other run's.
+    gain = 2 / WIDTH**0.5
+    step = library.jit(lambda state, key: library.numpy.tanh(state @ library.random.normal(key, state.shape) * gain))
     state = library.numpy.eye(WIDTH)
     for number in itertools.count():
         state = step(state, library.random.key(number))
@@ -169,7 +171,7 @@ def cupy() -> Steps:
     arrays = package("cupy" if IS_REAL else "numpy")
     generator, state = arrays.random.RandomState(1), arrays.eye(WIDTH)
     while True:
-        state = arrays.tanh(arrays.fft.fft(state @ generator.randn(WIDTH, WIDTH)).real / WIDTH)
+        state = arrays.tanh(arrays.fft.fft(state @ generator.randn(WIDTH, WIDTH)).real * 2 / WIDTH)
         yield float(state[0, 0])
 
 

@@ -19,6 +19,8 @@ STEPS_AFTER = 25
 # No training has this many.
 ALL_STEPS = 1000
 ONE_SHARD = ("--gres=shard:1", "--mem=2G" if host.uses_doubles() else "--mem=6G")
+# For a program that only holds GPU memory.
+ONE_GPU = ("--gpus=1", "--mem=1G" if host.uses_doubles() else "--mem=4G")
 
 
 @dataclass(frozen=True)

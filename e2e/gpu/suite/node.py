@@ -96,7 +96,7 @@ def await_trial() -> str | None:
     devices = wait("the node had tested its GPU", find_verdict)
     if "programs can move" in devices:
         return None
-    return devices.strip().splitlines()[-1]
+    return next((line for line in devices.splitlines() if "cannot be saved" in line), devices)
 
 
 def require_saving() -> None:

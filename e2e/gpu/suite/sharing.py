@@ -16,7 +16,7 @@ OPEN_GPU = "import cuda_driver; cuda_driver.open_context(); assert cuda_driver.a
 
 def owners_program() -> str:
     node.require_saving()
-    job = Job(moves.folder_of("owner's program"), python("on_gpu.py", "hold", scaled(1024)), "--gpus=1", "--mem=4G")
+    job = Job(moves.folder_of("owner's program"), python("on_gpu.py", "hold", scaled(1024)), *moves.ONE_GPU)
     job.await_steps(moves.STEPS_BEFORE)
     owner = Output(moves.folder_of("owner's program", "owner"))
     process = host.start(python("on_gpu.py", "hold", scaled(10240)), owner.folder)
@@ -44,7 +44,7 @@ def exceeded_slice() -> str:
         "-c",
         f"{code}; print('step 1', flush=True); time.sleep(60)",
     ]
-    job = Job(moves.folder_of("exceeded slice"), program, *moves.ONE_SHARD)
+    job = Job(moves.folder_of("exceeded slice"), program, "--gres=shard:1", "--mem=1G")
     wait("the job had ended", job.has_ended, 50)
     if "slice" in job.text():
         return f"the job is {job.state()}: {job.last_line()}"

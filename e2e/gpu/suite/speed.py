@@ -98,7 +98,7 @@ def check_memory(output: Output) -> None:
 
 def drained(case: str, mib: int) -> tuple[float, float, str]:
     """Return the seconds until the memory is taken and until the job's next step, and when the owner is told."""
-    job = Job(moves.folder_of(case), python("on_gpu.py", "hold", mib), "--gpus=1", "--mem=4G")
+    job = Job(moves.folder_of(case), python("on_gpu.py", "hold", mib), *moves.ONE_GPU)
     job.await_steps(moves.STEPS_BEFORE)
     taker = Taker(case, mib)
     started = time.time()
