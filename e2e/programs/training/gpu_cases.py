@@ -107,8 +107,12 @@ def captured(model: Any, optimizer: Any, averages: list[Any]) -> Callable[[], ob
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(graph):
             step()
-        # A graph does not keep its tensors alive.
-        return lambda held=(x, averages): graph.replay()
+
+        # A graph does not keep its tensors alive. The package does not look into a default value.
+        def replay_graph(_held: object = (x, averages)) -> None:
+            graph.replay()
+
+        return replay_graph
     step()
     parameters = list(model.parameters())
     first, second, steps = ([optimizer.state[p][key] for p in parameters] for key in ("exp_avg", "exp_avg_sq", "step"))
