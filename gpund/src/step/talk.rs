@@ -184,8 +184,14 @@ impl Conversation {
         Ok(false)
     }
 
+    /// Returns true while something that srun has sent is in this process. A checkpoint would lose it, because it counts
+    /// as received and srun does not send it again.
+    fn holds_input(&self) -> bool {
+        self.from_srun.capacity() < self.from_srun.max_capacity() || self.valve.has_queued_input()
+    }
+
     async fn wait_for_input_taken(&mut self, deadline: Instant) -> Result<(), &'static str> {
-        while self.valve.has_queued_input() {
+        while self.holds_input() {
             if Instant::now() >= deadline {
                 return Err("a task is not reading its input");
             }
@@ -225,5 +231,44 @@ pub(super) async fn flush(link: &mut SrunLink) {
             }
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_proto::pb::{TaskBytes, ToStep};
+    use gpun_proto::step::frame;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+    use tokio::sync::mpsc::{channel, unbounded_channel};
+
+    use super::super::handover::HandoverSocket;
+    use super::*;
+
+    #[tokio::test]
+    async fn input_that_arrives_as_srun_leaves_keeps_the_dump_waiting() {
+        let folder = tempfile::tempdir().unwrap();
+        let handovers = HandoverSocket::open(&folder.path().join("socket")).unwrap();
+        let (mut srun, ours) = UnixStream::pair().unwrap();
+        let (from_srun, mut step) = channel(4);
+        let mut conversation = Conversation {
+            link: SrunLink::new(ours, None, handovers),
+            watchers: Watchers::new(channel(1).0),
+            data: channel(1).1,
+            control: unbounded_channel().1,
+            from_srun,
+            pause_requests: channel(1).0,
+            valve: Valve::default(),
+            files: StepFiles::new(folder.path(), 0),
+        };
+        let input = FromSrun::Input(TaskBytes { task: 0, bytes: b"last words".to_vec() });
+        srun.write_all(&frame(&ToStep { message: Some(input.clone()) })).await.unwrap();
+        srun.shutdown().await.unwrap();
+
+        let has_left = conversation.disconnect_srun(Instant::now() + Duration::from_secs(600)).await;
+        assert!(matches!(has_left, Ok(true)));
+        assert!(conversation.wait_for_input_taken(Instant::now()).await.is_err());
+        assert_eq!(step.recv().await, Some(input));
+        assert_eq!(conversation.wait_for_input_taken(Instant::now()).await, Ok(()));
     }
 }
