@@ -26,9 +26,6 @@ use gpun_proto::{
 
 use crate::{cluster, out};
 
-#[doc(hidden)]
-pub use crate::former::controller::*;
-
 /// How long a query waits for a controller that is being restarted.
 pub const QUERY_PATIENCE: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -67,7 +67,7 @@ impl Period {
     }
 
     /// Returns the measured use of the GPUs in the period, and in the baseline that these options name. Returns `None`
-    /// if that is private, or the controller is too old to record it.
+    /// if that is private.
     pub(crate) fn gpu_use(&mut self, start: Option<&str>, end: Option<&str>) -> anyhow::Result<Option<GpuUseView>> {
         let now = TimeMs(self.now_ms);
         let from = start.map(|text| parse_moment("baseline-start", text, now.0)).transpose()?;
@@ -82,11 +82,7 @@ impl Period {
             baseline_from_ms: from.map(|time| time.0),
             baseline_until_ms: until.map(|time| time.0),
         };
-        match self.client.show_gpu_use(&request) {
-            Ok(reply) => Ok(reply.view.map(|bytes| decode(&bytes)).transpose()?),
-            Err(error) if error.code() == Some(Code::Unimplemented) && from.or(until).is_none() => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        Ok(self.client.show_gpu_use(&request)?.view.map(|bytes| decode(&bytes)).transpose()?)
     }
 
     /// Calls `visit` for every attempt that a report about the period needs.

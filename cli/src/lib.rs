@@ -15,7 +15,6 @@ mod confined;
 pub mod controller;
 mod desk;
 pub mod display;
-mod former;
 mod getent;
 mod gpus;
 mod history;
@@ -31,6 +30,3 @@ mod steps;
 mod zone;
 
 pub use command::run;
-
-#[doc(hidden)]
-pub use former::*;

@@ -37,16 +37,6 @@ fn the_option_is_refused_where_a_job_cannot_start_again() {
 }
 
 #[test]
-fn a_controller_that_would_skip_the_option_does_not_get_the_job() {
-    let cluster = MockCluster::start();
-    cluster.controller().is_before_trainings = true;
-    let result = cluster.run_line("sbatch --checkpoint=training --wrap=true");
-    assert!(result.status == 1 && result.err.contains("does not have --checkpoint=training"), "{result:?}");
-    assert!(cluster.controller().requests.is_empty());
-    assert_eq!(cluster.run_line("sbatch --checkpoint=signal --wrap=true").status, 0);
-}
-
-#[test]
 fn only_a_job_with_the_option_is_warned_of_its_python_path() {
     let cluster = MockCluster::start();
     cluster.write("job.sh", "#!/bin/sh\nexport PYTHONPATH=src\npython train.py\n");

@@ -40,7 +40,6 @@ pub mod audit;
 pub mod cluster_keys;
 pub mod figures;
 pub mod format;
-mod former;
 pub mod gpu_use;
 pub mod names;
 pub mod operators;
@@ -67,9 +66,6 @@ pub mod submit;
 pub mod text;
 pub mod why;
 pub mod x11;
-
-#[doc(hidden)]
-pub use former::*;
 
 /// The version of Slurm whose options, output and messages this crate reproduces.
 pub const SLURM_SPOKEN: &str = "24.11.5";

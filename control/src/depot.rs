@@ -2,9 +2,6 @@
 
 use gpun_core::depot::DepotPrimary;
 
-#[doc(hidden)]
-pub use crate::former::depot::*;
-
 /// Returns the member with the lowest number, unless a released version has recorded another when it took over.
 pub fn primary_among(members: &[u64], recorded: Option<DepotPrimary>) -> Option<u64> {
     match recorded {

@@ -6,7 +6,6 @@
 
 mod clients;
 pub mod depot;
-mod former;
 mod leader;
 mod log_clock;
 mod nodes;

@@ -14,9 +14,6 @@ use crate::{
     step::Step,
 };
 
-#[doc(hidden)]
-pub use crate::former::check::*;
-
 /// An invariant that does not hold. This is always a bug in the program, never a fault of its input.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BrokenInvariant {

@@ -59,7 +59,6 @@ pub mod authz;
 pub mod check;
 mod cluster;
 pub mod cron;
-mod former;
 mod jobs;
 mod log;
 mod placement;
@@ -68,7 +67,6 @@ mod requests;
 mod saving;
 pub mod state;
 pub mod step;
-#[doc(hidden)]
 pub mod testing;
 pub mod training;
 mod values;
@@ -100,6 +98,3 @@ pub use outcome::{Outcome, Refusal};
 pub use shared::Shared;
 pub use state::State;
 pub use unit::{MemoryMib, TimeLimit, TimeMs};
-
-#[doc(hidden)]
-pub use crate::former::*;

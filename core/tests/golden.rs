@@ -68,7 +68,6 @@ use gpun_core::{
     settings::{Enforce, GpuDefaults, License, Settings, SettingsSource},
     spec::{ArrayRequest, GresRequest, JobSpec, LicenseRequest, MemoryRequest, OpenMode, WarnSignal},
     step::{NewStep, StepSpec},
-    version::ASSUMED_FOR_PEERS,
 };
 
 /// Every command, with every field set somewhere.
@@ -858,41 +857,4 @@ fn every_command_is_in_it() {
         seen[position] = true;
     }
     assert_eq!(seen, [true; 32]);
-}
-
-/// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.
-fn used_by(command: &Command) -> Vec<String> {
-    let text = format!("{command:#?}");
-    let mut names = Vec::new();
-    let is_set = |line: &&str| ![": None,", ": false,", ": [],"].iter().any(|end| line.ends_with(end));
-    for line in text.lines().map(str::trim).filter(is_set) {
-        let before_strings = line.split('"').next().unwrap_or_default();
-        let words = before_strings.split([' ', '(', ',']).filter(|word| word.starts_with(char::is_alphabetic));
-        names.extend(words.map(str::to_owned));
-    }
-    names
-}
-
-#[test]
-fn a_command_for_an_earlier_member_holds_nothing_later() {
-    // Commands from the logs of early versions need no lowering.
-    let recorded =
-        FILES.iter().flat_map(|name| unpack(&fs::read(golden(&format!("{name}.bin"))).expect("the file exists")));
-    let earlier: Vec<Command> =
-        recorded.filter(|entry| entry.version <= ASSUMED_FOR_PEERS).flat_map(|entry| entry.commands).collect();
-    for command in &earlier {
-        let mut lowered = command.clone();
-        assert_eq!((lowered.lower_to(ASSUMED_FOR_PEERS), &lowered), (Ok(()), command));
-    }
-
-    // A current command that can be lowered then uses only names that those logs use.
-    let mut known: std::collections::BTreeSet<String> = earlier.iter().flat_map(used_by).collect();
-    // Version `ASSUMED_FOR_PEERS` knows these names, although its golden files do not use them.
-    known.extend(["Lost", "RestoreFailed", "Saved", "NotSaved", "why:"].map(str::to_owned));
-    for mut command in entries().into_iter().flat_map(|entry| entry.commands) {
-        if command.lower_to(ASSUMED_FOR_PEERS).is_ok() {
-            let later: Vec<_> = used_by(&command).into_iter().filter(|word| !known.contains(word)).collect();
-            assert!(later.is_empty(), "{later:?} in {command:?}");
-        }
-    }
 }

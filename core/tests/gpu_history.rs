@@ -61,13 +61,9 @@ fn an_attempts_record_has_the_histories_of_its_first_nodes_with_gpus() {
 }
 
 #[test]
-fn a_history_is_bounded_before_the_log_and_removed_for_an_earlier_controller() {
+fn a_history_is_bounded_before_the_log() {
     let event = end_with(START, EndKind::Exited, history(200, 10_000));
     let mut report = JobReport { job: JobId(1), attempt: Attempt(1), event };
     shorten(&mut report);
-    report.lower_to(version::BROWSER);
     assert_eq!(report.event, end_with(START, EndKind::Exited, history(100, POINTS_MAX)));
-
-    report.lower_to(version::FAST_MOVES);
-    assert_eq!(report.event, JobEvent::Ended(ended(START, EndKind::Exited, EXIT_OK)));
 }

@@ -39,11 +39,10 @@ fn a_days_total_counts_once_and_only_as_far_as_it_can_be_true() {
     ];
     for (day, reported, expected) in rows {
         let mut world = world_with_two_gpus();
-        let mut command = Command::RecordGpuUse { node: world.node_id("n1"), days: [(day, reported)].into() };
-        world.apply_entry(START, vec![command.clone(), command.clone()]);
+        let command = Command::RecordGpuUse { node: world.node_id("n1"), days: [(day, reported)].into() };
+        world.apply_entry(START, vec![command.clone(), command]);
         let stored = world.mirror.values(Table::GpuUse).map(|bytes| decode::<GpuUseRecord>(bytes).unwrap().used);
         assert_eq!(stored.collect::<Vec<_>>(), expected, "{day:?}");
-        assert_eq!(command.lower_to(version::BROWSER), Err(Refusal::Upgrading));
     }
 }
 

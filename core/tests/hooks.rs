@@ -122,17 +122,3 @@ fn a_reboot_needs_an_operator_the_owners_program_and_an_unused_machine() {
     world.update_node("n1", NodeChange::Resume).unwrap();
     assert!(world.node("n1").takes_jobs());
 }
-
-#[test]
-fn an_earlier_controller_gets_the_chosen_limits_and_no_reboot() {
-    let mut world = World::new();
-    let spec = JobSpec { rlimits: vec![(0, 600), (3, 1), (99, 1)], propagate: Some(1 << 3), ..tasks(1) };
-    let mut command = Command::Submit(Box::new(world.submission(&ALICE, spec)));
-    command.lower_to(version::SHORTAGES).unwrap();
-    let Command::Submit(submit) = command else { panic!("{command:?}") };
-    assert_eq!((submit.spec.rlimits.as_slice(), submit.spec.propagate), ([(3, 1)].as_slice(), None));
-
-    let mut command =
-        Command::Act { who: ROOT, act: Act::UpdateNode { name: "n1".into(), change: reboot(true, None) } };
-    assert_eq!(command.lower_to(version::SHORTAGES), Err(Refusal::Upgrading));
-}

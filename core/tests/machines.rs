@@ -184,11 +184,25 @@ fn a_controllers_number_is_used_once() {
 
 #[test]
 fn the_leader_writes_what_all_read_and_never_less_than_before() {
-    use gpun_core::version::{common, from_announced};
+    use gpun_core::version::common;
     // Each row has the version written so far, the versions that the members announce, and the version to write next.
-    let rows: [(u16, &[u32], u16); 5] =
-        [(12, &[17, 17, 0], 12), (12, &[17, 17, 17], 17), (17, &[17, 0, 0], 17), (17, &[18, 17], 17), (12, &[17], 17)];
+    let rows: [(u16, &[Option<u16>], u16); 6] = [
+        (34, &[Some(35), Some(34)], 34),
+        (34, &[Some(35), None], 34),
+        (34, &[Some(35), Some(35)], 35),
+        (35, &[Some(35), Some(33)], 35),
+        (9, &[Some(35), None], 34),
+        (33, &[Some(35), Some(33)], 33),
+    ];
     for (written, members, next) in rows {
-        assert_eq!(common(written, members.iter().copied().map(from_announced)), next, "{written}, {members:?}");
+        assert_eq!(common(written, members.iter().copied()), next, "{written}, {members:?}");
     }
+}
+
+#[test]
+fn nothing_is_written_for_a_release_before_the_last() {
+    use gpun_core::version::{LAST_RELEASE, check_peer};
+    let versions = [LAST_RELEASE - 1, LAST_RELEASE];
+    assert_eq!(versions.map(|version| Command::Tick.lower_to(version)), [Err(Refusal::Upgrading), Ok(())]);
+    assert_eq!(versions.map(|version| check_peer("node n1", version).is_ok()), [false, true]);
 }

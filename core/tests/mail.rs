@@ -142,14 +142,9 @@ fn a_node_that_repeats_itself_leaves_room_for_the_last_letter() {
 }
 
 #[test]
-fn entries_for_earlier_controllers_know_no_notices() {
-    for (version, is_off, letter) in [(version::BROWSER, false, "Requeue 100"), (ENTRY_VERSION, true, "Moved 100")] {
+fn entries_of_earlier_versions_know_no_notices() {
+    for (version, letter) in [(version::BROWSER, "Requeue 100"), (ENTRY_VERSION, "Moved 100")] {
         let mut world = world_with_mail();
-        let mut command = Command::Submit(Box::new(world.submission(&ALICE, refusing())));
-        command.lower_to(version).unwrap();
-        let quiet = submitted(world.apply(command)).unwrap();
-        assert_eq!(world.job(quiet).spec.mail.as_ref().unwrap().is_off, is_off);
-
         let job = world.submit(asking());
         apply_event(&mut world, job, "run");
         world.report_as_of(version, "n1", job, report_named(&world, 1, "drain"));

@@ -76,11 +76,3 @@ fn only_an_unused_session_that_was_saved_sleeps() {
         assert_eq!(node_must_save, expected == Some(Falling), "{events}");
     }
 }
-
-#[test]
-fn a_session_waits_until_all_controllers_know_sessions() {
-    let submit = World::new().submission(&Identity::ROOT, JobSpec { session: true, ..tasks(1) });
-    let lowered =
-        [version::SHARES, version::SESSIONS].map(|version| Command::Submit(Box::new(submit.clone())).lower_to(version));
-    assert_eq!(lowered, [Err(Refusal::Upgrading), Ok(())]);
-}

@@ -134,42 +134,6 @@ fn a_node_that_is_down_returns_as_the_site_says() {
     }
 }
 
-#[test]
-fn settings_that_an_earlier_controller_would_ignore_are_refused() {
-    for settings in [
-        Settings { private_data: vec![PrivateData::Jobs], ..settings() },
-        Settings { enforce_partition_limits: Some(PartitionCheck::Any), ..settings() },
-        Settings { stay_down: Some(StayDown::All), ..settings() },
-        Settings { job_submit: Some("f.lua".into()), ..settings() },
-    ] {
-        let mut command = Command::Configure { settings: Box::new(settings), partitions: Vec::new() };
-        assert_eq!(command.lower_to(version::SITES), Ok(()));
-        assert_eq!(command.lower_to(version::SHORTAGES), Err(Refusal::Upgrading));
-    }
-}
-
-#[test]
-fn data_and_intervals_are_refused_until_all_controllers_know_them() {
-    let mut world = World::new();
-    let mut submit = |workspace| {
-        let spec = JobSpec { workspace: Some(Box::new(workspace)), ..tasks(1) };
-        Command::Submit(Box::new(world.submission(&ALICE, spec)))
-    };
-    assert_eq!(submit(Workspace::default()).lower_to(version::SITES), Ok(()));
-    let folder = DataFolder { path: "/data".into(), list: digest(1), bytes: 1, access: DataAccess::ReadOnly };
-    let partition = Partition { workspace_every_s: Some(60), ..side_partition("side") };
-    let change = Box::new(PartitionChange { workspace_every_s: Some(60), ..PartitionChange::default() });
-    for mut command in [
-        submit(Workspace { folders: vec![folder], ..Workspace::default() }),
-        submit(Workspace { every_s: Some(0), ..Workspace::default() }),
-        Command::Configure { settings: Box::new(settings()), partitions: vec![partition] },
-        Command::Act { who: ROOT, act: Act::UpdatePartition { name: "side".into(), change } },
-    ] {
-        assert_eq!(command.lower_to(version::PROJECTS), Ok(()));
-        assert_eq!(command.lower_to(version::SITES), Err(Refusal::Upgrading), "{command:?}");
-    }
-}
-
 /// Returns a cluster in which Alice is in `lab`, and Bob and Carol are in `chem`, which Carol coordinates.
 fn world_with_private(kinds: &[PrivateData]) -> World {
     let mut world = World::new();

@@ -261,45 +261,5 @@ fn a_fetch_is_ordered_once_and_holds_a_job_back_only_while_it_may_end() {
     assert_eq!(world.node("n1").fetch_need(world.job(job), world.now.plus_s(86_400)), FetchNeed::Order);
 }
 
-fn register(inventory: Inventory) -> Command {
-    Command::RegisterNode { name: "n1".to_owned(), inventory: Box::new(inventory) }
-}
 
-fn report(events: Vec<JobEvent>) -> Command {
-    let reports = events.into_iter().map(|event| JobReport { job: JobId(1), attempt: Attempt(1), event });
-    Command::Report { node: NodeId(1), reports: reports.collect() }
-}
 
-fn end(how: EndKind) -> JobEvent {
-    JobEvent::Ended(ended(START, how, exit_code(0)))
-}
-
-#[test]
-fn earlier_controllers_are_told_nothing_of_this() {
-    let mut world = World::new();
-    let node = world.node_id("n1");
-    let cuda = CudaVersion::parse("13.0");
-    let mut saved_before = checkpoint_with(16);
-    saved_before.gpus.as_mut().unwrap().memory = None;
-    let submit = world.submission(&ALICE, in_image(JobSpec { immediate: true, ..gpu_job() }, cuda));
-    let mut submit_before = submit.clone();
-    submit_before.spec = in_image(gpu_job(), None);
-    let rows = [
-        (
-            register(node_with(Gpu { cuda, ..card(Some(512)) })),
-            register(Inventory { fetches_ahead: false, ..node_with(card(None)) }),
-        ),
-        (
-            report(vec![JobEvent::ImageFetched, JobEvent::Saved(checkpoint_with(16)), end(EndKind::Shortage)]),
-            report(vec![JobEvent::Saved(saved_before), end(EndKind::Lost)]),
-        ),
-        (Command::Submit(Box::new(submit)), Command::Submit(Box::new(submit_before))),
-    ];
-    for (command, expected) in rows {
-        for (version, expected) in [(version::SHORTAGES, &command), (version::SHORTAGES - 1, &expected)] {
-            let mut lowered = command.clone();
-            assert_eq!((lowered.lower_to(version), &lowered), (Ok(()), expected));
-        }
-    }
-    assert_eq!(Command::FetchImage { job: JobId(1), node }.lower_to(version::SHORTAGES - 1), Err(Refusal::Upgrading));
-}

@@ -7,7 +7,7 @@ use std::{
 
 use gpun_proto::pb::{DepotAnswer, DepotFault};
 
-/// A depot of version 20 marks an unknown request by these words only, so they must not change.
+/// An answer marks an unknown request by these words only, so they must not change.
 const UNKNOWN_REQUEST: &str = "the depot is of an earlier version, and does not know the request";
 
 /// A refusal of the depot, or a failure on the way to it. The texts are for users.

@@ -16,7 +16,6 @@ use crate::{error::if_present, ignore_rules::own_git_folder};
 
 /// What a repository has checked out, as `git rev-parse` prints it.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Head {
     pub commit: String,
     pub short_commit: String,

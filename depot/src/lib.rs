@@ -27,15 +27,12 @@
 pub mod attempt;
 #[cfg(feature = "bucket")]
 pub mod bucket;
-#[doc(hidden)]
 pub mod bulk;
 pub mod client;
 pub mod data;
 pub mod direct;
 pub mod error;
 mod folder;
-mod former;
-#[doc(hidden)]
 pub mod git_index;
 mod ignore_rules;
 pub mod image_file;
@@ -45,25 +42,18 @@ pub mod location;
 pub mod merge;
 pub mod name;
 pub mod outgoing;
-#[doc(hidden)]
 pub mod pack;
 pub mod platform;
 pub mod program_state;
 pub mod returned;
-#[doc(hidden)]
 pub mod sandbox;
 pub mod send;
 pub mod sync_agent;
 pub mod training;
-#[doc(hidden)]
 pub mod turn;
 pub mod unpack;
-#[doc(hidden)]
 pub mod upload;
 pub mod walk;
-
-#[doc(hidden)]
-pub use crate::former::*;
 
 /// How long files are kept that a job has replaced, deleted or left undelivered.
 pub const KEPT_DAYS: u64 = 14;

@@ -65,14 +65,12 @@ pub(crate) fn may_mark_finished_work(path: &Path) -> bool {
 }
 
 /// Returns the outermost folder of a path that is named like a data set.
-#[doc(hidden)]
 pub fn data_set_of(path: &Path) -> Option<&Path> {
     let is_data_set = |name: &OsStr| has_word(name, &["data", "dataset", "datasets"]);
     path.ancestors().filter(|above| above.file_name().is_some_and(is_data_set)).last()
 }
 
 /// True if a path is or holds a file other than a log.
-#[doc(hidden)]
 pub fn may_be_input(path: &Path) -> bool {
     let is_no_log = |name: &OsStr| !is_log(name);
     path.file_name().is_some_and(is_no_log) && (path.is_file() || any_below(path, is_no_log, |_, _| true))

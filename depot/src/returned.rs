@@ -24,19 +24,12 @@ pub const NEXT_JOB: u32 = 0;
 /// Returns the paths that jobs have returned to a folder, and the folders above them. `folder` has no links.
 pub fn of_folder(depot: &mut Depot, folder: &Path) -> io::Result<FileList> {
     depot.ask(Ask::Latest(folder.as_os_str().as_bytes().to_vec()))?;
-    match of_job(depot, NEXT_JOB) {
-        // A depot of an earlier version looks for a job of that number.
-        Err(DepotError::Denied(_)) => Ok(FileList::default()),
-        answered => Ok(answered?),
-    }
+    Ok(of_job(depot, NEXT_JOB)?)
 }
 
 /// Like [`of_folder`], for the folder from which a job was submitted.
 pub(crate) fn of_job(depot: &mut Depot, job_id: u32) -> Result<FileList, DepotError> {
-    match depot.call(Ask::Inherited(job_id)) {
-        Err(DepotError::UnknownRequest) => Ok(FileList::default()),
-        answered => answered,
-    }
+    depot.call(Ask::Inherited(job_id))
 }
 
 /// Refuses a workspace that is over the site's limits without the `returned` paths.
@@ -52,10 +45,7 @@ pub fn fit_into_quota(depot: &mut Depot, root: &Path, files: &mut OutgoingFiles)
         return Ok(None);
     }
     let overhead = overhead_bytes(&files.list);
-    let free = match depot.call::<DepotNeeds>(Ask::MakeRoom(0)) {
-        Err(DepotError::UnknownRequest) => return Ok(None),
-        answered => answered?.room,
-    };
+    let free = depot.call::<DepotNeeds>(Ask::MakeRoom(0))?.room;
     if charged_bytes(&files.list).saturating_add(overhead) <= free {
         return Ok(None);
     }

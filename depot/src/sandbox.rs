@@ -189,8 +189,8 @@ fn fetch_site_paths(cluster_dir: &Path) -> Result<Vec<String>, CallError> {
     let mut client = BlockingClient::connect(&cluster_dir.join(CONTROLLER_SOCKET))?;
     client.set_timeout(Some(CONTROLLER_TIMEOUT))?;
     match client.list_ssh_keys(&pb::ListSshKeysRequest {}) {
-        // This is a lent machine, or the controller is of an earlier version.
-        Err(error) if matches!(error.code(), Some(Code::PermissionDenied | Code::Unimplemented)) => Ok(Vec::new()),
+        // This is a lent machine.
+        Err(error) if error.code() == Some(Code::PermissionDenied) => Ok(Vec::new()),
         reply => Ok(reply?.site_paths),
     }
 }

@@ -95,14 +95,6 @@ fn latest_list(depot: &mut Depot, folder: &[u8]) -> io::Result<FileList> {
     Ok(if_present(list::fetch(depot, name))?.unwrap_or_default())
 }
 
-/// Sends a running job's results in the way of version 20, which keeps nothing else of the job. `before` is the list with which the
-/// job began, or its last result. [`crate::attempt`] has the present way.
-pub fn for_job(depot: &mut Depot, root: &Path, before: &FileList) -> io::Result<()> {
-    let list = send_changed(depot, root, walk::walk(root, ListingPurpose::Back(before))?, before, &mut |_, _| {})?;
-    enter(depot, &list, &[])?;
-    Ok(())
-}
-
 /// The files of a list on disk.
 enum LocalFiles {
     /// An image that is one file.

@@ -39,7 +39,6 @@ const SHUTDOWN_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// What a transfer carries. An attempt can have one of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TransferKind {
     Files,
     Dump,

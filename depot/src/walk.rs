@@ -17,9 +17,6 @@ use crate::{
     list, merge, outgoing, size,
 };
 
-#[doc(hidden)]
-pub use crate::former::walk::*;
-
 /// Names what is neither sent nor returned, in the syntax of `.gitignore`.
 pub const IGNORE_FILE: &str = ".gpunignore";
 

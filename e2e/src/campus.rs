@@ -94,6 +94,11 @@ impl Site {
         assert_eq!(ran.code, 0, "{ran:?}\n{}", self.logs());
     }
 
+    /// Starts stopped machines at the same time, because each waits for a majority of the controllers.
+    pub fn start_together(sites: &[Self]) {
+        std::thread::scope(|scope| sites.iter().for_each(|site| drop(scope.spawn(|| site.gpun("up")))));
+    }
+
     /// Starts a new cluster on this machine, with `toml` in its `gpunion.toml`.
     pub fn begin(&self, toml: &str) {
         self.begin_with(toml, "");

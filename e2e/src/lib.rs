@@ -115,3 +115,14 @@ pub fn rounds(short: usize, long: usize) -> usize {
     }
     std::env::var("GPUN_SOAK_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(long)
 }
+
+/// Returns the `gpun` of each release whose folder `cargo xtask soak` has put into this variable.
+pub fn released_gpuns(variable: &str) -> Vec<PathBuf> {
+    let folders = std::env::var_os(variable).expect("`cargo xtask soak` has built the release");
+    std::env::split_paths(&folders).map(|folder| folder.join("gpun")).collect()
+}
+
+/// Like [`released_gpuns`], for a variable that names one release.
+pub fn released_gpun(variable: &str) -> PathBuf {
+    released_gpuns(variable).remove(0)
+}

@@ -32,7 +32,6 @@ pub const TARGETS: &[Target] = &[
     Target { name: "format", run: text::format },
     Target { name: "gres", run: text::gres },
     Target { name: "hostlist", run: text::hostlist },
-    Target { name: "hpack", run: wire::hpack },
     Target { name: "image_env", run: image::environment },
     Target { name: "image_format", run: image::format },
     Target { name: "jobid", run: text::jobid },

@@ -16,14 +16,6 @@ use gpun_proto::{
 /// reading.
 const SENT_MAX: usize = 32 << 10;
 
-/// Decodes HPACK headers, and checks that their size is bounded by that of the input.
-pub fn hpack(data: &[u8]) {
-    let mut total = 0;
-    let _ = gpun_proto::hpack::read(data, |name, value| total += name.len() + value.len());
-    // The static table's longest line is below 64 bytes, and a Huffman code has 5 bits or more.
-    assert!(total <= data.len() * 64);
-}
-
 /// Feeds the input to the blocking client as a server's reply. The first byte chooses the call.
 pub fn quick(data: &[u8]) {
     let Some((call, frames)) = data.split_first() else { return };

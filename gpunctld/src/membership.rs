@@ -34,6 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After this long without contact to a leader, a controller asks whether it is still a member. It repeats the
 /// question at the same interval.
 const SUSPECT_REMOVAL_AFTER: Duration = Duration::from_secs(3);
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often `gpunion.toml` is compared with the cluster's settings.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -119,9 +120,7 @@ pub fn settings_offer(
     }
     offer::follow_cluster(cluster, &current);
     // An earlier version recorded this very file, but not its text. The other machines need that to compare theirs.
-    let lacks_source = current.source.is_none()
-        && current.config_digest == config.settings.config_digest
-        && version >= version::SETTINGS_SOURCE;
+    let lacks_source = current.source.is_none() && current.config_digest == config.settings.config_digest;
     let (settings, partitions): (&Settings, &[Partition]) = match config.status(cluster, &current) {
         FileStatus::Changed => (&config.settings, &config.partitions),
         FileStatus::Outdated(undone) => {
@@ -151,6 +150,19 @@ pub fn configure_request(
         settings: encode(&Settings { source: Some(source.clone()), ..settings.clone() }),
         partitions: partitions.iter().map(encode).collect(),
     })
+}
+
+/// Returns the message with which this controller exits if another is too old. Nothing has been written by then, so
+/// the last release can still be installed here.
+pub async fn wait_for_old_member(store: &Store<StateMachine>) -> String {
+    // An old member stops by itself at the first entry that it cannot read.
+    while store.view().view.entry_version() < version::LAST_RELEASE {
+        if let Err(why) = version::check_peer("another controller", version_to_write(store)) {
+            return why;
+        }
+        sleep(VERSION_POLL_INTERVAL).await;
+    }
+    std::future::pending().await
 }
 
 /// Returns once the leader says that this controller is not a member.

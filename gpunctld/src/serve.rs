@@ -184,6 +184,7 @@ async fn serve_until_stopped(
             (Err(error), None) => return Err(error),
         },
         () = membership::wait_for_removal(store, cluster, number) => true,
+        why = membership::wait_for_old_member(store) => anyhow::bail!(why),
         never = membership::track_peers(store, cluster, number) => match never {},
         never = membership::hand_over_settings(leadership, cluster) => match never {},
     };

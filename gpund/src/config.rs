@@ -20,9 +20,6 @@ pub(crate) use crate::sys::find_program;
 use crate::sys::probe::{self, StatedError, StatedResources};
 use crate::sys::runc;
 
-#[doc(hidden)]
-pub use crate::former::config::*;
-
 /// The node daemon of gpunion: runs the cluster's jobs on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "gpund", version = gpun_host::VERSION, max_term_width = 120)]

@@ -44,8 +44,6 @@ pub enum Event {
 pub enum LinkEvent {
     /// A controller has accepted this node. Messages for it go into this channel.
     Up(UnboundedSender<FromNode>),
-    /// The version of reports that the next stream's controller reads.
-    Reads(u16),
     /// A new desired document, with launches for attempts that it lists.
     Sync(Desired, Vec<pb::Launch>),
     /// Reports up to this number are in the replicated log.

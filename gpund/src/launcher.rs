@@ -32,8 +32,6 @@ use crate::sys::slot::Slot;
 use crate::sys::text::{RawText, to_hex};
 
 pub use crate::cgroup_names::cgroup_parent;
-#[doc(hidden)]
-pub use crate::former::launcher::*;
 
 /// The settings of this node that go into every launch.
 #[derive(Clone, Debug)]
@@ -327,7 +325,6 @@ impl NodeSettings {
                 first_node: launch.first_node.clone(),
                 session: launch.session,
                 can_stay_whole: true,
-                cuts_memory: launch.cuts_memory,
                 earlier_runs_ms: (launch.earlier_runs_until_ms > 0)
                     .then_some((launch.earlier_runs_from_ms, launch.earlier_runs_until_ms)),
                 watches_writes: launch.watches_writes,

@@ -36,13 +36,11 @@ mod disk_use;
 pub mod doctor;
 pub mod event;
 pub mod eviction;
-mod former;
 pub mod gpu;
 pub mod launcher;
 pub mod measure;
 pub mod network;
 pub mod notice;
-#[doc(hidden)]
 pub mod offline;
 pub mod outbox;
 pub mod output;
@@ -57,6 +55,3 @@ pub mod supervisor_link;
 pub mod sync_agents;
 
 pub use {gpund_launch as launch, gpund_sys as sys};
-
-#[doc(hidden)]
-pub use former::*;

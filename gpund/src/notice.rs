@@ -7,9 +7,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::as_user;
 
-#[doc(hidden)]
-pub use crate::former::notice::*;
-
 /// Replaces `{time}` in a text by the local time and `{brace}` by `{`, and makes sure that it ends in a line feed.
 pub fn expand(text: &str) -> String {
     line_at(text, &jiff::ZonedDateTime::now())

@@ -30,9 +30,6 @@ use crate::notice;
 use crate::shim::recover;
 use crate::sys::{Linux, Sys};
 
-#[doc(hidden)]
-pub use crate::former::supervisor_link::*;
-
 /// How long the end of an evicted job waits for the line in its output.
 const EVICTION_NOTICE_WAIT: Duration = Duration::from_secs(1);
 

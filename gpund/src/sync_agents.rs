@@ -25,9 +25,6 @@ use crate::as_user::{become_user, pass_user};
 use crate::desk::Desk;
 use crate::launch::shim_mode::ShimMode;
 
-#[doc(hidden)]
-pub use crate::former::sync_agents::*;
-
 /// The wait before a sync agent that has failed is started again.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 

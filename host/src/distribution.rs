@@ -4,7 +4,6 @@ use std::fs;
 
 /// A family of distributions that share a package manager and the names of packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Distribution {
     Debian,
     /// It has Debian's packages, but kernels of its own.

@@ -13,7 +13,6 @@ pub mod agent;
 mod epilog_tests;
 #[cfg(test)]
 mod failure_tests;
-mod former;
 pub mod gpu_history;
 pub mod idle;
 pub mod ledger;

@@ -78,7 +78,6 @@ pub struct ExitRecord {
 /// A [`FileUse`], for the node's own files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct FileFindings {
     pub has_resumed: bool,
     pub has_written: bool,
@@ -98,7 +97,6 @@ impl From<FileFindings> for FileUse {
 /// A [`PartEndCause`], for the node's own files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ExitCause {
     NotBackOnGpu,
     RestoreInterrupted,
@@ -183,9 +181,6 @@ pub enum Leaving {
         /// The memory that those programs held on the GPU where they held the most, in MiB.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpu_mib: Option<u32>,
-        /// Only a node with [`gpun_core::checkpoint::CUT_MEMORY`] can restore the checkpoint.
-        #[serde(default, alias = "has_cut_memory", skip_serializing_if = "std::ops::Not::not")]
-        needs_upgraded_node: bool,
     },
     /// The job could not be saved. [`ExitRecord::reason`] says why.
     Lost,

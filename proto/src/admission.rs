@@ -28,9 +28,6 @@ use tokio::{
 };
 use tonic::transport::server::Connected;
 
-#[doc(hidden)]
-pub use crate::former::admission::*;
-
 /// Shortest time between two log lines about refused connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after `accept` has failed, for example because memory ran out.

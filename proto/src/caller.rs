@@ -71,12 +71,6 @@ impl UserSocket {
         }
     }
 
-    /// Returns the preamble that describes this caller to a controller before version 23. Such a controller treats a
-    /// sealed job as a lent machine.
-    pub fn preamble(self, caller: &Caller) -> Preamble {
-        self.preamble_of(User { who: caller.identity().clone(), lent: caller.confined_to().map(str::to_owned) })
-    }
-
     /// The reverse of [`Self::of`].
     pub fn preamble_of(self, user: User) -> Preamble {
         match self {
@@ -88,16 +82,7 @@ impl UserSocket {
     }
 }
 
-/// Returns the caller that a controller means by the user of a preamble.
-pub fn caller_from_controller(user: User) -> Caller {
-    match user.lent {
-        Some(machine) => Caller::LentMachine { user: user.who, machine },
-        None => Caller::User(user.who),
-    }
-}
-
-/// Returns the user of a [`Preamble::SealedCalls`]. The job's number takes the place of [`User::lent`], which
-/// controllers before version 23 ignore there.
+/// Returns the user of a [`Preamble::SealedCalls`]. The job's number takes the place of [`User::lent`].
 pub fn sealed_job_as_user(who: Identity, job: JobId) -> User {
     User { who, lent: Some(job.0.to_string()) }
 }
@@ -111,11 +96,11 @@ pub fn sealed_job_from_node(user: User, machine: String) -> Caller {
 /// The first bytes on a connection to a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Opening {
-    /// Every version understands this form.
+    /// The form that nodes use.
     Errand(Preamble),
-    /// Controllers use this form among themselves once all of them read version 23.
+    /// A controller passes on a caller.
     PassedOn(UserSocket, Caller),
-    /// A controller passes on HTTP from the site's login proxy. A version without `[login]` closes the connection.
+    /// A controller passes on HTTP from the site's login proxy.
     LoginSocket,
     /// The leader asks another controller for its lines about a job, which come as one frame.
     JobLog(JobId),
@@ -125,7 +110,7 @@ pub enum Opening {
     Reload(ReloadOptions),
     /// The leader sends a `CheckControllerRequest` in one frame, and gets `CampusFindings` in another.
     CampusCheck,
-    /// A controller passes on a user of its own machine with her name there, as a node does. This needs version 34.
+    /// A controller passes on a user of its own machine with her name there, as a node does.
     OwnUser(Preamble),
 }
 
@@ -210,7 +195,7 @@ impl Opening {
         self.dial_for(None, address, tls).await
     }
 
-    /// Like [`Self::dial`], for a connection from the machine `origin`. Naming one needs version 34.
+    /// Like [`Self::dial`], for a connection from the machine `origin`.
     pub async fn dial_for(&self, origin: Option<&str>, address: &str, tls: &Tls) -> io::Result<RemoteStream> {
         let mut stream = tls.dial(address, Purpose::Peer).await?;
         stream.write_all(&[origin.map(origin_to_bytes).unwrap_or_default(), self.to_bytes()].concat()).await?;
@@ -255,19 +240,17 @@ mod tests {
         ];
         for caller in callers {
             for socket in UserSocket::ALL {
-                let with_preamble = [Opening::Errand, Opening::OwnUser].map(|form| form(socket.preamble(&caller)));
+                let with_preamble = [Opening::Errand, Opening::OwnUser]
+                    .map(|form| form(socket.preamble_of(User { who: ALICE, lent: None })));
                 for opening in with_preamble.into_iter().chain([Opening::PassedOn(socket, caller.clone())]) {
                     assert_eq!(Opening::read(&mut &*opening.to_bytes()).await.unwrap(), opening);
                 }
-                let (former_socket, user) = UserSocket::of(socket.preamble(&caller)).unwrap();
-                assert_eq!(former_socket, socket);
-                assert_eq!(caller_from_controller(user).confined_to(), caller.confined_to());
             }
         }
     }
 
     #[test]
-    fn a_node_of_version_20_names_no_sealed_job() {
+    fn a_sealed_job_keeps_its_number() {
         for (user, job) in
             [(sealed_job_as_user(ALICE, JobId(7)), Some(JobId(7))), (User { who: ALICE, lent: None }, None)]
         {

@@ -45,9 +45,6 @@ pub fn ask(folder: &Path, request: &Publish) -> io::Result<Option<Published>> {
     let mut frames = FrameReader::default();
     frames.push(&bytes);
     match frames.next_message::<Published>().map_err(io::Error::other)? {
-        Some(answer) if request.keys.is_some() && !answer.knows_keys => {
-            Err(io::Error::other("the web proxy is too old for keys: ask an operator to upgrade and restart it"))
-        }
         Some(answer) if answer.refusal.is_empty() => Ok(Some(answer)),
         Some(answer) => Err(io::Error::other(answer.refusal)),
         None => Err(io::Error::other("the web proxy gave no answer")),

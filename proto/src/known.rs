@@ -17,9 +17,6 @@ use tonic::transport::server::Connected;
 
 use crate::trust::{MachineIdentity, RemoteStream};
 
-#[doc(hidden)]
-pub use crate::former::known::*;
-
 /// A stream whose peer has been identified as `I`.
 #[derive(Debug)]
 pub struct IdentifiedStream<S, I> {

@@ -29,7 +29,6 @@ mod certificate;
 pub mod client;
 pub mod desk;
 pub mod encryption;
-mod former;
 pub mod gate;
 pub mod http;
 pub mod known;
@@ -54,8 +53,6 @@ pub mod pb {
     tonic::include_proto!("gpunion.v1");
 }
 
-#[doc(hidden)]
-pub use former::*;
 pub use gpun_core as core;
 pub use gpun_core::mirror::{decode, encode};
 pub use gpun_host::sockets::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET};

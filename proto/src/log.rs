@@ -2,15 +2,12 @@
 
 use std::{io, path::PathBuf};
 
-use gpun_host::log::{FoundLines, lines_about, set_filter};
+use gpun_host::log::{FoundLines, LevelError, lines_about, set_filter};
 use tracing::level_filters::LevelFilter;
 
-#[doc(hidden)]
-pub use crate::former::log::*;
 use crate::pb::{JobLog, LogLevel};
 
 /// Returns the lines about a job in this process's log and in `other_log`.
-#[doc(hidden)]
 pub async fn job_log(job: u32, other_log: Option<PathBuf>) -> io::Result<JobLog> {
     let FoundLines { lines, left_out } = tokio::task::spawn_blocking(move || lines_about(job, other_log)).await??;
     Ok(JobLog { lines, left_out })

@@ -27,9 +27,6 @@ use tonic::{
 
 use crate::{admission::Peer, known::User};
 
-#[doc(hidden)]
-pub use crate::former::meter::*;
-
 /// Most bytes that the calls of one user may hold at a time. Root has no limit.
 pub const USER_BYTES_MAX: usize = 64 << 20;
 

@@ -6,8 +6,8 @@ use crate::pb::OwnerAnswer;
 const NOTABLE_FILE_BYTES: u64 = 1 << 30;
 
 impl OwnerAnswer {
-    /// Returns how many seconds a drain would take now. Returns `None` if no job would delay it, while a drain dumps
-    /// jobs, and for a node of an earlier version.
+    /// Returns how many seconds a drain would take now. Returns `None` if no job would delay it, and while a drain
+    /// dumps jobs.
     pub fn drain_forecast_s(&self) -> Option<u64> {
         if self.guests.iter().any(|guest| guest.has_released_gpus || guest.dumped_bytes > 0) {
             return None;

@@ -14,18 +14,11 @@ const SYNC_MAX_BYTES: usize = 256 << 20;
 
 const PACED_HEADER: &str = "gpunion-paced-sync";
 
-/// Returns the request for `Attach` of a node that reads [`pb::SyncPiece`].
-///
-/// A controller of an earlier version ignores the header, and sends whole messages.
+/// Returns the request for `Attach`. Without its header, a controller of 0.6 sends no [`pb::SyncPiece`].
 pub fn paced_request<T>(messages: T) -> Request<T> {
     let mut request = Request::new(messages);
     request.metadata_mut().insert(PACED_HEADER, MetadataValue::from_static("1"));
     request
-}
-
-/// Returns whether a request was made by [`paced_request`].
-pub fn is_paced<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(PACED_HEADER)
 }
 
 /// Returns the pieces of a reply. The pieces of several replies in a row decode as one reply with the entries of all.

@@ -18,9 +18,6 @@ use crate::{
     trust::{RemoteStream, Tls},
 };
 
-#[doc(hidden)]
-pub use crate::former::preamble::*;
-
 /// How long a peer may take to send its preamble.
 pub(crate) const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -10,9 +10,6 @@ use std::collections::VecDeque;
 
 use crate::{encryption::Seal, step::BadFrame};
 
-#[doc(hidden)]
-pub use crate::former::resend::*;
-
 /// Unacknowledged bytes at which the sender should hold back everything that can wait.
 pub const WINDOW_BYTES: usize = 1 << 20;
 

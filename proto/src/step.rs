@@ -23,9 +23,6 @@ use crate::{
     pb::StepHello,
 };
 
-#[doc(hidden)]
-pub use crate::former::step::*;
-
 /// Largest frame, in bytes: a launch with all its environment.
 pub const FRAME_MAX_BYTES: usize = 16 << 20;
 

@@ -5,9 +5,6 @@ use ring::hmac;
 use serde_json::{Value, json};
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use crate::former::token::*;
-
 /// The reason why a token is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     T = TypeVar("T")
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 # `from gpunion import *` must not replace the built-in `map`.
 __all__ = ["Run", "resume"]
 

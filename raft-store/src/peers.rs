@@ -27,7 +27,6 @@ const SUCCESSOR_LAG_MAX: u64 = 100;
 
 /// The reason why a member that answers should not lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Impairment {
     DiskFull,
     DiskHangs,
@@ -145,6 +144,12 @@ impl<A: Apply> Store<A> {
         self.status_of(node_id)?.impairment()
     }
 
+    /// Returns a member's [`Apply::version`], if it has said that.
+    pub fn version_of(&self, node_id: u64) -> Option<u32> {
+        let polled = self.status_of(node_id).map(|status| status.version);
+        polled.or_else(|| Some(self.last_answer(node_id)?.version))
+    }
+
     /// Says that this member lacks a service which a leader needs for a part of its work, or with `None` that it does not.
     ///
     /// As the leader, it hands over once another has had that service for `patience`. That time keeps an outage which
@@ -196,7 +201,6 @@ impl<A: Apply> Store<A> {
         let Status { node_id, members, .. } = self.status();
         let others = members.into_iter().map(|status| status.member).filter(|member| member.node_id != node_id);
         let answers = join_all(others.map(|member| async move {
-            // A member of an earlier version refuses the request.
             let answer = self.ask(&member, Kind::StatusRequest, ANSWER_TIMEOUT).await.ok()?;
             Some((member.node_id, codec::decode(Kind::StatusResponse, answer).ok()?))
         }));
@@ -209,11 +213,8 @@ impl<A: Apply> Store<A> {
         let least_index = status.last_log_index?.saturating_sub(SUCCESSOR_LAG_MAX);
         let current = status.members.iter().filter(|other| other.voter && other.matched_index >= Some(least_index));
         let able = current.map(|other| other.member.node_id).filter(|id| {
-            let Some(answer) = self.last_answer(*id).filter(|answer| answer.age < ANSWER_TIMEOUT) else { return false };
-            match self.inner.peers.borrow().statuses.get(id) {
-                Some(reported) => reported.impairment().is_none(),
-                None => answer.version < self.inner.version,
-            }
+            self.last_answer(*id).is_some_and(|answer| answer.age < ANSWER_TIMEOUT)
+                && self.inner.peers.borrow().statuses.get(id).is_some_and(|reported| reported.impairment().is_none())
         });
         able.min_by_key(|id| self.is_degraded(*id))
     }

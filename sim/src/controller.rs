@@ -20,9 +20,6 @@ use crate::{
     message::{Launch, Ms, Session},
 };
 
-#[doc(hidden)]
-pub use crate::former::controller::*;
-
 /// An in-memory substitute for the controller's mirror of the state on disk.
 #[derive(Debug, Clone, Default)]
 pub struct Mirror {

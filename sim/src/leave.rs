@@ -7,9 +7,6 @@ use gpun_node::{agent::Key, phase::Leaving};
 
 use crate::{dice::Dice, message::Ms};
 
-#[doc(hidden)]
-pub use crate::former::leave::*;
-
 /// The content of a simulated checkpoint: how far a script had come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
@@ -43,16 +40,7 @@ impl Progress {
     /// Returns the supervisor's report that this checkpoint was taken at `at_ms`.
     pub fn saved(self, at_ms: u64) -> Leaving {
         let name = self.digest().to_string();
-        Leaving::Saved {
-            manifest: name,
-            bytes: 1,
-            at_ms,
-            paused_ms: 0,
-            steps: Vec::new(),
-            gpus: None,
-            gpu_mib: None,
-            needs_upgraded_node: false,
-        }
+        Leaving::Saved { manifest: name, bytes: 1, at_ms, paused_ms: 0, steps: Vec::new(), gpus: None, gpu_mib: None }
     }
 }
 

@@ -24,7 +24,6 @@ pub mod commands;
 pub mod controller;
 pub mod dice;
 mod fits;
-mod former;
 pub mod invariant;
 pub mod leave;
 pub mod load;
@@ -35,9 +34,6 @@ mod supervisor;
 pub mod world;
 
 use gpun_core::TimeMs;
-
-#[doc(hidden)]
-pub use former::*;
 
 /// Wall-clock time at the start of a run.
 pub const START: TimeMs = TimeMs(1_800_000_000_000);

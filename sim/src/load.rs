@@ -27,9 +27,6 @@ use gpun_node::agent::Key;
 
 use crate::{START, dice::Dice, message::Ms};
 
-#[doc(hidden)]
-pub use crate::former::load::*;
-
 /// The identity that is allowed to do everything.
 pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
 

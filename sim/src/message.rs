@@ -11,9 +11,6 @@ use gpun_core::{
 };
 use gpun_node::agent::{Eviction, Key};
 
-#[doc(hidden)]
-pub use crate::former::message::*;
-
 /// Virtual time, in milliseconds since the start of a run.
 pub type Ms = u64;
 

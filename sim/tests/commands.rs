@@ -29,16 +29,14 @@ fn run(seed: u64, version: u16) -> Result<BTreeSet<String>, String> {
     for index in 0..ENTRIES {
         // Some commands overtake others, and so meet another state than they were made for.
         let position = dice.range(0, waiting.len() as u64 - 1) as usize;
-        let mut command = waiting.swap_remove(position);
-        if command.lower_to(version).is_ok() {
-            let longest_pause_s = if dice.percent(1) { 100_000 } else { 5 };
-            let stamp = state.now().max(START).plus_s(dice.range(0, longest_pause_s));
-            let entry = encode(&Entry { version, stamp, commands: vec![command.clone()] });
-            let outcomes = state.apply(decode(&entry).unwrap(), &mut mirror);
-            check(&state, &mirror, index).map_err(|fault| format!("{fault}, after entry {index}: {command:?}"))?;
-            if !matches!(outcomes[0], Outcome::Refused(_)) {
-                accepted.insert(kind_of(&command));
-            }
+        let command = waiting.swap_remove(position);
+        let longest_pause_s = if dice.percent(1) { 100_000 } else { 5 };
+        let stamp = state.now().max(START).plus_s(dice.range(0, longest_pause_s));
+        let entry = encode(&Entry { version, stamp, commands: vec![command.clone()] });
+        let outcomes = state.apply(decode(&entry).unwrap(), &mut mirror);
+        check(&state, &mirror, index).map_err(|fault| format!("{fault}, after entry {index}: {command:?}"))?;
+        if !matches!(outcomes[0], Outcome::Refused(_)) {
+            accepted.insert(kind_of(&command));
         }
         while waiting.is_empty() || dice.percent(20) {
             waiting.push(commands::draw(&state, &mut dice));

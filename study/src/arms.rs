@@ -12,9 +12,6 @@ use gpun_sim::{
 
 use crate::figures::{Figures, FiguresBuilder, LabFigures};
 
-#[doc(hidden)]
-pub use crate::former::arms::*;
-
 /// The arms that every campus has, each with the name that users call it by.
 pub const ARMS: [(&str, Arm); 3] = [("alone", Arm::Alone), REQUEUE_ARM, ("gpunion", Arm::Gpunion)];
 /// This and [`TRAINING_ARM`] are the further arms of a campus with trainings.

@@ -25,9 +25,6 @@ use crate::{
     trace::JOBS_MAX,
 };
 
-#[doc(hidden)]
-pub use crate::former::campus::*;
-
 /// The example campus that `gpun sim --example` prints.
 pub const EXAMPLE: &str = include_str!("../../examples/campus.toml");
 

@@ -17,7 +17,6 @@ pub mod arms;
 pub mod campus;
 mod depot;
 pub mod figures;
-mod former;
 pub mod gpu_use;
 pub mod json;
 mod measures;

@@ -12,7 +12,6 @@ pub mod load;
 pub mod man;
 pub mod package;
 pub mod plan_time;
-pub mod released;
 pub mod setup;
 pub mod soak;
 pub mod suite;

@@ -27,8 +27,6 @@ enum Task {
     Check(commands::check::Options),
     /// Run every check and every test
     Test(commands::test::Options),
-    /// Compile the last release's tests and tools against this tree's crates
-    Released(commands::released::Options),
     /// Run the long proofs, optimised, and print their figures
     Soak(commands::soak::Options),
     /// Run the readers of outside input under a fuzzer
@@ -82,7 +80,6 @@ fn run(task: Task) -> Result<()> {
         Task::Demo(options) => commands::demo::run(&mut context, &options),
         Task::Check(options) => commands::check::run(&mut context, &options),
         Task::Test(options) => commands::test::run(&mut context, &options),
-        Task::Released(options) => commands::released::run(&mut context, &options),
         Task::Soak(options) => commands::soak::run(&mut context, &options),
         Task::Fuzz(options) => commands::fuzz::run(&context, &options),
         Task::Man(options) => commands::man::run(&context, &options),

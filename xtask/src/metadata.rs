@@ -42,15 +42,7 @@ impl Metadata {
         members
     }
 
-    pub fn is_member(&self, package_id: &str) -> bool {
-        array_field(&self.0, "workspace_members").any(|member| member == package_id)
-    }
 
-    /// Returns whether a member's manifest names this version of a package.
-    pub fn is_direct_dependency(&self, package_id: &str) -> bool {
-        let members = array_field(&self.0["resolve"], "nodes").filter(|node| self.is_member(string_field(node, "id")));
-        members.flat_map(|node| array_field(node, "dependencies")).any(|dependency| dependency == package_id)
-    }
 
     /// Returns all crates that are not ours, including those that only tests or other systems need.
     pub fn dependencies(&self) -> Vec<Dependency> {

@@ -1,7 +1,7 @@
 //! Runs tests, shows their output as it comes and keeps the tally.
 //!
-//! cargo-nextest schedules the tests and limits their time (`.config/nextest.toml`). This module fails a run in two
-//! cases that nextest accepts: a test is ignored, or a test left one of our processes running.
+//! cargo-nextest schedules the tests and limits their time (`.config/nextest.toml`). This module also fails a run in
+//! which a test has left one of our processes running.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -49,8 +49,6 @@ impl Limits {
 pub struct Tally {
     passed: u64,
     failed: u64,
-    /// The number of tests that were ignored or left out by a filter.
-    skipped: u64,
     /// The measurements that soak tests print as `soak: NAME = VALUE`, without the prefix.
     figures: Vec<String>,
     durations: Vec<TestDuration>,
@@ -105,7 +103,7 @@ pub fn prepare(context: &Context) -> Result<()> {
 /// Returns the command `cargo nextest run` with a profile of `.config/nextest.toml`.
 pub fn nextest(context: &Context, profile: &str) -> Command {
     let mut command = context.cargo();
-    command.args(["nextest", "run", "--color=never", "--profile", profile]).args(context.locked());
+    command.args(["nextest", "run", "--color=never", "--run-ignored=all", "--profile", profile]).args(context.locked());
     if std::env::var_os(SEED_VARIABLE).is_none() {
         command.env(SEED_VARIABLE, DEFAULT_SEED);
     }
@@ -189,7 +187,6 @@ impl Tally {
             self.passed += sum_counts(text, &["passed"]);
             // The last two are the first words of nextest's `timed out` and `exec failed`.
             self.failed += sum_counts(text, &["failed", "timed", "exec"]);
-            self.skipped += sum_counts(text, &["skipped", "ignored"]);
         } else if let Some(figure) = parse_figure(text) {
             self.figures.push(figure.to_owned());
         } else if let Some(duration) = TestDuration::parse(text) {
@@ -216,13 +213,6 @@ impl Tally {
         let mut suites: Vec<_> = suites.into_iter().collect();
         suites.sort_by_key(|(_, (took, _))| std::cmp::Reverse(*took));
         suites.into_iter().map(|(name, (took, count))| format!("{:>12}  {name} ({count})", seconds(took))).collect()
-    }
-
-    /// Fails if any test was skipped. Call it only after a run without a filter.
-    pub fn none_ignored(&self) -> Result<()> {
-        let advice = "run or delete them; a long test needs `soak` in its name";
-        ensure!(self.skipped == 0, "{} tests were ignored: {advice}", self.skipped);
-        Ok(())
     }
 
     /// Prints the summary of a run. Fails if a part failed, or no test passed.
@@ -286,9 +276,8 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
     #[test]
     fn each_test_counts_once() {
         let tally = tally(OUTPUT);
-        assert_eq!((tally.passed, tally.failed, tally.skipped), (9, 3, 3));
+        assert_eq!((tally.passed, tally.failed), (9, 3));
         assert_eq!(tally.figures, ["kills survived = 50", "lost = 0"]);
-        assert!(tally.none_ignored().is_err());
     }
 
     #[test]
@@ -325,7 +314,7 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
     #[test]
     fn a_run_is_tallied_and_its_failure_kept() {
         let good = shell("echo 'test result: ok. 2 passed; 0 failed; 0 ignored'", 120).expect("passes");
-        assert_eq!((good.passed, good.none_ignored().is_ok()), (2, true));
+        assert_eq!(good.passed, 2);
         let failed = shell("echo out; echo error >&2; exit 3", 120).expect_err("the command fails");
         assert!(failed.to_string().contains("exit status: 3"), "{failed}");
     }

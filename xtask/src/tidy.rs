@@ -1,5 +1,6 @@
 //! Checks every text file in the repository for forbidden code and text, and says what to use instead.
 
+mod figures;
 mod links;
 mod manifests;
 mod promises;
@@ -51,6 +52,7 @@ pub fn check(context: &Context) -> Result<()> {
 fn run_checks(files: &Files) -> Vec<Finding> {
     let mut found: Vec<Finding> = files.iter().flat_map(|(path, text)| source::check(path, text)).collect();
     found.extend(manifests::check(files));
+    found.extend(figures::check(files));
     found.extend(rings::check(files));
     found.extend(promises::check(files));
     found.extend(test_programs::check(files));

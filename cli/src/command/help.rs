@@ -6,9 +6,6 @@ use crate::{
     slurm,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::help::*;
-
 const INTRODUCTION: &str = "gpun: share a campus's GPUs. The commands are Slurm's, and every job runs in a container.";
 
 /// A section of `gpun --help`: the commands for one kind of reader.

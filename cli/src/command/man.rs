@@ -8,9 +8,6 @@ use serde_json::json;
 
 use crate::{catalog::examples, man, out::Out};
 
-#[doc(hidden)]
-pub use crate::former::command::man::*;
-
 /// Write the manual pages, as DIR/man1/sbatch.1 and so on.
 ///
 /// `gpun up` writes them to share/man in the cluster's folder, where man(1) finds them if the cluster's bin is on the

@@ -34,9 +34,6 @@ use crate::{
     out::{Out, complain},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::*;
-
 /// Slurm's commands. Each name may be a link to this program.
 const SLURM: [SlurmCommand; 18] = [
     SlurmCommand { name: "sbatch", flags: || compat::submit::sbatch::COMMAND.flags(), run: sbatch::run },

@@ -41,9 +41,6 @@ use super::{
 };
 use crate::{cluster, controller, out::complain, random, slurm};
 
-#[doc(hidden)]
-pub use crate::former::job::allocation::*;
-
 /// The user is told that the job is queued once it has waited this long.
 const QUEUED_NOTICE_DELAY: Duration = Duration::from_millis(600);
 const HOLD_TIMEOUTS: HoldTimeouts =

@@ -157,7 +157,6 @@ pub fn send(
     desk::register(request).map_err(|error| Failure::Text(format!("{program}: error: {error}")))?;
     let started = Instant::now();
     let mut may_exist = false;
-    let needed = needed_version(request);
     loop {
         let error = match connect(dir) {
             Ok(mut client) => {
@@ -165,15 +164,12 @@ pub fn send(
                 if !may_exist {
                     slurm::check_clusters(&mut client, program, clusters).map_err(Failure::Text)?;
                 }
-                // Each try asks again, because another controller may answer it.
-                let checked = needed.map_or(Ok(()), |needed| require_version(&mut client, needed));
-                match checked.map(|()| client.submit(request)) {
-                    Ok(Ok(reply)) => return Ok((client, reply)),
-                    Ok(Err(error)) => {
+                match client.submit(request) {
+                    Ok(reply) => return Ok((client, reply)),
+                    Err(error) => {
                         may_exist |= client.is_in_doubt() && !request.test_only;
                         error
                     }
-                    Err(error) => error,
                 }
             }
             Err(error) => error,
@@ -187,26 +183,6 @@ pub fn send(
             return Err(Failure::Call(error));
         }
     }
-}
-
-/// Returns the version of entries that a request's options for trainings need, and the names of those options.
-fn needed_version(request: &pb::SubmitRequest) -> Option<(u16, &'static str)> {
-    let encoded = std::iter::once(&request.spec).chain(&request.components);
-    let specs: Vec<JobSpec> = encoded.filter_map(|bytes| decode(bytes).ok()).collect();
-    if specs.iter().any(JobSpec::needs_lasting_trainings) {
-        Some((version::LASTING_TRAININGS, "--checkpoint=best, total=TIME, --resume or gpun try"))
-    } else {
-        specs.iter().any(JobSpec::saves_training).then_some((version::TRAINING, "--checkpoint=training"))
-    }
-}
-
-/// Fails if the controller does not know the options. It would skip their fields, and accept the job.
-fn require_version(client: &mut BlockingClient, (needed, options): (u16, &str)) -> Result<(), CallError> {
-    if controller::show_cluster(client)?.entry_version >= needed {
-        return Ok(());
-    }
-    let message = format!("the controller's version does not have {options}: upgrade it, or leave the option out");
-    Err(CallError::Status { code: Code::FailedPrecondition as u32, message })
 }
 
 /// Returns the error text for a submission that may have created a job. `error` is that of the last try.

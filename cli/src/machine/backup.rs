@@ -18,7 +18,7 @@ use gpun_host::{
 };
 use gpun_proto::{pb, quick::BlockingClient, trust::Authority};
 
-use super::depot_copy;
+use super::depot_state;
 use crate::{
     cluster, controller,
     out::{Out, complain},
@@ -74,7 +74,7 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
         dir.display(),
         bytes >> 20
     ));
-    match depot_copy::protection(&dir) {
+    match depot_state::protection(&dir) {
         Some(protection) => out.line(&format!("It holds none of the depot's files; {protection}.")),
         None => out.line(&format!(
             "It holds none of the depot's files. Only `store` in [depot] of gpunion.toml protects {ONLY_IN_DEPOT}."

@@ -23,7 +23,7 @@ use gpun_proto::{
 
 use super::{
     daemon::{self, Daemon, POLL_INTERVAL},
-    depot_copy,
+    depot_state,
     progress::Progress,
     service,
 };
@@ -186,7 +186,7 @@ pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     if folders::controllers(&dir).contains(&number) {
         remove_local_member(&dir, number)?;
     } else {
-        depot_copy::hand_over(&dir, number)?;
+        depot_state::warn_of_removal(&dir, number);
         remove_member(&dir, number)?;
     }
     // The controller may have noticed its removal, and retired its folder itself.
@@ -248,7 +248,7 @@ fn remove_member(dir: &Path, number: u64) -> Result<(), CallError> {
 
 /// Removes a controller on this machine from the cluster's members, and stops it.
 fn remove_local_member(dir: &Path, number: u64) -> anyhow::Result<()> {
-    depot_copy::hand_over(dir, number)?;
+    depot_state::warn_of_removal(dir, number);
     match remove_member(dir, number) {
         // An earlier command, here or on another machine, has already removed it.
         Err(error) if error.code() == Some(Code::NotFound) => {}

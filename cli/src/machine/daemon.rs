@@ -21,9 +21,6 @@ use nix::{
 
 use crate::out::complain;
 
-#[doc(hidden)]
-pub use crate::former::machine::daemon::*;
-
 /// The name of a controller's pid file, which the controller writes itself.
 pub const CONTROLLER_PID: &str = "ctl.pid";
 /// How often a daemon is checked while a command waits for it.

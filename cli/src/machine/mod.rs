@@ -4,7 +4,7 @@ pub(crate) mod backup;
 pub mod checks;
 pub(crate) mod controllers;
 pub mod daemon;
-pub(crate) mod depot_copy;
+pub(crate) mod depot_state;
 pub mod eviction;
 pub(crate) mod first_policy;
 pub mod folder;

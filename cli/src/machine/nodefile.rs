@@ -10,9 +10,6 @@ use toml::{Table, Value};
 
 use crate::cluster::CONFIG_FILE;
 
-#[doc(hidden)]
-pub use crate::former::machine::nodefile::*;
-
 /// The most nodes that can run on one machine.
 const NODES_MAX: usize = 4096;
 

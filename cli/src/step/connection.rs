@@ -54,8 +54,6 @@ pub fn connect_stdio(id: u32, node: Option<&str>) -> anyhow::Result<u8> {
     let input = vec![InputSource::stdin(vec![0])?];
     let signals = signals::watch_only(&[Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM])?;
     let launch = StepLaunch {
-        // Only a node that is too old for SSH runs this command. Newer nodes start the SSH server instead.
-        argv: ["/bin/sh", "-c", "echo 'gpun ssh: the node has to be upgraded for this' >&2"].map(Vec::from).into(),
         tasks: vec![StepTask { input: true, ..StepTask::default() }],
         environment: crate::desk::trusted_variables(step.environment),
         ssh_key: step.ssh_key,
@@ -96,9 +94,6 @@ fn open_step(id: u32, node: Option<&str>, is_passive: bool) -> anyhow::Result<Op
             thread::sleep(RETRY_INTERVAL);
             continue;
         };
-        if step.ssh_key.is_empty() {
-            bail!("the controller's version is too old for SSH into jobs");
-        }
         let hello = StepHello { job_id: id, step: step.step, token: token.to_vec(), ..StepHello::default() };
         let layout: Vec<_> = step.nodes.iter().map(|node| (node.name.clone(), vec![0])).collect();
         match connect_to_nodes(&step.nodes, &layout, &hello) {

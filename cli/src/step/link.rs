@@ -183,11 +183,6 @@ impl Link {
         &self.endpoint.node.signature
     }
 
-    /// Returns whether the node's version has X11 forwarding.
-    pub(super) fn forwards_x11(&self) -> bool {
-        self.wire.forwards_x11
-    }
-
     /// Returns the ids of the job and of the step.
     pub(super) fn step_id(&self) -> (u32, u32) {
         (self.endpoint.hello.job_id, self.endpoint.hello.step)

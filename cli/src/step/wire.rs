@@ -59,8 +59,6 @@ pub struct Wire {
     pub is_remote: bool,
     /// The ranks on the node, if it has named them in its answer to the greeting.
     pub(super) ranks: Vec<u32>,
-    /// Whether the node has said in that answer that it can give the step a display.
-    pub(super) forwards_x11: bool,
     frames: FrameReader,
     /// The key of a remote connection.
     key: Option<Session>,
@@ -69,7 +67,7 @@ pub struct Wire {
 impl Wire {
     fn new(stream: UnixStream) -> Self {
         let frames = FrameReader::default();
-        Self { stream, is_remote: false, ranks: Vec::new(), forwards_x11: false, frames, key: None }
+        Self { stream, is_remote: false, ranks: Vec::new(), frames, key: None }
     }
 
     /// Connects to a node and sends the greeting. Call [`Wire::wait_until_accepted`] next.
@@ -129,7 +127,6 @@ impl Wire {
             Some(FromNode::Ready(ready)) => {
                 self.frames.open_with(self.key.and_then(|key| key.seal(Side::Step)));
                 self.ranks = ready.tasks;
-                self.forwards_x11 = ready.forwards_x11;
                 Ok(ready.heard)
             }
             Some(FromNode::Busy(reason)) => Err(ConnectError::Busy(reason)),

@@ -56,8 +56,6 @@ pub struct MockController {
     pub submit_errors: Vec<Status>,
     /// Whether submissions are carried out, but answered without a result.
     pub omits_submit_result: bool,
-    /// Whether the controller describes itself as one that does not know `--checkpoint=training`.
-    pub is_before_trainings: bool,
 }
 
 /// CBOR's major types for byte strings and text strings.
@@ -417,7 +415,7 @@ impl Controller for MockService {
             more: vec![],
             licenses: Vec::new(),
             history: HistoryView { bytes: 5 << 20, oldest: Some(TimeMs(NOW.0 - 86_400_000)) },
-            entry_version: if controller.is_before_trainings { 0 } else { ENTRY_VERSION },
+            entry_version: ENTRY_VERSION,
         };
         Ok(Response::new(pb::ShowClusterReply { cluster: encode(&cluster) }))
     }

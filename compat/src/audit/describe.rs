@@ -301,7 +301,6 @@ fn sign_in(state: &State, change: &SignIn) -> Vec<Action> {
             }
             actions
         }
-        _ => vec![Action::new("change sign-in", "")],
     }
 }
 

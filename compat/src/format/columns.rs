@@ -3,9 +3,6 @@
 use super::MAX_WIDTH;
 use crate::text::printable::printable;
 
-#[doc(hidden)]
-pub use crate::former::format::columns::*;
-
 /// A field's name and default width. A negative width aligns the field to the left.
 pub type FieldSpec = (&'static str, i16);
 

@@ -8,9 +8,6 @@ use serde_json::{Map, Value, json};
 use super::job::NULL;
 use crate::text::signal;
 
-#[doc(hidden)]
-pub use crate::former::format::json::*;
-
 /// The syntax of a document: `--json` or `--yaml`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Syntax {

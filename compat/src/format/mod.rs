@@ -18,9 +18,6 @@ use crate::text::{
     printable::printable,
 };
 
-#[doc(hidden)]
-pub use crate::former::format::*;
-
 /// The widest column. Widths come from the user and are clamped, because `format!` panics on a larger one.
 const MAX_WIDTH: usize = 65_535;
 

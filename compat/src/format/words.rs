@@ -1,8 +1,5 @@
 //! Short descriptions of the output fields for the manual pages, in the order of each command's table of fields.
 
-#[doc(hidden)]
-pub use crate::former::format::words::*;
-
 /// Pairs of a field's name and its description.
 pub type FieldDescriptions = &'static [(&'static str, &'static str)];
 

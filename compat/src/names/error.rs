@@ -4,9 +4,6 @@ use gpun_core::Refusal;
 
 use super::reason;
 
-#[doc(hidden)]
-pub use crate::former::names::error::*;
-
 /// An error message of Slurm, with the number that `scontrol errnumstr` takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message {

@@ -5,9 +5,6 @@
 
 use super::{Flag, Takes};
 
-#[doc(hidden)]
-pub use crate::former::option::getopt::*;
-
 type RemainingArgs<'a> = std::iter::Peekable<std::slice::Iter<'a, String>>;
 
 /// Undocumented long names that Slurm's commands still accept, each with its documented name.

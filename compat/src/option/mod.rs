@@ -14,9 +14,6 @@ pub(crate) mod rows;
 
 use jiff::tz::TimeZone;
 
-#[doc(hidden)]
-pub use crate::former::option::*;
-
 /// Whether a flag takes a value. The string is the value's placeholder in `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Takes {

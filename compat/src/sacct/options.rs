@@ -18,9 +18,6 @@ use crate::{
     },
 };
 
-#[doc(hidden)]
-pub use crate::former::sacct::options::*;
-
 /// The parsed options of `sacct`. A list selects the jobs that match one of its entries; an empty list selects all.
 #[derive(Debug, Clone, Default)]
 pub struct Options {

@@ -29,9 +29,6 @@ use crate::{
     text::{jobid::Selector, tres::Tres},
 };
 
-#[doc(hidden)]
-pub use crate::former::sacct::report::*;
-
 /// A line of output: a job, its batch script or one of its steps.
 #[derive(Clone, Copy)]
 pub struct SacctLine<'a> {

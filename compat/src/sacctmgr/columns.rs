@@ -4,9 +4,6 @@ use gpun_core::accounting::Rule;
 
 use super::table::Column;
 
-#[doc(hidden)]
-pub use crate::former::sacctmgr::columns::*;
-
 /// The content of a column in the tables of accounts, users, associations and the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordField {

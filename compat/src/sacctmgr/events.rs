@@ -54,7 +54,6 @@ const COLUMNS: &[Column<Field>] = &[
 
 /// The conditions and the format of the command. An empty list lets every event pass.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct EventQuery {
     pub period: Period,
     nodes: Option<Hostlist>,

@@ -36,9 +36,6 @@ use std::collections::BTreeSet;
 
 use gpun_core::accounting::{AssociationChange, Book, Change, Tres, change::AssociationKey};
 
-#[doc(hidden)]
-pub use crate::former::sacctmgr::*;
-
 /// The accounting records, and the facts about the cluster and the caller that a command needs.
 #[derive(Debug, Clone, Default)]
 pub struct AccountingContext {

@@ -6,7 +6,6 @@ use super::{EarlyExit, words::Word};
 use crate::{option::Context, text::moment};
 
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Period {
     pub start: Option<TimeMs>,
     /// The last millisecond of the second that was named.

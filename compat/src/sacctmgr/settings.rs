@@ -13,9 +13,6 @@ use super::{
 };
 use crate::text::time;
 
-#[doc(hidden)]
-pub use crate::former::sacctmgr::settings::*;
-
 /// The names of QOS flags, in the order in which Slurm lists them.
 pub const FLAGS: &[(&str, QosFlag)] = &[
     ("DenyOnLimit", QosFlag::DenyOnLimit),

@@ -14,9 +14,6 @@ use super::{
 };
 use crate::text::time;
 
-#[doc(hidden)]
-pub use crate::former::sacctmgr::show::*;
-
 /// The parsed arguments of `show`: filters, format and flags. An empty filter lets every record pass.
 #[derive(Debug, Clone, Default)]
 struct ShowQuery {

@@ -3,9 +3,6 @@
 use super::EarlyExit;
 use crate::text::printable::printable;
 
-#[doc(hidden)]
-pub use crate::former::sacctmgr::table::*;
-
 /// How tables are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TableStyle {

@@ -55,7 +55,6 @@ const COLUMNS: &[Column<Field>] = &[
 ];
 
 /// The conditions and the format of the command.
-#[non_exhaustive]
 pub struct TransactionQuery {
     pub period: Period,
     /// The values that a field may have, in lower case.

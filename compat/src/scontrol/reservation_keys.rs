@@ -15,9 +15,6 @@ use crate::{
     text::{hostlist, moment, time::Limit},
 };
 
-#[doc(hidden)]
-pub use crate::former::scontrol::reservation_keys::*;
-
 /// The longest duration. An unlimited reservation lasts a year too.
 const YEAR_S: u64 = 365 * 86_400;
 

@@ -12,9 +12,6 @@ use crate::{
     text::{hostlist, jobid::Selector, printable::printable, time::Limit, tres::Tres},
 };
 
-#[doc(hidden)]
-pub use crate::former::scontrol::step::*;
-
 /// A running step: the record of its job, the step, and its full id such as `17.0`.
 pub type RunningStep<'a> = (&'a AttemptRecord, &'a StepRecord, String);
 

@@ -1,8 +1,5 @@
 //! Lists the cluster-wide parameters of slurm.conf(5), and how each is converted.
 
-#[doc(hidden)]
-pub use crate::former::slurmconf::keys::*;
-
 /// How a parameter is converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conversion {

@@ -36,9 +36,6 @@ pub mod topology;
 pub use convert::{Imported, SlurmFiles, import, import_files};
 pub use lines::{Line, ReadError, read};
 
-#[doc(hidden)]
-pub use crate::former::slurmconf::*;
-
 /// The outcome of converting a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ImportOutcome {

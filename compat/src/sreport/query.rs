@@ -11,9 +11,6 @@ use crate::{
     text::moment,
 };
 
-#[doc(hidden)]
-pub use crate::former::sreport::query::*;
-
 /// The reports that are implemented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReportKind {

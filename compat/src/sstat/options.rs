@@ -13,9 +13,6 @@ use crate::{
     text::jobid::{self, Selector},
 };
 
-#[doc(hidden)]
-pub use crate::former::sstat::options::*;
-
 /// The parsed options of `sstat`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {

@@ -4,9 +4,6 @@
 //! arguments. The list is `0`, `1-3` or `5,7`, or `*` for all tasks that no other line names. In the program and its
 //! arguments, `%t` is the task's number and `%o` its offset in the list.
 
-#[doc(hidden)]
-pub use crate::former::step::multi_prog::*;
-
 /// The most tasks that a list may name. Task numbers must be lower, too. This bounds memory, since ranges are expanded.
 const TASKS_MAX: u32 = 1 << 20;
 

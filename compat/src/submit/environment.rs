@@ -17,9 +17,6 @@ use gpun_core::{
 
 use crate::text::{count::condensed, dependency, hostlist::compress, license, masks};
 
-#[doc(hidden)]
-pub use crate::former::submit::environment::*;
-
 /// A node of a run, and the job's share of it.
 pub type AllocatedNode<'a> = (&'a Node, &'a NodeAlloc);
 

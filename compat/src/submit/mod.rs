@@ -13,6 +13,5 @@ pub mod python_path;
 pub mod salloc;
 pub mod sbatch;
 pub(crate) mod size;
-#[doc(hidden)]
 pub mod streams;
 pub mod submission;

@@ -10,9 +10,6 @@ use super::{
     user::AdminLevel,
 };
 
-#[doc(hidden)]
-pub use crate::former::accounting::change::*;
-
 /// A change to an optional setting: keep it, clear it or replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 pub enum Edit<T> {

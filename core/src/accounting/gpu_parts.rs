@@ -24,7 +24,6 @@ pub(super) const MILLIONTHS: &str = "gpu:millionths";
 /// The part of one GPU that a run has in shards, as the GPU was divided at the run's start.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct GpuPart {
     #[n(0)]
     pub node: NodeId,

@@ -41,9 +41,6 @@ pub use qos::{PreemptMode, Qos, QosFlag};
 pub use usage::{Charge, GroupUsage, UsageGroup};
 pub use user::{AdminLevel, User};
 
-#[doc(hidden)]
-pub use crate::former::accounting::*;
-
 /// The name of the top account and of its user. Both exist as soon as accounting is used.
 pub const ROOT: &str = "root";
 /// The name of the quality of service that exists as soon as accounting is used.

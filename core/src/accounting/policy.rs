@@ -28,9 +28,6 @@ use crate::{
     version,
 };
 
-#[doc(hidden)]
-pub use crate::former::accounting::policy::*;
-
 /// A limit that a job exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct ExceededLimit {

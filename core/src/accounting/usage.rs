@@ -22,9 +22,6 @@ use crate::{
     version,
 };
 
-#[doc(hidden)]
-pub use crate::former::accounting::usage::*;
-
 /// The association and the quality of service that a job is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]

@@ -43,7 +43,6 @@ pub enum Grant {
 /// Which allowed calls of a row enter the audit trail. In every row, refusals do, and so do changes of the state other
 /// than those of the caller's own jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Audited {
     /// No others.
     Changes,
@@ -92,7 +91,6 @@ macro_rules! rights_table {
     ($($call:ident $user:ident $token:ident $login:ident $lent:ident $lent_login:ident $sealed:ident $desk:ident $audit:ident $what:literal)*) => {
         /// Something that a caller asks of the controller or the depot.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum Call {
             $(#[doc = concat!("To ", $what, ".")] $call,)*
         }

@@ -7,7 +7,6 @@ use crate::{Digest, State, TimeMs};
 /// A controller's right to commit. Each leader claims the store anew, which fences off the one before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct StoreClaim {
     #[n(0)]
     pub controller: u64,
@@ -48,7 +47,6 @@ impl StoreClaim {
 
 /// Whose files a catalog lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-#[non_exhaustive]
 pub enum CatalogOwner {
     /// The images from registries.
     #[n(0)]
@@ -60,7 +58,6 @@ pub enum CatalogOwner {
 /// Names a manifest in the store, which describes a catalog at one instant. Later ones compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct ManifestName {
     /// See [`StoreClaim::term`].
     #[n(0)]

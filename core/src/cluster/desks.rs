@@ -28,7 +28,6 @@ pub const BROUGHT_ACCOUNTS_MAX: usize = 200;
 
 /// An account on a desk. Its id and its name mean nothing on any other machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
-#[non_exhaustive]
 pub struct DeskAccount {
     #[n(0)]
     pub machine: String,
@@ -53,7 +52,6 @@ impl std::fmt::Display for DeskAccount {
 /// Lets an account act as a person. It lapses when the account's id, or the person's, gets another name.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct Binding {
     #[n(0)]
     pub account: DeskAccount,
@@ -76,7 +74,6 @@ impl Binding {
 
 /// A change of the bindings, which the leader has authorised.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-#[non_exhaustive]
 pub enum SignIn {
     /// Creates a person with this name and the next of [`OWN_USER_IDS`], and binds the account to her for good.
     #[n(0)]
@@ -95,7 +92,6 @@ pub enum SignIn {
 /// A machine that comes from its lab's own cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct LabJoin {
     /// Names the invitation, which the leader has found to be for `lab`.
     #[n(0)]
@@ -135,7 +131,6 @@ impl LabJoin {
 /// Where a job was submitted, if that was at a desk.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct DeskOrigin {
     #[n(0)]
     pub account: DeskAccount,

@@ -17,9 +17,6 @@ use crate::{
     training::SupportedGpus,
 };
 
-#[doc(hidden)]
-pub use crate::former::gpu::*;
-
 /// The name of the generic resource that is a part of a GPU. A GPU is allocated either whole or in shards.
 pub const SHARD: &str = "shard";
 

@@ -7,9 +7,6 @@ use minicbor::{Decode, Encode};
 
 use crate::{IndexSet, MemoryMib, State, TimeMs, cpus::CpuShape, job::Job, node::Inventory, version};
 
-#[doc(hidden)]
-pub use crate::former::lending::*;
-
 /// The number of minutes in a week.
 pub const WEEK: u32 = 7 * 24 * 60;
 
@@ -43,7 +40,6 @@ pub struct LendingTerms {
 /// The CPUs and memory that all jobs on a node may hold together for now. The node's size stays, so a larger job waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct LendingRoom {
     #[n(0)]
     pub cpus: u32,

@@ -19,9 +19,6 @@ use crate::{
     project::CachedList,
 };
 
-#[doc(hidden)]
-pub use crate::former::node::*;
-
 /// A node's generic resources of one name and type.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]

@@ -4,9 +4,6 @@ use minicbor::{Decode, Encode};
 
 use crate::{State, TimeMs, job::Job};
 
-#[doc(hidden)]
-pub use crate::former::reservation::*;
-
 /// A flag of a reservation, as in Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]

@@ -13,9 +13,6 @@ use crate::{
     version,
 };
 
-#[doc(hidden)]
-pub use crate::former::mail::*;
-
 /// The most unsent letters of a job. Further ones are dropped, as for a job that is requeued over and over.
 const LETTERS_MAX: usize = 16;
 

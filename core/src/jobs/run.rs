@@ -15,9 +15,6 @@ use crate::{
     node::Node,
 };
 
-#[doc(hidden)]
-pub use crate::former::run::*;
-
 /// If a node's times and its measured duration differ by at least this much, a clock was set in between.
 const CLOCK_JUMP_MIN_MS: u64 = 1000;
 

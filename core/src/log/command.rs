@@ -24,9 +24,6 @@ use crate::{
     training::PartTraining,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::*;
-
 /// The newest entry version that this build can apply. [`crate::version`] lists what each version changed.
 ///
 /// The leader writes it once all members can read it, and uses [`Command::lower_to`] until then. Anything that an older

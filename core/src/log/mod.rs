@@ -3,7 +3,6 @@
 pub(crate) mod change;
 pub mod command;
 mod identity;
-pub(crate) mod lower;
 pub mod mirror;
 pub mod outcome;
 pub mod version;

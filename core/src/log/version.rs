@@ -3,8 +3,7 @@
 //! An entry is applied by the rules of its own version, so that a stored log replays to the same state. `apply`
 //! therefore compares the entry's version with these constants. [`crate::command::ENTRY_VERSION`] is the newest.
 
-#[doc(hidden)]
-pub use crate::former::version::*;
+use crate::{Command, Refusal};
 
 /// Request ids are remembered over a jump of the clock.
 pub const CLOCK_JUMPS: u16 = 2;
@@ -74,7 +73,7 @@ pub const DEPARTURES: u16 = 21;
 
 /// The rules of a submission hold for a user's later changes, and a coordinator grants no more than the account has.
 /// Qualities of service do not preempt each other in a loop. [`crate::savable`] decides which jobs may run into the end
-/// of lending hours, and which sessions sleep. No command has changed, so none is lowered.
+/// of lending hours, and which sessions sleep.
 pub const CHECKED_CHANGES: u16 = 22;
 
 /// An exit code is also taken back in a heterogeneous job, and when a node is lost that has not reported the end of its
@@ -94,7 +93,7 @@ pub const SETTINGS_SOURCE: u16 = CALLERS;
 pub(crate) const STRICT_CHANGES: u16 = CALLERS;
 
 /// Letters about a fraction of the time limit count the time that a job ran before a restore, and are not repeated
-/// after one. No command has changed, so none is lowered.
+/// after one.
 pub(crate) const RESTORED_MAIL: u16 = 24;
 
 /// A node can turn a job away for a passing shortage, and can fetch an image before its job is placed. GPUs have a CUDA
@@ -255,23 +254,44 @@ pub const DEPOT_STORE: u16 = LOCAL_FOLDERS;
 /// The history does not say that a job continues after a failed restore.
 pub(crate) const RETRIED_RESTORES: u16 = LOCAL_FOLDERS;
 
-/// An allocation whose client has gone says so, and nobody counts as having cancelled it. No command has changed, so
-/// none is lowered.
+/// An allocation whose client has gone says so, and nobody counts as having cancelled it.
 pub const LOST_CLIENTS: u16 = 35;
 
-/// The version that is assumed for a controller or node that does not announce one. Peers announce it from
-/// [`CONTROLLERS`] on.
-pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;
+/// The version of the last release. A peer that reads less is refused, and no entry of an earlier version is written.
+///
+/// Entries up to this version are frozen: a change of their rules needs a new version.
+pub const LAST_RELEASE: u16 = LOCAL_FOLDERS;
 
 /// Returns the newest version that a peer can read, given the number that it announced.
 pub fn from_announced(number: u32) -> u16 {
-    u16::try_from(number).unwrap_or(u16::MAX).max(ASSUMED_FOR_PEERS)
+    u16::try_from(number).unwrap_or(u16::MAX)
 }
 
 /// Returns the version that a leader writes: the newest that all `members` can read, including the leader.
 ///
-/// The result is never below `written`, the version that is already in the log. So a member that is away and has
-/// announced nothing does not lower it.
-pub fn common(written: u16, members: impl IntoIterator<Item = u16>) -> u16 {
-    members.into_iter().min().unwrap_or(ASSUMED_FOR_PEERS).max(written)
+/// A member that has announced nothing counts as one of the last release. The result is never below `written`, the
+/// version that is already in the log.
+pub fn common(written: u16, members: impl IntoIterator<Item = Option<u16>>) -> u16 {
+    members.into_iter().map(|read| read.unwrap_or(LAST_RELEASE)).min().unwrap_or(LAST_RELEASE).max(written)
+}
+
+/// Returns the message with which a peer is refused, unless the version that it reads is recent enough.
+pub fn check_peer(peer: &str, version: u16) -> Result<(), String> {
+    if version >= LAST_RELEASE {
+        return Ok(());
+    }
+    Err(format!(
+        "{peer} runs a release before 0.6, which cannot work with this one. Upgrade all machines to 0.6 first, or stop \
+         them all with `gpun down --keep-jobs`, install this release on each, and start them again"
+    ))
+}
+
+impl Command {
+    /// Rewrites the command for an entry of `version`, or refuses it if it asks for something that version lacks.
+    ///
+    /// A controller cannot decode a later variant and skips a later field, so its state would diverge. No command has
+    /// changed since the last release.
+    pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
+        if version < LAST_RELEASE { Err(Refusal::Upgrading) } else { Ok(()) }
+    }
 }

@@ -15,7 +15,6 @@ pub const MOUNTS_MAX: usize = 64;
 /// A job's folder that is on a disk of the submitter's machine, which does not export it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct LocalFolder {
     /// One of that machine's nodes, if it has any.
     #[n(0)]
@@ -34,7 +33,6 @@ impl LocalFolder {
 /// The local file systems that a node's daemon had when it started.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct LocalDisks {
     /// Identifies the daemon's mount namespace. Nodes that share it also share what is mounted later.
     #[n(0)]
@@ -53,7 +51,6 @@ impl LocalDisks {
 /// What a cluster does about a plain job with a [`LocalFolder`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
-#[non_exhaustive]
 pub enum LocalFolderRule {
     /// The job runs on any node, and is warned on one that lacks its folder.
     #[n(0)]

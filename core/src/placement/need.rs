@@ -16,9 +16,6 @@ use crate::{
     version,
 };
 
-#[doc(hidden)]
-pub use crate::former::need::*;
-
 /// The estimated size of an unpacked image, as a multiple of its download size.
 const UNPACKED_SIZE_FACTOR: u64 = 2;
 

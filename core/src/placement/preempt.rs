@@ -23,9 +23,6 @@ use crate::{
     version,
 };
 
-#[doc(hidden)]
-pub use crate::former::preempt::*;
-
 /// The time that a preempted job has to be saved, unless it has a grace time.
 pub const SAVE_S: u64 = 120;
 /// A job that is not saved this long after its time is requeued. Its node is of an earlier version, or does not answer.

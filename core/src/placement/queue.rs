@@ -18,9 +18,6 @@ use crate::{
     state::{QueueKey, queue_key},
 };
 
-#[doc(hidden)]
-pub use crate::former::queue::*;
-
 /// The encoding of everything that decides a job's priority and placement, except for the fields of [`WaitingJob`].
 pub(crate) type JobKind = Arc<[u8]>;
 

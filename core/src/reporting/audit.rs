@@ -22,7 +22,6 @@ pub const TRANSACTIONS: &str = "";
 /// A person as she was known at the time. The entry outlasts her account.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct AuditPerson {
     /// The user id in digits if no name is known.
     #[n(0)]
@@ -52,7 +51,6 @@ impl AuditPerson {
 /// Who made a call, and from where.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct Actor {
     /// `None` for a daemon, and for a caller who was not identified.
     #[n(0)]
@@ -93,7 +91,6 @@ impl Actor {
 /// What a call did, or would have done.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct Action {
     /// A verb and its object, such as `cancel job`.
     #[n(0)]
@@ -126,7 +123,6 @@ impl Action {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(index_only)]
-#[non_exhaustive]
 pub enum AuditOutcome {
     #[default]
     #[n(0)]
@@ -152,7 +148,6 @@ impl AuditOutcome {
 /// What the entries of one call have in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct AuditedCall {
     #[n(0)]
     pub actor: Actor,
@@ -177,7 +172,6 @@ impl AuditedCall {
 /// A call that the leader adds to the trail.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct AuditRecord {
     #[n(0)]
     pub call: AuditedCall,
@@ -215,7 +209,6 @@ fn cut(text: &mut String, max_bytes: usize) {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct AuditEntry {
     /// Entries are numbered from 1, without gaps.
     #[n(0)]
@@ -271,7 +264,6 @@ pub fn index_key(name: Option<&str>, time: TimeMs, number: u64) -> Vec<u8> {
 /// What the leader has found to be past its retention time.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct AuditDeletion {
     #[n(0)]
     pub entries: Vec<AuditKeys>,
@@ -281,7 +273,6 @@ pub struct AuditDeletion {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-#[non_exhaustive]
 pub enum Outage {
     #[n(0)]
     Down,
@@ -298,7 +289,6 @@ pub enum Outage {
 /// A period in which a node was down or drained. Those of different kinds can overlap.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct NodeEvent {
     #[n(0)]
     pub node: String,

@@ -14,9 +14,6 @@ use crate::{
     view::{JobView, shown},
 };
 
-#[doc(hidden)]
-pub use crate::former::history::*;
-
 /// The record of one attempt of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]

@@ -48,7 +48,6 @@ impl State {
 
     /// Returns a plain batch job's request as a sealed one, if its user has not decided against that and a machine that
     /// is apart has free processors.
-    #[doc(hidden)]
     pub fn sealed_alternative(&self, spec: &JobSpec) -> Option<JobSpec> {
         let is_bound = spec.needs_home || spec.client.is_some() || spec.nodes_min() > 1;
         // A job that is held or waits for others would wait as long if it were sealed.

@@ -4,9 +4,6 @@ use minicbor::{Decode, Encode};
 
 use crate::{JobId, TimeMs};
 
-#[doc(hidden)]
-pub use crate::former::dependency::*;
-
 /// The event in another job that a condition waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]

@@ -14,8 +14,6 @@ use crate::{
 };
 
 pub use crate::depot_store::{CatalogOwner, ManifestName, StoreClaim};
-#[doc(hidden)]
-pub use crate::former::depot::*;
 pub use crate::primary::DepotPrimary;
 pub use crate::project::{DataAccess, DataFolder, EnvironmentKind, ProgramEnvironment};
 

@@ -6,9 +6,6 @@ use minicbor::{Decode, Encode};
 
 use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::SavedGpus, step::Step};
 
-#[doc(hidden)]
-pub use crate::former::checkpoint::*;
-
 /// After this many failed restores a checkpoint is dropped. The job then uses the previous one, or starts from its
 /// beginning.
 pub const RESTORES_MAX: u32 = 2;
@@ -23,9 +20,7 @@ pub const WHY_MAX: usize = 256;
 /// The most steps that a checkpoint may hold. A job with more is told to end instead.
 pub const STEPS_MAX: usize = 64;
 
-/// A capability that nodes list beside those of their processors: they can read a checkpoint whose memory is cut by
-/// address. Such a checkpoint lists it too, so that controllers of every version place it on no other node. So does a
-/// checkpoint with mounts that only these nodes supply.
+/// A capability that nodes list beside those of their processors, because the checkpoints of 0.4 to 0.6 ask for it.
 pub const CUT_MEMORY: &str = "gpunion_cut_memory";
 
 /// Returns a processor's capabilities together with [`CUT_MEMORY`], sorted.
@@ -34,11 +29,6 @@ pub fn with_cut_memory(processor: &[String]) -> Vec<String> {
     capabilities.push(CUT_MEMORY.to_owned());
     capabilities.sort();
     capabilities
-}
-
-/// Returns whether a node with these sorted capabilities has [`CUT_MEMORY`].
-pub fn reads_cut_memory(capabilities: &[String]) -> bool {
-    capabilities.binary_search_by(|name| name.as_str().cmp(CUT_MEMORY)).is_ok()
 }
 
 /// The description of one checkpoint of a job.

@@ -8,9 +8,6 @@ use crate::{
     State, TimeLimit, TimeMs, checkpoint::CheckpointOptions, job::Job, node::Node, run::Run, savable::Unsavable,
 };
 
-#[doc(hidden)]
-pub use crate::former::interval::*;
-
 /// The shortest computed interval. It is also the first: that checkpoint measures the cost, and shows early whether the
 /// job can be saved.
 pub const INTERVAL_MIN_S: u64 = 300;

@@ -45,7 +45,6 @@ pub const PRIVATE_FOLDERS: &str = "its private folders";
 /// What a node knows about the end of a part beyond its [`EndKind`], as far as that decides what becomes of the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-#[non_exhaustive]
 pub enum PartEndCause {
     #[n(0)]
     Other,
@@ -202,7 +201,6 @@ pub struct Move {
 /// The numbers of machines to which a job could move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct MachineCounts {
     #[n(0)]
     pub can_run: u32,
@@ -213,7 +211,6 @@ pub struct MachineCounts {
 
 /// Says whether a job that is saved may have to start again, on a machine that cannot restore it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum RestartRisk {
     None,
     /// Other machines could restore it, but may be busy.

@@ -10,7 +10,6 @@ use crate::{TimeMs, job::Job};
 /// What a node has seen of a run's use of its own files. It looks only for what its launch has asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct FileUse {
     #[cbor(n(0), default, skip_if = "std::ops::Not::not")]
     pub has_resumed: bool,
@@ -30,7 +29,6 @@ impl FileUse {
 /// What a job's runs have shown about its own files. Each move hands it on to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct OwnFiles {
     /// The middle of the job's first run. Its last save is later, whereas inputs that it prepares once are earlier.
     #[n(0)]

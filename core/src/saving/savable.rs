@@ -11,7 +11,6 @@ pub const WHY_OWN_NAMESPACES: &str =
 
 /// The reason why a job cannot be saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Unsavable {
     /// The checkpoint mode of the job or of its partition is `signal` or `none`, or the job has
     /// `--container-remap-root`.

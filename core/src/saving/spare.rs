@@ -21,7 +21,6 @@ const GAIN_MIN_S: u64 = 60;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct Spare {
     #[n(0)]
     pub checkpoint: Checkpoint,
@@ -61,7 +60,6 @@ impl Spare {
 /// The planner's order that a running job go back to its spare, for which `node` has room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct GoBack {
     #[n(0)]
     pub job: JobId,

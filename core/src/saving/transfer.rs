@@ -33,7 +33,6 @@ const WINDOW_MS: u64 = 10_000;
 
 /// Why a transfer is needed, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Urgency {
     Shutdown,
     /// Another node is ready to continue the job.
@@ -46,7 +45,6 @@ pub enum Urgency {
 
 /// The place of a transfer in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Standing {
     pub may_send: bool,
     /// The number of transfers that come before it.

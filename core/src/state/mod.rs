@@ -103,9 +103,10 @@ impl State {
         self.meta.next_job
     }
 
-    /// Returns the latest version of any applied entry. All controllers can read that version.
+    /// Returns the latest version of any applied entry. All controllers can read that version. A log
+    /// from before [`crate::version::CONTROLLERS`] has recorded none.
     pub fn entry_version(&self) -> u16 {
-        self.meta.version.unwrap_or(crate::version::ASSUMED_FOR_PEERS)
+        self.meta.version.unwrap_or(crate::version::HET_CONTAINERS)
     }
 
     /// Returns the highest number that a controller is known to have had, or 0 if none is known.

@@ -20,9 +20,6 @@ pub use bind::{CpuBinding, StepLocality};
 pub(crate) use share::take_like;
 pub use share::{Distribution, StepError, ranks};
 
-#[doc(hidden)]
-pub use crate::former::step::*;
-
 /// The request for a step, from the options of `srun`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]

@@ -7,7 +7,6 @@ use crate::{TimeMs, job::Job};
 /// The kind of a job's fits, which decides only the words of messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
-#[non_exhaustive]
 pub enum FitKind {
     #[default]
     #[n(0)]
@@ -41,7 +40,6 @@ impl FitKind {
 /// How far maps are, in their own words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-#[non_exhaustive]
 pub struct MapProgress {
     #[n(0)]
     pub done: u64,
@@ -83,7 +81,6 @@ impl MapProgress {
 /// Of several fits the greatest counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-#[non_exhaustive]
 pub enum Comparison {
     #[n(0)]
     Equal,

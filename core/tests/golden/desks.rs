@@ -25,8 +25,5 @@ pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let mut commands = Vec::from(sign_ins.map(|change| Command::SignIn(Box::new(change))));
     commands.push(submit(215, JobSpec { desk: Some(Box::new(origin)), ..tasks(1) }));
     commands.push(Command::Configure { settings, partitions: Vec::new() });
-    for command in &commands {
-        assert_eq!([33, 34].map(|version| command.clone().lower_to(version)), [Err(Refusal::Upgrading), Ok(())]);
-    }
     commands
 }

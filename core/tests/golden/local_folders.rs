@@ -23,11 +23,5 @@ pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
         configure(LocalFolderRule::Stay),
         configure(LocalFolderRule::Ignore),
     ];
-    for command in &commands {
-        for (version, is_kept) in [(33, false), (34, true)] {
-            let mut lowered = command.clone();
-            assert_eq!(lowered.lower_to(version).is_ok() && lowered == *command, is_kept, "{version} {command:?}");
-        }
-    }
     commands
 }

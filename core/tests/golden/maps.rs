@@ -16,11 +16,3 @@ pub fn commands() -> Vec<Command> {
     let comparisons = [Comparison::Equal, Comparison::Close, Comparison::Pending, Comparison::Different];
     comparisons.map(|each| report(PartTraining { progress, comparison: Some(each), ..PartTraining::default() })).into()
 }
-
-#[test]
-fn an_earlier_controller_gets_neither() {
-    for mut command in commands() {
-        command.lower_to(33).unwrap();
-        assert_eq!(command, report(PartTraining::default()));
-    }
-}

@@ -36,24 +36,3 @@ pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
         Command::Report { node: NodeId(1), reports: vec![JobReport { job: JobId(1), attempt: Attempt(1), event }] },
     ]
 }
-
-#[test]
-fn an_earlier_controller_gets_none_of_these_fields() {
-    let submit = |_, spec| {
-        let mut command = super::entries()
-            .into_iter()
-            .flat_map(|entry| entry.commands)
-            .find(|command| matches!(command, Command::Submit(_)))
-            .unwrap();
-        if let Command::Submit(submit) = &mut command {
-            submit.spec = spec;
-        }
-        command
-    };
-    for command in commands(&submit) {
-        for (version, is_kept) in [(32, false), (33, true)] {
-            let mut lowered = command.clone();
-            assert_eq!(lowered.lower_to(version).is_ok() && lowered == command, is_kept, "{version} {command:?}");
-        }
-    }
-}

@@ -13,13 +13,3 @@ pub fn commands() -> Vec<Command> {
     }
     commands
 }
-
-#[test]
-fn an_earlier_controller_gets_none_of_these_fields() {
-    for command in commands() {
-        for (version, is_kept) in [(32, false), (33, true)] {
-            let mut lowered = command.clone();
-            assert_eq!(lowered.lower_to(version).is_ok() && lowered == command, is_kept, "{version} {command:?}");
-        }
-    }
-}

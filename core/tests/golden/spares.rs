@@ -16,9 +16,5 @@ pub fn commands() -> Vec<Command> {
         report(JobEvent::Ended(ended)),
         Command::GoBack(GoBack::new(job, attempt, node)),
     ];
-    for command in &commands {
-        let mut lowered = command.clone();
-        assert!(lowered.lower_to(33).is_err() || lowered != *command, "{command:?}");
-    }
     commands
 }

@@ -153,25 +153,6 @@ fn a_node_of_an_earlier_version_never_gets_the_job() {
 }
 
 #[test]
-fn an_earlier_controller_gets_nothing_about_trainings() {
-    let mut world = world_for_trainings();
-    let mut submit = Command::Submit(Box::new(world.submission(&ALICE, training_job())));
-    assert_eq!(submit.lower_to(version::TRAINING), Ok(()));
-    assert_eq!(submit.lower_to(version::PROJECTS), Err(Refusal::Upgrading));
-
-    let end = ended(START, EndKind::Released, BY_SIGKILL);
-    let report = |events: Vec<JobEvent>| {
-        let to_report = |event| JobReport { job: JobId(1), attempt: Attempt(1), event };
-        Command::Report { node: world.node_id("n1"), reports: events.into_iter().map(to_report).collect() }
-    };
-    let with_training = PartEndReport { training: Some(Box::new(live())), ..end.clone() };
-    let mut command =
-        report(vec![JobEvent::RunsPyTorch, JobEvent::Training(Box::new(live())), JobEvent::Ended(with_training)]);
-    assert_eq!(command.lower_to(version::PROJECTS), Ok(()));
-    assert_eq!(command, report(vec![JobEvent::Ended(end)]));
-}
-
-#[test]
 fn the_reason_of_a_problem_is_bounded() {
     let problem = Some(TrainingProblem { kind: ProblemKind::Declined, reason: "é\u{1b}\n".repeat(1000) });
     let event = JobEvent::Training(Box::new(PartTraining { problem, ..live() }));

@@ -55,9 +55,6 @@ use crate::{
     walk::open_plain,
 };
 
-#[doc(hidden)]
-pub use crate::former::attempt::*;
-
 /// In a node's folder: one folder `JOB.ATTEMPT` for each ended attempt whose files the depot does not have yet.
 pub const OUTBOX_FOLDER: &str = "outbox";
 
@@ -170,7 +167,6 @@ impl SealedAttempt {
     }
 
     /// Returns the request with which a transfer of this attempt enters the depot's queue.
-    #[doc(hidden)]
     pub fn turn_request(&self, kind: TransferKind, is_periodic: bool) -> TurnRequest {
         let ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
         TurnRequest { socket: self.socket.clone(), notes: self.files.notes.clone(), ticket, kind, is_periodic }
@@ -188,15 +184,7 @@ impl SealedAttempt {
         if self.files.ticket().is_none() {
             self.files.write_note(TICKET_FILE, &self.new_ticket(0).encode_to_vec())?;
         }
-        let begin = DepotBegin { lengths };
-        let start: DepotStart = match depot.call(Ask::Start(begin.clone())) {
-            Err(DepotError::UnknownRequest) => {
-                // A depot of version 20 takes no files after the attempt's end, and a ticket would say that it does.
-                fs::remove_file(self.files.notes.join(TICKET_FILE))?;
-                return Ok(DepotStart { workspace: depot.ask(Ask::Begin(begin))?.names, ..DepotStart::default() });
-            }
-            answered => answered?,
-        };
+        let start: DepotStart = depot.call(Ask::Start(DepotBegin { lengths }))?;
         if !self.files.notes.join(BASE_FILE).exists() {
             self.files.write_note(TICKET_FILE, &self.new_ticket(start.submitted_ms).encode_to_vec())?;
             if let Some(base) = if_present(receive_list(depot, cache, name(&start.base)?))? {
@@ -278,7 +266,6 @@ impl SealedAttempt {
     }
 
     /// Like [`SealedAttempt::deposit`], and passes each pack that it sends to `keep`.
-    #[doc(hidden)]
     pub fn deposit_keeping_packs(
         &self,
         occasion: DepotOccasion,
@@ -297,10 +284,7 @@ impl SealedAttempt {
         let mut depot = Depot::connect(&self.socket)?.with_store_access(TrafficClass::Normal);
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
         ticket.set_occasion(occasion);
-        let admission: DepotAdmission = match depot.call(Ask::Attempt(ticket)) {
-            Err(DepotError::UnknownRequest) => return self.deposit_in_version_20(occasion),
-            answered => answered?,
-        };
+        let admission: DepotAdmission = depot.call(Ask::Attempt(ticket))?;
         match admission.verdict() {
             Verdict::Done => return Ok(DepositOutcome::Complete),
             Verdict::Later => return Ok(DepositOutcome::Postponed),
@@ -393,21 +377,6 @@ impl SealedAttempt {
             lacking: HashSet::new(),
             is_disk_short: false,
         })
-    }
-
-    /// Sends the output and the results to a depot that knows no snapshots. It takes them only while the attempt holds
-    /// its node.
-    fn deposit_in_version_20(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
-        use DepotOccasion::{Ended, Evicted, Requested, Saved};
-        if !matches!(occasion, Requested | Saved | Evicted | Ended) {
-            return Ok(DepositOutcome::Postponed);
-        }
-        let mut depot = self.connect()?;
-        let answer = depot.ask(Ask::Begin(DepotBegin::default()))?;
-        let before = list::fetch(&mut depot, name(&answer.names)?)?;
-        let output = send_output(&mut depot, &self.files.open_streams()?, &answer.lengths)?;
-        send::for_job(&mut depot, &self.files.workspace, &before)?;
-        Ok(if output.unsent == 0 { DepositOutcome::Complete } else { DepositOutcome::Partial })
     }
 }
 

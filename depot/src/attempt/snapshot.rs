@@ -48,7 +48,7 @@ pub(super) struct SnapshotUpload {
     /// The versions against which the depot takes patches.
     pub(super) sent: SentVersions,
     pub(super) spool: Spool,
-    /// The attempt's notes, unless the depot is too old to take packs.
+    /// The attempt's notes, if the depot takes packs.
     pub(super) packs_noted_in: Option<PathBuf>,
     /// The node's copy of the list that was sent from home.
     pub(super) base: Option<Vec<u8>>,
@@ -164,10 +164,7 @@ impl SnapshotUpload {
             return Ok(());
         }
         let asked = versions.iter().take(NAMES_MAX).flat_map(|version| version.content.clone()).collect();
-        let found = match depot.ask(Ask::FindBases(asked)).map_err(DepotError::from) {
-            Err(DepotError::UnknownRequest) => return Ok(()),
-            answer => content_names(&answer?.names),
-        };
+        let found = content_names(&depot.ask(Ask::FindBases(asked))?.names);
         for version in versions.into_iter().filter(|version| found.contains(&version.content)) {
             self.sent.insert(version.shown_path.clone(), version);
         }

@@ -44,8 +44,7 @@ pub(crate) fn charged_bytes(scanned: &FileList) -> u64 {
 pub fn check_limits(submission: &Submission<'_>, terms: &DepotTerms) -> io::Result<()> {
     let overhead: u64 = submission.data.iter().map(|scan| overhead_bytes(&scan.list)).sum();
     let bytes = folders_of(submission).map(|(_, list)| charged_bytes(list)).fold(overhead, u64::saturating_add);
-    // A depot of an earlier version does not tell the quota.
-    if terms.user_bytes_max == 0 || bytes <= terms.user_bytes_max {
+    if bytes <= terms.user_bytes_max {
         return Ok(());
     }
     let problem = format!(

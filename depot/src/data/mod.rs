@@ -91,13 +91,7 @@ pub fn send(
         Err(DepotError::Missing(_)) => send_folders(depot, submission, Shortcut::IfUnchanged, progress),
         sent => sent,
     };
-    match sent {
-        Err(DepotError::UnknownRequest) => Err(io::Error::new(
-            io::ErrorKind::Unsupported,
-            "the depot is of an earlier version, and takes no data folders: ask the operators to upgrade gpunion",
-        )),
-        sent => Ok(sent?),
-    }
+    Ok(sent?)
 }
 
 /// Sends a data folder of which the depot has lost something, and returns the name of its list.

@@ -98,10 +98,26 @@ fn nothing_of_the_users_is_lost_and_nothing_outside_is_touched() {
         let root = temp.path().join("w");
         // Broken off, done, and done again.
         for (files, is_whole) in [(1, false), (9, true), (9, true)] {
-            let home = Home::open(&root, 7, 0o022).unwrap();
-            let notes = home.merge(&mut Texts::of(theirs, files), &list(sent), &list(theirs));
+            let order = MergeOrder {
+                workspace: &root,
+                state_folder: None,
+                job_id: 7,
+                label: "7",
+                umask: 0o022,
+                sent: &list(sent),
+                before: &list(sent),
+                after: &list(theirs),
+                interim: None,
+                restorable: &FileList::default(),
+                copied_ms: None,
+                is_other_folder: false,
+                diversions: &[],
+                may_append: false,
+            };
+            let report = merge(&order, &mut Texts::of(theirs, files));
             if is_whole {
-                let mut notes = notes.unwrap();
+                let mut notes = report.unwrap().notes;
+                tidy(&root, None, 7).unwrap();
                 notes.retain(|note| !note.contains("are kept for 14 days"));
                 let notes = notes.join("\n");
                 assert!(notes.contains(words) && notes.is_empty() == words.is_empty(), "{theirs}: {notes}");

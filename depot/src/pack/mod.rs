@@ -59,7 +59,6 @@ pub(crate) fn encrypt(keys: &[u8], plain: &[u8]) -> io::Result<Vec<u8>> {
 
 /// A pack, and the part of its file that it holds.
 #[derive(Clone, Copy)]
-#[non_exhaustive]
 pub struct FilePart<'a> {
     pub pack: &'a DepotPack,
     pub offset: u64,

@@ -43,14 +43,6 @@ impl SharedDepot {
         self.with(|depot| depot.ask(ask))
     }
 
-    /// Tells the depot that this agent works under leases. Returns false if the depot is too old for that.
-    pub(super) fn begin_leases(&self) -> Result<bool, DepotError> {
-        match self.ask(Ask::Lease(DepotNothing {})).map_err(DepotError::from) {
-            Err(DepotError::UnknownRequest) => Ok(false),
-            answered => answered.map(|_| true),
-        }
-    }
-
     /// Runs `work` under a lease. The whole process is killed if the lease expires before `work` returns.
     pub(super) fn under_lease(&self, work: impl FnOnce() -> Result<(), DepotError> + Send) -> Result<(), DepotError> {
         let kill = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });

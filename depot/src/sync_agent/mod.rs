@@ -13,7 +13,7 @@ use gpun_core::job::Job;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::desk::DeskFolder;
 use gpun_proto::pb::{
-    DepotCopy, DepotDelivery, DepotDiversion, DepotDone, DepotDue, DepotFiles, DepotJobStatus, DepotMerged, DepotPull,
+    DepotCopy, DepotDelivery, DepotDiversion, DepotDone, DepotJobStatus, DepotMerged, DepotNothing, DepotPull,
     DepotPullState, DepotTask, FileList, depot_ask::Ask, depot_task::What, file_entry::Kind, named_path,
 };
 use prost::Message;
@@ -29,9 +29,6 @@ use crate::{
     walk::{self, ListingPurpose},
 };
 
-#[doc(hidden)]
-pub use crate::former::sync_agent::*;
-
 /// The most lines about one delivery that are passed on.
 const NOTES_MAX: usize = 100;
 
@@ -40,18 +37,6 @@ const DIVERSIONS_MAX_BYTES: usize = 1 << 20;
 
 /// Below a user's home: gpunion's own files.
 const STATE_FOLDER: &str = ".local/state/gpunion";
-
-/// Does a user's tasks until the depot at that socket has none, and returns the lines for the user of a pull.
-pub fn work(socket: &Path, due: &DepotDue) -> io::Result<Vec<String>> {
-    let mut sync_agent = SyncAgent::connect(socket, std::env::home_dir().as_deref())?;
-    if due.pull == 0 {
-        sync_agent.serve(&due.node)?;
-        return Ok(Vec::new());
-    }
-    let mut report = sync_agent.pull(due.pull, PullScope::Results, &mut |_| {})?;
-    report.notes.extend(report.status.into_iter().flat_map(|status| status.lines));
-    Ok(report.notes)
-}
 
 /// Which of a job's files a pull brings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +53,7 @@ pub struct PullReport {
     pub files: u64,
     pub bytes: u64,
     pub notes: Vec<String>,
-    /// Describes the files that are still not at home. A depot of version 20 does not say.
+    /// Describes the files that are still not at home.
     pub status: Option<DepotJobStatus>,
 }
 
@@ -109,17 +94,15 @@ impl SyncAgent {
 
     /// Lets this agent take over other machines' jobs. Its process is then killed if it loses the depot during a task.
     pub fn with_leases(mut self) -> Result<Self, DepotError> {
-        self.has_leases = self.depot.begin_leases()?;
+        self.depot.ask(Ask::Lease(DepotNothing {}))?;
+        self.has_leases = true;
         Ok(self)
     }
 
     /// Works for the jobs whose files that node delivers, until there has been nothing to do for a while.
     pub fn serve(&mut self, node: &str) -> Result<(), DepotError> {
         loop {
-            let tasks = match self.depot.ask(Ask::Claim(node.to_owned())).map_err(DepotError::from) {
-                Err(DepotError::UnknownRequest) => self.due(node, 0)?,
-                answer => answer?.tasks,
-            };
+            let tasks = self.depot.ask(Ask::Claim(node.to_owned()))?.tasks;
             if tasks.is_empty() {
                 return Ok(());
             }
@@ -143,10 +126,6 @@ impl SyncAgent {
             self.depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
         }
         Ok(())
-    }
-
-    fn due(&mut self, node: &str, pull: u32) -> io::Result<Vec<DepotTask>> {
-        Ok(self.depot.ask(Ask::Due(DepotDue { node: node.to_owned(), pull }))?.tasks)
     }
 
     /// Tells the depot before a pull whether this machine, which has `local_nodes`, has the job's own folder. Without
@@ -175,10 +154,7 @@ impl SyncAgent {
         let mut files_on_node = None;
         let mut lacked = None;
         loop {
-            let state: DepotPullState = match self.depot.with(|depot| depot.call(Ask::Pull(request))) {
-                Err(DepotError::UnknownRequest) => return self.pull_in_version_20(job_id),
-                answered => answered?,
-            };
+            let state: DepotPullState = self.depot.with(|depot| depot.call(Ask::Pull(request)))?;
             request.refresh = false;
             match self.carry_out_all(state.tasks.clone()) {
                 // The depot leaves a file that it has lost out of the next delivery.
@@ -198,16 +174,6 @@ impl SyncAgent {
             }
             files_on_node = Some(status.node_files);
             request.refresh = true;
-        }
-    }
-
-    fn pull_in_version_20(&mut self, job_id: u32) -> Result<PullReport, DepotError> {
-        loop {
-            let tasks = self.due("", job_id)?;
-            if tasks.is_empty() {
-                return Ok(std::mem::take(&mut self.report));
-            }
-            self.carry_out_all(tasks)?;
         }
     }
 
@@ -237,8 +203,6 @@ impl SyncAgent {
             Some(What::Delivery(delivery)) => self.deliver(task, delivery),
             Some(What::Send(copy)) if !copy.data_folder.is_empty() => self.send_data_folder(&copy.data_folder),
             Some(What::Send(copy)) => self.send_copy(task, copy),
-            Some(What::Files(files)) => self.deliver_in_version_20(task, files),
-            Some(What::Copy(_)) => self.send_copy(task, &DepotCopy::default()),
             None => Err(DepotError::Invalid("this version of gpunion does not support the depot's request".to_owned())),
         }
     }
@@ -289,15 +253,6 @@ impl SyncAgent {
         // between would merge again, and append the same lines twice.
         merge::tidy(workspace, self.state_folder.as_deref(), task.job_id)?;
         Ok(DepotDone::default())
-    }
-
-    fn deliver_in_version_20(&mut self, task: &DepotTask, files: &DepotFiles) -> Result<DepotDone, DepotError> {
-        let mut source = Depot::for_job(&self.socket, task.job_id, 0)?;
-        let before = list::fetch(&mut source, name(&files.before)?)?;
-        let after = list::fetch(&mut source, name(&files.after)?)?;
-        let notes =
-            Home::open(list::as_path(&task.path), task.job_id, task.umask)?.merge(&mut source, &before, &after)?;
-        Ok(DepotDone { notes: self.count_arrivals(&before, &after, notes), ..DepotDone::default() })
     }
 
     fn count_arrival(&mut self, bytes: u64) {
@@ -368,7 +323,7 @@ fn path_used_by(task: &DepotTask) -> (named_path::Kind, &Path) {
         Some(What::Send(copy)) if copy.is_image => (named_path::Kind::Input, path),
         // No desk is asked whether it has another machine's folder, and nobody names an empty path.
         Some(What::Verify(_)) | None => (named_path::Kind::Workspace, Path::new("")),
-        Some(What::Delivery(_) | What::Send(_) | What::Files(_) | What::Copy(_)) => (named_path::Kind::Workspace, path),
+        Some(What::Delivery(_) | What::Send(_)) => (named_path::Kind::Workspace, path),
     }
 }
 

@@ -8,7 +8,6 @@ mod durability;
 mod faults;
 mod impaired;
 mod join;
-mod last_release;
 mod loads;
 mod logs;
 mod memory;

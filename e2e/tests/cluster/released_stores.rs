@@ -1,8 +1,8 @@
 //! Tests that what releases have stored opens whole.
 //!
-//! `e2e/released` has a stopped cluster of each release, without checkpoints: CRIU's images fit only the machine that
+//! `e2e/released` has clusters of each release, without checkpoints: CRIU's images fit only the machine that
 //! made them. For those, `cargo xtask soak` builds the releases, and lists the folders of their programs in
-//! `GPUN_DEPOT_RELEASES`. Without that variable, the current build plays the old version too.
+//! `GPUN_DEPOT_RELEASES`.
 
 use std::fs;
 use std::io::Write;
@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use gpun_e2e::{COUNT, Clock, Cluster, User, assert_counted, program, small_image};
+use gpun_e2e::{COUNT, Clock, Cluster, User, assert_counted, released_gpuns, small_image};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::sethostname;
 
@@ -42,38 +42,76 @@ fn add_alice() {
     }
 }
 
+/// What becomes of a release's depot.
+#[derive(Clone, Copy, PartialEq)]
+enum Depot {
+    Absent,
+    Stays,
+    MovesIntoStore,
+}
+
 #[test]
-fn the_stopped_cluster_of_each_release_starts_with_its_jobs_and_their_files() {
+fn the_clusters_of_0_1_and_0_2_start_with_their_jobs() {
+    open_each(&[("01d2a64", Depot::Absent), ("04f654c", Depot::Absent)]);
+}
+
+#[test]
+fn the_clusters_of_0_3_to_0_6_start_with_their_jobs_and_their_files() {
+    open_each(&["52651ca", "69059f5", "979107db", "4f86cf1", "4f86cf1-store"].map(|name| (name, Depot::Stays)));
+}
+
+#[test]
+fn the_depots_of_0_3_to_0_6_move_into_a_store() {
+    open_each(&["52651ca", "69059f5", "979107db", "4f86cf1"].map(|name| (name, Depot::MovesIntoStore)));
+}
+
+#[test]
+fn a_cluster_of_0_6_that_was_killed_under_load_runs_each_job_that_it_had_accepted() {
+    enter_released_machine();
+    let cluster = open("4f86cf1-killed", Depot::Stays);
+    let accepted = cluster.read("accepted");
+    assert!(accepted.lines().count() >= 20, "{accepted}");
+    for job in accepted.lines() {
+        assert_eq!(cluster.wait_over(job.parse().unwrap()), "COMPLETED", "job {job}");
+        assert_eq!(cluster.read(&format!("load/{job}")), "done\n");
+    }
+}
+
+fn enter_released_machine() {
     add_alice();
     unshare(CloneFlags::CLONE_NEWUTS).unwrap();
     sethostname("released").unwrap();
-    let with_depot = ["52651ca", "69059f5", "979107db"].map(|commit| [(commit, true, false), (commit, true, true)]);
-    let releases =
-        [("01d2a64", false, false), ("04f654c", false, false)].into_iter().chain(with_depot.into_iter().flatten());
-    for (commit, has_depot, gets_store) in releases {
-        println!("opening the cluster of {commit}");
-        let cluster = Cluster::of_release(commit);
-        let store = cluster.work().join("store").display().to_string();
-        if gets_store {
-            cluster.sh(
-                User::Root,
-                &format!("mkdir store; sed -i '/^.depot.$/a store = \"{store}\"' $GPUN_DIR/gpunion.toml"),
-            );
-        }
-        start_at_former_date(&cluster);
-        if gets_store {
-            cluster.wait("the depot has moved", || cluster.sh(User::Root, "gpun status").find("its files are in"));
-            fs::remove_dir_all(cluster.dir().join("depot")).unwrap();
-        }
+}
 
-        assert_eq!(cluster.sh(ALICE, "squeue -h -t all -S i -o '%i %j %u %T'"), cluster.read("listed"));
-        assert_eq!(cluster.sh(ALICE, "sacct -nXP -j 1 -o state,exitcode"), "FAILED|3:0\n");
-        cluster.sh(ALICE, "scontrol release 2");
-        cluster.wait("the plain jobs run in order", || (cluster.read("plain") == "stored\n1\n2\n").then_some(()));
-        if has_depot {
-            check_sealed_jobs(&cluster);
-        }
+fn open_each(archives: &[(&str, Depot)]) {
+    enter_released_machine();
+    for (name, depot) in archives {
+        open(name, *depot);
     }
+}
+
+/// Starts the cluster in an archive, and runs the jobs that each of them has.
+fn open(name: &str, depot: Depot) -> Cluster {
+    println!("opening the cluster {name}");
+    let cluster = Cluster::of_release(name);
+    if depot == Depot::MovesIntoStore {
+        let store = cluster.work().join("store").display().to_string();
+        cluster.sh(User::Root, &format!("mkdir store; sed -i '/^.depot.$/a store = \"{store}\"' $GPUN_DIR/gpunion.toml"));
+    }
+    start_at_former_date(&cluster);
+    if depot == Depot::MovesIntoStore {
+        cluster.wait("the depot has moved", || cluster.sh(User::Root, "gpun status").find("its files are in"));
+        fs::remove_dir_all(cluster.dir().join("depot")).unwrap();
+    }
+
+    assert_eq!(cluster.sh(ALICE, "squeue -h -t all -S i -o '%i %j %u %T' | grep -vw load"), cluster.read("listed"));
+    assert_eq!(cluster.sh(ALICE, "sacct -nXP -j 1 -o state,exitcode"), "FAILED|3:0\n");
+    cluster.sh(ALICE, "scontrol release 2");
+    cluster.wait("the plain jobs run in order", || (cluster.read("plain") == "stored\n1\n2\n").then_some(()));
+    if depot != Depot::Absent {
+        check_sealed_jobs(&cluster);
+    }
+    cluster
 }
 
 /// Starts a cluster just after it was packed. Today it would drop old records and results.
@@ -110,12 +148,9 @@ fn check_sealed_jobs(cluster: &Cluster) {
 }
 
 #[test]
-fn soak_the_depots_and_checkpoints_of_releases_open_whole() {
+fn soak_only_the_depots_and_checkpoints_of_releases_open_whole() {
     add_alice();
-    match std::env::var_os("GPUN_DEPOT_RELEASES") {
-        Some(folders) => std::env::split_paths(&folders).for_each(|folder| check_upgrade(&folder.join("gpun"))),
-        None => check_upgrade(&program("gpun")),
-    }
+    released_gpuns("GPUN_DEPOT_RELEASES").iter().for_each(|gpun| check_upgrade(gpun));
 }
 
 fn check_upgrade(old_gpun: &Path) {

@@ -1,120 +1,120 @@
-//! Tests an upgrade of one daemon after the other, while jobs run.
-//!
-//! `cargo xtask soak` builds an earlier release, and puts the folder of its programs in `GPUN_RELEASED`. Without that
-//! variable, the current build plays the old version too.
+//! Tests upgrades from the programs of releases, which `cargo xtask soak` builds.
 
-use std::path::{Path, PathBuf};
+use std::{sync::atomic::AtomicBool, thread};
 
-use gpun_core::command::ENTRY_VERSION;
-use gpun_e2e::{COUNT, Cluster, User, assert_counted, program};
+use gpun_e2e::{COUNT, Campus, History, Site, Stop, User, assert_counted, program, released_gpun, small_image};
 
-const ALICE: User = User::Guest(61001);
+use crate::{
+    cluster::controller_machines::{TOML, assert_each_job_exists_once, run_client, wait_for_more_jobs},
+    cluster::controllers::send_signal,
+    depot::lost_depot::{ALICE, finish_remembering, start_remembering},
+};
 
-/// The controllers' pid files, in the order of their numbers.
-const CONTROLLERS: [&str; 3] = ["ctl.pid", "controllers/2/ctl.pid", "controllers/3/ctl.pid"];
-
-/// Runs `gpun up` of the old version, which starts the daemons that are not running. `options` is split at spaces.
-fn start_old(cluster: &Cluster, old_gpun: &Path, options: &str) {
-    let ran =
-        cluster.command_of(User::Root, old_gpun).args(cluster.up_args()).args(options.split_whitespace()).output();
-    assert!(ran.as_ref().unwrap().status.success(), "{ran:?}\n{}", cluster.logs());
+fn upgrade(site: &Site) {
+    site.gpun("down --keep-jobs");
+    site.install(program("gpun"));
+    site.gpun("up");
 }
 
-/// Replaces the daemon in a pid file with the new version.
-fn upgrade(cluster: &Cluster, pid_file: &str) {
-    cluster.kill(pid_file);
-    cluster.start();
-}
-
-fn list_controllers(cluster: &Cluster) -> String {
-    cluster.run(User::Root, "gpun", &["controller", "list"]).out
-}
-
-fn list_jobs(cluster: &Cluster) -> String {
-    cluster.run(ALICE, "sacct", &["-nP", "-o", "jobid,state,submit,start,end,nodelist,exitcode"]).out
-}
-
-/// Waits until a controller leads, and returns its index in [`CONTROLLERS`].
-fn wait_for_leader(cluster: &Cluster) -> usize {
-    let number: usize = cluster.wait("a controller leads", || {
-        let list = list_controllers(cluster);
-        let line = list.lines().find(|line| line.contains(" leader "))?;
-        line.split_whitespace().next()?.parse().ok()
-    });
-    number - 1
-}
-
-fn run_a_step_on_each_node(cluster: &Cluster) {
-    for node in ["n1", "n2"] {
-        let job = cluster.sbatch(ALICE, &["-w", node, "-o", "/dev/null", "--wrap", "srun true"]);
-        assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+fn start_release(variable: &str) -> Campus {
+    let campus = Campus::empty();
+    for site in &campus.0 {
+        site.install(released_gpun(variable));
     }
+    campus.start(TOML);
+    campus.wait_whole(3);
+    campus
 }
 
-/// Kills the leader until each controller has led, and checks that all of them run jobs and show the same records.
-///
-/// The first `upgraded` controllers have the new version. `check_new_leader` is called when one of those first leads.
-fn let_each_controller_lead(cluster: &Cluster, old_gpun: &Path, upgraded: usize, check_new_leader: impl Fn()) {
-    // An election decides who leads next, so the number of rounds is not fixed.
-    let mut has_led = [false; CONTROLLERS.len()];
-    loop {
-        let leader = wait_for_leader(cluster);
-        let is_upgraded = leader < upgraded;
-        if !has_led[leader] {
-            has_led[leader] = true;
-            run_a_step_on_each_node(cluster);
-            if is_upgraded {
-                check_new_leader();
-            }
-        }
-        if !has_led.contains(&false) {
-            return;
-        }
+/// Starts a plain job on the machine's node that counts into the file `count` there.
+fn start_counting(site: &Site) -> u32 {
+    let job = site.sbatch(ALICE, &["-w", &site.name, "-o", "count", "--wrap", COUNT]);
+    site.wait_more_lines("count", 1);
+    job
+}
 
-        let jobs_before = list_jobs(cluster);
-        cluster.kill(CONTROLLERS[leader]);
-        wait_for_leader(cluster);
-        assert_eq!(list_jobs(cluster), jobs_before, "replicas differ");
-        if is_upgraded {
-            cluster.start();
-        } else {
-            start_old(cluster, old_gpun, "");
-        }
-    }
+fn finish_counting(site: &Site, job: u32) {
+    site.wait_more_lines("count", 1);
+    site.touch("stop");
+    assert_eq!(site.wait_over(job), "COMPLETED");
+    assert_counted(&site.read("count"));
 }
 
 #[test]
-fn soak_daemons_are_upgraded_one_after_the_other() {
-    let released = std::env::var_os("GPUN_RELEASED").map(|folder| PathBuf::from(folder).join("gpun"));
-    let old_gpun = released.clone().unwrap_or_else(|| program("gpun"));
-    let cluster = Cluster::empty();
-    start_old(&cluster, &old_gpun, "--controllers 3 --nodes 2 --cpus 2 --mem 1000");
-    let counting_job = cluster.sbatch(ALICE, &["-o", "count", "--wrap", COUNT]);
-    cluster.wait_more_lines("count", 1);
+fn soak_only_a_rolling_upgrade_keeps_running_saved_and_sealed_jobs() {
+    let campus = start_release("GPUN_LAST_RELEASE");
+    let [first, second, third, login] = &campus.0;
+    small_image(login);
+    let running = start_counting(second);
+    let (running_sealed, running_word) = start_remembering(login, "running", login);
+    let saved = start_counting(third);
+    let (saved_sealed, saved_word) = start_remembering(login, "saved", third);
+    third.gpun("drain --now");
+    login.wait_state(saved, "PENDING");
+    login.wait_state(saved_sealed, "PENDING");
 
-    // While one controller is still old, jobs run under every leader, but no controller can be invited.
-    upgrade(&cluster, "run/gpund-n1.pid");
-    upgrade(&cluster, CONTROLLERS[0]);
-    upgrade(&cluster, CONTROLLERS[1]);
-    let_each_controller_lead(&cluster, &old_gpun, 2, || {
-        let said = cluster.run(User::Root, "gpun", &["invite", "--controller"]).err;
-        // Without a release, the "old" controller is the current build, so the invitation is not refused.
-        assert_eq!(said.contains("needs the new version on all controllers"), released.is_some(), "{said}");
+    let history = History::default();
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop_clients = Stop(&stop);
+        for site in &campus.0 {
+            scope.spawn(|| run_client(site, &history, &stop));
+        }
+        upgrade(second);
+        let pid = campus.leader(login).pid("ctl.pid");
+        send_signal("-STOP", pid);
+        wait_for_more_jobs(login, &history, "while the leader hangs");
+        send_signal("-CONT", pid);
+        upgrade(first);
+        campus.split(&[campus.leader(login)]);
+        wait_for_more_jobs(login, &history, "while the leader is cut off");
+        campus.split(&[]);
+        upgrade(third);
+        third.gpun("resume");
+        upgrade(login);
+        campus.wait_whole(3);
+        wait_for_more_jobs(login, &history, "after the upgrade");
     });
 
-    // With all controllers upgraded the invitation works, and the old node still runs jobs.
-    upgrade(&cluster, CONTROLLERS[2]);
-    let new_version = format!(" {ENTRY_VERSION}");
-    cluster.wait("all controllers read the new version", || {
-        let upgraded = list_controllers(&cluster).lines().filter(|line| line.ends_with(&new_version)).count();
-        (upgraded == 3).then_some(())
-    });
-    assert_eq!(cluster.run(User::Root, "gpun", &["invite", "--controller"]).code, 0);
-    run_a_step_on_each_node(&cluster);
+    finish_counting(second, running);
+    finish_counting(third, saved);
+    assert_eq!(finish_remembering(login, "running", running_sealed), running_word);
+    assert_eq!(finish_remembering(login, "saved", saved_sealed), saved_word);
+    let jobs = assert_each_job_exists_once(login, &history);
+    for number in 1..=3 {
+        login.gpun(&format!("controller lead {number}"));
+        assert_eq!(assert_each_job_exists_once(login, &history), jobs);
+    }
+    assert_eq!(login.run(User::Root, "gpun", &["controller", "list"]).err, "", "a replica has differed");
+    history.assert_linear();
+}
 
-    upgrade(&cluster, "run/gpund-n2.pid");
-    run_a_step_on_each_node(&cluster);
-    cluster.touch("stop");
-    assert_eq!(cluster.wait_over(counting_job), "COMPLETED");
-    assert_counted(&cluster.read("count"));
+#[test]
+fn soak_only_an_earlier_release_is_refused_until_all_machines_have_stopped() {
+    let campus = start_release("GPUN_EARLIER_RELEASE");
+    let [_, second, _, login] = &campus.0;
+    let job = start_counting(login);
+
+    // An upgraded controller exits, and its node does not attach. The former release can still be installed there.
+    second.gpun("down --keep-jobs");
+    second.install(program("gpun"));
+    second.try_gpun("up");
+    second.wait("the controller refuses", || second.logs().find("another controller runs a release before 0.6"));
+    second.gpun("down --keep-jobs");
+    second.install(released_gpun("GPUN_EARLIER_RELEASE"));
+    second.gpun("up");
+    campus.wait_whole(3);
+
+    // Upgraded controllers refuse a node of that release.
+    let controllers = &campus.0[..3];
+    for site in controllers {
+        site.gpun("down --keep-jobs");
+        site.install(program("gpun"));
+    }
+    Site::start_together(controllers);
+    login.wait("the node is refused", || login.logs().find("node m4 runs a release before 0.6"));
+
+    upgrade(login);
+    campus.wait_whole(3);
+    finish_counting(login, job);
 }

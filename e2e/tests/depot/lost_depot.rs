@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path, thread, time::SystemTime};
 
-use gpun_e2e::{Bucket, Campus, LinkDirection, Site, User, program, small_image};
+use gpun_e2e::{Bucket, Campus, LinkDirection, Site, User, program, released_gpun, small_image};
 use gpun_testkit::garage::{BUCKET, Garage};
 use serde_json::Value;
 
@@ -26,14 +26,14 @@ pub fn submit(site: &Site, name: &str, options: &str, script: &str) -> u32 {
 }
 
 /// Starts [`REMEMBER`] on `node`, and returns the job's id and its word.
-fn start_remembering(home: &Site, name: &str, node: &Site) -> (u32, String) {
+pub fn start_remembering(home: &Site, name: &str, node: &Site) -> (u32, String) {
     let job = submit(home, name, &format!("-w {}", node.name), REMEMBER);
     let word = home.wait("the job runs", || home.read_if(&format!("{name}/out")).filter(|out| out.ends_with('\n')));
     (job, word)
 }
 
 /// Lets a job that runs [`REMEMBER`] end, and returns its result.
-fn finish_remembering(home: &Site, name: &str, job: u32) -> String {
+pub fn finish_remembering(home: &Site, name: &str, job: u32) -> String {
     let stop = format!("srun -Q --overlap --jobid {job} --chdir $PWD/{name} sh -c ': > stop'");
     home.wait("the job has stopped", || {
         // The step fails while the job is starting, and may be ended with the job.
@@ -233,20 +233,17 @@ fn in_a_bucket_the_depot_follows_the_leader_and_states_pass_beside_the_controlle
 
 /// `cargo xtask soak` builds the release, because this version cannot write a copy.
 #[test]
-fn soak_a_released_copy_becomes_the_store_in_a_rolling_upgrade() {
-    let Some(programs) = std::env::var_os("GPUN_RELEASE_WITH_COPY") else {
-        return eprintln!("skipped: GPUN_RELEASE_WITH_COPY names no folder of programs");
-    };
+fn soak_only_a_released_copy_becomes_the_store() {
     for loses_primary in [false, true] {
         // Each campus moves its thread into a network of its own.
-        thread::scope(|scope| drop(scope.spawn(|| upgrade_with_copy(Path::new(&programs), loses_primary))));
+        thread::scope(|scope| drop(scope.spawn(|| upgrade_with_copy(loses_primary))));
     }
 }
 
-fn upgrade_with_copy(programs: &Path, loses_primary: bool) {
+fn upgrade_with_copy(loses_primary: bool) {
     let campus = Campus::empty();
-    let [first, second, third, login] = &campus.0;
-    campus.0.iter().for_each(|site| site.install(programs.join("gpun")));
+    let [_, second, _, login] = &campus.0;
+    campus.0.iter().for_each(|site| site.install(released_gpun("GPUN_EARLIER_RELEASE")));
     let copy = login.work().join("copy").display().to_string();
     campus.start(&format!("{}copy = '{copy}'\n", TOML.replace("node_down_s = 10", "node_down_s = 30")));
     campus.wait_whole(3);
@@ -260,20 +257,14 @@ fn upgrade_with_copy(programs: &Path, loses_primary: bool) {
     let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     login.wait("the copy is complete", || status(login)["depot"]["complete_ms"].as_u64().filter(|ms| *ms > now_ms));
 
-    let upgrade = |site: &Site| {
+    for site in &campus.0 {
         site.gpun("down --keep-jobs");
         site.install(program("gpun"));
-        site.gpun("up");
-    };
-    upgrade(second);
-    upgrade(first);
-    login.wait("the depot waits", || first.try_gpun("status").out.find("until all controllers are upgraded"));
+    }
+    Site::start_together(&campus.0[usize::from(loses_primary)..]);
     if loses_primary {
-        first.kill("ctl.pid");
         login.wait("it is removed", || (second.try_gpun("controller remove 1").code == 0).then_some(()));
     }
-    upgrade(third);
-    upgrade(login);
     wait_until_served(login, &copy, 0);
 
     assert_pulled(login, "kept", kept);

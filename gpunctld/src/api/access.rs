@@ -369,7 +369,7 @@ impl Service {
         Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_LIFETIME_S })
     }
 
-    /// Ends a login for every later leader too. While older controllers are members, the log cannot record that.
+    /// Ends a login for every later leader too.
     pub async fn log_out(&self, login: &Login) -> Result<(), Error> {
         self.proposer.propose(Command::EndLogin { owner: login.owner(), login: login.id() }).await?;
         Ok(())

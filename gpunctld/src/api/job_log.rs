@@ -52,7 +52,7 @@ impl Service {
         let address = &other.ok_or_else(|| io::Error::other("it has left the cluster"))?.member.addr;
         let fetch = async {
             let mut stream = Opening::JobLog(job).dial(address, &self.keys.tls).await?;
-            let explain = |error| format!("it may run an earlier version, or not log to a file ({error})");
+            let explain = |error| format!("it may not log to a file ({error})");
             first_frame(&mut stream, MESSAGE_MAX_BYTES).await.map_err(|error| io::Error::other(explain(error)))
         };
         timeout(ANSWER_TIMEOUT, fetch).await?

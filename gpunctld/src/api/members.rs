@@ -92,8 +92,9 @@ impl Service {
             let id = controller.member.node_id;
             reply.problems.extend(self.problem_of(id).map(|problem| (id, problem)));
             let Some(answer) = self.store.last_answer(id) else { continue };
-            let version = version::from_announced(answer.version).into();
-            reply.controllers.insert(id, pb::ControllerContact { answers: self.is_reachable(id), version });
+            reply
+                .controllers
+                .insert(id, pb::ControllerContact { answers: self.is_reachable(id), version: answer.version });
         }
         let state = self.view();
         let key = self.keys.authority().public();
@@ -235,7 +236,6 @@ impl Service {
     pub async fn configure(&self, request: &pb::ConfigureRequest) -> Result<(), Error> {
         let settings: Settings = decode(&request.settings).map_err(Error::unreadable)?;
         let partitions = request.partitions.iter().map(|bytes| decode(bytes)).collect::<Result<_, _>>();
-        // An earlier version says here whether its own machine can send mail.
         let settings = Box::new(Settings { mail: true, ..settings });
         let command = Command::Configure { settings, partitions: partitions.map_err(Error::unreadable)? };
         match self.proposer.propose(command).await? {
@@ -248,11 +248,6 @@ impl Service {
     pub async fn rekey(&self) -> Result<(), Error> {
         audit::note(Action::new("replace key of cluster", ""));
         let members = self.store.members().await?;
-        let versions = members.iter().filter_map(|controller| self.store.last_answer(controller.node_id));
-        if versions.map(|answer| version::from_announced(answer.version)).any(|version| version < version::CONTROLLERS)
-        {
-            return Err(Refusal::Upgrading.into());
-        }
         self.keys.replace(&members).await.map_err(|error| {
             Error::Invalid(format!(
                 "{error:#}. The old key is still valid: start or remove that controller, and run rekey again"

@@ -96,14 +96,6 @@ pub(crate) fn report(caller: &Caller, row: Call, origin: &str, action: &Action) 
     }
 }
 
-/// A leader of an earlier version has no trail, which is no error.
-pub(crate) fn send_report(client: &mut BlockingClient, request: &pb::ReportCallRequest) -> Result<(), CallError> {
-    match client.report_call(request) {
-        Err(error) if error.code() != Some(Code::Unimplemented) => Err(error),
-        _ => Ok(()),
-    }
-}
-
 /// Makes the present call stand for one that another controller has served.
 pub(crate) fn stand_for(caller: &Caller, row: Call, origin: &str, action: Action) {
     with_call(|call| {

@@ -170,7 +170,7 @@ fn problems(answers: &Answers, shares_services: bool) -> Vec<String> {
     let mut machines = Vec::new();
     for (number, answer) in answers {
         let Some(answer) = answer else {
-            problems.push(format!("controller {number} was not compared: it is silent, or runs an earlier version"));
+            problems.push(format!("controller {number} was not compared: it is silent"));
             continue;
         };
         let name = format!("controller {number} ({})", answer.host);

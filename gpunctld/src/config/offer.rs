@@ -106,10 +106,6 @@ impl Config {
         if let Some(toml::Value::Table(controller)) = file.get_mut("controller") {
             controller.retain(|key, value| !is_machine_key("controller", key, value));
         }
-        // The machine may run an earlier version, which writes `[controller]` itself and needs a socket in `[login]`.
-        if state.entry_version() < version::SERVICE_KEYS {
-            file.retain(|name, _| name != "controller" && name != "login");
-        }
         file.to_string()
     }
 

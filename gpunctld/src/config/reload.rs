@@ -94,7 +94,7 @@ impl LiveConfig {
         }
         let action = Action::new("change setting", format!("machine {}", host_name())).with_change(keys.join(", "));
         let request = audit::report(&Caller::User(Identity::ROOT), Call::ManageCluster, &host_name(), &action);
-        let sent = ask_leader(&self.dir, addresses(&self.store), move |client| audit::send_report(client, &request));
+        let sent = ask_leader(&self.dir, addresses(&self.store), move |client| client.report_call(&request).map(drop));
         sent.await.context("this machine's own keys are not applied; run `gpun reload` again")
     }
 
@@ -128,9 +128,6 @@ impl LiveConfig {
     /// Returns whether a cluster of an earlier version can take its service keys from `file` now. No controller may
     /// lose a value by that, unless this machine had the same one before the edit.
     async fn may_share_services(&self, file: &Config, options: ReloadOptions, tls: &Tls) -> bool {
-        if version_to_write(&self.store) < version::SERVICE_KEYS {
-            return false;
-        }
         if options.force {
             return true;
         }

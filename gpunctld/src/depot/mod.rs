@@ -105,7 +105,7 @@ impl ClusterLink for RaftLink {
         let refusal = refusal.unwrap_or_default().to_owned();
         let request = pb::ReportCallRequest { refusal, ..audit::report(caller, row, "a controller", action) };
         let own = std::slice::from_ref(&self.own.addr);
-        let sent = gpun_proto::peers::ask(&self.cluster_folder, own, |client| audit::send_report(client, &request));
+        let sent = gpun_proto::peers::ask(&self.cluster_folder, own, |client| client.report_call(&request).map(drop));
         sent.map_err(|error| DepotError::Unavailable(format!("cannot add to the audit trail: {error}")))
     }
 

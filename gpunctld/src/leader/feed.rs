@@ -1,43 +1,23 @@
 //! Turns a node's desired document and launches into messages of a bounded size.
 //!
 //! Launches wait in a [`LaunchQueue`]. A node abandons a job that is on its document for 15 seconds without a launch,
-//! so it has to be told which launches are deferred. A node of an earlier version cannot be told, and gets a document
-//! without those jobs instead. Hiding is safe only for jobs that were placed during this stream: an *inherited* job may
-//! run there already, and a node kills what its document does not name.
+//! so it has to be told which launches are deferred.
 
 use std::collections::BTreeSet;
 
 use gpun_core::{Attempt, JobId, NodeId, State, desired::Desired, run::PartState};
 use gpun_proto::{
-    MESSAGE_MAX_BYTES, encode,
+    encode,
     pb::{self, to_node},
     pieces::cut_sync,
 };
 use prost::Message;
-use thiserror::Error;
 
-use super::launch_queue::{AttemptId, LaunchQueue, ROUND_BYTES, UNSTARTED_BYTES};
-
-/// Launches share a [`pb::Sync`] up to this size.
-const BATCH_BYTES: usize = 4 << 20;
-
-/// The messages in which a node reads its document.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncFormat {
-    /// [`pb::Sync`], for nodes of earlier versions.
-    Whole,
-    /// [`pb::SyncPiece`].
-    Paced,
-}
-
-#[derive(Debug, Error)]
-#[error("its jobs and steps exceed the message size that its version can read; upgrade gpund")]
-pub(super) struct DocumentTooLarge;
+use super::launch_queue::{AttemptId, LaunchQueue};
 
 /// The document and the launches of one stream.
 pub(super) struct NodeFeed {
     node: NodeId,
-    format: SyncFormat,
     document: Desired,
     is_document_sent: bool,
     is_new_stream: bool,
@@ -46,10 +26,9 @@ pub(super) struct NodeFeed {
 }
 
 impl NodeFeed {
-    pub fn new(node: NodeId, format: SyncFormat) -> Self {
+    pub fn new(node: NodeId) -> Self {
         Self {
             node,
-            format,
             document: Desired::default(),
             is_document_sent: true,
             is_new_stream: true,
@@ -92,12 +71,9 @@ impl NodeFeed {
             matches!(wanted_part(state, self.node, attempt), Some(PartState::Assigned | PartState::Launching { .. }))
         });
         self.queue.retain_unstarted(|attempt| wanted_part(state, self.node, attempt) == Some(PartState::Assigned));
-        // An earlier version does not wait long for inherited launches.
-        let is_urgent = self.is_new_stream && self.format == SyncFormat::Whole;
-        let round_bytes = if is_urgent { UNSTARTED_BYTES } else { ROUND_BYTES };
         self.is_new_stream = false;
         let mut launches = Vec::new();
-        self.queue.release(round_bytes, |attempt| {
+        self.queue.release(|attempt| {
             self.is_document_sent = false;
             let Some(launch) = assemble(attempt) else { return 0 };
             let bytes = launch.encoded_len();
@@ -108,42 +84,16 @@ impl NodeFeed {
     }
 
     /// Returns the messages that carry the document and these launches, or none if the node is up to date.
-    pub fn messages(&mut self, launches: Vec<pb::Launch>) -> Result<Vec<to_node::Message>, DocumentTooLarge> {
+    pub fn messages(&mut self, launches: Vec<pb::Launch>) -> Vec<to_node::Message> {
         if self.is_document_sent {
-            return Ok(Vec::new());
+            return Vec::new();
         }
         self.is_document_sent = true;
-        match self.format {
-            SyncFormat::Paced => Ok(self.paced_messages(launches)),
-            SyncFormat::Whole => self.whole_messages(launches),
-        }
-    }
-
-    fn paced_messages(&self, launches: Vec<pb::Launch>) -> Vec<to_node::Message> {
         let sync = pb::PacedSync {
             sync: Some(pb::Sync { desired: encode(&self.document), launches }),
             deferred: self.queue.waiting().map(|(job, _)| job.0).collect(),
         };
         cut_sync(&sync).into_iter().map(to_node::Message::SyncPiece).collect()
-    }
-
-    fn whole_messages(&self, launches: Vec<pb::Launch>) -> Result<Vec<to_node::Message>, DocumentTooLarge> {
-        let mut hidden: BTreeSet<AttemptId> = self.queue.waiting().chain(launches.iter().map(attempt_of)).collect();
-        hidden.retain(|attempt| !self.is_inherited(*attempt));
-        let mut messages = Vec::new();
-        for launches in batches(launches) {
-            for launch in &launches {
-                hidden.remove(&attempt_of(launch));
-            }
-            let mut document = self.document.clone();
-            document.jobs.retain(|job| !hidden.contains(&(job.job, job.attempt)));
-            let message = to_node::Message::Sync(pb::Sync { desired: encode(&document), launches });
-            if message.encoded_len() > MESSAGE_MAX_BYTES {
-                return Err(DocumentTooLarge);
-            }
-            messages.push(message);
-        }
-        Ok(messages)
     }
 }
 
@@ -158,22 +108,4 @@ pub(super) fn wanted_part(state: &State, node: NodeId, (job, attempt): AttemptId
         return None;
     }
     record.run.as_ref()?.part_on(node)
-}
-
-/// Groups launches by [`BATCH_BYTES`]. Returns one empty batch if there are none, since the document is sent anyway.
-fn batches(launches: Vec<pb::Launch>) -> Vec<Vec<pb::Launch>> {
-    let mut batches = Vec::new();
-    let mut batch = Vec::new();
-    let mut batch_bytes = 0;
-    for launch in launches {
-        let bytes = launch.encoded_len();
-        if !batch.is_empty() && batch_bytes + bytes > BATCH_BYTES {
-            batches.push(std::mem::take(&mut batch));
-            batch_bytes = 0;
-        }
-        batch_bytes += bytes;
-        batch.push(launch);
-    }
-    batches.push(batch);
-    batches
 }

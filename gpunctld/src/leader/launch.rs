@@ -16,7 +16,6 @@ use gpun_compat::{
 };
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, State,
-    checkpoint::reads_cut_memory,
     gpu::SHARD,
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
@@ -49,35 +48,17 @@ pub enum AssembleError {
     BlobMissing(JobId),
 }
 
-/// The state from which several launches are assembled. What they have in common is computed at most once.
-pub struct LaunchRound<'a> {
-    pub state: &'a State,
-    cuts_memory: OnceCell<bool>,
-}
-
-impl<'a> LaunchRound<'a> {
-    pub fn new(state: &'a State) -> Self {
-        Self { state, cuts_memory: OnceCell::new() }
-    }
-
-    /// Returns true if all nodes can read checkpoints whose memory is cut by address.
-    fn cuts_memory(&self) -> bool {
-        *self.cuts_memory.get_or_init(|| self.state.nodes().all(|node| reads_cut_memory(&node.inventory.processor)))
-    }
-}
-
 /// Returns the launch of a job's current attempt on one of its nodes.
 ///
 /// The job's first node runs the script, if there is one. The other nodes only hold a container of the same kind, in
 /// which steps can run.
 pub fn assemble(
-    round: &LaunchRound<'_>,
+    state: &State,
     id: JobId,
     node_id: NodeId,
     blobs: &dyn MirrorRead,
     cluster_dir: &str,
 ) -> Result<pb::Launch, AssembleError> {
-    let state = round.state;
     let job = state.job(id).ok_or(AssembleError::NotPlaced(id))?;
     let run = job.run.as_ref().ok_or(AssembleError::NotPlaced(id))?;
     let (node, alloc) = place_on(state, run, node_id).ok_or(AssembleError::NotPlaced(id))?;
@@ -108,7 +89,7 @@ pub fn assemble(
         container.hook_variables.extend(streams.map(|(stream, path)| format!("SLURM_JOB_{stream}={path}")));
     }
     if is_first_node {
-        add_checkpoint(&mut container, round, job);
+        add_checkpoint(&mut container, state, job);
     }
     if !is_first_node || !job.has_batch_script() {
         // Every rank of a training reads the script, to learn which of its arguments come from the node or the clock.
@@ -277,12 +258,12 @@ fn node_count(job: &Job) -> u32 {
 }
 
 /// Tells the node to restore the job from its checkpoint, if it has one, and in which format to store new ones.
-fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
+fn add_checkpoint(launch: &mut pb::Launch, state: &State, job: &Job) {
     launch.resume = checkpoint_manifest(job, 0);
     launch.resume_before = checkpoint_manifest(job, 1);
     launch.resume_is_latest = job.continues();
     launch.keeps_newer = job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.undone().is_some());
-    launch.cuts_memory = round.cuts_memory();
+    launch.cuts_memory = true;
     launch.source_wait_s = job.wait_for_source_s().unwrap_or(0);
     if let Some(spare) = job.spare() {
         launch.spare = spare.checkpoint.manifest.0.to_vec();
@@ -292,7 +273,7 @@ fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
     if job.checkpoint.is_some()
         && let Some(moved) = &job.moved
         && let Some(first_id) = moved.first_node
-        && let Some(first_node) = round.state.node(first_id)
+        && let Some(first_node) = state.node(first_id)
     {
         launch.first_node = first_node.name.clone();
     }
@@ -579,22 +560,6 @@ mod tests {
         let why_unsaved = Some("no space".to_owned());
         let training = Some(gpun_core::training::MovedTraining { why_unsaved, ..Default::default() });
         assert_eq!(cause_of(&Move { training, ..plain }), "taken back: the last save of its training failed: no space");
-    }
-
-    #[test]
-    fn only_the_first_launch_of_a_round_looks_at_all_nodes() {
-        let state = State::default();
-        let job = gpun_core::testing::job();
-        let mut launch = pb::Launch::default();
-        let mut round = LaunchRound::new(&state);
-        assert_eq!(round.cuts_memory.get(), None);
-        add_checkpoint(&mut launch, &round, &job);
-        assert!(launch.cuts_memory);
-
-        // Another look at the nodes would give true again.
-        *round.cuts_memory.get_mut().unwrap() = false;
-        add_checkpoint(&mut launch, &round, &job);
-        assert!(!launch.cuts_memory);
     }
 
     #[test]

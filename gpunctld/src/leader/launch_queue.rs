@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 
 use gpun_core::{Attempt, JobId};
 
-pub(super) const ROUND_BYTES: usize = 8 << 20;
-pub(super) const UNSTARTED_BYTES: usize = 32 << 20;
+const ROUND_BYTES: usize = 8 << 20;
+const UNSTARTED_BYTES: usize = 32 << 20;
 
 pub(super) type AttemptId = (JobId, Attempt);
 
@@ -66,11 +66,11 @@ impl LaunchQueue {
     }
 
     /// Calls `send` for each launch that there is room for. `send` returns the launch's size in bytes.
-    pub fn release(&mut self, round_max_bytes: usize, mut send: impl FnMut(AttemptId) -> usize) {
+    pub fn release(&mut self, mut send: impl FnMut(AttemptId) -> usize) {
         let mut unstarted_bytes: usize =
             self.users.iter().flat_map(|user| &user.unstarted).map(|sent| sent.bytes).sum();
         while unstarted_bytes < UNSTARTED_BYTES
-            && let Some(mut user) = self.take_next_user(round_max_bytes)
+            && let Some(mut user) = self.take_next_user()
             && let Some(attempt) = user.waiting.pop_front()
         {
             let bytes = send(attempt);
@@ -81,8 +81,8 @@ impl LaunchQueue {
         }
     }
 
-    fn take_next_user(&mut self, round_max_bytes: usize) -> Option<UserLaunches> {
-        let next = self.users.iter().position(|user| !user.waiting.is_empty() && user.round_bytes < round_max_bytes)?;
+    fn take_next_user(&mut self) -> Option<UserLaunches> {
+        let next = self.users.iter().position(|user| !user.waiting.is_empty() && user.round_bytes < ROUND_BYTES)?;
         self.users.remove(next)
     }
 }
@@ -104,7 +104,7 @@ mod tests {
 
     fn released(queue: &mut LaunchQueue, bytes_each: usize) -> Vec<u32> {
         let mut jobs = Vec::new();
-        queue.release(ROUND_BYTES, |(job, _)| {
+        queue.release(|(job, _)| {
             jobs.push(job.0);
             bytes_each
         });

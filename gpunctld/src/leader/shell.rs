@@ -36,7 +36,7 @@ use super::{
     chunk_names,
     event::{LoopEvent, MeasurementSender},
     feed::{NodeFeed, attempt_of},
-    launch::{self, LaunchRound},
+    launch,
     mail::{self, Mail},
     pending::PendingRequests,
     placements,
@@ -257,14 +257,12 @@ impl Shell {
         }
         let step = self.leader.step(&state, event, now);
         self.wake_at = step.wake_ms.map(|ms| self.started + Duration::from_millis(ms));
-        let round = LaunchRound::new(&state);
         for act in step.acts {
-            self.carry_out(&round, act);
+            self.carry_out(&state, act);
         }
     }
 
-    fn carry_out(&mut self, round: &LaunchRound<'_>, act: Act) {
-        let state = round.state;
+    fn carry_out(&mut self, state: &State, act: Act) {
         match act {
             Act::Propose(command) => {
                 warn_if_notable(state, &command);
@@ -279,7 +277,7 @@ impl Shell {
                     && let Some(feed) = self.feeds.get_mut(&node)
                 {
                     feed.update(state, *document, &launches);
-                    self.sync_node(round, node);
+                    self.sync_node(state, node);
                 }
             }
         }
@@ -374,7 +372,7 @@ impl Shell {
         if self.outlets.get(&node).is_none_or(|current| current.stream <= stream) {
             outlet.try_send(self.controllers_message());
             self.outlets.insert(node, outlet);
-            self.feeds.insert(node, NodeFeed::new(node, greeting.sync_format));
+            self.feeds.insert(node, NodeFeed::new(node));
             self.start_watches.entry(node).or_default().note_new_stream();
             if let Ok(mut health_by_node) = self.volatile.health.lock() {
                 let health = health_by_node.entry(node).or_default();
@@ -531,10 +529,10 @@ impl Shell {
     ///
     /// Documents and beats share one queue. A beat that overtook a document would let the node resume a job that runs
     /// elsewhere.
-    fn sync_node(&mut self, round: &LaunchRound<'_>, node: NodeId) {
+    fn sync_node(&mut self, state: &State, node: NodeId) {
         let Some(outlet) = self.outlets.get(&node).cloned() else { return };
         let Some(mut feed) = self.feeds.remove(&node) else { return };
-        let launches = feed.take_launches(round.state, |(job, _)| self.assemble_launch(round, job, node));
+        let launches = feed.take_launches(state, |(job, _)| self.assemble_launch(state, job, node));
         for launch in &launches {
             // A node that was restarted may lose an inherited attempt, which must not count as a failed start.
             if !feed.is_inherited(attempt_of(launch)) {
@@ -543,13 +541,6 @@ impl Shell {
         }
         let messages = feed.messages(launches);
         self.feeds.insert(node, feed);
-        let messages = match messages {
-            Ok(messages) => messages,
-            Err(error) => {
-                self.drain_faulty(node, &error.to_string());
-                return self.detach(node, outlet.stream);
-            }
-        };
         for message in messages {
             if !outlet.try_send(message) {
                 tracing::warn!(node = node.0, "node is not reading its stream; disconnecting it");
@@ -564,16 +555,14 @@ impl Shell {
         let waiting = self.feeds.iter().filter(|(_, feed)| feed.has_waiting_launches());
         let nodes: Vec<NodeId> = waiting.map(|(node, _)| *node).collect();
         let applied = self.store.view();
-        let round = LaunchRound::new(&applied.view);
         for node in nodes {
-            self.sync_node(&round, node);
+            self.sync_node(&applied.view, node);
         }
     }
 
     /// Assembles a launch, and adds the nodes' addresses, which are not in the replicated state.
-    fn assemble_launch(&self, round: &LaunchRound<'_>, job: JobId, node: NodeId) -> Option<pb::Launch> {
-        let state = round.state;
-        match launch::assemble(round, job, node, &*self.store.mirror(), &self.cluster_dir) {
+    fn assemble_launch(&self, state: &State, job: JobId, node: NodeId) -> Option<pb::Launch> {
+        match launch::assemble(state, job, node, &*self.store.mirror(), &self.cluster_dir) {
             Ok(launch) => Some(pb::Launch {
                 hosts: self.hosts_of(state, job),
                 job_nodes: launch::job_nodes(state, job, |node| self.volatile.health_of(node)),
@@ -705,7 +694,6 @@ mod tests {
     use gpun_raft_store::{Config, NoTransport};
 
     use super::*;
-    use crate::leader::feed::SyncFormat;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_older_stream_that_attaches_late_changes_nothing() {
@@ -723,8 +711,7 @@ mod tests {
         for (number, newest) in [(2_u16, 2_u16), (1, 2), (3, 3)] {
             let outlet = NodeOutlet { stream: StreamId(number.into()), sender: sender.clone() };
             let steps_at = SocketAddr::from(([127, 0, 0, 1], number));
-            let greeting =
-                Greeting { addresses: Arc::default(), version: number, cluster: None, sync_format: SyncFormat::Paced };
+            let greeting = Greeting { addresses: Arc::default(), version: number, cluster: None };
             shell.attach(node, outlet, Some(steps_at), greeting);
 
             let health = volatile.health_of(node);

@@ -26,7 +26,7 @@ use gpun_proto::{
 use gpun_sched::{Plan, PlanLimits};
 
 use super::{
-    feed::{NodeFeed, SyncFormat},
+    feed::NodeFeed,
     launch_queue::AttemptId,
     start_faults::{RETRY_S, STALL_MS, StartWatch, drain},
 };
@@ -105,14 +105,10 @@ fn take_documents(feed: &mut NodeFeed, state: &State) -> Vec<String> {
     let launches = feed.take_launches(state, largest_launch);
     let mut reader = SyncReader::default();
     let mut lines = Vec::new();
-    for message in feed.messages(launches).unwrap() {
+    for message in feed.messages(launches) {
         assert!(message.encoded_len() <= MESSAGE_MAX_BYTES);
-        let whole = match message {
-            to_node::Message::Sync(sync) => Some(pb::PacedSync { sync: Some(sync), deferred: Vec::new() }),
-            to_node::Message::SyncPiece(piece) => reader.push(&piece).unwrap(),
-            other => panic!("{other:?}"),
-        };
-        let Some(pb::PacedSync { sync: Some(sync), deferred }) = whole else { continue };
+        let to_node::Message::SyncPiece(piece) = message else { panic!("{message:?}") };
+        let Some(pb::PacedSync { sync: Some(sync), deferred }) = reader.push(&piece).unwrap() else { continue };
         let named: Vec<u32> = decode::<Desired>(&sync.desired).unwrap().jobs.iter().map(|job| job.job.0).collect();
         let launched: Vec<u32> = sync.launches.iter().map(|launch| launch.job_id).collect();
         lines.push(format!("names {named:?}, launches {launched:?}, defers {deferred:?}"));
@@ -123,7 +119,7 @@ fn take_documents(feed: &mut NodeFeed, state: &State) -> Vec<String> {
 #[test]
 fn launches_follow_as_the_node_begins_them_and_a_cancelled_one_never_does() {
     let mut state = state_with_placed_jobs(4);
-    let mut feed = NodeFeed::new(NODE, SyncFormat::Paced);
+    let mut feed = NodeFeed::new(NODE);
     offer_all(&mut feed, &state);
     assert_eq!(take_documents(&mut feed, &state), ["names [1, 2, 3, 4], launches [1, 2], defers [3, 4]"]);
 
@@ -139,37 +135,11 @@ fn launches_follow_as_the_node_begins_them_and_a_cancelled_one_never_does() {
 }
 
 #[test]
-fn an_earlier_version_hears_of_a_new_job_only_with_its_launch() {
-    let mut feed = NodeFeed::new(NODE, SyncFormat::Whole);
-    offer_all(&mut feed, &state_with_placed_jobs(0));
-    assert_eq!(take_documents(&mut feed, &state_with_placed_jobs(0)), ["names [], launches [], defers []"]);
-
-    let state = state_with_placed_jobs(4);
-    offer_all(&mut feed, &state);
-    assert_eq!(
-        take_documents(&mut feed, &state),
-        ["names [1], launches [1], defers []", "names [1, 2], launches [2], defers []"]
-    );
-}
-
-#[test]
-fn no_document_hides_a_job_that_an_earlier_stream_may_have_started() {
-    let state = state_with_placed_jobs(8);
-    let mut feed = NodeFeed::new(NODE, SyncFormat::Whole);
-    offer_all(&mut feed, &state);
-    let lines = take_documents(&mut feed, &state);
-    assert_eq!(lines.len(), 6);
-    assert!(lines.iter().all(|line| line.starts_with("names [1, 2, 3, 4, 5, 6, 7, 8],")), "{lines:?}");
-}
-
-#[test]
-fn only_an_earlier_version_cannot_get_a_document_above_the_message_limit() {
-    for (format, fits) in [(SyncFormat::Paced, true), (SyncFormat::Whole, false)] {
-        let porters = vec![Owner { home: "x".repeat(MESSAGE_MAX_BYTES), ..Owner::default() }];
-        let mut feed = NodeFeed::new(NODE, format);
-        feed.update(&State::default(), Desired { porters, ..Desired::default() }, &[]);
-        assert_eq!(feed.messages(Vec::new()).is_ok(), fits, "{format:?}");
-    }
+fn a_document_above_the_message_limit_arrives() {
+    let porters = vec![Owner { home: "x".repeat(MESSAGE_MAX_BYTES), ..Owner::default() }];
+    let mut feed = NodeFeed::new(NODE);
+    feed.update(&State::default(), Desired { porters, ..Desired::default() }, &[]);
+    assert_eq!(take_documents(&mut feed, &State::default()), ["names [], launches [], defers []"]);
 }
 
 /// The circumstances of a launch that does not come to a normal end.

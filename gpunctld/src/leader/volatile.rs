@@ -14,7 +14,7 @@ use gpun_core::{
 };
 use gpun_sched::Plan;
 
-use super::{feed::SyncFormat, stats::Stats};
+use super::stats::Stats;
 
 /// The latest news from a node's stream.
 #[derive(Debug, Clone, Default)]
@@ -40,7 +40,6 @@ pub struct Greeting {
     pub version: u16,
     /// The cluster's key that the node trusts, if it names one.
     pub cluster: Option<gpun_proto::trust::PublicKey>,
-    pub sync_format: SyncFormat,
 }
 
 /// The unreplicated state that the leader's loop writes and the API shows.

@@ -36,12 +36,8 @@ pub fn version_to_write(store: &Store<StateMachine>) -> u16 {
         return written;
     }
     let members = store.status().members.into_iter();
-    let versions = members.map(|status| version_read_by(store, status.member.node_id));
-    version::common(written, versions.chain([ENTRY_VERSION]))
-}
-
-fn version_read_by(store: &Store<StateMachine>, member: u64) -> u16 {
-    version::from_announced(store.last_answer(member).map_or(0, |answer| answer.version))
+    let versions = members.map(|status| store.version_of(status.member.node_id).map(version::from_announced));
+    version::common(written, versions.chain([Some(ENTRY_VERSION)]))
 }
 
 /// Collects the records that an entry changes in the store's write batch.

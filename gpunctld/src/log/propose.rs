@@ -237,14 +237,10 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
         }
         commands.push(command);
         replies.push(Some(reply));
-        match record {
-            Some(record) if version < version::AUDIT => audit::log_unstored(&record, &Refusal::Upgrading),
-            Some(mut record) => {
-                record.is_of_previous_command = true;
-                commands.push(Command::Audit(Box::new(record)));
-                replies.push(None);
-            }
-            None => {}
+        if let Some(mut record) = record {
+            record.is_of_previous_command = true;
+            commands.push(Command::Audit(Box::new(record)));
+            replies.push(None);
         }
     }
     if commands.is_empty() {

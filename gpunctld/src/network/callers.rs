@@ -2,7 +2,7 @@
 
 use gpun_core::authz::Caller;
 use gpun_proto::{
-    caller::{Opening, UserSocket, caller_from_controller, sealed_job_from_node},
+    caller::{Opening, UserSocket, sealed_job_from_node},
     preamble::{NodeUser, Preamble},
     trust::{MachineIdentity, Role},
 };
@@ -87,10 +87,7 @@ fn from_controller(opening: Opening) -> Option<Forwarded> {
         Opening::JobLog(_) | Opening::MachineSettings | Opening::Reload(_) | Opening::CampusCheck => return None,
         Opening::LoginSocket => Destination::LoginSocket,
         Opening::Errand(Preamble::Http(None)) => Destination::RestAddress,
-        Opening::Errand(preamble) => {
-            let (socket, user) = UserSocket::of(preamble)?;
-            Destination::Socket(socket, caller_from_controller(user))
-        }
+        Opening::Errand(_) => return None,
     };
     Some(Forwarded { destination, local: None })
 }

@@ -124,14 +124,11 @@ fn join_command(request: &pb::Join, secret: Digest, key: PublicKey) -> Result<Co
 
 /// Checks that the machine and its invitation agree on whether it joins as one that is apart.
 ///
-/// An earlier version knows no such machines, and would set itself up as an ordinary one. The check comes before the
-/// proposal, so a mismatch does not use the invitation up.
+/// The check comes before the proposal, so a mismatch does not use the invitation up.
 fn check_apart(invited_as: Role, request: &pb::Join) -> Result<(), String> {
     let is_invited_apart = invited_as == Role::Apart;
     if is_invited_apart && !request.apart {
-        return Err(
-            "this invitation must begin with apart@: copy the whole line; if that fails, upgrade gpunion".to_owned()
-        );
+        return Err("this invitation must begin with apart@: copy the whole line".to_owned());
     }
     if !is_invited_apart && request.apart {
         return Err("this invitation was not made with `gpun invite --apart`".to_owned());

@@ -360,7 +360,6 @@ impl Listeners {
         if let Destination::Socket(_, caller) = &mut destination
             && let Some(account) = local.as_ref().and_then(|local| local.desk_account(&machine.name))
             && machine.role == Role::Apart
-            && self.store.view().view.entry_version() >= version::DESKS
         {
             *caller = Caller::at_desk(&self.store.view().view, account, clock_now());
         }
@@ -497,10 +496,8 @@ impl Listeners {
                     Ok(opening) => opening,
                     Err(why) => return refuse(connection.stream, &connection.destination, &why).await,
                 };
-                let knows_origins = self.store.view().view.entry_version() >= version::AUDIT;
-                let origin = knows_origins.then_some(connection.origin.as_str());
                 let dialled = tokio::select! {
-                    dialled = opening.dial_for(origin, &leader.addr, &self.keys.tls) => dialled,
+                    dialled = opening.dial_for(Some(&connection.origin), &leader.addr, &self.keys.tls) => dialled,
                     // Dialling a leader that hangs takes long, and another may be elected meanwhile.
                     changed = role.changed() => if changed.is_ok() { continue } else { return },
                 };
@@ -525,19 +522,14 @@ impl Listeners {
     /// Returns the opening of a connection on which another controller serves a user of this one. The error is the text
     /// for that user.
     async fn opening_for(&self, destination: &Destination) -> Result<Opening, String> {
-        let entry_version = self.store.view().view.entry_version();
         Ok(match destination {
             Destination::RestAddress => Opening::Errand(Preamble::Http(None)),
             Destination::LoginSocket => Opening::LoginSocket,
-            Destination::Socket(socket, Caller::User(who)) if entry_version >= version::RIGHTS_ON_EVERY_PATH => {
+            Destination::Socket(socket, Caller::User(who)) => {
                 let user = NodeUser { who: who.clone(), name: name_on_this_machine(who.uid).await? };
                 Opening::OwnUser(socket.preamble_of(user.into()))
             }
-            Destination::Socket(socket, caller) if entry_version >= version::CALLERS => {
-                Opening::PassedOn(*socket, caller.clone())
-            }
-            // Some member may be too old to read `Opening::PassedOn`.
-            Destination::Socket(socket, caller) => Opening::Errand(socket.preamble(caller)),
+            Destination::Socket(socket, caller) => Opening::PassedOn(*socket, caller.clone()),
         })
     }
 }

@@ -14,7 +14,6 @@ use gpun_control::StreamId;
 use gpun_core::{Command, NodeId, Outcome, command::ENTRY_VERSION, node::Inventory, version};
 use gpun_host::log::Discard as _;
 use gpun_proto::{
-    WIRE_VERSION,
     admission::Peer,
     decode,
     known::Node,
@@ -32,7 +31,7 @@ use super::{gpu_use::GpuUseInbox, join::is_admitted, relay::RelayCall};
 use crate::{
     api::Error,
     keys::Keys,
-    leader::{event::LoopEvent, feed::SyncFormat, volatile::Greeting},
+    leader::{event::LoopEvent, volatile::Greeting},
     log::{
         app::{StateMachine, version_to_write},
         propose::Proposer,
@@ -79,14 +78,13 @@ impl NodeLink for NodeService {
     }
 
     async fn attach(&self, request: Request<Streaming<pb::FromNode>>) -> Result<Response<ToNodeStream>, Status> {
-        let sync_format = if is_paced(&request) { SyncFormat::Paced } else { SyncFormat::Whole };
-        Ok(Response::new(self.start_session(calling_node(&request)?, sync_format, Box::pin(request.into_inner()))))
+        Ok(Response::new(self.start_session(calling_node(&request)?, Box::pin(request.into_inner()))))
     }
 }
 
 impl NodeService {
     /// Serves a node's messages in a task, and returns those for the node.
-    pub fn start_session(&self, machine: Node, sync_format: SyncFormat, from_node: FromNodeStream) -> ToNodeStream {
+    pub fn start_session(&self, machine: Node, from_node: FromNodeStream) -> ToNodeStream {
         let (to_node, messages) = mpsc::channel(TO_NODE_QUEUE_MAX);
         let (error_sender, final_error) = mpsc::channel(1);
         let session = NodeSession {
@@ -95,7 +93,6 @@ impl NodeService {
             store: self.store.clone(),
             keys: self.keys.clone(),
             machine,
-            sync_format,
             welcome: pb::Welcome {
                 cluster_name: self.cluster_name.clone(),
                 beat_ms: self.heartbeat_interval.as_millis() as u32,
@@ -125,7 +122,6 @@ struct NodeSession {
     /// The part of the welcome that is the same for all nodes.
     welcome: pb::Welcome,
     machine: Node,
-    sync_format: SyncFormat,
     stream: StreamId,
 }
 
@@ -195,9 +191,11 @@ impl NodeSession {
         to_node: &mpsc::Sender<pb::ToNode>,
     ) -> Result<Registration, Status> {
         self.check_admitted()?;
-        let hello = read_hello(from_node).await?;
-        let inventory: Inventory = decode(&hello.inventory).map_err(Error::unreadable)?;
         let name = &self.machine.who.name;
+        let hello = read_hello(from_node).await?;
+        let version = version::from_announced(hello.version);
+        version::check_peer(&format!("node {name}"), version).map_err(Status::failed_precondition)?;
+        let inventory: Inventory = decode(&hello.inventory).map_err(Error::unreadable)?;
         let command = Command::RegisterNode { name: name.clone(), inventory: Box::new(inventory) };
         let node = match self.proposer.propose(command).await {
             Ok(Outcome::Registered { node }) => node,
@@ -215,9 +213,8 @@ impl NodeSession {
             Ok(0) | Err(_) => None,
             Ok(port) => Some(SocketAddr::new(self.machine.address, port)),
         };
-        let version = version::from_announced(hello.version);
         let addresses = hello.addresses.iter().take(ADDRESSES_MAX).filter_map(|text| text.parse().ok()).collect();
-        let greeting = Greeting { addresses, version, cluster: trusted_key, sync_format: self.sync_format };
+        let greeting = Greeting { addresses, version, cluster: trusted_key };
         Ok(Registration { node, steps_at, greeting })
     }
 
@@ -241,20 +238,12 @@ impl NodeSession {
     }
 }
 
-/// Reads the first message of a stream, which must be a hello with a compatible version.
+/// Reads the first message of a stream, which must be a hello.
 async fn read_hello(from_node: &mut FromNodeStream) -> Result<pb::Hello, Status> {
     const NO_HELLO: &str = "the node did not introduce itself";
     let Some(from_node::Message::Hello(hello)) = first_message(from_node, NO_HELLO).await?.message else {
         return Err(Status::invalid_argument(NO_HELLO));
     };
-    // The versions differ by one during an upgrade.
-    if hello.wire_version.abs_diff(WIRE_VERSION) > 1 {
-        return Err(Status::failed_precondition(format!(
-            "the controller uses protocol version {WIRE_VERSION} but the node uses {}: install the same release on \
-             both",
-            hello.wire_version
-        )));
-    }
     Ok(hello)
 }
 

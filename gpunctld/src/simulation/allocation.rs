@@ -98,7 +98,6 @@ fn keep_alives_and_leases_outlast_a_busy_log() {
     entropy::seed_this_thread(SEED);
     World::create(SEED, None, folder.path());
     world(|world| {
-        world.first_version = ENTRY_VERSION;
         world.machines.values_mut().for_each(|machine| machine.version = ENTRY_VERSION);
     });
     fail_at_any_panic();

@@ -2,16 +2,15 @@
 
 use std::{fs, sync::Arc};
 
-use gpun_core::{command::ENTRY_VERSION, settings::Settings, version};
 use gpun_host::folders;
-use gpun_proto::{admission::ConnectionLimits, decode, encode};
+use gpun_proto::admission::ConnectionLimits;
 use gpun_raft_store::{Member, Store};
 use tokio::sync::watch;
 
 use super::{
-    Bug, Replica, clients,
+    Replica, clients,
     network::{self, RaftTransport, call_leader, host},
-    world::{CONTROLLERS, Disk, has_bug, machine, pause},
+    world::{CONTROLLERS, Disk, machine, pause},
 };
 use crate::{
     config::{Config, live::LiveConfig, offer},
@@ -41,7 +40,7 @@ pub(super) fn install(number: u64) {
     Config::read(&folder).unwrap().take_as_base(&folder);
 }
 
-/// Adds a setting to a machine's file which version 20 does not have.
+/// Adds a setting to a machine's file.
 pub(super) fn make_jobs_private(number: u64) {
     let file = machine(number, |machine| machine.folder.join("gpunion.toml"));
     fs::write(file, format!("{SETTINGS}private_data = ['jobs']\n")).unwrap();
@@ -96,18 +95,9 @@ async fn offer_settings(controller: Arc<Leadership>) {
     let folder = machine(controller.member.node_id, |machine| machine.folder.clone());
     loop {
         pause(1000).await;
-        let version =
-            if has_bug(Bug::SettingsAreNotLowered) { ENTRY_VERSION } else { version_to_write(&controller.store) };
-        let Ok(Some((mut request, source))) = membership::settings_offer(&controller, &folder, version) else {
-            continue;
-        };
-        let recorded = call_leader(&controller, async move |leader| {
-            // A program skips the fields that it does not know.
-            if machine(leader.store.status().node_id, |machine| machine.version) < version::SITES {
-                request.settings = encode(&Settings { private_data: Vec::new(), ..decode(&request.settings).unwrap() });
-            }
-            leader.configure(&request).await.ok()
-        });
+        let version = version_to_write(&controller.store);
+        let Ok(Some((request, source))) = membership::settings_offer(&controller, &folder, version) else { continue };
+        let recorded = call_leader(&controller, async move |leader| leader.configure(&request).await.ok());
         if recorded.await.is_some() {
             offer::set_base(&folder, &source);
         }

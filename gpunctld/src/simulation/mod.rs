@@ -20,8 +20,6 @@ pub(crate) use self::{replica::Replica, world::wall_clock};
 /// A fault of release 69059f5 that is put back, to show that a run finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
-    BrokenJobDoesNotLoad,
     OneNameForEachUid,
-    SettingsAreNotLowered,
     LeaderNeverHandsOver,
 }

@@ -11,9 +11,10 @@ use gpun_core::{
 };
 use gpun_node::agent::Key;
 use gpun_proto::{
-    WIRE_VERSION, decode, encode,
+    decode, encode,
     known::Node,
     pb::{self, from_node, to_node},
+    pieces::SyncReader,
     trust::{MachineIdentity, PublicKey},
 };
 use gpun_sim::{
@@ -28,7 +29,6 @@ use super::{
     world::{CONTROLLERS, now, pause, world},
 };
 use crate::{
-    leader::feed::SyncFormat,
     leadership::Leadership,
     network::nodes::{NodeService, ToNodeStream},
 };
@@ -116,10 +116,7 @@ async fn open_stream(controller: Arc<Leadership>, name: String) -> Option<Stream
     };
     let (sender, from_node) = mpsc::unbounded_channel();
     let machine = Node { who, address: Ipv4Addr::LOCALHOST.into() };
-    Some((
-        sender,
-        service.start_session(machine, SyncFormat::Whole, UnboundedReceiverStream::new(from_node).map(Ok).boxed()),
-    ))
+    Some((sender, service.start_session(machine, UnboundedReceiverStream::new(from_node).map(Ok).boxed())))
 }
 
 /// Delivers a node's messages, and takes those that wait for it. Returns `None` if the stream has ended.
@@ -138,7 +135,6 @@ fn to_wire(message: FromNode, node: &SimNode) -> from_node::Message {
     match message {
         FromNode::Hello => from_node::Message::Hello(pb::Hello {
             inventory: encode(&node.inventory),
-            wire_version: WIRE_VERSION,
             version: ENTRY_VERSION.into(),
             ..pb::Hello::default()
         }),
@@ -163,7 +159,9 @@ fn from_wire(message: to_node::Message) -> Option<ToNode> {
     };
     Some(match message {
         to_node::Message::Welcome(_) => ToNode::Welcome,
-        to_node::Message::Sync(sync) => {
+        to_node::Message::SyncPiece(piece) => {
+            let sync =
+                SyncReader::default().push(&piece).unwrap().expect("a small document is one piece").sync.unwrap();
             ToNode::Sync(decode(&sync.desired).unwrap(), sync.launches.iter().map(launch).collect())
         }
         to_node::Message::ReportsTaken(number) => ToNode::Taken(number),

@@ -1,8 +1,6 @@
 //! Watches a member's state machine: replicas are equal after each entry, and each state reloads to itself.
 
-use gpun_core::{
-    Command, Entry, Outcome, State, TimeMs, command::ENTRY_VERSION, logins::LoginId, mirror::MirrorSink, testing,
-};
+use gpun_core::{Command, Entry, Outcome, State, TimeMs, logins::LoginId, mirror::MirrorSink, testing};
 use gpun_raft_store::{Apply, Store};
 
 use super::{
@@ -53,7 +51,5 @@ pub(super) fn assert_reloads(store: &Store<StateMachine>) {
     loaded.load(&*store.mirror()).unwrap();
     let checked = kept.check().map_err(|broken| broken.to_string());
     assert!(loaded.view() == *kept, "the state does not reload to itself: {checked:?}");
-    // The rules of an earlier version can break a job, which is held after the upgrade.
-    let has_had_old_rules = world(|world| world.first_version) < ENTRY_VERSION;
-    assert!(checked.is_ok() || (has_had_old_rules && !has_bug(Bug::BrokenJobDoesNotLoad)), "{checked:?}");
+    assert_eq!(checked, Ok(()));
 }

@@ -5,10 +5,8 @@ use std::{env, process::Command, thread};
 use super::{Bug, scenario};
 
 /// Each bug, a seed that shows it, and words of the violation.
-const BUGS: [(Bug, u64, &str); 4] = [
-    (Bug::BrokenJobDoesNotLoad, 3, "saves its training but may not start again"),
+const BUGS: [(Bug, u64, &str); 2] = [
     (Bug::OneNameForEachUid, 9, "the derived indexes differ from the records"),
-    (Bug::SettingsAreNotLowered, 6, "the settings were dropped"),
     (Bug::LeaderNeverHandsOver, 15, "are not served during DiskFull"),
 ];
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use gpun_core::{JobId, RequestId, TimeMs, command::ENTRY_VERSION};
+use gpun_core::{JobId, RequestId, TimeMs, command::ENTRY_VERSION, version::LAST_RELEASE};
 use gpun_raft_store::SimulatedDisk;
 use gpun_sim::{START, dice::Dice, message::Ms};
 use tokio::time::sleep;
@@ -31,8 +31,6 @@ pub(super) struct World {
     /// The load has every command, and so may drain all nodes, replace the settings and forge reports.
     pub has_every_command: bool,
     pub is_loaded: bool,
-    /// The version with which all controllers begin.
-    pub first_version: u16,
     pub machines: BTreeMap<u64, Machine>,
     /// Until when each node has no network.
     pub unplugged_until: [Ms; 3],
@@ -69,16 +67,14 @@ pub(super) struct Machine {
 impl World {
     pub fn create(seed: u64, bug: Option<Bug>, folder: &Path) {
         let mut dice = Dice::new(seed);
-        let needs_old_rules = bug == Some(Bug::BrokenJobDoesNotLoad);
-        let version = if needs_old_rules { 31 } else { dice.choose(&[20, 31, ENTRY_VERSION, ENTRY_VERSION]).unwrap() };
+        let version = dice.choose(&[LAST_RELEASE, ENTRY_VERSION]).unwrap();
         let machine = |number: u64| Machine { folder: folder.join(number.to_string()), version, ..Machine::default() };
         WORLD.set(Some(Self {
             seed,
             bug,
             dice,
-            has_every_command: seed % 2 == 1 || needs_old_rules,
+            has_every_command: seed % 2 == 1,
             is_loaded: true,
-            first_version: version,
             machines: CONTROLLERS.map(|number| (number, machine(number))).into(),
             unplugged_until: [0; 3],
             digests: BTreeMap::new(),

@@ -8,7 +8,6 @@
 //! job. A checkpoint keeps its process 1 across upgrades, so the formats must stay compatible with released versions.
 
 mod end;
-mod former;
 mod order;
 pub mod ssh_files;
 mod task;
@@ -18,9 +17,6 @@ pub use end::{END_FILE_SIZE, ScriptExit};
 pub use order::{Order, STEP_TASKS, STEPS};
 pub use task::{BadTask, Task};
 pub use usage::ResourceUsage;
-
-#[doc(hidden)]
-pub use former::*;
 
 /// The path of the job's run folder inside every container.
 pub const RUN_DIR: &str = "/.gpun";

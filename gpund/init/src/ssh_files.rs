@@ -1,8 +1,5 @@
 //! The files in `/.gpun` through which the node and a job's SSH server cooperate.
 
-#[doc(hidden)]
-pub use crate::former::ssh_files::*;
-
 /// The name of the server's program.
 pub const PROGRAM: &str = "ssh";
 

@@ -2,7 +2,6 @@
 
 /// An entry of a [`crate::folder::JobDir`]. A name must not change, because a supervisor outlives an upgrade of gpund.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum JobEntry {
     /// The [`crate::spec::LaunchSpec`], written by gpund.
     Launch,

@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::spec::LaunchSpec;
 use crate::training::{add_package_to_path, remove, set, value_of};
 
-#[doc(hidden)]
-pub use crate::former::gpus::*;
-
 const SLICE_VARIABLE: &str = "SLURM_SHARD_MEM_PER_GPU";
 
 /// Without these, TensorFlow and JAX take most of a GPU's memory when they start.

@@ -9,7 +9,6 @@ pub mod attempts;
 pub mod entry;
 pub mod error;
 pub mod folder;
-mod former;
 pub mod gpus;
 pub mod node_folders;
 pub mod pending_upload;
@@ -17,7 +16,6 @@ pub mod project;
 pub mod shim_client;
 pub mod shim_mode;
 pub mod spec;
-#[doc(hidden)]
 pub mod testing;
 pub mod training;
 pub mod usage;

@@ -20,9 +20,6 @@ use super::node_folders::NodeFolders;
 use super::project::{ACTIVATION_SCRIPT, DataMount, Environment, Project};
 use super::training::TrainingSpec;
 
-#[doc(hidden)]
-pub use crate::former::spec::*;
-
 /// How long a job waits for an unreachable vault or depot, so that it need not start over.
 pub const UNREACHABLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
@@ -176,8 +173,6 @@ pub struct MoveFacts {
     pub session: bool,
     /// The job's supervisor is of a version that heeds `Sent::stays_whole`.
     pub can_stay_whole: bool,
-    /// At the launch, all nodes could read a checkpoint whose memory is cut by address.
-    pub cuts_memory: bool,
     /// If the job reads a file that was changed between these Unix milliseconds, it has resumed.
     pub earlier_runs_ms: Option<(u64, u64)>,
     /// The controller must know whether the job has written a file.

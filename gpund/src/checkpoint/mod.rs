@@ -74,9 +74,6 @@ use gpun_node::supervisor::DumpPurpose;
 pub use gpund_store::vault;
 use gpund_store::{criu_images as images, room};
 
-#[doc(hidden)]
-pub use crate::former::checkpoint::*;
-
 /// The folders in a job's folder that belong to a checkpoint: the dump refers to them, and no other node has them.
 const PRIVATE_FOLDERS: [&str; 10] = [
     JobEntry::Tmp.name(),

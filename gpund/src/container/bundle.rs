@@ -15,9 +15,6 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::device::Device;
 use crate::sys::slot::Extent;
 
-#[doc(hidden)]
-pub use crate::former::container::bundle::*;
-
 /// The name of the file in the bundle that holds CRIU's options.
 pub const CRIU_OPTIONS: &str = "criu.conf";
 

@@ -13,9 +13,6 @@ use gpun_host::mountinfo::{self, Mount};
 use crate::launch::error::{PrepareError, on_node};
 use crate::sys::{FileKind, Sys};
 
-#[doc(hidden)]
-pub use crate::former::container::hostroot::*;
-
 /// The names in the host's `/` that every job sees, read-only.
 pub const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "etc", "opt"];
 

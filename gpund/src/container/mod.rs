@@ -72,9 +72,6 @@ use restrict::Restrictions;
 pub(crate) use restrict::answering_folders;
 use rootfs::PreparedRoot;
 
-#[doc(hidden)]
-pub use crate::former::container::*;
-
 /// The highest possible score, so that a machine without memory kills its jobs before any program of its owner. The
 /// programs of a desktop have up to 300.
 pub(crate) const OOM_SCORE_ADJ: i32 = 1000;

@@ -15,9 +15,6 @@ use crate::launch::error::PrepareError;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{AttachPoint, FileKind, Sys};
 
-#[doc(hidden)]
-pub use crate::former::container::target::*;
-
 /// At most this many links are followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 

@@ -25,7 +25,6 @@ impl Daemon {
     pub(super) fn on_link_event(&mut self, event: LinkEvent) {
         let answered_ms = self.node.ledger.view.answered_ms;
         match event {
-            LinkEvent::Reads(version) => self.report_version = version,
             LinkEvent::Up(link) => {
                 self.link = Some(link);
                 // Ends of steps that were sent on the last stream may have been lost with it.
@@ -123,12 +122,7 @@ impl Daemon {
             }
         }
         let link = self.link.as_ref()?;
-        while let Some((number, mut reports)) = self.node.next_message() {
-            // During an upgrade the controller may be older than this node.
-            reports.retain(|report| report.is_readable_at(self.report_version));
-            for report in &mut reports {
-                report.lower_to(self.report_version);
-            }
+        while let Some((number, reports)) = self.node.next_message() {
             let reports = reports.iter().map(gpun_proto::encode).collect();
             let message = Message::Reports(pb::Reports { number, reports, sent_ms: probe::now().0 });
             if link.send(FromNode { message: Some(message) }).is_err() {

@@ -269,11 +269,7 @@ impl Daemon {
             ShimEvent::Training(status) => self.tell_node(NodeEvent::Training(key, status)),
             ShimEvent::Resumed => self.tell_node(NodeEvent::Reports(vec![key.report(JobEvent::Resumed)])),
             ShimEvent::Paused(since_ms) => self.tell_node(NodeEvent::Paused(key, since_ms)),
-            ShimEvent::AwaitsEpilog(mut script_end) => {
-                // During an upgrade the controller may be older than this node.
-                if self.report_version < version::SITES {
-                    script_end = None;
-                }
+            ShimEvent::AwaitsEpilog(script_end) => {
                 // The epilog must find the job's steps ended, too.
                 self.steps.attempt_ended(key, &self.disk.job_dir(key));
                 self.check_steps();

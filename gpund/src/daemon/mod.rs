@@ -85,8 +85,6 @@ use former_guests::FormerGuests;
 use sessions::Sessions;
 
 pub use crate::event::Event;
-#[doc(hidden)]
-pub use crate::former::daemon::*;
 
 /// The longest sleep of the loop. The agent's clock runs while the machine is suspended, but the timer's does not.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
@@ -124,8 +122,6 @@ pub struct Daemon {
     link: Option<UnboundedSender<FromNode>>,
     link_lost: Option<Instant>,
     registered: watch::Sender<RegisteredTerms>,
-    /// The version of reports that the controller reads.
-    report_version: u16,
     reports_sent: Option<Instant>,
     stalls: stalls::Stalls,
     /// Whether each attempt's GPUs were idle at its last report on the current stream.
@@ -194,7 +190,6 @@ impl Daemon {
             link: None,
             link_lost: None,
             registered: watch::Sender::default(),
-            report_version: gpun_core::version::ASSUMED_FOR_PEERS,
             reports_sent: None,
             stalls: stalls::Stalls::default(),
             reported_idle_gpus: BTreeMap::new(),

@@ -128,7 +128,6 @@ fn permitted(permit: JobPermit, launch: &Launch, cluster_dir: &Path) -> Launch {
         session: launch.session,
         hook_variables: launch.hook_variables,
         training: launch.training,
-        cuts_memory: launch.cuts_memory,
         keeps_newer: launch.keeps_newer,
         is_of_lab: launch.is_of_lab,
         earlier_runs_from_ms: launch.earlier_runs_from_ms,

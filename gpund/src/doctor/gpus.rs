@@ -26,9 +26,6 @@ use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
 
 pub use super::report::GpuReport;
 
-#[doc(hidden)]
-pub use crate::former::doctor::gpus::*;
-
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const IDLE_ADVICE: &str = "wait until one is idle, or move the jobs away with `gpun drain --now`";

@@ -39,9 +39,6 @@ use crate::sys::raw::die_with_parent;
 pub use offer::NodeGpus;
 pub(crate) use sample::{GpuSample, Sampler};
 
-#[doc(hidden)]
-pub use crate::former::gpu::*;
-
 /// Carries out `gpund-shim gpu WHAT PATH`.
 ///
 /// - `find ROOT` prints the GPUs below that folder as JSON.

@@ -45,9 +45,6 @@ use crate::sys::clock::boot_ms;
 use crate::sys::{Linux, wait_until};
 use crate::{cgroup_names, notice};
 
-#[doc(hidden)]
-pub use crate::former::gpu::monitor::*;
-
 /// A driver that delivers no sample for this long counts as hung.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 

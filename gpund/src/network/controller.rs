@@ -40,9 +40,6 @@ use crate::launch::attempts::write_dialled;
 use crate::sys::clock::boot_ms;
 use crate::sys::probe;
 
-#[doc(hidden)]
-pub use crate::former::network::controller::*;
-
 /// How long each message of the handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -75,6 +72,8 @@ pub enum LinkError {
     /// The controller refused the node, or the stream broke.
     #[error("{}", describe(.0))]
     Refused(Box<tonic::Status>),
+    #[error("{0}")]
+    TooOld(String),
     #[error("the controller closed the stream")]
     Closed,
     #[error("unexpected message from the controller ({0}); does it run the same version as this node?")]
@@ -291,6 +290,7 @@ impl ControllerLink {
         let to_node::Message::Welcome(welcome) = within_handshake_timeout(inbound.next()).await?? else {
             return Err(LinkError::OutOfPlace("not a welcome"));
         };
+        version::check_peer("the controller", version::from_announced(welcome.version)).map_err(LinkError::TooOld)?;
         tracing::info!(address, node_id = welcome.node_id, cluster = welcome.cluster_name, "attached");
         registered.send_replace(terms);
         if !welcome.cluster.is_empty() {
@@ -302,7 +302,6 @@ impl ControllerLink {
         }
 
         self.notify(LinkEvent::Answered(sent_ms))?;
-        self.notify(LinkEvent::Reads(version::from_announced(welcome.version)))?;
         self.notify(LinkEvent::Up(out.clone()))?;
         let beat = Duration::from_millis(welcome.beat_ms.max(BEAT_MIN_MS).into());
         let node_dir = self.node_dir().to_owned();
@@ -361,7 +360,6 @@ impl ControllerLink {
                     tracing::warn!(%error, "cannot store the controllers' addresses for the next start");
                 }
             }
-            Message::Sync(sync) => self.on_sync(sync, &[])?,
             Message::SyncPiece(piece) => {
                 if let Some(paced) = pieces.push(&piece).map_err(|error| LinkError::Document(error.into()))? {
                     self.on_sync(paced.sync.unwrap_or_default(), &paced.deferred)?;

@@ -33,9 +33,6 @@ use crate::event::Event;
 use crate::launch::folder::JobDir;
 use crate::sys::slot;
 
-#[doc(hidden)]
-pub use crate::former::network::users::*;
-
 /// How long a user waits while no controller can be reached.
 const CONTROLLER_WAIT: Duration = Duration::from_secs(8);
 

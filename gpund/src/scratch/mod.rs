@@ -47,9 +47,6 @@ use crate::sys::tree::{self, DiskUsage};
 use crate::sys::volume::{self, Volume};
 use crate::sys::{Linux, OWNED_LAYERS, clock, raw, unlinked};
 
-#[doc(hidden)]
-pub use crate::former::scratch::*;
-
 /// The fastest rate at which a job is expected to write. Allocating files without writing them is faster.
 const BYTES_PER_SECOND_MAX: u64 = 4 << 30;
 

@@ -36,9 +36,6 @@ use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, ignore_not_found, tree, volume};
 
-#[doc(hidden)]
-pub use crate::former::shim::workspace::*;
-
 /// The exit code of `gpund-shim send` when it has sent only a part of the pending upload.
 pub(crate) const SENT_PART: u8 = 75;
 

@@ -35,9 +35,6 @@ use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Sys, ignore_not_found};
 
-#[doc(hidden)]
-pub use crate::former::step::away::*;
-
 /// How long a step that is starting or ending may take to reach a state in which it can pause.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 

@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::probe::CpuLocation;
 
-#[doc(hidden)]
-pub use crate::former::step::grant::*;
-
 /// The environment variable that passes a step's process the key of its first connection, if that crosses a network.
 pub const SESSION_KEY_VARIABLE: &str = "GPUN_STEP_KEY";
 

@@ -16,9 +16,6 @@ use tokio::net::{UnixDatagram, UnixStream};
 
 use crate::sys::raw;
 
-#[doc(hidden)]
-pub use crate::former::step::handover::*;
-
 /// The size of the longest message, which is a hello.
 const MESSAGE_MAX: usize = 1024;
 

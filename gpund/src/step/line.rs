@@ -19,9 +19,6 @@ use tokio::time::{Instant, timeout_at};
 use super::away::{DumperConnection, SavedStep};
 use super::handover::{Handover, HandoverSocket};
 
-#[doc(hidden)]
-pub use crate::former::step::line::*;
-
 /// How long srun may take to reconnect after its machine has fallen silent. srun keeps trying for the same time.
 const SILENCE_WAIT: Duration = Duration::from_secs(60);
 

@@ -27,9 +27,6 @@ use crate::event::{Event, StepConnection, StepRequest};
 use crate::launch::folder::JobDir;
 use crate::sys::probe;
 
-#[doc(hidden)]
-pub use crate::former::step::manager::*;
-
 /// How long a request waits for the document that lists its step. srun may hear of the step before the node does.
 const DOCUMENT_WAIT: Duration = Duration::from_secs(10);
 

@@ -49,6 +49,3 @@ pub mod task;
 mod terminal;
 pub mod watchers;
 pub mod x11;
-
-#[doc(hidden)]
-pub use crate::former::step::*;

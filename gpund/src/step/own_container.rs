@@ -26,9 +26,6 @@ use crate::sys::process::hold_init;
 use crate::sys::text::RawText;
 use crate::sys::{Linux, tree};
 
-#[doc(hidden)]
-pub use crate::former::step::own_container::*;
-
 /// The subfolder of a job's folder that holds its steps' containers.
 pub const FOLDER: &str = JobEntry::StepContainers.name();
 

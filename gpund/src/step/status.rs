@@ -14,9 +14,6 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixAddr, UnixCredentials,
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-#[doc(hidden)]
-pub use crate::former::step::status::*;
-
 const MESSAGE_BYTES_MAX: usize = 256;
 
 /// The most messages that [`StatusSocket::waiting`] reads, so that a process which writes without end cannot hold it

@@ -23,9 +23,6 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
 use crate::sys::{ignore_not_found, raw};
 
-#[doc(hidden)]
-pub use crate::former::step::task::*;
-
 /// Returns the number by which process 1 knows a task, and which names its files. `index` must be below [`STEP_TASKS`].
 pub fn sequence(step: u32, index: u32) -> u32 {
     (step % STEPS) * STEP_TASKS + index

@@ -20,9 +20,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, R
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-#[doc(hidden)]
-pub use crate::former::flow::*;
-
 /// The window of a channel whose reader keeps up, in bytes.
 pub const WINDOW_BYTES: u32 = 2 << 20;
 

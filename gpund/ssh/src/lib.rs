@@ -3,7 +3,6 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod flow;
-mod former;
 
 /// The user name with which the web proxy logs in. Its traffic is not taken for a person's input, because most of it is
 /// polls. It reports input by opening a session channel.

@@ -13,7 +13,6 @@
 
 pub mod criu_images;
 pub mod data;
-mod former;
 pub mod image;
 mod listing;
 mod order;

@@ -11,9 +11,6 @@ use parking_lot::Mutex;
 
 use super::tree::DiskUsage;
 
-#[doc(hidden)]
-pub use crate::former::budget::*;
-
 /// The disk space that a file or folder is assumed to take besides its content.
 const ENTRY_BYTES: u64 = 4096;
 

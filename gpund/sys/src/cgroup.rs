@@ -14,9 +14,6 @@ use gpun_node::phase::Usage;
 
 use crate::{Sys, ensure_dir, ensure_dirs, fuse, ignore_not_found, raw};
 
-#[doc(hidden)]
-pub use crate::former::cgroup::*;
-
 /// In v2, the subgroup into which a job's own processes move once one of its steps has a memory limit or a container.
 pub const BESIDE: &str = "beside_steps";
 

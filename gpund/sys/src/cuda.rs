@@ -16,9 +16,6 @@ use std::time::{Duration, Instant};
 use gpun_host::log::Discard as _;
 use libloading::Library;
 
-#[doc(hidden)]
-pub use crate::former::cuda::*;
-
 /// The errors that mean that a process does not use CUDA or has exited: `CUDA_ERROR_INVALID_VALUE`,
 /// `CUDA_ERROR_NOT_INITIALIZED` and `CUDA_ERROR_OPERATING_SYSTEM`.
 const NO_CUDA_ERRORS: [c_int; 3] = [1, 3, 304];

@@ -15,7 +15,6 @@ pub mod cuda;
 pub mod device;
 pub mod ebpf;
 pub mod firewall;
-mod former;
 pub mod fuse;
 pub mod identity;
 pub mod layer;
@@ -26,7 +25,6 @@ pub mod probe;
 pub mod process;
 pub mod processor;
 pub mod raw;
-#[doc(hidden)]
 pub mod record;
 pub mod runc;
 pub mod slot;
@@ -58,9 +56,6 @@ pub use raw::{
     ProcessHandle, ReapedChild, as_user, become_session_leader, become_subreaper, child_signal_fd, has_xattr, reap,
     set_xattr,
 };
-
-#[doc(hidden)]
-pub use crate::former::*;
 
 /// The uid and gid of a new file or folder. With `None` it belongs to this process.
 pub type Owner = Option<(u32, u32)>;

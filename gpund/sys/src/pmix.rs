@@ -12,9 +12,6 @@ use std::sync::OnceLock;
 
 use gpun_host::distribution::{Distribution, Package};
 
-#[doc(hidden)]
-pub use crate::former::pmix::*;
-
 type Status = c_int;
 type OpCallback = Option<unsafe extern "C" fn(Status, *mut c_void)>;
 type ModexCallback = Option<

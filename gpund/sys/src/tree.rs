@@ -13,9 +13,6 @@ use std::path::{Path, PathBuf};
 
 use super::{ignore_not_found, raw};
 
-#[doc(hidden)]
-pub use crate::former::tree::*;
-
 /// Removes a file, or a folder and everything below it, without following links. A missing path is not an error.
 ///
 /// If something cannot be removed, such as a mount point, the rest is still removed and the first error is returned.

@@ -99,7 +99,10 @@ impl ControllerState {
                 launches.push(wanted.launch.clone());
             }
         }
-        self.send(to_node::Message::Sync(pb::Sync { desired: gpun_proto::encode(&desired), launches }));
+        let sync = Some(pb::Sync { desired: gpun_proto::encode(&desired), launches });
+        for piece in gpun_proto::pieces::cut_sync(&pb::PacedSync { sync, deferred: Vec::new() }) {
+            self.send(to_node::Message::SyncPiece(piece));
+        }
     }
 
     /// Records and acknowledges reports. A job whose current attempt has ended is no longer wanted.

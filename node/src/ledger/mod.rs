@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::bounds::shorten;
-use gpun_core::checkpoint::{Checkpoint, with_cut_memory};
+use gpun_core::checkpoint::Checkpoint;
 use gpun_core::command::{EndKind, JobEvent, JobReport, PartEndReport};
 use gpun_core::delivery::Delivered;
 use gpun_core::desired::Desired;
@@ -590,7 +590,7 @@ impl<L> Ledger<L> {
 
 /// Builds the report of a checkpoint. Returns `None` if the job was not saved or the manifest's digest is invalid.
 pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Option<Checkpoint> {
-    let Leaving::Saved { manifest, bytes, at_ms, paused_ms, steps, gpus, gpu_mib, needs_upgraded_node } = saved else {
+    let Leaving::Saved { manifest, bytes, at_ms, paused_ms, steps, gpus, gpu_mib } = saved else {
         return None;
     };
     Some(Checkpoint {
@@ -606,7 +606,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
         before: None,
         took_ms: None,
         is_outdated: false,
-        processor: if *needs_upgraded_node { with_cut_memory(processor) } else { processor.to_vec() },
+        processor: processor.to_vec(),
         gpus: gpus.as_deref().map(|(chip, count)| SavedGpus {
             model: chip.into(),
             count: *count,

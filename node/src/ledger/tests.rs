@@ -9,16 +9,7 @@ fn end_with(leaving: Option<Leaving>) -> ExitRecord {
 
 fn saved() -> Option<Leaving> {
     let manifest = String::new();
-    Some(Leaving::Saved {
-        manifest,
-        bytes: 1,
-        at_ms: 1,
-        paused_ms: 0,
-        steps: Vec::new(),
-        gpus: None,
-        gpu_mib: None,
-        needs_upgraded_node: false,
-    })
+    Some(Leaving::Saved { manifest, bytes: 1, at_ms: 1, paused_ms: 0, steps: Vec::new(), gpus: None, gpu_mib: None })
 }
 
 #[test]
@@ -125,28 +116,6 @@ fn only_an_eviction_without_a_checkpoint_is_explained() {
         let done = Sent { cause, ..Sent::default() };
         let record = Record { wish, warning: None, notices: notices.clone(), done };
         assert_eq!(record.eviction_notice(&end_with(leaving)), expected, "{cause:?}");
-    }
-}
-
-#[test]
-fn only_a_checkpoint_that_needs_an_upgraded_node_lists_the_capability() {
-    let processor = ["avx".to_owned(), "sse4_2".to_owned()];
-    for needs_upgraded_node in [false, true] {
-        let manifest = "0".repeat(64);
-        let steps = Vec::new();
-        let saved = Leaving::Saved {
-            manifest,
-            bytes: 1,
-            at_ms: 1,
-            paused_ms: 0,
-            steps,
-            gpus: None,
-            gpu_mib: None,
-            needs_upgraded_node,
-        };
-        let needed = checkpoint(&saved, 0, &processor).unwrap().processor;
-        assert_eq!(gpun_core::checkpoint::reads_cut_memory(&needed), needs_upgraded_node);
-        assert!(processor.iter().all(|name| needed.contains(name)));
     }
 }
 

@@ -11,7 +11,6 @@ const SIGALRM: i32 = 14;
 /// What a parent has to know about its child's failure in order to act on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum FailureKind {
     /// The job's request is at fault, so it would fail on any node.
     Request,
@@ -26,7 +25,6 @@ pub enum FailureKind {
 
 /// A child's own report of its failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ChildFailure {
     pub kind: FailureKind,
     /// The explanation for the job's user, on one line.
@@ -41,7 +39,6 @@ impl ChildFailure {
 
 /// How a child has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ChildExit {
     Succeeded,
     Failed(ChildFailure),
@@ -79,7 +76,6 @@ impl ChildExit {
 
 /// What follows from the exit of a mover, after a dump or a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum GpuMove {
     Done,
     /// The mover has died. Another one can undo what it has begun.

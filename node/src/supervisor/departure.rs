@@ -5,7 +5,6 @@ use crate::phase::{ExitCause, Leaving};
 
 /// How a job that has not ended by itself leaves its node.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Departure {
     /// The job has a dump, which the caller must store.
     Dumped {
@@ -29,7 +28,6 @@ impl Departure {
 
 /// What is known of a job only after its end.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct EndFacts {
     /// The script has ended with an error or by a signal.
     pub has_failed: bool,

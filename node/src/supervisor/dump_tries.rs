@@ -7,7 +7,6 @@ const TRIES_MAX: u32 = 3;
 
 /// The circumstances of a try that has failed.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct FailedTry {
     /// The job's memory was copied off its GPUs for this try.
     pub has_left_gpus: bool,
@@ -23,7 +22,6 @@ pub struct FailedTry {
 
 /// What a dumper does after a [`FailedTry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NextTry {
     None,
     /// The job is put back on its GPUs, and runs for a moment.

@@ -49,7 +49,6 @@ use crate::shimlink;
 
 /// Why a job is dumped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum DumpPurpose {
     /// The job has to leave its node, and is killed after the dump.
     Leaving,
@@ -59,7 +58,6 @@ pub enum DumpPurpose {
 
 /// An input of the supervisor. Most are the daemon's [`shimlink::ShimCommand`] of the same name.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Event {
     /// The container runs.
     Started,
@@ -95,7 +93,6 @@ pub enum Event {
 
 /// The state of a job outside its supervisor. A child changes it at any time, so it is read for each step.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Facts {
     /// A dumper has touched the job, and the job has not been resumed since.
     pub is_dump_under_way: bool,
@@ -113,7 +110,6 @@ pub struct Facts {
 
 /// An output of the supervisor.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Action {
     StartDumper {
         purpose: DumpPurpose,

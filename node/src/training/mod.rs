@@ -26,9 +26,6 @@ pub use control_dir::{AwaitedFit, ControlDir, Storage};
 pub use fit_report::{FitReport, FitState, REPORT_BYTES_MAX, is_report_file};
 pub use needs::ReportedNeeds;
 
-#[doc(hidden)]
-pub use crate::former::training::*;
-
 /// The reason that is reported if the node has stopped waiting for an answer.
 const WHY_LATE: &str = "it did not reach the end of a step and save within the time allowed";
 

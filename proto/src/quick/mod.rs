@@ -29,9 +29,6 @@ use connection::{Connection, WaitLimits, first_readable};
 pub use error::{CallError, denial, refusal};
 pub use tonic::Code;
 
-#[doc(hidden)]
-pub use crate::former::quick::*;
-
 /// Most calls of [`BlockingClient::acts`] in progress at a time. This is fewer than the streams that servers allow.
 const IN_FLIGHT_MAX: usize = 100;
 /// How long a call is retried.
@@ -126,17 +123,11 @@ impl BlockingClient {
         })
     }
 
-    /// Makes the call of the service `Lists` that replaces `method`, or `method` itself if the controller is of an
-    /// earlier version.
+    /// Makes a call of the service `Lists`.
     fn call_in_pieces<Q: Message, R: Message + Default>(&mut self, method: &str, request: &Q) -> Result<R, CallError> {
-        let name = method.rsplit('/').next().unwrap_or(method);
-        let streamed = format!("Lists/{name}");
-        match self.with_retries(|this| (this.join_pieces(&streamed, request), Repetition::Harmless)) {
-            Err(error) if error.code() == Some(Code::Unimplemented) => {
-                self.unary(method, request, Repetition::Harmless)
-            }
-            joined => R::decode(joined?.as_slice()).map_err(CallError::unreadable),
-        }
+        let method = format!("Lists/{method}");
+        let joined = self.with_retries(|this| (this.join_pieces(&method, request), Repetition::Harmless))?;
+        R::decode(joined.as_slice()).map_err(CallError::unreadable)
     }
 
     fn join_pieces(&mut self, method: &str, request: &impl Message) -> Result<Vec<u8>, CallError> {
@@ -429,7 +420,7 @@ impl BlockingClient {
     );
     /// Returns what the leader has heard of the other controllers and of the nodes.
     pub fn show_contact(&mut self, request: &pb::ShowContactRequest) -> Result<pb::ShowContactReply, CallError> {
-        self.call_in_pieces("Members/ShowContact", request)
+        self.call_in_pieces("ShowContact", request)
     }
     unary!(
         /// Reserves a number for a new controller.

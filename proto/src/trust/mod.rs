@@ -18,9 +18,6 @@ pub use wire::{Peer, Purpose, RemoteStream, Tls, agreed_class, bridge, carry_buf
 
 pub(crate) use wire::dial_blocking;
 
-#[doc(hidden)]
-pub use crate::former::trust::*;
-
 /// The machine that a certificate identifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineIdentity {

@@ -22,9 +22,6 @@ pub use self::{
 };
 use crate::{invariant::Violation, message::Ms};
 
-#[doc(hidden)]
-pub use crate::former::campus::*;
-
 /// A machine of the campus.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Machine {

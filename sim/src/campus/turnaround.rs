@@ -7,7 +7,6 @@ use crate::message::Ms;
 
 /// The kinds of batch jobs, by the best way in which their work can be kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum JobKind {
     /// A training that the cluster can save.
     Training,

@@ -37,9 +37,6 @@ use crate::{
     world::{HEAL_TIME, World},
 };
 
-#[doc(hidden)]
-pub use crate::former::invariant::*;
-
 /// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {

@@ -35,7 +35,7 @@ pub struct Options {
 /// were systemd itself (ADR 0084).
 const PROGRAM_DIR: &str = "usr/libexec/gpunion";
 
-/// The folder in the package for the rest, with a link to each program.
+/// The folder in the package for the rest, with a link to `gpun`.
 const LIBRARY_DIR: &str = "usr/lib/gpunion";
 
 /// The entries of [`LIBRARY_DIR`] that the programs look for in their own folder. Only x86-64 has all of them.
@@ -195,9 +195,7 @@ fn install_manual(context: &Context, root: &Path) -> Result<()> {
 }
 
 pub(super) fn link_folders(root: &Path) -> Result<()> {
-    for program in build::PROGRAMS {
-        symlink(format!("../../libexec/gpunion/{program}"), root.join(LIBRARY_DIR).join(program))?;
-    }
+    symlink("../../libexec/gpunion/gpun", root.join(LIBRARY_DIR).join("gpun"))?;
     for name in BESIDE_PROGRAMS {
         if root.join(LIBRARY_DIR).join(name).exists() {
             symlink(format!("../../lib/gpunion/{name}"), root.join(PROGRAM_DIR).join(name))?;

@@ -1,7 +1,8 @@
 //! `cargo xtask soak` runs the soak tests in an optimised build, and then the fuzzer.
 //!
 //! A soak test is a test whose name contains `soak`. Normally it runs a few rounds, so that `cargo xtask test` shows
-//! that it works. With `GPUN_SOAK` set it runs its full number of rounds, or `GPUN_SOAK_ROUNDS` of them. It prints each
+//! that it works, unless its name begins with `soak_only`.
+//! With `GPUN_SOAK` set it runs its full number of rounds, or `GPUN_SOAK_ROUNDS` of them. It prints each
 //! figure as a line `soak: NAME = VALUE`.
 
 use std::path::PathBuf;
@@ -12,7 +13,6 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use gpun_testkit::shell;
 
-use super::released::LAST_RELEASE;
 use super::{build, fuzz, setup};
 use crate::context::Context;
 use crate::parts::Parts;
@@ -24,33 +24,37 @@ const PROFILE: &str = "soak";
 /// The filter that selects every soak test.
 const ALL_SOAK_TESTS: &str = "soak";
 
-/// A test that needs the programs of releases.
-struct UpgradeTest {
-    name: &'static str,
+/// The commit of release 0.6, from which a cluster upgrades without a stop.
+const LAST_RELEASE: &str = "4f86cf1";
+
+/// Tests that need the programs of releases.
+struct UpgradeTests {
+    names: &'static [&'static str],
     commits: &'static [&'static str],
-    /// The variable in which the test expects the folders of those programs, in the notation of `PATH`.
+    /// The variable in which the tests expect the folders of those programs, in the notation of `PATH`.
     variable: &'static str,
 }
 
-const UPGRADE_TESTS: [UpgradeTest; 4] = [
-    UpgradeTest {
-        name: "soak_a_released_copy_becomes_the_store_in_a_rolling_upgrade",
-        commits: &["979107db"],
-        variable: "GPUN_RELEASE_WITH_COPY",
-    },
-    UpgradeTest {
-        name: "soak_a_rolling_upgrade_under_load_survives_a_hang_and_a_partition",
+const UPGRADE_TESTS: [UpgradeTests; 3] = [
+    UpgradeTests {
+        names: &[
+            "soak_only_a_rolling_upgrade_keeps_running_saved_and_sealed_jobs",
+            "soak_a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files",
+        ],
         commits: &[LAST_RELEASE],
         variable: "GPUN_LAST_RELEASE",
     },
-    UpgradeTest {
-        name: "soak_daemons_are_upgraded_one_after_the_other",
-        commits: &["04f654c"],
-        variable: "GPUN_RELEASED",
+    UpgradeTests {
+        names: &[
+            "soak_only_an_earlier_release_is_refused_until_all_machines_have_stopped",
+            "soak_only_a_released_copy_becomes_the_store",
+        ],
+        commits: &["979107db"],
+        variable: "GPUN_EARLIER_RELEASE",
     },
-    UpgradeTest {
-        name: "soak_the_depots_and_checkpoints_of_releases_open_whole",
-        commits: &["52651ca", "69059f5", LAST_RELEASE],
+    UpgradeTests {
+        names: &["soak_only_the_depots_and_checkpoints_of_releases_open_whole"],
+        commits: &["52651ca", "69059f5", "979107db", LAST_RELEASE],
         variable: "GPUN_DEPOT_RELEASES",
     },
 ];
@@ -92,10 +96,10 @@ fn run_soak_tests(context: &Context, options: &Options, tally: &mut Tally) -> Re
     command.args(["--cargo-profile", PROFILE]).args(build::EVERYTHING).arg(&options.filter);
     command.env("GPUN_SOAK", "1");
     // nextest selects tests by a part of their name. A release is built only if that selects its test.
-    for test in &UPGRADE_TESTS {
-        if test.name.contains(&options.filter) {
-            let folders = test.commits.iter().map(|commit| build_release(context, commit));
-            command.env(test.variable, std::env::join_paths(folders.collect::<Result<Vec<_>>>()?)?);
+    for tests in &UPGRADE_TESTS {
+        if tests.names.iter().any(|name| name.contains(&options.filter)) {
+            let folders = tests.commits.iter().map(|commit| build_release(context, commit));
+            command.env(tests.variable, std::env::join_paths(folders.collect::<Result<Vec<_>>>()?)?);
         }
     }
     if let Some(rounds) = options.rounds {
@@ -131,6 +135,7 @@ fn build_release(context: &Context, commit: &str) -> Result<PathBuf> {
     let release = unpack_release(context, commit)?;
     let mut cargo = context.cargo();
     cargo.current_dir(&release.source).env("CARGO_TARGET_DIR", &release.target);
-    shell::run(cargo.args(["build", "--locked", "--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;
-    Ok(release.target.join("debug"))
+    cargo.args(["build", "--locked", "--profile", "quick"]);
+    shell::run(cargo.args(["--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;
+    Ok(release.target.join("quick"))
 }

@@ -1,27 +1,31 @@
 //! `cargo xtask test` runs every check and every test.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
 
 use super::build::EVERYTHING;
-use super::{book, build, check, ci, demo, released, setup};
+use super::{book, build, check, ci, demo, setup};
 use crate::context::Context;
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
 use crate::{clients, lint};
 
-/// The time limit for all tests together, which only ends a hang. Two slow cores need 40 minutes.
-pub const TIME_LIMIT: Duration = Duration::from_secs(2 * 60 * 60);
+/// The time limit for all tests together, which only ends a hang.
+pub const TIME_LIMIT: Duration = Duration::from_hours(2);
+
+/// In CI the tests end this long after the run has begun. CI itself ends it after 90 minutes, without the times.
+const CI_TIME_LIMIT: Duration = Duration::from_mins(85);
 
 #[derive(Args)]
 pub struct Options {}
 
 /// Runs every part even if an earlier one failed, so that one run reports everything that needs fixing.
 pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
+    let started = Instant::now();
     let mut parts = Parts::default();
     if !parts.run("setup", || set_up(context)) {
         return parts.finish();
@@ -32,10 +36,13 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     ci::run_static_checks(context, &mut parts);
     parts.run("book", || book::run(context));
     let mut tally = Tally::default();
+    let mut run_tests = |command: &mut Command| {
+        let limit = if context.ci { CI_TIME_LIMIT.saturating_sub(started.elapsed()) } else { TIME_LIMIT };
+        runner::run(command, &context.target, Limits::of(limit), &mut tally)
+    };
     if parts.run("build", || build::everything(context, "dev")) {
-        parts.run("last release", || released::check(context, released::LAST_RELEASE));
         parts.run("demo", || demo::test(context));
-        parts.run("tests", || run_tests(context, runner::nextest(context, "default").args(EVERYTHING), &mut tally));
+        parts.run("tests", || run_tests(runner::nextest(context, "default").args(EVERYTHING)));
         // nextest cannot run doc tests.
         parts.run("doc tests", || {
             // rustdoc would compile each library only to find nothing.
@@ -44,9 +51,8 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
             }
             let mut command = context.cargo();
             command.args(["test", "--no-fail-fast", "--workspace", "--doc"]).args(context.locked());
-            run_tests(context, &mut command, &mut tally)
+            run_tests(&mut command)
         });
-        parts.run("no ignored tests", || tally.none_ignored());
     } else {
         parts.not_run("tests", "the build failed");
     }
@@ -56,10 +62,6 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
 fn set_up(context: &mut Context) -> Result<()> {
     setup::for_tests(context, Archive::Quick)?;
     clients::prepare(context)
-}
-
-fn run_tests(context: &Context, command: &mut Command, tally: &mut Tally) -> Result<()> {
-    runner::run(command, &context.target, Limits::of(TIME_LIMIT), tally)
 }
 
 /// Returns true if a doc comment has a fenced block other than one of `text`.

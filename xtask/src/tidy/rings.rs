@@ -11,8 +11,8 @@ use super::{Files, Finding};
 /// The source folders of the crates that are checked.
 const CRATES: &[&str] = &["gpund/src/", "cli/src/", "compat/src/"];
 
-/// Modules that may import anything: the crate's roots, and `former`, which keeps the paths of released versions.
-const EXEMPT: &[&str] = &["lib", "main", "bin", "former"];
+/// Modules that may import anything: the crate's roots.
+const EXEMPT: &[&str] = &["lib", "main", "bin"];
 
 /// Maps each top-level module to the modules that it imports, each with the first file that has such an import.
 type ImportGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;

@@ -16,7 +16,7 @@ use gpun_core::{Attempt, JobId, MemoryMib, TimeMs};
 use gpun_host::folders;
 use gpun_proto::pb::{self, from_node, to_node};
 use gpun_proto::trust::{MachineKey, PublicKey, Role, Tls};
-use gpun_proto::{WIRE_VERSION, client, encode};
+use gpun_proto::{client, encode, pieces::SyncReader};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -107,7 +107,6 @@ async fn run_node(address: String, tls: Tls, started: Arc<AtomicUsize>) -> Resul
         &sender,
         from_node::Message::Hello(pb::Hello {
             inventory: encode(&inventory),
-            wire_version: WIRE_VERSION,
             version: ENTRY_VERSION.into(),
             ..pb::Hello::default()
         }),
@@ -119,12 +118,14 @@ async fn run_node(address: String, tls: Tls, started: Arc<AtomicUsize>) -> Resul
     };
     let mut beats = tokio::time::interval(Duration::from_millis(welcome.beat_ms.into()));
     let mut number = 0;
+    let mut pieces = SyncReader::default();
     loop {
         tokio::select! {
             _ = beats.tick() => send(&sender, from_node::Message::Health(pb::Health::default()))?,
             message = inbound.message() => {
                 let message = message?.context("the stream has ended")?;
-                let Some(to_node::Message::Sync(sync)) = message.message else { continue };
+                let Some(to_node::Message::SyncPiece(piece)) = message.message else { continue };
+                let Some(sync) = pieces.push(&piece)?.and_then(|paced| paced.sync) else { continue };
                 if !sync.launches.is_empty() {
                     started.fetch_add(sync.launches.len(), Ordering::Relaxed);
                     number += 1;

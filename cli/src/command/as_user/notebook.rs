@@ -33,13 +33,7 @@ pub(super) fn open(request: &pb::OpenApp, out: &mut impl Write) -> anyhow::Resul
         }
         AppStart::Failed => return Ok(1),
     };
-    if request.only_starts {
-        out.write_all(publish.target.as_bytes())?;
-        return Ok(0);
-    }
-    // A controller of an earlier version, which has not been restarted yet, expects a link.
-    let published = gate::ask(&cluster::dir(), &publish)?.context("the web proxy has stopped: tell the operators")?;
-    out.write_all(published.link.as_bytes())?;
+    out.write_all(publish.target.as_bytes())?;
     Ok(0)
 }
 

@@ -33,9 +33,6 @@ use crate::{
     out::{Out, complain},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::down::*;
-
 /// Stop the cluster on this machine; no accepted job is lost.
 ///
 /// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled.

@@ -18,9 +18,6 @@ use crate::{
     out::{Out, complain},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::import::*;
-
 /// Make a gpunion.toml from a slurm.conf, the files that it includes, and the files beside it.
 ///
 /// Those are gres.conf, cgroup.conf, topology.conf and, for what it keeps private, slurmdbd.conf.

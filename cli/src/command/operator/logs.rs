@@ -53,7 +53,6 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
                 complain(&format!("gpun logs: the lines of {name} are missing: {message}"));
                 status = 1;
             }
-            Err(error) if error.code() == Some(Code::Unimplemented) => bail!(controller::error_message(&error)),
             Err(CallError::Status { message, .. }) if message == Refusal::AccessDenied.to_string() => {
                 bail!("only operators can read the logs; try `gpun why {}`", args.job)
             }

@@ -20,9 +20,6 @@ use crate::{
     out::{Out, complain},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::machines::*;
-
 /// How long `remove` waits for the other machines to say whether they have the folders of the removed one's jobs.
 const HANDOVER_WAIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -69,7 +66,6 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         (Some(other), _) => bail!("unknown action `{other}`: the only action is `remove NAME`"),
     }
     let members = client.show_members(&pb::ShowMembersRequest {})?;
-    // A leader of an earlier version does not know this request. The versions are then left out.
     let contacts = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default();
     let releases = releases(&mut client, &contacts);
     if args.json {

@@ -22,7 +22,7 @@ use crate::{
     cluster, controller, gpus,
     machine::{
         daemon::Daemon,
-        depot_copy, eviction, handover,
+        depot_state, eviction, handover,
         lab::{LabStanding, NO_LAB},
         reach::{Reach, ReachProbe},
         settings,
@@ -83,17 +83,17 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
     let jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
     let counts = JobCounts::of(&jobs);
-    let depot = depot_copy::primary_state(&cluster::dir());
+    let depot = depot_state::primary_state(&cluster::dir());
     let depot_disk = depot.as_ref().ok().and_then(|depot| depot.disk);
     let copy = depot.as_ref().ok().filter(|depot| !depot.location.is_empty());
     let store = depot.as_ref().ok().and_then(|depot| Some((depot.keeper, depot.store.as_ref()?)));
     let node_disk = node_disk();
     if args.json {
         let mut status = status_json(&cluster, &nodes, &counts, now_ms);
-        status["depot"] = copy.map_or(Value::Null, depot_copy::json);
+        status["depot"] = copy.map_or(Value::Null, depot_state::json);
         status["depot_store"] =
-            store.map_or(Value::Null, |(controller, store)| depot_copy::store_json(controller, store));
-        status["depot_disk"] = depot_disk.map_or(Value::Null, depot_copy::disk_json);
+            store.map_or(Value::Null, |(controller, store)| depot_state::store_json(controller, store));
+        status["depot_disk"] = depot_disk.map_or(Value::Null, depot_state::disk_json);
         status["node_disk"] =
             node_disk.map_or(Value::Null, |disk| json!({ "bytes": disk.size, "room_bytes": disk.room(Need::Leave) }));
         status["settings_problems"] = settings::problems(&mut client).into();
@@ -106,7 +106,6 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("From the operators: {}\n", printable(text)));
     }
     out.text(&format_overview(&cluster, &nodes, now_ms));
-    // A leader of an earlier version does not know this request.
     let problems = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().problems;
     for (id, problem) in std::collections::BTreeMap::from_iter(problems) {
         out.line(&format!("Controller {id}: {problem}"));
@@ -127,18 +126,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if let Some(history) = format_history(&cluster) {
         out.line(&history);
     }
-    // Other errors mean that the caller may not ask, or that the depot runs an earlier version.
+    // Other errors mean that the caller may not ask.
     if let Err(gpun_depot::error::DepotError::Unavailable(why)) = &depot {
         out.line(&format!("Depot: unavailable ({why}); sealed jobs and their results wait for it"));
     }
     if let Some((controller, store)) = store {
         let is_recalling = depot.as_ref().is_ok_and(|depot| depot.is_recalling);
-        out.line(&format!("Depot: on controller {controller}; {}", depot_copy::describe_store(store, is_recalling)));
-    } else if let Some(copy) = copy {
-        out.line(&format!("Depot: on controller {}; {}", copy.keeper, depot_copy::describe(copy)));
+        out.line(&format!("Depot: on controller {controller}; {}", depot_state::describe_store(store, is_recalling)));
     }
     if let Some(disk) = depot_disk {
-        out.line(&depot_copy::disk_line(disk));
+        out.line(&depot_state::disk_line(disk));
     }
     if let Some(disk) = node_disk {
         out.line(&format!("This machine's disk: room for {} of {}", size(disk.room(Need::Leave)), size(disk.size)));

@@ -27,9 +27,6 @@ use crate::{
     out::{Out, complain},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::up::*;
-
 /// Start a cluster on this machine: a controller and its nodes.
 ///
 /// Returns when the cluster can take a job. Daemons that already run are left alone, so it can be called again at any

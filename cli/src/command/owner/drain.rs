@@ -28,9 +28,6 @@ use crate::{
     step::signals,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::drain::*;
-
 /// Take this machine back from the cluster, even if no controller can be reached.
 ///
 /// No new jobs start, and running jobs finish. With --now they are saved and continue elsewhere; with --kill they end

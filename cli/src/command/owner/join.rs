@@ -46,9 +46,6 @@ use crate::{
     people,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::join::*;
-
 /// Make this machine a node of a cluster.
 ///
 /// Jobs can start here at once. `gpun drain --now` takes the machine back at any time, and `gpun leave` removes it from

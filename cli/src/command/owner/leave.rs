@@ -110,7 +110,6 @@ fn check_cluster_lets_go(args: &Options, dir: &Path, nodes: &[Node]) -> anyhow::
         Err(error) => return args.unless_forced("cannot ask the controller", Err(error.into())).map(|()| None),
     };
     for node in nodes {
-        // A controller of an earlier version has no desks.
         let desk = client.show_desk(&pb::ShowDeskRequest { machine: node.name.clone() }).unwrap_or_default();
         let failure =
             "leaving cancels the jobs in place, and cuts the others that were submitted here off from their folders";

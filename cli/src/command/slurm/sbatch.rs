@@ -47,9 +47,6 @@ use crate::{
     random, slurm,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::sbatch::*;
-
 /// The interval between two queries of `--wait` grows from the first of these to the second.
 const FIRST_WAIT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_WAIT_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,9 +22,6 @@ use crate::{
     slurm,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::sinfo::*;
-
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();

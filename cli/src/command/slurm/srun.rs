@@ -6,9 +6,6 @@ use crate::{
     step::program::{Prepared, prepare},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::srun::*;
-
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     match prepare(args, &slurm::variable) {

@@ -38,9 +38,6 @@ use serde_json::{Value, json};
 
 use crate::{catalog::examples, controller, job::depot, out::Out};
 
-#[doc(hidden)]
-pub use crate::former::command::why::*;
-
 /// The depot is asked about at most this many tasks of an array.
 const DEPOT_QUERIES_MAX: usize = 50;
 
@@ -228,7 +225,7 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, DepotJobStatus> 
     let mut unsettled =
         answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed() && !job.is_settled()).peekable();
     if unsettled.peek().is_some()
-        && let Some(why) = depot::socket().parent().and_then(crate::machine::depot_copy::outage)
+        && let Some(why) = depot::socket().parent().and_then(crate::machine::depot_state::outage)
     {
         for job in unsettled {
             statuses

@@ -33,7 +33,7 @@ use crate::{
         data::warnings_about_unsent_files,
         depot::{self, with_depot},
     },
-    machine::depot_copy,
+    machine::depot_state,
     out::{Out, complain},
     people::{self, People},
 };
@@ -205,19 +205,12 @@ fn check_job_name(name: &str) -> anyhow::Result<()> {
 /// Fetches the files of the jobs that `name` names. The exit status is 1 if some are lost, or still on a node.
 fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
     check_job_name(name)?;
-    let job_ids = match (fetch_statuses(name), name.parse()) {
-        // A depot of an earlier version cannot resolve names, but a plain job id can be pulled without that.
-        (Err(DepotError::UnknownRequest), Ok(job_id)) => vec![job_id],
-        (statuses, _) => {
-            let statuses = statuses?;
-            statuses.iter().try_for_each(require_folder)?;
-            statuses.iter().map(|status| status.job_id).collect()
-        }
-    };
+    let statuses = fetch_statuses(name)?;
+    statuses.iter().try_for_each(require_folder)?;
     let request = ListJobsRequest { mine: true, all_states: true, ..Default::default() };
     let own_jobs = controller::list_jobs(&mut controller::connect()?, &request)?.jobs;
     let mut exit_status = 0;
-    for job_id in job_ids {
+    for job_id in statuses.iter().map(|status| status.job_id) {
         let job = own_jobs.iter().map(|view| &*view.job).find(|job| job.id.0 == job_id);
         let report = pull_job(job_id, job, scope)?;
         out.line(&printable(&format_pull_summary(job_id, &report)));
@@ -430,7 +423,7 @@ fn print_usage(whose: &Whose, out: &mut Out) -> anyhow::Result<()> {
         }
     }
     if let Some(disk) = usage.disk {
-        out.line(&depot_copy::disk_line(disk));
+        out.line(&depot_state::disk_line(disk));
     }
     Ok(())
 }

@@ -131,14 +131,9 @@ fn detail_lines(answer: &OwnerAnswer) -> Vec<String> {
 
 /// Says when the owner's drain ends, if there is one.
 pub(crate) fn drain_end_line(answer: &OwnerAnswer) -> Option<String> {
-    let (gpus, until_ms) = match answer.claims.iter().find(|claim| claim.name == DRAIN_CLAIM) {
-        Some(drain) => (&drain.gpus, drain.until_ms),
-        // An earlier node lists no claims.
-        None if answer.taken_ms > 0 && answer.claims.is_empty() => (&answer.gpus, answer.until_ms),
-        None => return None,
-    };
+    let ClaimState { gpus, until_ms, .. } = answer.claims.iter().find(|claim| claim.name == DRAIN_CLAIM)?;
     let lending = if gpus.is_empty() { "Lending" } else { "Lending of the drained GPUs" };
-    let when = end_time(until_ms).unwrap_or_else(|| "with `gpun resume`".to_owned());
+    let when = end_time(*until_ms).unwrap_or_else(|| "with `gpun resume`".to_owned());
     let limit = if in_force(answer).policy.hours.is_empty() { "" } else { ", as far as the policy's hours allow" };
     Some(format!("{lending} resumes {when}{limit}."))
 }

@@ -116,20 +116,14 @@ impl ProgramPart {
     }
 
     /// Returns the ranks on each node of the created step, counted from this part's first.
-    pub(super) fn ranks(&self, nodes: &[StepNode]) -> Result<Vec<Vec<u32>>, String> {
+    pub(super) fn ranks(&self, nodes: &[StepNode]) -> Vec<Vec<u32>> {
         let task_counts: Vec<u32> = nodes.iter().map(|node| node.tasks).collect();
         let task_hosts = &self.options.task_hosts;
         // A single node has all ranks, and in a job that has moved it may have been named by another name.
         if task_hosts.is_empty() || self.options.job.spec.node_list.len() == 1 {
-            return Ok(step::ranks(&task_counts, self.options.distribution));
+            return step::ranks(&task_counts, self.options.distribution);
         }
-        let ranks: Vec<Vec<u32>> = nodes.iter().map(|node| ranks_on_node(&node.name, task_hosts)).collect();
-        // An older controller skips the counts in the request, and spreads the tasks evenly.
-        if ranks.iter().zip(task_counts).any(|(ranks, count)| ranks.len() != count as usize) {
-            let text = "srun: error: the controller's version does not have --distribution=arbitrary: upgrade it";
-            return Err(text.to_owned());
-        }
-        Ok(ranks)
+        nodes.iter().map(|node| ranks_on_node(&node.name, task_hosts)).collect()
     }
 
     fn step_spec(&self, request: &StepRequest) -> StepSpec {

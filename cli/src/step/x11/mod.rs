@@ -52,12 +52,6 @@ impl X11Forwarding {
         for (index, (link, launch)) in links.iter().zip(launches).enumerate() {
             let mut inherited = String::new();
             if chosen.includes(index, links.len()) {
-                if !link.forwards_x11() {
-                    let node = &link.node;
-                    let why =
-                        format!("the version of node {node} is too old for --x11: upgrade it, or use another node");
-                    return Err(io::Error::other(why));
-                }
                 launch.x11_cookie = step_cookie.to_vec();
                 nodes.insert(index, NodeConnections { tunnel: Tunnel::new()?, unchecked: BTreeMap::new() });
                 inherited = chosen.for_steps_of(job);

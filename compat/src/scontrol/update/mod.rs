@@ -21,9 +21,6 @@ use crate::{
     text::{hostlist, time::Limit},
 };
 
-#[doc(hidden)]
-pub use crate::former::scontrol::update::*;
-
 /// The jobs that an update applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobSelection {

@@ -78,7 +78,6 @@ pub struct DepotHost {
 #[derive(Clone)]
 enum Closed {
     NoLeader,
-    Upgrading,
     /// This many bytes have arrived.
     Moving(u64),
     /// Only root is told the reason, because the store's words may name the site's key.
@@ -250,7 +249,6 @@ impl DepotHost {
         match closed {
             _ if self.settings.get().store_location().is_none() => lacks_setting(self.cluster.own_number()),
             Closed::NoLeader => NO_LEADER.to_owned(),
-            Closed::Upgrading => "the depot is waiting until all controllers are upgraded".to_owned(),
             Closed::Moving(0) => "the depot is moving into its store".to_owned(),
             Closed::Moving(bytes) => format!("the depot is moving into its store, {} so far", gpun_depot::size(bytes)),
             Closed::StoreFails(why) if session::may_see_store_problem(caller) => {

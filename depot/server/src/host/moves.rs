@@ -57,12 +57,6 @@ impl DepotHost {
             return Ok(());
         }
         let may_go_on = self.may_go_on_without_folder(state);
-        if state.entry_version() < version::DEPOT_STORE {
-            if self.depot().is_none() {
-                self.close(Closed::Upgrading);
-            }
-            return Ok(());
-        }
         let has_folder = self.cluster.keeps_folder();
         if !has_folder && !may_go_on {
             return Ok(());

@@ -24,31 +24,22 @@ const EARLIER_FILES_WAIT: Duration = Duration::from_secs(60);
 /// How many attempts a record remembers.
 const ATTEMPTS_MAX: usize = 50;
 
-/// A node's announcement of an attempt.
-pub struct AttemptStart<'a> {
-    /// The lengths of the streams in the checkpoint from which the attempt continues. Empty if it starts from its
-    /// files.
-    pub lengths: &'a [u64],
-    /// The node will deposit a snapshot after the attempt. A node of version 20 instead sends its results before it
-    /// reports the end.
-    pub promises_snapshot: bool,
-}
-
 fn unavailable(text: &str) -> DepotError {
     DepotError::Unavailable(text.to_owned())
 }
 
 impl JobFiles {
-    /// Begins the job's present attempt, unless it has begun.
+    /// Begins the job's present attempt, unless it has begun. `lengths` are those of the streams in the checkpoint from
+    /// which it continues, and empty if it starts from its files.
     ///
     /// # Errors
     /// [`DepotError::Unavailable`] while the files from which it starts are on their way. The node asks again.
-    pub fn begin(&mut self, context: JobContext<'_>, job: &Job, start: &AttemptStart<'_>) -> Result<(), DepotError> {
+    pub fn begin(&mut self, context: JobContext<'_>, job: &Job, lengths: &[u64]) -> Result<(), DepotError> {
         if self.record.attempt >= job.attempt.0 {
             return Ok(());
         }
         self.plan.take_if(|plan| plan.lost.is_some());
-        let is_resumed = !start.lengths.is_empty();
+        let is_resumed = !lengths.is_empty();
         // An attempt that already runs is announced again after the depot has lost its record.
         let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
         let starts_from_files = !is_resumed && !has_launched;
@@ -60,10 +51,8 @@ impl JobFiles {
         } else {
             self.give_up_lost_lists()?;
         }
-        let has_home_files = self.record.snapshot.as_ref().is_some_and(|snapshot| !snapshot.home.is_empty());
-        // An older checkpoint lacks the latest snapshot, and a node of version 20 does not fetch the job's home.
-        let gets_latest_files = !self.record.restarts_from_older && (start.promises_snapshot || !has_home_files);
-        let has_latest_state = if is_resumed { job.continues() } else { gets_latest_files };
+        // An older checkpoint lacks the latest snapshot.
+        let has_latest_state = if is_resumed { job.continues() } else { !self.record.restarts_from_older };
         if !has_latest_state {
             self.record.has_gone_back |= is_resumed && !self.record.delivered.is_empty();
             self.archive_snapshot()?;
@@ -89,8 +78,8 @@ impl JobFiles {
         if has_launched {
             self.note_repeated_output(job);
         }
-        self.add_attempt(context, start.promises_snapshot);
-        self.begin_streams(job, start.lengths, output_files(context.state, job))?;
+        self.add_attempt(context);
+        self.begin_streams(job, lengths, output_files(context.state, job))?;
         self.remove_pins(job)?;
         Ok(self.save_lazily()?)
     }
@@ -120,14 +109,19 @@ impl JobFiles {
 
     /// Records the present attempt. If the record is full, it forgets the oldest attempt that is closed, or else the
     /// oldest.
-    pub(super) fn add_attempt(&mut self, context: JobContext<'_>, owes_snapshot: bool) {
+    pub(super) fn add_attempt(&mut self, context: JobContext<'_>) {
         self.record.saves_training |= context.job.is_some_and(|job| job.spec.saves_training());
         let attempts = &mut self.record.attempts;
         if attempts.len() >= ATTEMPTS_MAX {
             attempts.remove(attempts.iter().position(|attempt| !attempt.is_open()).unwrap_or(0));
         }
         let node = context.node().unwrap_or_default().to_owned();
-        attempts.push(AttemptRecord { number: self.record.attempt, node, owes_snapshot, ..AttemptRecord::default() });
+        attempts.push(AttemptRecord {
+            number: self.record.attempt,
+            node,
+            owes_snapshot: true,
+            ..AttemptRecord::default()
+        });
     }
 
     /// Fails with `Unavailable` while the last snapshot of the attempt before can be expected soon.

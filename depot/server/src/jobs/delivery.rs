@@ -19,8 +19,7 @@ use gpun_core::{
 };
 use gpun_depot::{client::name, error::DepotError, file_count, list, merge::join_kept_notes, size};
 use gpun_proto::pb::{
-    DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask, FileList,
-    depot_task::What,
+    DepotCopy, DepotDelivery, DepotDone, DepotJobStatus, DepotMerged, DepotTask, FileList, depot_task::What,
 };
 
 use super::{
@@ -51,17 +50,8 @@ const NOTE_MAX_CHARS: usize = 1000;
 pub struct Claimant {
     /// The user has asked, so neither size nor earlier failures hold anything back.
     pub is_pull: bool,
-    pub version: ClientVersion,
     /// Whether a pull has proven that it writes to the job's own folder. `None` means that it has not checked.
     pub has_same_folder: Option<bool>,
-}
-
-/// The generation of the protocol that a sync agent, pull or node speaks. It follows from the kind of its request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ClientVersion {
-    /// The client knows only the tasks `Copy`, `Output` and `Files`, and deposits no snapshots.
-    Version20,
-    Current,
 }
 
 /// The next step for a job.
@@ -125,7 +115,7 @@ impl JobFiles {
             self.plan.take_if(|plan| plan.lost.is_some());
             self.drop_delivery_of_lost()?;
         } else {
-            tasks.extend(self.copy_task(context, claimant));
+            tasks.extend(self.copy_task(context));
         }
         let kept = context.job.filter(|job| !claimant.is_pull && matches!(job.undelivered, Some(Undelivered::Kept(_))));
         let lost = kept.and_then(|job| Some((job, self.why_lists_are_lost()?)));
@@ -181,16 +171,12 @@ impl JobFiles {
     }
 
     /// Returns the task that sends the job's workspace or image to the depot, if the job waits for one of them.
-    fn copy_task(&self, context: JobContext<'_>, claimant: Claimant) -> Option<DepotTask> {
+    fn copy_task(&self, context: JobContext<'_>) -> Option<DepotTask> {
         let job = context.job?;
         let job_folders = job.spec.data_folders().iter().map(|folder| folder.path.clone()).collect();
         let copy = DepotCopy { job_folders, ..self.wanted_copy(context, job)? };
         let path = if copy.is_image { job.spec.container_image.as_deref()? } else { &job.spec.work_dir };
-        match claimant.version {
-            ClientVersion::Current => Some(self.task(path, What::Send(copy))),
-            ClientVersion::Version20 if copy.is_image => None,
-            ClientVersion::Version20 => Some(self.task(path, What::Copy(DepotNothing {}))),
-        }
+        Some(self.task(path, What::Send(copy)))
     }
 
     /// Returns the copy that the job waits for. The default value means the workspace as it is now.
@@ -237,22 +223,19 @@ impl JobFiles {
         let before = self.record.delivered_list().to_vec();
         let after = delivery.target.clone();
         let is_other_folder = claimant.is_pull && self.record.other_folder.is_some();
-        let what = match claimant.version {
-            ClientVersion::Current => What::Delivery(DepotDelivery {
-                before,
-                after,
-                sent: self.record.base.clone(),
-                copied_ms: self.record.copied_ms,
-                is_other_folder,
-                label: self.label().to_owned(),
-                diversions: self.record.diversions.clone(),
-                is_merged: delivery.is_merged,
-                interim: if delivery.is_periodic { self.record.interim.clone() } else { Vec::new() },
-                is_periodic: delivery.is_periodic,
-                restorable: delivery.restorable.clone(),
-            }),
-            ClientVersion::Version20 => What::Files(DepotFiles { before, after }),
-        };
+        let what = What::Delivery(DepotDelivery {
+            before,
+            after,
+            sent: self.record.base.clone(),
+            copied_ms: self.record.copied_ms,
+            is_other_folder,
+            label: self.label().to_owned(),
+            diversions: self.record.diversions.clone(),
+            is_merged: delivery.is_merged,
+            interim: if delivery.is_periodic { self.record.interim.clone() } else { Vec::new() },
+            is_periodic: delivery.is_periodic,
+            restorable: delivery.restorable.clone(),
+        });
         Ok(Some(self.task(self.record.workspace(), what)))
     }
 
@@ -528,7 +511,7 @@ impl JobFiles {
     ) -> Result<Option<DepotEvent>, DepotError> {
         match what {
             What::Send(copy) if !copy.data_folder.is_empty() => return self.folder_sent(context, &copy, &done),
-            What::Copy(_) | What::Send(_) => return self.copy_done(context, &done),
+            What::Send(_) => return self.copy_done(context, &done),
             What::Output(_) if !done.problem.is_empty() => {
                 SyncAgentProblem::record(&mut self.activity.output_problem, &done.problem);
             }
@@ -538,7 +521,7 @@ impl JobFiles {
                 }
                 self.piece_done(&piece, &done)?;
             }
-            What::Files(_) | What::Delivery(_) if !done.problem.is_empty() => {
+            What::Delivery(_) if !done.problem.is_empty() => {
                 if self.drop_delivery_of_lost()? {
                     return Ok(None);
                 }
@@ -549,19 +532,6 @@ impl JobFiles {
                     self.record.needs_pull = Some(problem.text);
                     self.save()?;
                 }
-            }
-            // A sync agent of version 20 reports the merge and the end of the task together.
-            What::Files(files) => {
-                let diversions = self.record.diversions.clone();
-                let merged = DepotMerged {
-                    job_id: 0,
-                    after: files.after,
-                    notes: done.notes,
-                    diversions,
-                    has_more_diversions: true,
-                };
-                self.merged(context, merged)?;
-                self.finish_delivery()?;
             }
             What::Delivery(_) => self.finish_delivery()?,
             What::Verify(_) => {}

@@ -50,18 +50,17 @@ use gpun_proto::pb::DepotCopy;
 use parking_lot::Mutex;
 use prost::Message;
 
-pub use self::{
-    attempts::AttemptStart,
-    delivery::{Claimant, ClientVersion, Work},
-    output::is_stream,
-    snapshots::{Admission, DepositTicket, WantedRoom},
-};
 use self::{
     changes::UserChanges,
     contents::DeliveryPlan,
     push::PushRequest,
     record::{HomeRecord, JobRecord},
     refresh::RefreshRequest,
+};
+pub use self::{
+    delivery::{Claimant, Work},
+    output::is_stream,
+    snapshots::{Admission, DepositTicket, WantedRoom},
 };
 use super::{settings::CurrentSettings, store::BlobStore};
 

@@ -271,7 +271,7 @@ pub struct PushRecord {
 }
 
 /// Returns the snapshot of a node of version 20, which sends only its results.
-pub fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
+fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
     DepotSnapshot {
         results: list.clone(),
         workspace: list.clone(),

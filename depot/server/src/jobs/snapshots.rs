@@ -84,7 +84,7 @@ impl JobFiles {
             self.begin_streams(job, &[], output_files(context.state, job))?;
         }
         if self.record.find_attempt(job.attempt.0).is_none() {
-            self.add_attempt(context, true);
+            self.add_attempt(context);
             self.save()?;
         }
         Ok(())
@@ -297,15 +297,6 @@ impl JobFiles {
     pub(crate) fn restarts_from(&self, snapshot: &DepotSnapshot) -> bool {
         !self.record.restarts_from_older
             && self.record.snapshot.as_ref().is_some_and(|latest| latest.taken_ms == snapshot.taken_ms)
-    }
-
-    /// Records the results that a node of version 20 has sent.
-    pub fn deposit_results(&mut self, context: JobContext<'_>, attempt: u32, list: Digest) -> Result<(), DepotError> {
-        if attempt != self.record.attempt {
-            return Err(DepotError::Denied("this attempt of the job has not begun, or is over".to_owned()));
-        }
-        let ticket = DepositTicket { attempt, occasion: DepotOccasion::Requested, opened: Instant::now() };
-        self.deposit(context, ticket, &snapshot_of_results(list.0.to_vec(), unix_ms()))
     }
 }
 

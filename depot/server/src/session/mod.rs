@@ -4,7 +4,7 @@
 //! that it has run. [`rights`] checks each request against the table of rights. Users' requests are handled in
 //! [`user`], nodes' in [`node`], those about data folders in [`data`], and those about checkpoints in [`vault`]. All
 //! files arrive through [`upload`]. [`packs`] serves a training's save, [`turn`] the queue of transfers, and
-//! [`direct`] the nodes that reach the store. [`v20`] has the requests that only clients of 52651ca make.
+//! [`direct`] the nodes that reach the store.
 //!
 //! Two kinds of errors are kept apart. A [`DepotError`] is a refusal: it is sent as the answer, and the connection
 //! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
@@ -23,7 +23,6 @@ mod rights;
 mod turn;
 mod upload;
 mod user;
-mod v20;
 mod vault;
 
 use std::{
@@ -58,7 +57,7 @@ use super::{
     catalog::GrantedFile,
     files::{FileReader, OUTAGE},
     host::NO_LEADER,
-    jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
+    jobs::{DepositTicket, JobContext, JobFiles, JobKey},
     traffic::MeteredStream,
     transfers::QueuedTransfer,
 };
@@ -168,8 +167,6 @@ struct Session<'a> {
     leased: Option<Instant>,
     /// This session's entry in [`Depot::uploads`].
     upload: Option<FolderUpload>,
-    /// A pull of version 20 asks the job's node only with its first request.
-    has_pulled: bool,
     /// The job whose folder this pull has checked, and whether that is the job's own.
     checked_folder: Option<(JobKey, bool)>,
 }
@@ -216,7 +213,6 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         has_leases: false,
         leased: None,
         upload: None,
-        has_pulled: false,
         checked_folder: None,
     };
     loop {
@@ -284,7 +280,7 @@ impl Session<'_> {
             Ask::Latest(folder) => Reply::with_names(self.latest_list(&folder)),
             Ask::Settle(_) => Reply::with_names(self.settle()?),
             Ask::Enter(enter) if matches!(self.scope, SessionScope::User) => self.enter_users_list(&enter)?.into(),
-            Ask::Enter(enter) => self.enter_results(name(&enter.list)?)?.into(),
+            Ask::Enter(_) => return Err(denied("only a user's own folder has a latest list")),
             Ask::OpenData(folder) => self.open_data(&folder)?,
             Ask::AddHashes(folder) => self.add_hashes(&folder)?.into(),
             Ask::Lacks(contents) => Reply::with_message(&self.lacks(&contents)?),
@@ -292,23 +288,19 @@ impl Session<'_> {
             Ask::EnterData(folder) => self.enter_data(&folder)?.into(),
             Ask::Job(job) if job.attempt == 0 => self.open_own_job(job.job_id)?.into(),
             Ask::Job(job) => self.open_running(job)?.into(),
-            Ask::Due(due) => self.due(&due)?.into(),
-            Ask::Claim(node) => self.claim(&node, ClientVersion::Current)?.into(),
+            Ask::Claim(node) => self.claim(&node)?.into(),
             Ask::Lease(_) => self.grant_lease()?.into(),
             Ask::Merged(merged) => self.merged(merged)?.into(),
             Ask::Done(done) => self.done(done)?.into(),
             Ask::Inherited(job_id) => Reply::with_message(&self.returned_paths(job_id)?),
-            Ask::Pull(pull) => Reply::with_message(&self.pull(pull, ClientVersion::Current)?),
+            Ask::Pull(pull) => Reply::with_message(&self.pull(pull)?),
             Ask::Jobs(name) => Reply::with_message(&self.statuses(&name)?),
             Ask::Discard(job_id) => self.discard(job_id)?.into(),
             Ask::Usage(users) => Reply::with_message(&self.depot.usage(users.uid)?),
             Ask::Free(users) => Reply::with_message(&self.free(users.uid)?),
             Ask::RemovePerson(person) => self.depot.remove_person(person.uid, &person.name)?.into(),
             Ask::Image(digest) => self.open_image(name(&digest)?)?.into(),
-            Ask::Begin(begin) => self.begin_in_version_20(&begin)?.into(),
-            Ask::Start(begin) => {
-                Reply::with_message(&self.begin(&begin.lengths, ClientVersion::Current, JobFiles::start_reply)?)
-            }
+            Ask::Start(begin) => Reply::with_message(&self.begin(&begin.lengths)?),
             Ask::Append(more) => self.append(&more)?.into(),
             Ask::Attempt(attempt) => Reply::with_message(&self.open_deposit(attempt)?),
             Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),

@@ -19,7 +19,7 @@ use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::{
     disk::account::{Demand, UserRoom},
     files::if_usable,
-    jobs::{Admission, AttemptStart, ClientVersion, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
+    jobs::{Admission, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
     quota::{BLOCK_BYTES, StateKind},
 };
 
@@ -247,13 +247,8 @@ impl Session<'_> {
         Ok(contents)
     }
 
-    /// Begins the connection's attempt, and builds the answer with `reply` while the job is still locked.
-    pub(super) fn begin<T>(
-        &mut self,
-        lengths: &[u64],
-        version: ClientVersion,
-        reply: fn(&JobFiles) -> T,
-    ) -> Result<T, DepotError> {
+    /// Begins the connection's attempt.
+    pub(super) fn begin(&mut self, lengths: &[u64]) -> Result<DepotStart, DepotError> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
         if let Some(list) = self.depot.list_of_former_holder(&state, &job) {
@@ -261,11 +256,10 @@ impl Session<'_> {
         }
         let copied_ms = self.copy_time_of_array(&job)?;
         self.depot.jobs.hand_over_training(&state, &self.depot.settings, &job)?;
-        let promises_snapshot = version == ClientVersion::Current;
         let begun = self.with_job(&state, JobKey::of(&job), |files, context| {
             files.set_copy_time(copied_ms);
-            files.begin(context, &job, &AttemptStart { lengths, promises_snapshot })?;
-            Ok(reply(files))
+            files.begin(context, &job, lengths)?;
+            Ok(files.start_reply())
         });
         // The sync agent is woken after a failure too, because the attempt may be waiting for it to send the workspace.
         self.depot.jobs.notify(job.owner.uid);

@@ -33,7 +33,6 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
         | Ask::MakeRoom(_)
         | Ask::PutContent(_)
         | Ask::EnterData(_)
-        | Ask::Due(_)
         | Ask::Claim(_)
         | Ask::Lease(_)
         | Ask::Merged(_)
@@ -45,7 +44,6 @@ fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
         | Ask::Discard(_) => Call::UseOwnFiles,
         Ask::Job(_)
         | Ask::Image(_)
-        | Ask::Begin(_)
         | Ask::Start(_)
         | Ask::Append(_)
         | Ask::Object(_)

@@ -29,7 +29,7 @@ use crate::{
     desks,
     disk::account::Demand,
     images,
-    jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
+    jobs::{Claimant, JobContext, JobFiles, JobKey, Work},
     quota::BLOCK_BYTES,
     registry::Login,
     returned, settings,
@@ -44,7 +44,7 @@ const TASKS_MAX_BYTES: usize = 4 << 20;
 /// The room that is made for an image's manifests and configurations, which usually take a few KiB.
 const MANIFESTS_BYTES: u64 = 1 << 20;
 
-pub(super) fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
+fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
     DepotAnswer { tasks, ..DepotAnswer::default() }
 }
 
@@ -198,10 +198,10 @@ impl Session<'_> {
     }
 
     /// Waits for tasks for the caller's sync agent on `node`. The answer has none if none arose in time.
-    pub(super) fn claim(&mut self, node: &str, version: ClientVersion) -> Result<DepotAnswer, DepotError> {
+    pub(super) fn claim(&mut self, node: &str) -> Result<DepotAnswer, DepotError> {
         self.release_claims();
         self.agent_node = Some(node.to_owned());
-        let claimant = Claimant { is_pull: false, version, has_same_folder: None };
+        let claimant = Claimant { is_pull: false, has_same_folder: None };
         let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
             let tasks = session.take_sync_agent_tasks(state, node, claimant)?;
             Ok((!tasks.is_empty()).then_some(tasks))
@@ -292,7 +292,7 @@ impl Session<'_> {
 
     /// Advances a pull by one request. The answer has tasks to do, a text on what the pull waits for, or the final
     /// status.
-    pub(super) fn pull(&mut self, pull: DepotPull, version: ClientVersion) -> Result<DepotPullState, DepotError> {
+    pub(super) fn pull(&mut self, pull: DepotPull) -> Result<DepotPullState, DepotError> {
         self.release_claims();
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, pull.job_id)?;
@@ -307,7 +307,7 @@ impl Session<'_> {
             })?;
         }
         let has_same_folder = self.checked_folder.and_then(|(checked, is_same)| (checked == key).then_some(is_same));
-        let claimant = Claimant { is_pull: true, version, has_same_folder };
+        let claimant = Claimant { is_pull: true, has_same_folder };
         let mut waiting = DepotPullState::default();
         let advanced = self.await_result(PULL_WAIT, |session, state| {
             let pulled = session.advance_pull(state, key, claimant)?;

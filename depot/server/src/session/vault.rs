@@ -137,10 +137,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
         let lacking = self.depot.jobs.with_job(&job, |files| files.lacking_in_pin(pin))?;
-        Ok(DepotHeld {
-            lacking: lacking.into_iter().flat_map(|content| content.0).collect(),
-            has_earlier_nodes: may_go_to_earlier_node(&state, &job),
-        })
+        Ok(DepotHeld { lacking: lacking.into_iter().flat_map(|content| content.0).collect() })
     }
 
     fn object_time(&self, object: &DepotObject) -> Result<DepotAnswer, DepotError> {
@@ -150,11 +147,4 @@ impl Session<'_> {
         let since = metadata.modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(DepotAnswer { written_ms: since.as_millis() as u64, lengths: vec![metadata.size], ..DepotAnswer::default() })
     }
-}
-
-/// Returns true if a job may continue on a node whose version refuses a checkpoint that names contents.
-fn may_go_to_earlier_node(state: &State, job: &Job) -> bool {
-    // Such a node gets no job with data folders. One that is switched off counts, because it may return at any time.
-    job.spec.data_folders().is_empty()
-        && state.nodes().any(|node| node.inventory.seals && !node.inventory.runs_projects)
 }

@@ -511,59 +511,23 @@ fn a_full_quota_takes_the_copies_of_ended_jobs_and_not_those_of_waiting_ones() {
     assert_eq!(fs::read(world.start().files.workspace.join("input")).unwrap(), vec![2; 100_000]);
 }
 
-/// Does the tasks of a sync agent of version 20.
-fn run_old_sync_agent(world: &World) -> std::io::Result<()> {
-    let mut depot = Client::connect(&world.socket())?;
-    while let Some(task) = depot.ask(Ask::Due(DepotDue { node: "home".into(), pull: 0 }))?.tasks.pop() {
-        let mut done = DepotDone::default();
-        match &task.what {
-            Some(What::Files(files)) => {
-                let source: &mut dyn Source = &mut Client::for_job(&world.socket(), task.job_id, 0)?;
-                let before = list::fetch(source, gpun_depot::client::name(&files.before)?)?;
-                let after = list::fetch(source, gpun_depot::client::name(&files.after)?)?;
-                done.notes = Home::open(&world.workspace(), task.job_id, task.umask)?.merge(source, &before, &after)?;
-            }
-            Some(What::Output(piece)) => done.bytes = piece.bytes.len() as u64,
-            other => panic!("version 20 does not know {other:?}"),
-        }
-        depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
-    }
-    Ok(())
-}
-
 #[test]
-fn a_node_a_sync_agent_and_a_record_of_version_20_still_work() {
-    for has_old_record in [false, true] {
-        let (_temp, world) = World::create();
-        write(&world.workspace(), "input", "old");
-        let job = world.submit(JobSpec::default());
-        world.place();
-        let attempt = world.attempt(job, 1);
-        write(&attempt.files.workspace, "input", "old");
-        write(&attempt.files.workspace, "result", "new");
+fn the_results_in_a_record_of_version_20_come_home() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), "input", "old");
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "result", "new");
+    world.with_depot_for(Some("lab"), || attempt.deposit(DepotOccasion::Ended)).unwrap();
+    world.end(&attempt, EndKind::Exited);
 
-        // These are the requests of a node of version 20.
-        let results = world.with_depot_for(Some("lab"), || {
-            let mut depot = Client::for_job(&world.socket(), job.0, 1)?;
-            let sent = depot.ask(Ask::Begin(DepotBegin::default()))?.names;
-            world.report_launch(&attempt);
-            let before = list::fetch(&mut depot, gpun_depot::client::name(&sent)?)?;
-            send::for_job(&mut depot, &attempt.files.workspace, &before)?;
-            depot.ask(Ask::Begin(DepotBegin::default())).map(|answer| answer.names)
-        });
-        world.end(&attempt, EndKind::Exited);
-
-        if has_old_record {
-            // This record names attempt 1, two streams without files at home, and the list of results.
-            let record = [&b"\x08\x01\x12\x00\x12\x00\x1a\x20"[..], &results.unwrap()].concat();
-            fs::write(JobKey::of(&world.job(job)).folder(&world.open_depot().store).join("note"), record).unwrap();
-            world.with_depot(|| world.run_sync_agent()).unwrap();
-        } else {
-            world.with_depot(|| run_old_sync_agent(&world)).unwrap();
-        }
-        assert_eq!([read(&world.workspace(), "input"), read(&world.workspace(), "result")], ["old", "new"]);
-        assert!(world.state().job(job).unwrap().is_settled());
-    }
+    let note = JobKey::of(&world.job(job)).folder(&world.open_depot().store).join("note");
+    let results = JobRecord::decode(&*fs::read(&note).unwrap()).unwrap().snapshot.unwrap().results;
+    // This record names attempt 1, two streams without files at home, and the list of results.
+    fs::write(note, [&b"\x08\x01\x12\x00\x12\x00\x1a\x20"[..], &results].concat()).unwrap();
+    world.with_depot(|| world.run_sync_agent()).unwrap();
+    assert_eq!([read(&world.workspace(), "input"), read(&world.workspace(), "result")], ["old", "new"]);
+    assert!(world.state().job(job).unwrap().is_settled());
 }
 
 #[test]

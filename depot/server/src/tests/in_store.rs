@@ -50,7 +50,7 @@ const ONLY_IN_FOLDER: &[&str] = &[
     "a_broken_transfer_continues_within_the_quota_of_one_save",
     "a_full_quota_takes_the_copies_of_ended_jobs_and_not_those_of_waiting_ones",
     "a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has",
-    "a_node_a_sync_agent_and_a_record_of_version_20_still_work",
+    "the_results_in_a_record_of_version_20_come_home",
     "output_that_a_lost_depot_appends_again_is_announced",
     "the_collector_keeps_what_is_nowhere_else_for_fourteen_days",
     "a_list_that_cannot_be_read_is_not_missing_and_keeps_the_older_checkpoint",

@@ -108,17 +108,3 @@ fn held_contents_outlast_a_new_copy_of_the_workspace() {
         assert!(can_fetch(client, "changed at home") && can_fetch(client, "as submitted"));
     });
 }
-
-#[test]
-fn a_node_is_told_while_another_would_refuse_a_checkpoint_with_names() {
-    let (_temp, world) = World::create();
-    world.submit(JobSpec::default());
-    let attempt = world.start();
-    for runs_projects in [false, true] {
-        let inventory =
-            Inventory { runs_projects, ..Inventory::clone(&world.state().node_named("lab").unwrap().inventory) };
-        world.apply(Command::RegisterNode { name: "lab".to_owned(), inventory: Box::new(inventory) });
-        let held = as_node(&world, &attempt, |client| ContentPin::of([]).check(client).unwrap());
-        assert_eq!(held.has_earlier_nodes, !runs_projects);
-    }
-}

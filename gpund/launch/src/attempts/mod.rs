@@ -18,9 +18,6 @@ use serde::{Deserialize, Serialize};
 use super::folder::{JobDir, read_json, write_json};
 use crate::entry::JobEntry;
 
-#[doc(hidden)]
-pub use crate::former::attempts::*;
-
 /// The contents of `answered.json`. See [`AttemptStore::answered`].
 #[derive(Serialize, Deserialize)]
 struct LastAnswer {

@@ -45,11 +45,6 @@ pub(crate) fn send(
         return Ok(NamedFiles::new());
     }
     let mut files = NamedFiles::new();
-    // The depot is asked first, so that no file is read in vain. One of an earlier version refuses the request.
-    let held = try_connected(|| spec.open_depot(), |depot| ContentPin::of([]).check(depot))?;
-    if held.is_none_or(|held| held.has_earlier_nodes) {
-        return Ok(files);
-    }
     for path in running_attempt(dir, spec, base).snapshot_paths().unwrap_or_default() {
         if let Ok(Some(content)) = hash_file(&path) {
             files.insert(path, content);

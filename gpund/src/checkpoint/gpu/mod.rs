@@ -59,9 +59,6 @@ pub(crate) use obstacle::is_stopped;
 pub(super) use release::release_if_claimed;
 pub(crate) use release::{claim, is_released, withdraw_claim};
 
-#[doc(hidden)]
-pub use crate::former::checkpoint::gpu::*;
-
 /// The name of the [`MoveRecord`], both in the job's folder and among the images of its checkpoint.
 const RECORD_FILE: &str = JobEntry::GpuMove.name();
 

@@ -49,9 +49,6 @@ pub(crate) fn open_ahead(spec: &LaunchSpec, class: TrafficClass, memory_bytes: u
 /// Stores the memory of a running job as the chunks that its dump would have. Stops when a dump begins.
 pub fn copy_ahead(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
-    if !spec.moves.cuts_memory {
-        return Ok(());
-    }
     let cgroups = Cgroups::detect(&Linux)?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     let vault = open_ahead(&spec, TrafficClass::Background, memory_bytes)?;

@@ -50,7 +50,7 @@ const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 
 /// Returns whether a page server can take the dump of a job with this much memory, and would gain anything.
 pub(crate) fn is_suitable(dir: &JobDir, spec: &LaunchSpec, criu: &Path, memory_bytes: u64) -> bool {
-    if !KNOWS_PROCESSOR || !spec.moves.cuts_memory || memory_bytes < MEMORY_BYTES_MIN || has_failed(dir) {
+    if !KNOWS_PROCESSOR || memory_bytes < MEMORY_BYTES_MIN || has_failed(dir) {
         return false;
     }
     let answer = Command::new(criu).arg("--version").stdin(Stdio::null()).output();

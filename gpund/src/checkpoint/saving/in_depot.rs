@@ -94,12 +94,8 @@ pub(crate) fn has_room_for_dump(dir: &JobDir, spec: &LaunchSpec) -> bool {
     room.map_or(true, |room| room.room.max(room.room_for_others) >= bytes)
 }
 
-/// A depot too old to tell counts as unlimited.
 fn ask_room(spec: &LaunchSpec, wanted: u64) -> io::Result<DepotNeeds> {
-    match spec.open_depot()?.call(Ask::SpareRoom(wanted)) {
-        Err(DepotError::UnknownRequest) => Ok(DepotNeeds { room_for_others: u64::MAX, ..DepotNeeds::default() }),
-        answer => Ok(answer?),
-    }
+    Ok(spec.open_depot()?.call(Ask::SpareRoom(wanted))?)
 }
 
 /// Returns the number of saves that the job's training has begun to send to the depot.

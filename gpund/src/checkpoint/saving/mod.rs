@@ -1,7 +1,6 @@
 //! Dumps a job and stores the dump, within the time and the room that there is.
 
 pub(super) mod dump;
-pub(super) mod earlier_nodes;
 pub(crate) mod fallback;
 mod folder_copy;
 pub(crate) mod forecast;

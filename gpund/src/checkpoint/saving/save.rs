@@ -16,7 +16,6 @@ use gpun_proto::background::TrafficClass;
 use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
-use super::earlier_nodes;
 use super::folder_copy::FolderCopy;
 use super::salt::job_salt;
 use super::waiting_dump::{self, DumpWait, Obstacle};
@@ -74,21 +73,18 @@ struct WrittenDump {
     steps: Vec<u32>,
     gpus: Option<Box<(Chip, u32)>>,
     gpu_mib: Option<u32>,
-    #[serde(default)]
-    has_later_mounts: bool,
 }
 
 impl WrittenDump {
     /// Makes the dump a checkpoint, and writes the result file.
     fn commit(self, dir: &JobDir, spec: &LaunchSpec, vault: &Vault) -> io::Result<()> {
-        let Self { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts } = self;
+        let Self { pending, at_ms, steps, gpus, gpu_mib } = self;
         let timer = StageTimer::start();
         let StoredCheckpoint { manifest, bytes } = vault.commit(&pending)?;
         timer.record(spec, Stage::Sync, Volume::default());
         AwaitedCopies::of(spec.node_dir()).remove_job(spec.job_id);
-        let needs_upgraded_node = pending.has_cut_memory() || has_later_mounts;
         let paused_ms = super::pauses::Pauses::read(dir).total_ms_before(at_ms);
-        let saved = Leaving::Saved { manifest, bytes, at_ms, paused_ms, steps, gpus, gpu_mib, needs_upgraded_node };
+        let saved = Leaving::Saved { manifest, bytes, at_ms, paused_ms, steps, gpus, gpu_mib };
         write_json(&result_file(dir), &saved, false)
     }
 }
@@ -293,9 +289,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let salt = job_salt(dir).unwrap_or_else(|_| rand::random());
     let salt = received.as_ref().or(captured.as_ref()).map_or(salt, ReceivedMemory::salt);
     let mut request = StoreRequest { before, named, received, captured, ..StoreRequest::new(base, &names, salt) };
-    if spec.moves.cuts_memory {
-        request.cuts = cut_by_address(&images);
-    }
+    request.cuts = cut_by_address(&images);
     if dump_use == DumpUse::Last {
         request.consumed = pages_files(&images);
     }
@@ -312,8 +306,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: Dump
     let pending = pending.map_err(|error| room::reword(error, &is_full))?;
     volume::check(base)?;
     let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };
-    let has_later_mounts = earlier_nodes::has_later_mounts(&images, &names, &spec);
-    let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts };
+    let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib };
     // A commit in the depot flushes nothing on this node. It may have to be repeated, as may one after a reboot.
     if !in_depot::uses_depot(&spec) && (purpose, dump_use) != (DumpPurpose::Leaving, DumpUse::Again) {
         remove_images_before_commit(base, &written)?;

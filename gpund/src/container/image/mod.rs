@@ -35,9 +35,6 @@ use crate::sys::overlay::{LAYERS_MAX, change_owners_of_copy};
 use crate::sys::text::RawText;
 use crate::sys::{FileKind, Overlay, Sys, behind_links, ensure_dir, ignore_not_found};
 
-#[doc(hidden)]
-pub use crate::former::container::image::*;
-
 /// An image that is mounted as a job's root file system, with the settings of the job that depend on it.
 #[derive(Debug)]
 pub struct MountedImage {

@@ -38,9 +38,6 @@ const UPLOADER_FIRST_CHECK: u32 = 4;
 /// How long the files of a job that has to leave wait for the depot before its supervisor ends.
 const EVICTED_WAIT: Duration = Duration::from_secs(15);
 
-/// How long the files of any job wait for a depot of version 20, which takes none after the end is reported.
-const OLD_DEPOT_WAIT: Duration = Duration::from_secs(3600);
-
 /// The network of a sealed job, and the processes that run beside its container.
 #[derive(Default)]
 pub(super) struct Sidecars {
@@ -176,7 +173,7 @@ impl Supervisor<'_> {
         self.remove_completed_training(record);
         // A job whose results are missing must not count as completed. A checkpoint has its own copy of them,
         // and a job that met a shortage has none.
-        if let Err(problem) = self.pack_and_send(occasion, is_announced, record)
+        if let Err(problem) = self.pack_and_send(occasion, record)
             && occasion != DepotOccasion::Saved
             && !is_short
         {
@@ -187,20 +184,12 @@ impl Supervisor<'_> {
 
     /// Packs the job's files, and sends them at once if they should not wait for the daemon. The depot accepts files
     /// after the job's end only if they were announced. `record` learns whether a training's last save has arrived.
-    fn pack_and_send(
-        &self,
-        occasion: DepotOccasion,
-        is_announced: bool,
-        record: &mut ExitRecord,
-    ) -> Result<(), String> {
+    fn pack_and_send(&self, occasion: DepotOccasion, record: &mut ExitRecord) -> Result<(), String> {
         let is_leaving = matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted | DepotOccasion::Rescued);
         let undelivered = record.training.as_ref().and_then(|status| status.undelivered);
         // This needs the files in the attempt's folder, from which the packing moves them.
         let carried = if undelivered.is_some() { self.check_training_is_carried() } else { Ok(()) };
         let upload = PendingUpload::pack(&self.dir, occasion).map_err(|error| error.to_string())?;
-        if !is_announced {
-            return self.send_now(&upload, OLD_DEPOT_WAIT);
-        }
         // The owner may switch the machine off as soon as the drain returns. After a preemption the machine stays, and
         // another job waits for these CPUs and GPUs. But a training's save counts only if it arrives before the report.
         if undelivered.is_none() && (!is_leaving || is_preempted(&self.dir)) {

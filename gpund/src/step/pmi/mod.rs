@@ -26,9 +26,6 @@ pub mod helper;
 pub mod server;
 pub mod wire;
 
-#[doc(hidden)]
-pub use crate::former::step::pmi::*;
-
 const READ_BUFFER_BYTES: usize = 4096;
 
 /// An event of an MPI program that srun has to handle.

@@ -8,9 +8,6 @@ use std::collections::BTreeMap;
 
 use super::wire::{NotPmi, Reader, Request, Version};
 
-#[doc(hidden)]
-pub use crate::former::step::pmi::server::*;
-
 /// The longest key and value, as they are reported to MPICH.
 const KEY_MAX: usize = 256;
 const VALUE_MAX: usize = 1024;

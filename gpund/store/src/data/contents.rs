@@ -117,11 +117,8 @@ impl Origin<'_> {
         if depot.uses_store() {
             return depot.into_file(name, offset).map(Some);
         }
-        match depot.ask(Ask::GetFrom(DepotPosition { name: name.0.to_vec(), offset })).map_err(DepotError::from) {
-            Ok(answer) => Ok(Some(depot.into_body(&answer))),
-            Err(DepotError::UnknownRequest) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let answer = depot.ask(Ask::GetFrom(DepotPosition { name: name.0.to_vec(), offset }))?;
+        Ok(Some(depot.into_body(&answer)))
     }
 }
 

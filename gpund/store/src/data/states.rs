@@ -51,10 +51,7 @@ impl StateFetch<'_> {
         let mut known_count = 0;
         let mut turn = None;
         loop {
-            let state: DepotSavePacks = match depot.call(Ask::SavePacks(known_count)) {
-                Err(DepotError::UnknownRequest) => return Ok(()),
-                answer => answer?,
-            };
+            let state: DepotSavePacks = depot.call(Ask::SavePacks(known_count))?;
             let packs = state.packs.unwrap_or_default();
             known_count = packs.sizes.len() as u64;
             let listed = names(&packs.names).zip(packs.sizes).map(|(name, size)| Content { name, size });

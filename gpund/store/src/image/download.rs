@@ -49,19 +49,8 @@ impl<'a> Download<'a> {
         if depot.uses_store() {
             return depot.into_file(self.name, self.offset);
         }
-        if self.offset > 0 {
-            let position = DepotPosition { name: self.name.0.to_vec(), offset: self.offset };
-            match depot.ask(Ask::GetFrom(position)).map_err(DepotError::from) {
-                Ok(answer) => return Ok(depot.into_body(&answer)),
-                // An older depot sends only whole files.
-                Err(DepotError::UnknownRequest) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let answer = depot.ask(Ask::Get(self.name.0.to_vec()))?;
-        let mut whole = depot.into_body(&answer);
-        io::copy(&mut Read::take(&mut whole, self.offset), &mut io::sink())?;
-        Ok(whole)
+        let answer = depot.ask(Ask::GetFrom(DepotPosition { name: self.name.0.to_vec(), offset: self.offset }))?;
+        Ok(depot.into_body(&answer))
     }
 
     fn read_once(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -106,17 +95,14 @@ mod tests {
     const IMAGE: DepotImage = DepotImage { digest: [1; 32], is_sent: true };
 
     /// Serves one file, and cuts the first connection after three quarters of it. Returns where each answer began.
-    fn serve_with_a_cut(listener: &UnixListener, file: &[u8], knows_get_from: bool) -> Vec<usize> {
+    fn serve_with_a_cut(listener: &UnixListener, file: &[u8]) -> Vec<usize> {
         let mut starts = Vec::new();
         for end in [file.len() / 4 * 3, file.len()] {
             let (mut stream, _) = listener.accept().unwrap();
-            let start = loop {
-                match read_frame::<DepotAsk>(&mut stream).unwrap().ask.unwrap() {
-                    Ask::Get(_) => break 0,
-                    Ask::GetFrom(position) if knows_get_from => break usize::try_from(position.offset).unwrap(),
-                    _ => stream.write_all(&frame(&DepotError::UnknownRequest.to_answer())).unwrap(),
-                }
+            let Some(Ask::GetFrom(position)) = read_frame::<DepotAsk>(&mut stream).unwrap().ask else {
+                panic!("no GetFrom")
             };
+            let start = usize::try_from(position.offset).unwrap();
             let answer = DepotAnswer { size: (file.len() - start) as u64, ..DepotAnswer::default() };
             stream.write_all(&frame(&answer)).unwrap();
             stream.write_all(&file[start..end]).unwrap();
@@ -128,20 +114,18 @@ mod tests {
     #[test]
     fn a_cut_download_goes_on_where_it_was() {
         let file: Vec<u8> = (0..1_u32 << 18).flat_map(u32::to_le_bytes).collect();
-        for (knows_get_from, second_start) in [(true, 3 << 18), (false, 0)] {
-            let folder = tempfile::tempdir().unwrap();
-            let socket = folder.path().join("depot");
-            let listener = UnixListener::bind(&socket).unwrap();
-            let open_depot = || Depot::connect(&socket);
-            let access = DepotAccess { open_depot: &open_depot, image: IMAGE, patience: Duration::from_secs(60) };
-            std::thread::scope(|scope| {
-                let server = scope.spawn(|| serve_with_a_cut(&listener, &file, knows_get_from));
-                let mut received = Vec::new();
-                Download::new(access, Digest([2; 32])).read_to_end(&mut received).unwrap();
-                assert!(received == file);
-                assert_eq!(server.join().unwrap(), [0, second_start]);
-            });
-        }
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("depot");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let open_depot = || Depot::connect(&socket);
+        let access = DepotAccess { open_depot: &open_depot, image: IMAGE, patience: Duration::from_secs(60) };
+        std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve_with_a_cut(&listener, &file));
+            let mut received = Vec::new();
+            Download::new(access, Digest([2; 32])).read_to_end(&mut received).unwrap();
+            assert!(received == file);
+            assert_eq!(server.join().unwrap(), [0, 3 << 18]);
+        });
     }
 
     #[test]

@@ -106,9 +106,6 @@ pub use gpund_launch::spec::VaultLocation;
 pub use gpund_launch::spec::VaultRateLimit;
 use gpund_sys::slot::Slot;
 
-#[doc(hidden)]
-pub use crate::former::vault::*;
-
 // Further kinds of objects. Each kind is a folder or a prefix in the vault.
 /// The kind of the short-lived objects that test the vault.
 const TRIALS: &str = "trials";

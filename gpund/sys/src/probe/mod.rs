@@ -25,9 +25,6 @@ use thiserror::Error;
 use super::device::Device;
 use super::processor;
 
-#[doc(hidden)]
-pub use crate::former::probe::*;
-
 const SYSFS: &str = "/sys";
 
 /// The resources that a node's configuration states. They replace those that would be found.

@@ -47,16 +47,7 @@ pub(super) struct Job {
 
 pub(super) fn checkpoint() -> Leaving {
     let manifest = "07".repeat(32);
-    Leaving::Saved {
-        manifest,
-        bytes: 1,
-        at_ms: 1,
-        paused_ms: 0,
-        steps: Vec::new(),
-        gpus: None,
-        gpu_mib: None,
-        needs_upgraded_node: false,
-    }
+    Leaving::Saved { manifest, bytes: 1, at_ms: 1, paused_ms: 0, steps: Vec::new(), gpus: None, gpu_mib: None }
 }
 
 fn failure(kind: FailureKind) -> ChildExit {

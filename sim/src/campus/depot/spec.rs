@@ -9,7 +9,6 @@ use crate::message::Ms;
 /// Each job on one node is sealed: its states count only once they are in the depot. A job on several nodes cannot be
 /// sealed, and saves into a shared folder.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Depot {
     pub link_rate: u64,
     /// The rate of writing and reading together.
@@ -28,7 +27,6 @@ pub struct Depot {
 
 /// The sizes of a job's states, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct StateSizes {
     /// A checkpoint of memory.
     pub dump: u64,
@@ -44,7 +42,6 @@ impl StateSizes {
 
 /// What became of the states of a campus with a [`Depot`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct DepotOutcome {
     /// Jobs that an owner's return has sent away, and whose last state has arrived or is still being sent.
     pub sent_after_return: u64,

@@ -39,8 +39,7 @@ const ROUTE_ADVICE: &str = "both nodes need processors of one kind, and a free G
 const SUBMIT_ADVICE: &str = "run this with --from where you can submit jobs: on a controller's machine or a login \
                              node. SBATCH_PARTITION, SBATCH_ACCOUNT and SBATCH_CONTAINER_IMAGE apply to the job";
 const MOVE_ADVICE: &str = "see whether both nodes have the same CRIU. If they share no vault, the \
-                           checkpoint goes from node to node, or past a firewall through the controller, unless that \
-                           is of an earlier version; \
+                           checkpoint goes from node to node, or past a firewall through the controller; \
                            `sacct -D -X -o NodeList,State,SystemComment%200` shows the job's moves";
 
 /// How long the job may take for each start, and to leave a node.

@@ -11,8 +11,6 @@ pub(super) enum PeerError {
     ClosedBeforeChallenge,
     #[error("it is not a node, or runs another version")]
     NotANode,
-    #[error("its version does not relay checkpoints")]
-    RelayUnsupported,
     /// The other side has refused the connection with this reason.
     #[error("{0}")]
     Refused(String),

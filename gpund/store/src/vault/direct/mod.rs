@@ -4,8 +4,7 @@
 //! object's public name may fetch it, because it can be read only with its secret name.
 //!
 //! Requests are sent as a *series*: on one connection, without waiting for the answers, which come in the same order.
-//! A single connection fills a link, and takes less of a busy one than several would. A node of an earlier version
-//! answers one request on each connection.
+//! A single connection fills a link, and takes less of a busy one than several would.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -31,9 +30,6 @@ use super::secret::SecretName;
 
 pub(crate) use self::peer::VaultPeer;
 pub use self::server::VaultServer;
-
-#[doc(hidden)]
-pub use crate::former::vault::direct::*;
 
 /// How long either node may take for one object.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);

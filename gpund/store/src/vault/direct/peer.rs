@@ -12,11 +12,11 @@ use gpun_proto::pb::{StepObject, ToStep, to_step};
 use gpun_proto::step::frame;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::error::PeerError;
-use super::route::{Route, open_any};
+use super::route::open_any;
 use super::{NO_OBJECT, OBJECT_FOLLOWS, OBJECT_TIMEOUT};
 use crate::vault::error::SilentSource;
 use crate::vault::secret::SecretName;
@@ -30,12 +30,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// For how long a failure to connect is reported to further requests, so that those that waited do not each try again.
 const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
-
-/// Most connections at a time to a node that answers no series.
-const DIRECT_CONNECTIONS_MAX: usize = 8;
-
-/// Most connections at a time to such a node through the controller, which allows each machine only a few.
-const RELAYED_CONNECTIONS_MAX: usize = 4;
 
 /// The object that a node has sent, or `None` if it has answered without one.
 type Answer = Option<Vec<u8>>;
@@ -57,14 +51,9 @@ enum PeerState {
     Failed { at: Instant, why: String },
 }
 
-/// The way in which requests reach the node.
+/// The queue of the task that runs the connection.
 #[derive(Clone, Debug)]
-enum Transport {
-    /// The queue of the task that runs the connection.
-    Series(mpsc::Sender<QueuedRequest>),
-    /// The node is of an earlier version, and needs a connection for each request.
-    OneByOne { route: Route, connections: Arc<Semaphore> },
-}
+struct Transport(mpsc::Sender<QueuedRequest>);
 
 #[derive(Debug)]
 struct QueuedRequest {
@@ -120,10 +109,8 @@ impl VaultPeer {
     /// Sends a request and returns its answer. If the connection breaks, tries once more on a new one.
     pub(super) async fn exchange(&self, request: StepObject) -> io::Result<Answer> {
         let transport = self.transport().await?;
-        match transport.exchange(self.at, request.clone()).await {
-            Err(error) if error.kind() != io::ErrorKind::TimedOut => {
-                self.transport().await?.exchange(self.at, request).await
-            }
+        match transport.exchange(request.clone()).await {
+            Err(error) if error.kind() != io::ErrorKind::TimedOut => self.transport().await?.exchange(request).await,
             answer => answer,
         }
     }
@@ -149,50 +136,31 @@ impl VaultPeer {
 
 impl Transport {
     async fn connect(at: SocketAddr, relay: Option<&Path>) -> io::Result<Self> {
-        let connection = open_any(at, relay).await?;
-        if connection.answers_series {
-            let (queue, requests) = mpsc::channel(UNANSWERED_MAX);
-            tokio::spawn(run_series(connection.stream, requests));
-            return Ok(Self::Series(queue));
-        }
-        let connections_max = match connection.route {
-            Route::Direct => DIRECT_CONNECTIONS_MAX,
-            Route::Relayed(_) => RELAYED_CONNECTIONS_MAX,
-        };
-        Ok(Self::OneByOne { route: connection.route, connections: Arc::new(Semaphore::new(connections_max)) })
+        let stream = open_any(at, relay).await?;
+        let (queue, requests) = mpsc::channel(UNANSWERED_MAX);
+        tokio::spawn(run_series(stream, requests));
+        Ok(Self(queue))
     }
 
     fn is_open(&self) -> bool {
-        match self {
-            Self::Series(queue) => !queue.is_closed(),
-            Self::OneByOne { connections, .. } => !connections.is_closed(),
-        }
+        !self.0.is_closed()
     }
 
     /// Sends a request and returns its answer. After an error the transport is no longer open.
-    async fn exchange(&self, at: SocketAddr, request: StepObject) -> io::Result<Answer> {
-        match self {
-            Self::Series(queue) => {
-                let (waiter, answer) = oneshot::channel();
-                queue.send(QueuedRequest { request, waiter }).await.map_err(|_| PeerError::ConnectionBroke)?;
-                let answer = tokio::select! {
-                    biased;
-                    answer = answer => answer.unwrap_or_else(|_| Err(PeerError::ConnectionBroke.into())),
-                    // A request that is queued just as the task ends is neither answered nor dropped.
-                    () = queue.closed() => Err(PeerError::ConnectionBroke.into()),
-                };
-                if answer.is_err() {
-                    // The task is about to end, and a second try must not find its queue.
-                    queue.closed().await;
-                }
-                answer
-            }
-            Self::OneByOne { route, connections } => {
-                let _place = connections.acquire().await.map_err(|_| PeerError::ConnectionBroke)?;
-                let answer = within_object_timeout(exchange_alone(route.clone(), at, request)).await;
-                answer.inspect_err(|_| connections.close())
-            }
+    async fn exchange(&self, request: StepObject) -> io::Result<Answer> {
+        let (waiter, answer) = oneshot::channel();
+        self.0.send(QueuedRequest { request, waiter }).await.map_err(|_| PeerError::ConnectionBroke)?;
+        let answer = tokio::select! {
+            biased;
+            answer = answer => answer.unwrap_or_else(|_| Err(PeerError::ConnectionBroke.into())),
+            // A request that is queued just as the task ends is neither answered nor dropped.
+            () = self.0.closed() => Err(PeerError::ConnectionBroke.into()),
+        };
+        if answer.is_err() {
+            // The task is about to end, and a second try must not find its queue.
+            self.0.closed().await;
         }
+        answer
     }
 }
 
@@ -243,18 +211,6 @@ async fn read_answer(from: &mut (impl AsyncRead + Unpin), limit: u64) -> io::Res
     }
     let object = read_at_most(from, size).await?;
     if (object.len() as u64) < size { Err(PeerError::ConnectionBroke.into()) } else { Ok(Some(object)) }
-}
-
-/// Sends a request on a connection of its own, whose end is the end of the answer.
-async fn exchange_alone(route: Route, at: SocketAddr, request: StepObject) -> io::Result<Answer> {
-    let limit = size_limit(&request);
-    let mut stream = route.open(at).await?.stream;
-    stream.write_all(&request_frame(request)).await?;
-    if !read_has_object(&mut stream).await? {
-        return Ok(None);
-    }
-    let object = read_at_most(&mut stream, limit + 1).await?;
-    if object.len() as u64 > limit { Err(PeerError::ObjectTooLarge.into()) } else { Ok(Some(object)) }
 }
 
 /// Reads the first byte of an answer.

@@ -24,43 +24,27 @@ const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
 /// How long a route may take until the node's challenge has arrived. The relay may have to wait for an election.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The beginning of the refusal from a controller that relays only to steps, and so looks for a job.
-const EARLIER_CONTROLLERS_REFUSAL: &str = "you have no job 0 ";
-
 /// A way to another node.
-#[derive(Clone, Debug)]
-pub(super) enum Route {
+enum Route {
     Direct,
     /// Through the controller behind this socket.
     Relayed(PathBuf),
 }
 
-/// A connection on which the other node waits for the first request.
-pub(super) struct OpenConnection {
-    pub(super) stream: UnixStream,
-    pub(super) route: Route,
-    pub(super) answers_series: bool,
-}
-
 impl Route {
     /// Connects to the node at `at`, and reads its challenge.
-    pub(super) async fn open(self, at: SocketAddr) -> io::Result<OpenConnection> {
+    async fn open(self, at: SocketAddr) -> io::Result<UnixStream> {
         timeout(OPEN_TIMEOUT, self.connect(at)).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
-    async fn connect(self, at: SocketAddr) -> io::Result<OpenConnection> {
+    async fn connect(self, at: SocketAddr) -> io::Result<UnixStream> {
         let mut stream = match &self {
             Self::Direct => UnixStream::from_std(from_tcp(TcpStream::connect(at).await?.into_std()?)?)?,
             Self::Relayed(socket) => request_relay(socket, at).await?,
         };
         // The challenge is not answered, because a request for an object needs no authentication.
         match first_frame::<FromStep>(&mut stream, FRAME_MAX_BYTES).await.map_err(explain_early_end)?.message {
-            Some(from_step::Message::Challenge(challenge)) => {
-                Ok(OpenConnection { stream, route: self, answers_series: challenge.answers_series })
-            }
-            Some(from_step::Message::Busy(why)) if why.starts_with(EARLIER_CONTROLLERS_REFUSAL) => {
-                Err(PeerError::RelayUnsupported.into())
-            }
+            Some(from_step::Message::Challenge(_)) => Ok(stream),
             Some(from_step::Message::Busy(why)) => Err(PeerError::Refused(why).into()),
             _ => Err(PeerError::NotANode.into()),
         }
@@ -68,7 +52,7 @@ impl Route {
 }
 
 /// Connects to the node at `at` by the route that answers first. `relay` is the controller's socket, if there is one.
-pub(super) async fn open_any(at: SocketAddr, relay: Option<&Path>) -> io::Result<OpenConnection> {
+pub(super) async fn open_any(at: SocketAddr, relay: Option<&Path>) -> io::Result<UnixStream> {
     let mut direct = pin!(Route::Direct.open(at));
     let Some(relay) = relay else { return direct.await };
     let mut relayed = pin!(Route::Relayed(relay.to_path_buf()).open(at));

@@ -51,32 +51,13 @@ impl VaultServer {
         Self { awaited: Some(AwaitedCopies::of(node_dir)), ..self }
     }
 
-    /// Answers the first request of a connection, and the further ones if it begins a series.
+    /// Answers the requests of a connection, of which the first has been read.
     pub async fn serve(&self, first: StepObject, mut stream: UnixStream) -> io::Result<()> {
         TrafficClass::Background.apply_to(&stream);
-        if !first.begins_series {
-            return self.answer(&first, stream).await;
-        }
         let (from, to) = stream.split();
         let (started, lookups) = mpsc::channel(READ_AHEAD_MAX);
         let ((), sent) = tokio::join!(self.start_lookups(first, from, started), send_answers(lookups, to));
         sent
-    }
-
-    /// Answers one request, and closes the connection.
-    pub async fn answer(&self, request: &StepObject, to: impl AsyncWrite + Unpin) -> io::Result<()> {
-        timeout(OBJECT_TIMEOUT, self.write_answer(request, to)).await?
-    }
-
-    async fn write_answer(&self, request: &StepObject, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-        match self.carry_out(request).await? {
-            Some(object) => {
-                to.write_all(&[OBJECT_FOLLOWS]).await?;
-                to.write_all(&object).await?;
-            }
-            None => to.write_all(&[NO_OBJECT]).await?,
-        }
-        to.shutdown().await
     }
 
     /// Starts a lookup for each request of a series, until the requests end or their answers cannot be sent.

@@ -24,8 +24,6 @@ const CHUNK_COUNT: u8 = 200;
 #[derive(Clone)]
 enum MockNode {
     Present(VaultServer),
-    /// A node that knows no series.
-    Earlier(VaultServer),
     /// A node whose first connection ends without an answer.
     Flaky(VaultServer),
     /// A node that answers with these bytes, and closes the connection.
@@ -35,14 +33,13 @@ enum MockNode {
 impl MockNode {
     /// Serves the connection with this number.
     async fn serve(self, mut stream: UnixStream, number: usize) -> io::Result<()> {
-        let challenge = StepChallenge { nonce: vec![0; 32], answers_series: !matches!(self, Self::Earlier(_)) };
+        let challenge = StepChallenge { nonce: vec![0; 32], answers_series: true };
         stream.write_all(&frame(&FromStep { message: Some(from_step::Message::Challenge(challenge)) })).await?;
         let request = first_frame::<ToStep>(&mut stream, FRAME_MAX_BYTES).await?;
         let Some(to_step::Message::Object(request)) = request.message else { panic!("no request for an object") };
         match self {
             Self::Flaky(_) if number == 0 => Ok(()),
             Self::Present(server) | Self::Flaky(server) => server.serve(request, stream).await,
-            Self::Earlier(server) => server.answer(&request, stream).await,
             Self::Sending(bytes) => stream.write_all(&bytes).await,
         }
     }
@@ -93,32 +90,15 @@ async fn assert_fetches_all(peer: &VaultPeer) {
 }
 
 #[tokio::test]
-async fn a_fetch_uses_one_connection_unless_it_breaks_or_the_node_is_earlier() {
+async fn a_fetch_uses_one_connection_unless_it_breaks() {
     let dir = tempfile::tempdir().unwrap();
     let server = filled_server(dir.path()).await;
-    let rows = [
-        (MockNode::Present(server.clone()), 1),
-        (MockNode::Flaky(server.clone()), 2),
-        (MockNode::Earlier(server), 1 + usize::from(CHUNK_COUNT)),
-    ];
+    let rows = [(MockNode::Present(server.clone()), 1), (MockNode::Flaky(server), 2)];
     for (node, expected) in rows {
         let (address, connections) = node.listen().await;
         assert_fetches_all(&VaultPeer::new(address, None)).await;
         assert_eq!(connections.load(Ordering::SeqCst), expected);
     }
-}
-
-#[tokio::test]
-async fn an_earlier_node_gets_its_object_and_the_end_of_the_connection() {
-    let dir = tempfile::tempdir().unwrap();
-    let (address, _) = MockNode::Present(filled_server(dir.path()).await).listen().await;
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    first_frame::<FromStep>(&mut stream, FRAME_MAX_BYTES).await.unwrap();
-    let request = StepObject { name: chunk_name(7).as_bytes().to_vec(), ..StepObject::default() };
-    stream.write_all(&frame(&ToStep { message: Some(to_step::Message::Object(request)) })).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    assert_eq!(answer, [vec![OBJECT_FOLLOWS], chunk(7).unwrap()].concat());
 }
 
 /// Returns an answer that announces an object of `size` bytes, and holds three.
@@ -149,18 +129,16 @@ async fn a_silent_node_is_reached_through_the_controller() {
     // Nobody accepts the connections to this port, so no challenge ever comes.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
-    for (name, node) in [("present", MockNode::Present(server.clone())), ("earlier", MockNode::Earlier(server))] {
-        let socket = dir.path().join(name);
-        let relay = UnixListener::bind(&socket).unwrap();
-        tokio::spawn(async move {
-            while let Ok((mut stream, _)) = relay.accept().await {
-                let request: RelayTo = first_frame(&mut stream, FRAME_MAX_BYTES).await.unwrap();
-                assert_eq!(request.vault_at, address.to_string());
-                tokio::spawn(node.clone().serve(stream, 0));
-            }
-        });
-        assert_fetches_all(&VaultPeer::new(address, Some(&socket))).await;
-    }
+    let socket = dir.path().join("relay");
+    let relay = UnixListener::bind(&socket).unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = relay.accept().await {
+            let request: RelayTo = first_frame(&mut stream, FRAME_MAX_BYTES).await.unwrap();
+            assert_eq!(request.vault_at, address.to_string());
+            tokio::spawn(MockNode::Present(server.clone()).serve(stream, 0));
+        }
+    });
+    assert_fetches_all(&VaultPeer::new(address, Some(&socket))).await;
 }
 
 /// Stores a checkpoint of one chunk in the vault `there` below `dir`, and returns its manifest.

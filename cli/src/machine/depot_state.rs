@@ -1,11 +1,8 @@
 //! Asks the depot about its disk and its store, for `gpun status`, for backups, and before a controller is removed.
-//!
-//! During an upgrade the depot may be that of release 0.4 or 0.5, which has a copy instead.
 
 use std::{path::Path, sync::mpsc, thread, time::Duration};
 
-use anyhow::bail;
-use gpun_compat::text::{printable::printable, time};
+use gpun_compat::text::printable::printable;
 use gpun_depot::{client::Depot, error::DepotError, size};
 use gpun_proto::{
     DEPOT_SOCKET,
@@ -17,11 +14,6 @@ use crate::out::complain;
 
 /// How long the depot may take to answer. Its controller may be the one that is down.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
-
-const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A copy that lags by less than this is shown as up to date.
-const USUAL_LAG_S: u64 = 5;
 
 fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
     let socket = dir.join(DEPOT_SOCKET);
@@ -37,11 +29,7 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
 /// Says what protects the depot's files. Returns `None` if nothing does, or the depot does not say.
 pub(crate) fn protection(dir: &Path) -> Option<String> {
     let state = primary_state(dir).ok()?;
-    state
-        .store
-        .as_ref()
-        .map(|store| describe_store(store, state.is_recalling))
-        .or_else(|| (!state.location.is_empty()).then(|| describe(&state)))
+    state.store.as_ref().map(|store| describe_store(store, state.is_recalling))
 }
 
 pub(crate) fn primary_state(dir: &Path) -> Result<DepotCopyState, DepotError> {
@@ -62,22 +50,6 @@ pub(crate) fn disk_line(disk: DepotDisk) -> String {
 
 pub(crate) fn disk_json(disk: DepotDisk) -> Value {
     json!({ "bytes": disk.size, "room_bytes": disk.room, "is_full": disk.is_full })
-}
-
-/// Says where the copy is, and how far it lags.
-pub(crate) fn describe(state: &DepotCopyState) -> String {
-    let lag_s = state.complete_ms.map(|complete_ms| state.now_ms.saturating_sub(complete_ms) / 1000);
-    let progress = match lag_s {
-        _ if state.is_recalling => "is being read back into the depot".to_owned(),
-        None => "is not complete yet".to_owned(),
-        Some(lag_s) if lag_s < USUAL_LAG_S && state.problem.is_empty() => "is up to date".to_owned(),
-        Some(lag_s) => format!("is {} behind", time::long(lag_s)),
-    };
-    let mut text = format!("its copy in {} {progress}", state.location);
-    if !state.problem.is_empty() {
-        text = format!("{text}, and cannot be updated: {}", state.problem);
-    }
-    printable(&text).to_string()
 }
 
 /// Says where the depot's files are, or how far their move is.
@@ -129,60 +101,13 @@ pub(crate) fn json(state: &DepotCopyState) -> Value {
     })
 }
 
-/// If the controller with this number keeps the depot, waits until the depot has stopped and its copy is complete.
-pub(crate) fn hand_over(dir: &Path, controller: u64) -> anyhow::Result<()> {
-    let mut is_announced = false;
-    loop {
-        // A primary that does not answer cannot hand over, and an older one has no copy.
-        let Ok(state) = ask(dir, Ask::HandOver(controller)) else { return Ok(()) };
-        if state.keeper != controller || state.is_handed_over || state.is_empty {
-            return Ok(());
-        }
-        if state.location.is_empty() {
-            complain(&format!(
-                "gpun controller: controller {controller} keeps the depot, which is in no store. Unless the next keeper \
-                 has the same folder, it lacks the checkpoints and results that wait there"
-            ));
-            return Ok(());
-        }
-        if !state.problem.is_empty() {
-            bail!(
-                "controller {controller} keeps the depot, and {}. Repair that first; to remove the controller anyway, \
-                 stop it before",
-                describe(&state)
-            );
-        }
-        if !is_announced {
-            complain(&format!("gpun controller: controller {controller} keeps the depot; completing its copy"));
-            is_announced = true;
-        }
-        thread::sleep(HANDOVER_POLL_INTERVAL);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_copy_is_up_to_date_only_without_lag_and_problem() {
-        let rows = [
-            (Some(99_000), "", false, "its copy in /c is up to date"),
-            (Some(10_000), "", false, " behind"),
-            (Some(99_000), "it is full", false, " behind, and cannot be updated: it is full"),
-            (None, "", false, "is not complete yet"),
-            (None, "", true, "is being read back into the depot"),
-        ];
-        for (complete_ms, problem, is_recalling, end) in rows {
-            let state = DepotCopyState {
-                location: "/c".to_owned(),
-                now_ms: 100_000,
-                complete_ms,
-                problem: problem.to_owned(),
-                is_recalling,
-                ..DepotCopyState::default()
-            };
-            assert!(describe(&state).ends_with(end), "{}", describe(&state));
-        }
+/// Warns if the controller with this number keeps the depot's files in its own folder.
+pub(crate) fn warn_of_removal(dir: &Path, controller: u64) {
+    let Ok(state) = ask(dir, Ask::HandOver(controller)) else { return };
+    if state.keeper == controller && !state.is_handed_over && !state.is_empty {
+        complain(&format!(
+            "gpun controller: controller {controller} keeps the depot, which is in no store. Unless the next keeper has \
+             the same folder, it lacks the checkpoints and results that wait there"
+        ));
     }
 }
