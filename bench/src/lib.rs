@@ -50,7 +50,7 @@ impl Dice {
     }
 
     /// Returns a number from 0 to `below` − 1.
-    pub fn roll(&mut self, below: u64) -> u64 {
+    pub(crate) fn roll(&mut self, below: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -58,7 +58,7 @@ impl Dice {
     }
 
     /// Returns one of `items`. Panics if there are none.
-    pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+    pub(crate) fn choose<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.roll(items.len() as u64) as usize]
     }
 }
@@ -179,7 +179,7 @@ impl Load {
     }
 
     /// Ends one in every `each` running jobs.
-    pub fn end_one_in(&mut self, each: usize) {
+    pub(crate) fn end_one_in(&mut self, each: usize) {
         let running = self.state.jobs().filter(|job| job.state == JobState::Running);
         let mut reports = Vec::new();
         for job in running.step_by(each.max(1)) {
@@ -209,7 +209,7 @@ impl Load {
     }
 
     /// Cancels all waiting jobs.
-    pub fn cancel_waiting(&mut self) {
+    pub(crate) fn cancel_waiting(&mut self) {
         let mut commands = Vec::new();
         for job in self.state.queue() {
             let act = Act::Cancel(JobRef { job: job.id, tasks: None, component: None });

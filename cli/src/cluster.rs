@@ -8,13 +8,13 @@ use std::{
 use gpun_proto::step::SOCKET_FOLDER;
 
 /// The environment variable that names the cluster's folder for every command.
-pub const DIR_VARIABLE: &str = "GPUN_DIR";
+pub(crate) const DIR_VARIABLE: &str = "GPUN_DIR";
 /// The name of the configuration file in the cluster's folder.
-pub const CONFIG_FILE: &str = "gpunion.toml";
+pub(crate) const CONFIG_FILE: &str = "gpunion.toml";
 /// The folder of the machine's own cluster, if it contains a configuration file.
 const ETC_DIR: &str = "/etc/gpunion";
 /// The folder that is used when nothing else names a cluster.
-pub const DEFAULT_DIR: &str = "/var/lib/gpunion";
+pub(crate) const DEFAULT_DIR: &str = "/var/lib/gpunion";
 
 /// The variable that is set in jobs. It names a file in the cluster's folder.
 const SLURM_CONF_VARIABLE: &str = "SLURM_CONF";

@@ -27,12 +27,12 @@ use gpun_proto::{
 use crate::{cluster, out};
 
 /// How long a query waits for a controller that is being restarted.
-pub const QUERY_PATIENCE: Duration = Duration::from_secs(3);
+pub(crate) const QUERY_PATIENCE: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Slurm's message for a controller that does not answer.
-pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
+pub(crate) const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
 
 /// Connects to the controller of [`cluster::dir`]. Waits a few seconds for one that is restarting.
 pub fn connect() -> Result<BlockingClient, CallError> {
@@ -46,7 +46,7 @@ pub fn connect() -> Result<BlockingClient, CallError> {
 }
 
 /// Connects to the controller of the cluster in `dir`. Retries for `timeout`, unless `dir` does not exist.
-pub fn connect_to(dir: &Path, timeout: Duration) -> Result<BlockingClient, CallError> {
+pub(crate) fn connect_to(dir: &Path, timeout: Duration) -> Result<BlockingClient, CallError> {
     let socket = cluster::socket(dir);
     let started = Instant::now();
     loop {
@@ -69,7 +69,7 @@ fn may_be_restarting(error: &CallError) -> bool {
 }
 
 /// Returns Slurm's message for a failed call if Slurm has one, and the controller's otherwise.
-pub fn error_message(error: &CallError) -> String {
+pub(crate) fn error_message(error: &CallError) -> String {
     match error {
         CallError::Connect { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
             "Access/permission denied".to_owned()
@@ -90,7 +90,7 @@ pub fn error_message(error: &CallError) -> String {
 }
 
 /// Tells a user at a terminal what to do about a controller that does not answer.
-pub fn hint(error: &CallError) {
+pub(crate) fn hint(error: &CallError) {
     if !matches!(error, CallError::Connect { .. } | CallError::Io(_)) {
         return;
     }
@@ -165,7 +165,7 @@ pub fn list_jobs(client: &mut BlockingClient, request: &pb::ListJobsRequest) -> 
 
 /// Passes the jobs that match `request` to `on_chunk` as they arrive. Only the first chunk has the time and the unknown
 /// users.
-pub fn each_jobs(
+pub(crate) fn each_jobs(
     client: &mut BlockingClient,
     request: &pb::ListJobsRequest,
     mut on_chunk: impl FnMut(Jobs),
@@ -207,7 +207,7 @@ impl Records {
 }
 
 /// Passes the records that match `request` to `on_chunk` as they arrive.
-pub fn each_records(
+pub(crate) fn each_records(
     client: &mut BlockingClient,
     request: &pb::ListRecordsRequest,
     mut on_chunk: impl FnMut(Records),
@@ -223,7 +223,7 @@ pub fn each_records(
 }
 
 /// Returns a request for these jobs, whatever their state.
-pub fn request_jobs<'a>(jobs: impl IntoIterator<Item = &'a JobRef>) -> pb::ListJobsRequest {
+pub(crate) fn request_jobs<'a>(jobs: impl IntoIterator<Item = &'a JobRef>) -> pb::ListJobsRequest {
     pb::ListJobsRequest { jobs: jobs.into_iter().map(encode).collect(), all_states: true, ..Default::default() }
 }
 
@@ -274,7 +274,7 @@ pub fn show_cluster(client: &mut BlockingClient) -> Result<ClusterView, CallErro
 }
 
 /// Returns the cluster's settings, the extent of its history and the names of its generic resources.
-pub fn show_cluster_and_history(client: &mut BlockingClient) -> Result<ClusterView, CallError> {
+pub(crate) fn show_cluster_and_history(client: &mut BlockingClient) -> Result<ClusterView, CallError> {
     fetch_cluster(client, true)
 }
 

@@ -83,8 +83,7 @@ pub(crate) fn origin() -> Option<Box<DeskOrigin>> {
     // The depot, which a submission may call first, signs nobody in.
     signed_in();
     find()?;
-    let mut origin = DeskOrigin::default();
-    origin.home = account()?.home;
+    let origin = DeskOrigin { home: account()?.home, ..DeskOrigin::default() };
     Some(Box::new(origin))
 }
 

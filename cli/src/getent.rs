@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Returns the lines that `database` has for `key`. The text is empty if there are none or `getent` cannot be run.
-pub fn entries(database: &str, key: &str) -> String {
+pub(crate) fn entries(database: &str, key: &str) -> String {
     match Command::new("getent").args(["--", database, key]).stdin(Stdio::null()).output() {
         Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
         Err(_) => String::new(),
@@ -15,7 +15,7 @@ pub fn entries(database: &str, key: &str) -> String {
 }
 
 /// Resolves `HOST:PORT`, and returns the preferred address first. The list is empty if the host is unknown.
-pub fn addresses(address: &str) -> Vec<SocketAddr> {
+pub(crate) fn addresses(address: &str) -> Vec<SocketAddr> {
     if let Ok(numeric) = address.parse() {
         return vec![numeric];
     }

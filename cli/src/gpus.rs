@@ -15,7 +15,7 @@ pub(crate) fn processor_name(view: &NodeView) -> &str {
 }
 
 /// A GPU of a node.
-pub struct Device<'a> {
+pub(crate) struct Device<'a> {
     /// The GPU's node.
     pub view: &'a NodeView,
     /// The GPU's index among those of its node.
@@ -28,12 +28,12 @@ pub struct Device<'a> {
 
 impl Device<'_> {
     /// Returns the type by which jobs request the GPU, or `-` if it has none.
-    pub fn kind(&self) -> &str {
+    pub(crate) fn kind(&self) -> &str {
         self.lot.of.kind.as_deref().unwrap_or("-")
     }
 
     /// Returns one word that says who has the GPU, or why nobody can have it.
-    pub fn state(&self) -> &'static str {
+    pub(crate) fn state(&self) -> &'static str {
         if self.gpu.fault.is_some() && !self.gpu.is_being_tested() {
             "fault"
         } else if self.is_allocated_as(GPU) {
@@ -65,7 +65,7 @@ impl Device<'_> {
     }
 
     /// Returns the GPU's entry in `--json` output.
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let Self { gpu, now, .. } = self;
         let jobs: Vec<Value> = now
             .jobs
@@ -106,7 +106,7 @@ impl Device<'_> {
 }
 
 /// Returns all GPUs that these nodes have detected.
-pub fn all(nodes: &[NodeView]) -> Vec<Device<'_>> {
+pub(crate) fn all(nodes: &[NodeView]) -> Vec<Device<'_>> {
     let mut devices = Vec::new();
     for view in nodes {
         for lot in view.node.inventory.lots() {
@@ -139,12 +139,12 @@ fn problem_line(view: &NodeView) -> Option<String> {
 }
 
 /// Formats a value that a GPU may not report, with `-` for a missing one.
-pub fn or_dash(value: Option<impl ToString>) -> String {
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// Formats a header and rows as lines, in which each column is as wide as its longest cell.
-pub fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
+pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
     let mut cells = vec![header.map(str::to_owned)];
     for row in rows {
         cells.push(row.map(|cell| printable(&cell).into_owned()));
@@ -160,7 +160,7 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [Stri
 }
 
 /// Returns the lines that `gpun up` and `gpun join` print about the GPUs of the nodes that they have started.
-pub fn summary(nodes: &[NodeView]) -> Vec<String> {
+pub(crate) fn summary(nodes: &[NodeView]) -> Vec<String> {
     let mut lines = Vec::new();
     for view in nodes {
         let name = &view.node.name;

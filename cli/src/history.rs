@@ -9,7 +9,7 @@ use gpun_proto::{
         TimeMs, gpu_use::GpuUseView, history::AttemptRecord, node::Inventory, settings::PrivateData, view::NodeView,
     },
     decode, pb,
-    quick::{BlockingClient, CallError, Code},
+    quick::{BlockingClient, CallError},
 };
 
 use crate::{
@@ -32,7 +32,7 @@ pub(crate) fn is_partial(client: &mut BlockingClient) -> Result<bool, CallError>
 }
 
 /// A period of the cluster's history, together with the cluster's machines.
-pub struct Period {
+pub(crate) struct Period {
     client: BlockingClient,
     pub machines: Vec<(String, Inventory)>,
     pub from: TimeMs,
@@ -46,7 +46,7 @@ impl Period {
     /// Resolves `--start` and `--end`. The period never reaches into the future.
     ///
     /// Without `start`, the period covers 30 days, or less if the cluster's history is shorter.
-    pub fn new(start: Option<&str>, end: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn new(start: Option<&str>, end: Option<&str>) -> anyhow::Result<Self> {
         let mut client = controller::connect()?;
         let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
         if is_partial(&mut client)? {
@@ -86,7 +86,7 @@ impl Period {
     }
 
     /// Calls `visit` for every attempt that a report about the period needs.
-    pub fn for_each_record(&mut self, mut visit: impl FnMut(&AttemptRecord)) -> anyhow::Result<()> {
+    pub(crate) fn for_each_record(&mut self, mut visit: impl FnMut(&AttemptRecord)) -> anyhow::Result<()> {
         let request = pb::ListRecordsRequest::for_report(self.from..self.until);
         controller::each_records(&mut self.client, &request, |chunk| {
             for record in &chunk.records {
@@ -117,7 +117,7 @@ pub(crate) fn start_within(
 /// Writes the picture from `draw` to `path`, if there is one. The path `-` means standard output.
 ///
 /// Returns whether the picture went to standard output. The caller must then print nothing else there.
-pub fn write_picture(path: Option<&Path>, out: &mut Out, draw: impl FnOnce() -> String) -> anyhow::Result<bool> {
+pub(crate) fn write_picture(path: Option<&Path>, out: &mut Out, draw: impl FnOnce() -> String) -> anyhow::Result<bool> {
     let Some(path) = path else { return Ok(false) };
     if path == Path::new("-") {
         out.text(&draw());

@@ -22,7 +22,7 @@ pub mod job;
 pub mod machine;
 mod man;
 mod out;
-pub mod people;
+pub(crate) mod people;
 mod random;
 pub mod slurm;
 mod step;

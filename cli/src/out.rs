@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use gpun_compat::text::printable::printable_lines;
 
 /// The exit status after the reader of standard output has gone. A shell reports it for SIGPIPE.
-pub const BROKEN_PIPE_STATUS: u8 = 141;
+pub(crate) const BROKEN_PIPE_STATUS: u8 = 141;
 /// The buffer is written once it holds this many bytes.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -54,19 +54,19 @@ impl Out {
         }
     }
 
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         let buffer = std::mem::take(&mut self.buffer);
         let mut stdout = io::stdout().lock();
         self.is_reader_gone |= stdout.write_all(&buffer).and_then(|()| stdout.flush()).is_err();
     }
 
     /// Returns whether a write has failed, after which there is no point in producing more output.
-    pub fn is_gone(&self) -> bool {
+    pub(crate) fn is_gone(&self) -> bool {
         self.is_reader_gone
     }
 
     /// Flushes the buffer. Returns `status`, or [`BROKEN_PIPE_STATUS`] if a write has failed.
-    pub fn finish(mut self, status: u8) -> u8 {
+    pub(crate) fn finish(mut self, status: u8) -> u8 {
         if !self.buffer.is_empty() {
             self.flush();
         }
@@ -75,14 +75,14 @@ impl Out {
 }
 
 /// Prints `text` and a newline to standard error, without control characters. A failure to write is ignored.
-pub fn complain(text: &str) {
+pub(crate) fn complain(text: &str) {
     #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
     let _ = io::stderr().write_all(format!("{}\n", printable_lines(text)).as_bytes());
 }
 
 /// Prints a line that explains what Slurm's own message does not. It is meant for people, so it is only printed to a
 /// terminal.
-pub fn hint(text: &str) {
+pub(crate) fn hint(text: &str) {
     if io::stderr().is_terminal() {
         complain(&format!("hint: {text}"));
     }

@@ -14,18 +14,18 @@ pub struct Person {
 
 /// A cache of user look-ups, which also remembers those that failed.
 #[derive(Debug, Default)]
-pub struct People {
+pub(crate) struct People {
     by_uid: BTreeMap<u32, Option<Person>>,
 }
 
 impl People {
     /// Returns the user with this uid.
-    pub fn find(&mut self, uid: u32) -> Option<&Person> {
+    pub(crate) fn find(&mut self, uid: u32) -> Option<&Person> {
         self.by_uid.entry(uid).or_insert_with(|| look_up(uid)).as_ref()
     }
 
     /// Returns the user's name, or the uid as text if there is no such user.
-    pub fn name(&mut self, uid: u32) -> String {
+    pub(crate) fn name(&mut self, uid: u32) -> String {
         self.find(uid).map_or_else(|| uid.to_string(), |person| person.name.clone())
     }
 }
@@ -76,12 +76,12 @@ pub(crate) fn ids_of(name: &str) -> Option<(u32, u32)> {
 }
 
 /// Returns the uid for a user's name. A number is returned as it is, even if no such user exists.
-pub fn uid_of(name: &str) -> Option<u32> {
+pub(crate) fn uid_of(name: &str) -> Option<u32> {
     resolve_id("passwd", name)
 }
 
 /// Returns the gid for a group's name. A number is returned as it is, even if no such group exists.
-pub fn gid_of(name: &str) -> Option<u32> {
+pub(crate) fn gid_of(name: &str) -> Option<u32> {
     resolve_id("group", name)
 }
 

@@ -39,7 +39,7 @@ pub fn context(zone: &TimeZone) -> Context<'_> {
 }
 
 /// Prints an error in the options, and returns its exit status.
-pub fn refuse(error: &OptionError) -> u8 {
+pub(crate) fn refuse(error: &OptionError) -> u8 {
     out::complain(error.text.strip_suffix('\n').unwrap_or(&error.text));
     u8::try_from(error.status & 0xff).unwrap_or(1)
 }
@@ -57,7 +57,7 @@ pub fn show<T>(show: Show, command: &Command<T>, synopsis: &str, operands: &str)
 
 /// Checks that `--clusters` names only this cluster or `all`. The error is the text for standard error, without a final
 /// newline.
-pub fn check_clusters(client: &mut BlockingClient, program: &str, clusters: Option<&str>) -> Result<(), String> {
+pub(crate) fn check_clusters(client: &mut BlockingClient, program: &str, clusters: Option<&str>) -> Result<(), String> {
     let Some(clusters) = clusters else { return Ok(()) };
     let own_name = match controller::show_cluster(client) {
         Ok(cluster) => cluster.settings.cluster_name,
@@ -141,7 +141,7 @@ pub fn failed(prefix: &str, error: &CallError) -> u8 {
 }
 
 /// Returns the header of `--json` and `--yaml` output, which says who ran which command.
-pub fn meta(program: &str, cluster: &str) -> Meta {
+pub(crate) fn meta(program: &str, cluster: &str) -> Meta {
     let mut command: Vec<String> = std::env::args().collect();
     if let Some(first) = command.first_mut() {
         *first = program.to_owned();
@@ -157,6 +157,6 @@ pub fn meta(program: &str, cluster: &str) -> Meta {
 }
 
 /// Returns the first line of `--version` for Slurm's commands. Tools read its second word.
-pub fn slurm_version() -> String {
+pub(crate) fn slurm_version() -> String {
     format!("slurm {SLURM_SPOKEN} (gpunion {})", gpun_host::VERSION)
 }

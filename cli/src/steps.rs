@@ -11,7 +11,7 @@ use crate::{controller, slurm};
 
 /// Returns the records of running jobs with their steps, including the batch step. `jobs` and `users` restrict the
 /// result unless they are empty.
-pub fn of_running(
+pub(crate) fn of_running(
     client: &mut BlockingClient,
     jobs: &[Selector],
     users: &[String],

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 ///
 /// `/etc/localtime` is read directly, because [`TimeZone::system`] first lists all zones, which takes longer than the
 /// rest of a command.
-pub fn local() -> TimeZone {
+pub(crate) fn local() -> TimeZone {
     if std::env::var_os("TZ").is_none()
         && let Ok(data) = std::fs::read("/etc/localtime")
         && let Ok(zone) = TimeZone::tzif("Local", &data)

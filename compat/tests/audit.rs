@@ -24,12 +24,10 @@ fn act(act: Act) -> Command {
 
 fn entries(command: &Command) -> Vec<AuditEntry> {
     let state = State::default();
-    let entry = |action| {
-        let mut entry = AuditEntry::default();
-        entry.call =
-            AuditedCall::new(Actor::of(&state, &Caller::User(Identity::ROOT), "ctl"), Some(Call::ChangeAccounts));
-        entry.action = action;
-        entry
+    let entry = |action| AuditEntry {
+        call: AuditedCall::new(Actor::of(&state, &Caller::User(Identity::ROOT), "ctl"), Some(Call::ChangeAccounts)),
+        action,
+        ..AuditEntry::default()
     };
     describe::command(&state, command).into_iter().map(entry).collect()
 }

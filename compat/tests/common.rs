@@ -10,24 +10,24 @@ use gpun_core::{
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-pub static UTC: TimeZone = TimeZone::UTC;
+pub(crate) static UTC: TimeZone = TimeZone::UTC;
 
 /// Splits a command line at white space. There is no quoting.
-pub fn words(line: &str) -> Vec<String> {
+pub(crate) fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
 }
 
-pub fn strings(texts: &[&str]) -> Vec<String> {
+pub(crate) fn strings(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
 /// Returns the context in which an ordinary user's options are parsed.
-pub fn option_context(now_s: i64) -> Context<'static> {
+pub(crate) fn option_context(now_s: i64) -> Context<'static> {
     Context { now_s, zone: &UTC, is_root: false }
 }
 
 /// Returns the context for output of the cluster `ref`, where no uid has a name and a CPU comes with 200 MiB.
-pub fn format_context_at(now_s: i64) -> FormatContext<'static> {
+pub(crate) fn format_context_at(now_s: i64) -> FormatContext<'static> {
     FormatContext {
         now_s,
         zone: &UTC,
@@ -41,7 +41,7 @@ pub fn format_context_at(now_s: i64) -> FormatContext<'static> {
 }
 
 /// Returns the view of a job in the partition `debug`. `nodes` has the name of each node of its allocation.
-pub fn job_view(job: Job, nodes: Vec<String>) -> JobView {
+pub(crate) fn job_view(job: Job, nodes: Vec<String>) -> JobView {
     JobView {
         job: Shared::new(job),
         nodes,
@@ -58,7 +58,7 @@ pub fn job_view(job: Job, nodes: Vec<String>) -> JobView {
 }
 
 /// Returns a node that is up and runs nothing.
-pub fn idle_node(id: u32, name: &str, inventory: Inventory, since: TimeMs) -> Node {
+pub(crate) fn idle_node(id: u32, name: &str, inventory: Inventory, since: TimeMs) -> Node {
     Node {
         id: NodeId(id),
         name: name.to_owned(),
@@ -87,7 +87,7 @@ pub fn idle_node(id: u32, name: &str, inventory: Inventory, since: TimeMs) -> No
 }
 
 /// Returns the view of a node that runs nothing, is in no partition and has reported nothing.
-pub fn idle_node_view(node: Node) -> NodeView {
+pub(crate) fn idle_node_view(node: Node) -> NodeView {
     NodeView {
         node,
         cpus_taken: 0,
@@ -108,6 +108,6 @@ pub fn idle_node_view(node: Node) -> NodeView {
 }
 
 /// Returns the object in which Slurm's REST interface wraps a number that could also be unset or infinite.
-pub fn finite_number(number: u64) -> Value {
+pub(crate) fn finite_number(number: u64) -> Value {
     json!({"set": true, "infinite": false, "number": number})
 }

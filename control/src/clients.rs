@@ -29,13 +29,13 @@ pub(crate) struct AllocationClients {
 }
 
 impl AllocationClients {
-    pub fn hold(&mut self, job: JobId, id: HoldId) {
+    pub(crate) fn hold(&mut self, job: JobId, id: HoldId) {
         self.held.entry(job).or_default().insert(id);
         self.released_ms.remove(&job);
         self.missed_ms.remove(&job);
     }
 
-    pub fn release(&mut self, job: JobId, id: HoldId, now_ms: u64) {
+    pub(crate) fn release(&mut self, job: JobId, id: HoldId, now_ms: u64) {
         let Some(calls) = self.held.get_mut(&job) else { return };
         if calls.remove(&id) && calls.is_empty() {
             self.held.remove(&job);
@@ -44,7 +44,7 @@ impl AllocationClients {
     }
 
     /// Proposes to cancel the allocations whose clients have vanished.
-    pub fn cancel_abandoned(&mut self, state: &State, now_ms: u64) -> Vec<Act> {
+    pub(crate) fn cancel_abandoned(&mut self, state: &State, now_ms: u64) -> Vec<Act> {
         self.released_ms.retain(|job, _| needs_client(state, *job));
         self.missed_ms.retain(|job, _| needs_client(state, *job));
         let mut acts = Vec::new();

@@ -31,17 +31,17 @@ struct NodeStream {
 }
 
 impl NodeStreams {
-    pub fn new(started_ms: u64) -> Self {
+    pub(crate) fn new(started_ms: u64) -> Self {
         Self { started_ms, ..Self::default() }
     }
 
     /// Returns true if `stream` is the node's current stream.
-    pub fn is_current(&self, node: NodeId, stream: StreamId) -> bool {
+    pub(crate) fn is_current(&self, node: NodeId, stream: StreamId) -> bool {
         self.streams.get(&node).is_some_and(|current| current.id == stream)
     }
 
     /// Makes a stream the node's current one. Returns false if the node already has a newer stream.
-    pub fn attach(&mut self, node: NodeId, id: StreamId, now_ms: u64) -> bool {
+    pub(crate) fn attach(&mut self, node: NodeId, id: StreamId, now_ms: u64) -> bool {
         if self.streams.get(&node).is_some_and(|current| current.id > id) {
             return false;
         }
@@ -50,18 +50,18 @@ impl NodeStreams {
         true
     }
 
-    pub fn detach(&mut self, node: NodeId, stream: StreamId) {
+    pub(crate) fn detach(&mut self, node: NodeId, stream: StreamId) {
         if self.is_current(node, stream) {
             self.streams.remove(&node);
         }
     }
 
-    pub fn hear(&mut self, node: NodeId, now_ms: u64) {
+    pub(crate) fn hear(&mut self, node: NodeId, now_ms: u64) {
         self.heard_ms.insert(node, now_ms);
     }
 
     /// Sends documents to the connected nodes whose records have changed.
-    pub fn dispatch_changed(&mut self, state: &State) -> Vec<Act> {
+    pub(crate) fn dispatch_changed(&mut self, state: &State) -> Vec<Act> {
         let mut changed = Vec::new();
         for &id in self.streams.keys() {
             let Some(node) = state.node(id) else { continue };
@@ -75,7 +75,7 @@ impl NodeStreams {
 
     /// Sends a node its document if that differs from the last one sent, with the launches that the stream has not
     /// carried.
-    pub fn dispatch(&mut self, state: &State, node: NodeId) -> Option<Act> {
+    pub(crate) fn dispatch(&mut self, state: &State, node: NodeId) -> Option<Act> {
         let stream = self.streams.get_mut(&node)?;
         let document = desired(state, node);
         if stream.sent.as_ref().is_some_and(|sent| has_same_content(sent, &document)) {
@@ -98,7 +98,7 @@ impl NodeStreams {
     }
 
     /// Proposes to mark silent nodes as lost, and to register lost nodes again that have been heard since.
-    pub fn check_liveness(&self, state: &State, now_ms: u64) -> Vec<Act> {
+    pub(crate) fn check_liveness(&self, state: &State, now_ms: u64) -> Vec<Act> {
         let timeout_ms = match state.settings().node_down_s {
             0 => u64::MAX,
             seconds => seconds.saturating_mul(1000),

@@ -39,11 +39,11 @@ struct RunningPlan {
 
 impl PlanTimer {
     /// Asks for a plan, because something has changed that a plan may act on.
-    pub fn request(&mut self) {
+    pub(crate) fn request(&mut self) {
         self.wanted = true;
     }
 
-    pub fn begin_if_due(&mut self, state: &State, now_ms: u64) -> Option<Act> {
+    pub(crate) fn begin_if_due(&mut self, state: &State, now_ms: u64) -> Option<Act> {
         if !self.wanted || self.running.is_some() || now_ms < self.not_before_ms {
             return None;
         }
@@ -58,11 +58,11 @@ impl PlanTimer {
     }
 
     /// Returns when the next plan is due, if one is wanted and none is running.
-    pub fn due_ms(&self) -> Option<u64> {
+    pub(crate) fn due_ms(&self) -> Option<u64> {
         if self.wanted && self.running.is_none() { Some(self.not_before_ms) } else { None }
     }
 
-    pub fn on_made(&mut self, number: u64, now_ms: u64) {
+    pub(crate) fn on_made(&mut self, number: u64, now_ms: u64) {
         if let Some(running) = &mut self.running
             && running.number == number
         {
@@ -70,7 +70,7 @@ impl PlanTimer {
         }
     }
 
-    pub fn on_planned(&mut self, number: u64, costly: Vec<JobId>, unfinished: bool, now_ms: u64) {
+    pub(crate) fn on_planned(&mut self, number: u64, costly: Vec<JobId>, unfinished: bool, now_ms: u64) {
         let Some(running) = self.running.take_if(|running| running.number == number) else { return };
         // The clock counts whole milliseconds, so a very short plan can appear to take one.
         let computed_ms = running.made_ms.unwrap_or(0).saturating_sub(1);
@@ -81,7 +81,7 @@ impl PlanTimer {
     }
 
     /// The next plan leaves out the job at which this one failed.
-    pub fn on_failed(&mut self, number: u64, job: JobId, now_ms: u64) {
+    pub(crate) fn on_failed(&mut self, number: u64, job: JobId, now_ms: u64) {
         if self.running.take_if(|running| running.number == number).is_some() {
             self.aside.insert(job, now_ms);
             self.not_before_ms = now_ms + REST_MAX_MS;
@@ -89,7 +89,7 @@ impl PlanTimer {
         }
     }
 
-    pub fn give_up_if_overdue(&self, now_ms: u64) -> Option<Act> {
+    pub(crate) fn give_up_if_overdue(&self, now_ms: u64) -> Option<Act> {
         let running = self.running.as_ref()?;
         if running.made_ms.is_some() || now_ms <= running.since_ms + PLAN_TIMEOUT_MS {
             return None;

@@ -9,7 +9,6 @@ use gpun_core::{
     mirror::{Table, decode},
     node::{GresInventory, Inventory},
     spec::JobSpec,
-    version,
 };
 
 use crate::build::*;

@@ -1,7 +1,7 @@
 //! Tests what is stored of the use and the energy that nodes report.
 
 use gpun_core::{
-    Command, Refusal,
+    Command,
     command::{EndKind, JobEvent, PartEndReport},
     gpu::Gpu,
     gpu_use::{Day, GpuUse, GpuUseRecord},
@@ -9,7 +9,6 @@ use gpun_core::{
     mirror::{Table, decode},
     node::{GresInventory, Inventory},
     spec::JobSpec,
-    version,
 };
 
 use crate::build::*;

@@ -2,7 +2,7 @@
 
 use crate::build::*;
 use gpun_core::{
-    Command, Refusal,
+    Refusal,
     command::{Act, EndKind, JobEvent, NodeChange},
     desired::{Desired, desired},
     job::{JobState, Usage},
@@ -10,8 +10,6 @@ use gpun_core::{
     reboot::{NextState, RebootRequest},
     run::PartEnd,
     settings::{Settings, StayDown},
-    spec::JobSpec,
-    version,
 };
 
 fn booted(boot: u64) -> Inventory {

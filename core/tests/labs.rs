@@ -63,8 +63,7 @@ fn submit_at_desk(world: &mut World) -> JobId {
 
 fn try_at_desk(world: &mut World) -> Result<JobId, Refusal> {
     let Binding { uid, name, .. } = world.state.binding(&desk(), world.now).unwrap().clone();
-    let mut origin = DeskOrigin::default();
-    origin.account = desk();
+    let origin = DeskOrigin { account: desk(), ..DeskOrigin::default() };
     let mut submit =
         world.submission(&Identity { uid, gid: uid }, JobSpec { desk: Some(Box::new(origin)), ..tasks(1) });
     submit.owner.user = name;

@@ -2,7 +2,7 @@
 
 use crate::build::*;
 use gpun_core::{
-    Command, JobId, Refusal,
+    Command, JobId,
     checkpoint::Checkpoint,
     command::{Act, EndKind, Identity, JobEvent},
     desired::desired,
@@ -10,7 +10,6 @@ use gpun_core::{
     session::Sleep::{Asleep, Falling},
     spec::JobSpec,
     step::{NewStep, StepSpec},
-    version,
 };
 
 /// Applies the event that `letter` names to a job that runs on `n1`.

@@ -2,18 +2,16 @@
 
 use crate::build::*;
 use gpun_core::{
-    Command, JobId, MemoryMib, Refusal, TimeLimit,
+    JobId, MemoryMib, Refusal, TimeLimit,
     accounting::{Change, change::AssociationKey},
     authz::{Call, Caller, Subject, Viewer, authorize},
-    command::{Act, Identity, JobChange, NodeChange, PartitionChange},
-    depot::{DataAccess, DataFolder, Workspace},
+    command::{Act, Identity, JobChange, NodeChange},
     machine::Role,
     node::Liveness,
     partition::{MemoryLimit, Partition, PartitionState},
     reservation::Reservation,
     settings::{PartitionCheck, PrivateData, Settings, StayDown},
     spec::{JobSpec, MemoryRequest},
-    version,
     view::{Cause, JobView, ShareView, WhyView},
 };
 

@@ -2,10 +2,10 @@
 
 use crate::build::*;
 use gpun_core::{
-    Attempt, Command, JobId, MemoryMib, NodeId, Refusal,
+    Command, JobId, MemoryMib,
     checkpoint::Checkpoint,
     client::Client,
-    command::{EndKind, JobEvent, JobReport, PartEndReport},
+    command::{EndKind, JobEvent, PartEndReport},
     cuda::CudaVersion,
     depot::PinnedImage,
     desired::desired,
@@ -15,7 +15,6 @@ use gpun_core::{
     node::{GresInventory, Inventory},
     prefetch::{AHEAD_BYTES_MIN, ATTEMPT_AHEAD, FetchNeed},
     spec::{GresRequest, JobSpec},
-    version,
 };
 
 fn node_with(gpu: Gpu) -> Inventory {
@@ -260,6 +259,3 @@ fn a_fetch_is_ordered_once_and_holds_a_job_back_only_while_it_may_end() {
     assert_eq!(world.node("n1").fetch_need(world.job(job), world.now), FetchNeed::Nothing);
     assert_eq!(world.node("n1").fetch_need(world.job(job), world.now.plus_s(86_400)), FetchNeed::Order);
 }
-
-
-

@@ -1,5 +1,5 @@
 //! A *bulk connection* carries the chunks of checkpoints between a node and the depot without TLS, because they are
-//! encrypted already.
+//! encrypted already. See ADR 0060.
 //!
 //! It belongs to one ordinary connection, which has all requests and answers, and the hash of each chunk that is put.
 //! The node dials the controller's usual port, and sends [`FIRST_BYTE`] and a token that it has got for this one use. The

@@ -84,7 +84,7 @@ pub fn modified(entry: &FileEntry) -> SystemTime {
 }
 
 /// Returns the folders whose time of modification is known. Programs find their newest checkpoint by that time.
-pub fn dated_folders(list: &FileList) -> impl Iterator<Item = &FileEntry> {
+pub(crate) fn dated_folders(list: &FileList) -> impl Iterator<Item = &FileEntry> {
     list.entries.iter().filter(|entry| entry.kind() == Kind::Folder && entry.modified_ns != 0)
 }
 

@@ -18,7 +18,7 @@ use crate::{
     folder::{OpenFolder, is_unchanged},
     list,
     upload::{Upload, send_unnamed},
-    walk::{self, ListingPurpose},
+    walk::{self},
 };
 
 /// A file has no stamp if it changed in the last seconds before its list was made. This many different seconds are tried for it.

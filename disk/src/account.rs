@@ -41,7 +41,7 @@ pub enum Expendable {
 
 impl Need {
     /// Returns what gives way, in this order. Any user can start jobs with large images, so those cost no checkpoint.
-    pub fn displaces(self) -> &'static [Expendable] {
+    pub(crate) fn displaces(self) -> &'static [Expendable] {
         match self {
             Self::Ahead => &[],
             Self::Start => &[Expendable::Leftover, Expendable::Cache],

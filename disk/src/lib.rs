@@ -1,4 +1,4 @@
-//! The account of a node's disks. Everything that the node writes for a job asks here first.
+//! The account of a node's disks. Everything that the node writes for a job asks here first. See ADR 0042.
 //!
 //! [`Account`] says how much room a writer has, and [`make_room`] what gives way if that is too little. Neither does
 //! any I/O. A [`Claim`] applies them to a real disk, and shows the machine's other processes what it has been promised.

@@ -21,7 +21,7 @@ use crate::{DEADLINE, http::request, poll, wait_until};
 /// WebDriver's code for the Enter key.
 pub const ENTER: &str = "\u{e007}";
 /// WebDriver's code for the Tab key.
-pub const TAB: &str = "\u{e004}";
+pub(crate) const TAB: &str = "\u{e004}";
 
 const SCREENSHOTS_VARIABLE: &str = "GPUN_SCREENSHOTS";
 

@@ -26,7 +26,7 @@ mod image;
 pub mod lab;
 mod laptop;
 mod leftovers;
-pub mod linear;
+pub(crate) mod linear;
 mod machines;
 mod registry;
 mod terminal;

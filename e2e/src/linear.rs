@@ -11,7 +11,7 @@ use std::collections::HashSet;
 
 /// The state of a job that is submitted held, and may later be cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Seen {
+pub(crate) enum Seen {
     /// The job does not exist.
     Nothing,
     /// The job is pending.
@@ -21,7 +21,7 @@ pub enum Seen {
 
 /// An operation on one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub(crate) enum What {
     Submit,
     Cancel,
     /// A query, with the state that it returned.
@@ -30,7 +30,7 @@ pub enum What {
 
 /// An operation, with the interval between its request and its answer. All calls must use the same clock.
 #[derive(Debug, Clone, Copy)]
-pub struct Call {
+pub(crate) struct Call {
     pub what: What,
     pub begun: u64,
     /// `None` means that no answer came. The call may then have taken effect at any time after `begun`, or not at all.
@@ -51,7 +51,7 @@ impl Call {
 
 /// Returns whether some order of the calls explains all answers, and never puts a call before one that had ended when
 /// it began. Panics if there are more than 128 calls.
-pub fn is_linear(calls: &[Call]) -> bool {
+pub(crate) fn is_linear(calls: &[Call]) -> bool {
     assert!(calls.len() <= 128, "more calls than the checker can hold");
     // Only answered calls must be placed. The others need not have happened.
     let mut required = 0_u128;

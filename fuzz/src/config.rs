@@ -6,7 +6,7 @@ use gpun_compat::slurmconf;
 const FILE_SEPARATOR: &str = "\n---\n";
 
 /// Parses the nodes in a `gpunion.toml`.
-pub fn nodefile(data: &[u8]) {
+pub(crate) fn nodefile(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let _ = gpun_cli::machine::nodefile::names_nodes(&text);
     let _ = gpun_cli::machine::nodefile::parse(&text, "host");
@@ -15,7 +15,7 @@ pub fn nodefile(data: &[u8]) {
 /// Imports a Slurm configuration, and checks that the result is a readable `gpunion.toml`.
 ///
 /// The input has three parts: `slurm.conf`, the file that every include resolves to, and `gres.conf`.
-pub fn slurmconf(data: &[u8]) {
+pub(crate) fn slurmconf(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let mut parts = text.split(FILE_SEPARATOR);
     let conf = parts.next().unwrap_or_default();
@@ -31,7 +31,7 @@ pub fn slurmconf(data: &[u8]) {
 }
 
 /// Parses the input as a trace in either format, and as the description of a campus.
-pub fn trace(data: &[u8]) {
+pub(crate) fn trace(data: &[u8]) {
     let text = gpun_compat::text::saved::decode(data);
     let _ = gpun_study::trace::read(&text, false);
     let _ = gpun_study::campus::CampusDescription::parse(&text);

@@ -17,7 +17,7 @@ const UNPACKED_MAX: u64 = 1 << 20;
 /// Parses an index or a manifest, and an image configuration.
 ///
 /// A line `---` separates the two. Without one, the whole input serves as both.
-pub fn manifest(data: &[u8]) {
+pub(crate) fn manifest(data: &[u8]) {
     let separator: &[u8] = b"\n---\n";
     let (first, second) = match data.windows(separator.len()).position(|part| part == separator) {
         Some(at) => (&data[..at], &data[at + separator.len()..]),
@@ -39,7 +39,7 @@ pub fn manifest(data: &[u8]) {
 }
 
 /// Detects a file's format, and checks that a file system is found only where one begins.
-pub fn format(data: &[u8]) {
+pub(crate) fn format(data: &[u8]) {
     if let Ok(ImageFormat::SquashFs { offset }) = image_file::detect(&mut Cursor::new(data)) {
         let rest = usize::try_from(offset).ok().and_then(|offset| data.get(offset..));
         assert!(rest.is_some_and(|rest| rest.starts_with(b"hsqs")));
@@ -47,7 +47,7 @@ pub fn format(data: &[u8]) {
 }
 
 /// Evaluates a script of Apptainer, and checks that it yields only variables with proper names.
-pub fn environment(data: &[u8]) {
+pub(crate) fn environment(data: &[u8]) {
     for entry in environment::evaluate(&String::from_utf8_lossy(data), &["HOME=/home/a".to_owned()]) {
         let name = entry.split_once('=').map_or("", |(name, _)| name);
         assert!(!name.is_empty() && name.chars().all(|sign| sign.is_ascii_alphanumeric() || sign == '_'), "{entry}");
@@ -55,7 +55,7 @@ pub fn environment(data: &[u8]) {
 }
 
 /// Unpacks a layer and copies it to a second folder, and checks that nothing outside the two has changed.
-pub fn layer(data: &[u8]) {
+pub(crate) fn layer(data: &[u8]) {
     let Ok(dir) = tempfile::tempdir() else { return };
     let root = dir.path().join("root");
     let copy = dir.path().join("copy");

@@ -25,14 +25,14 @@ fn check_round_trip<T: PartialEq + Debug + Encode<()> + for<'b> Decode<'b, ()>>(
 }
 
 /// Decodes log entries, job specifications and desired documents.
-pub fn cbor(data: &[u8]) {
+pub(crate) fn cbor(data: &[u8]) {
     check_round_trip::<Entry>(data);
     check_round_trip::<JobSpec>(data);
     check_round_trip::<Desired>(data);
 }
 
 /// Loads a whole state from a sequence of mirror records, and runs the state's own check on it.
-pub fn state(data: &[u8]) {
+pub(crate) fn state(data: &[u8]) {
     let mut state = State::default();
     let mut rest = data;
     while let Some(MirrorRecord { table, key, value }) = take_record(&mut rest) {
@@ -64,7 +64,7 @@ fn take_record<'a>(data: &mut &'a [u8]) -> Option<MirrorRecord<'a>> {
 }
 
 /// Decodes the records of a supervisor and of a container's process 1, which the job may have overwritten.
-pub fn shim(data: &[u8]) {
+pub(crate) fn shim(data: &[u8]) {
     if let Some(end) = ScriptExit::decode(data) {
         // The first encoding may truncate the reason to the file's size, but a second one must change nothing.
         let written = end.encode();

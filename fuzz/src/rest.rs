@@ -15,7 +15,7 @@ use jiff::tz::TimeZone;
 use crate::text::NOW_S;
 
 /// Parses the input both as a path with a query and as the body of each kind of request.
-pub fn request(data: &[u8]) {
+pub(crate) fn request(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let warnings = Warnings::default();
     let context = Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: true };
@@ -40,7 +40,7 @@ pub fn request(data: &[u8]) {
 
 /// Checks that the input is refused as a token, and that claims made from it pass the signature check once they are
 /// signed.
-pub fn token(data: &[u8]) {
+pub(crate) fn token(data: &[u8]) {
     assert_eq!(token::verify(b"key", &String::from_utf8_lossy(data), 10), Err(token::TokenError::Signature));
     if let Ok(claims) = serde_json::from_slice(data) {
         assert_ne!(token::verify(b"key", &token::sign(b"key", &claims), 10), Err(token::TokenError::Signature));

@@ -25,7 +25,7 @@ fn lossy_text(data: &[u8]) -> std::borrow::Cow<'_, str> {
 }
 
 /// Checks that an `--array` value survives formatting, and that its short form keeps to its width.
-pub fn array(data: &[u8]) {
+pub(crate) fn array(data: &[u8]) {
     let Ok(spec) = array::parse(&lossy_text(data)) else { return };
     let shown = array::show(&spec.tasks);
     let reparsed = array::parse(&shown).map(|reparsed| reparsed.tasks.same_members(&spec.tasks));
@@ -34,7 +34,7 @@ pub fn array(data: &[u8]) {
 }
 
 /// Parses `--constraint`, and the other short values: licences, counts and signals.
-pub fn constraint(data: &[u8]) {
+pub(crate) fn constraint(data: &[u8]) {
     let text = lossy_text(data);
     let _ = constraint::parse(&text);
     let _ = license::parse(&text).map(|licenses| license::text(&licenses));
@@ -46,7 +46,7 @@ pub fn constraint(data: &[u8]) {
 }
 
 /// Checks that a `--dependency` value survives formatting.
-pub fn dependency(data: &[u8]) {
+pub(crate) fn dependency(data: &[u8]) {
     let Ok(parsed) = dependency::parse(&lossy_text(data)) else { return };
     let _ = dependency::show(&parsed);
     let written = dependency::text(&parsed);
@@ -54,21 +54,21 @@ pub fn dependency(data: &[u8]) {
 }
 
 /// Extracts the directives of a batch script, with and without those of PBS.
-pub fn directive(data: &[u8]) {
+pub(crate) fn directive(data: &[u8]) {
     for ignore_pbs in [false, true] {
         let _ = directive::extract(data, "job.sh", ignore_pbs);
     }
 }
 
 /// Parses the options of `sbatch`, with one argument on each line.
-pub fn sbatch(data: &[u8]) {
+pub(crate) fn sbatch(data: &[u8]) {
     let args: Vec<String> = lossy_text(data).lines().map(str::to_owned).collect();
     let Ok(line) = sbatch::Line::parse(&args) else { return };
     let _ = line.peek(&Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: false });
 }
 
 /// Parses the formats of `-o` and `-O` and a sort order, and renders a line with each format.
-pub fn format(data: &[u8]) {
+pub(crate) fn format(data: &[u8]) {
     let text = lossy_text(data);
     for template in [Template::letters(&text, fields::by_letter), Template::names(&text, fields::by_name)] {
         let mut line = String::new();
@@ -83,7 +83,7 @@ pub fn format(data: &[u8]) {
 }
 
 /// Parses a list of GPUs, and checks that a `--gres` value survives formatting.
-pub fn gres(data: &[u8]) {
+pub(crate) fn gres(data: &[u8]) {
     let text = lossy_text(data);
     let _ = gres::parse_of("gpu", &text);
     let Ok(list) = gres::parse(&text) else { return };
@@ -95,7 +95,7 @@ pub fn gres(data: &[u8]) {
 }
 
 /// Checks that a hostlist's length, formatting, membership test and sorting agree with its expanded names.
-pub fn hostlist(data: &[u8]) {
+pub(crate) fn hostlist(data: &[u8]) {
     let Ok(mut list) = Hostlist::parse(&lossy_text(data)) else { return };
     let names: Vec<String> = list.iter().take(EXPANDED_MAX + 1).collect();
     if names.len() > EXPANDED_MAX {
@@ -116,7 +116,7 @@ pub fn hostlist(data: &[u8]) {
 }
 
 /// Parses a list of job ids.
-pub fn jobid(data: &[u8]) {
+pub(crate) fn jobid(data: &[u8]) {
     let text = lossy_text(data);
     for part in jobid::split(&text) {
         let _ = jobid::parse(part).map(|selector| selector.reference());
@@ -124,14 +124,14 @@ pub fn jobid(data: &[u8]) {
 }
 
 /// Checks that a memory size survives formatting.
-pub fn memory(data: &[u8]) {
+pub(crate) fn memory(data: &[u8]) {
     let Ok(mib) = memory::parse_mib(&lossy_text(data)) else { return };
     // Slurm prints the suffixes P and E, but parses neither.
     assert!(mib >= 1 << 30 || memory::parse_mib(&memory::exact(mib)) == Ok(mib));
 }
 
 /// Parses the input as a time format and as a point in time, and formats the result.
-pub fn moment(data: &[u8]) {
+pub(crate) fn moment(data: &[u8]) {
     let text = lossy_text(data);
     let style = moment::Style::from_env(Some(&text));
     let _ = moment::show(NOW_S, NOW_S, &TimeZone::UTC, &style);
@@ -143,7 +143,7 @@ pub fn moment(data: &[u8]) {
 }
 
 /// Expands a file name pattern, and checks that the result's length is bounded.
-pub fn pattern(data: &[u8]) {
+pub(crate) fn pattern(data: &[u8]) {
     let text = lossy_text(data);
     let values = pattern::Values {
         job: 7,
@@ -162,7 +162,7 @@ pub fn pattern(data: &[u8]) {
 }
 
 /// Checks that a time limit survives formatting.
-pub fn time(data: &[u8]) {
+pub(crate) fn time(data: &[u8]) {
     let text = lossy_text(data);
     let _ = time::Limit::parse_zero_infinite(&text);
     let Ok(limit) = time::Limit::parse(&text) else { return };
@@ -171,18 +171,18 @@ pub fn time(data: &[u8]) {
 }
 
 /// Parses a list of trackable resources.
-pub fn tres(data: &[u8]) {
+pub(crate) fn tres(data: &[u8]) {
     let _ = tres::parse(&lossy_text(data));
 }
 
 /// Parses the arguments of `scontrol update`, with one on each line.
-pub fn update(data: &[u8]) {
+pub(crate) fn update(data: &[u8]) {
     let words: Vec<String> = lossy_text(data).lines().map(str::to_owned).collect();
     let _ = update::parse(&words, &Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: true });
 }
 
 /// Checks that a file for `srun --multi-prog` yields a command for each task. The first byte is the number of tasks.
-pub fn multi_prog(data: &[u8]) {
+pub(crate) fn multi_prog(data: &[u8]) {
     let Some((count, text)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(text);
     if let Ok(commands) = gpun_compat::step::multi_prog::parse(&text, u32::from(*count)) {

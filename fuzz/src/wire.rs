@@ -17,7 +17,7 @@ use gpun_proto::{
 const SENT_MAX: usize = 32 << 10;
 
 /// Feeds the input to the blocking client as a server's reply. The first byte chooses the call.
-pub fn quick(data: &[u8]) {
+pub(crate) fn quick(data: &[u8]) {
     let Some((call, frames)) = data.split_first() else { return };
     let Ok((ours, mut peer)) = UnixStream::pair() else { return };
     let frames = &frames[..frames.len().min(SENT_MAX)];
@@ -40,7 +40,7 @@ pub fn quick(data: &[u8]) {
 /// Decodes the messages from `srun` to a step's node, in pieces whose size the first byte chooses.
 ///
 /// The messages must not depend on the size of the pieces, and each must survive being encoded again.
-pub fn step(data: &[u8]) {
+pub(crate) fn step(data: &[u8]) {
     let Some((size, bytes)) = data.split_first() else { return };
     let whole = decode_stream(bytes, bytes.len().max(1));
     assert_eq!(decode_stream(bytes, usize::from(*size) + 1), whole, "in pieces of {size} + 1 bytes");

@@ -24,7 +24,7 @@ const TARGET_MAX: usize = 107;
 
 /// The place at which an app listens, and the user as whom the proxy connects to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     pub uid: u32,
     pub gid: u32,
     pub job: u32,
@@ -62,9 +62,9 @@ struct Link {
 
 /// All apps, by their labels.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Apps(BTreeMap<String, App>);
+pub(crate) struct Apps(BTreeMap<String, App>);
 
-pub fn now_s() -> u64 {
+pub(crate) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
@@ -81,7 +81,7 @@ fn push_bounded<T>(list: &mut VecDeque<T>, new: T) {
 /// Returns the label of a user's app: its name, a dash, and the user's name, or the uid if that name does not suit.
 ///
 /// No two users may get the same label, because a browser keeps what a page has stored under its host name.
-pub fn label(name: &str, uid: u32, user: Option<&str>) -> Result<String, String> {
+pub(crate) fn label(name: &str, uid: u32, user: Option<&str>) -> Result<String, String> {
     // The name must have no dash, or the app `a-b` of user `c` and the app `a` of user `b-c` would share a label.
     if !is_valid_name(name, "") {
         return Err(format!("the name of an app must be 1 to {NAME_MAX} letters and digits"));
@@ -103,14 +103,20 @@ fn is_valid_name(name: &str, extra: &str) -> bool {
 
 impl Apps {
     /// Publishes an app if it is new, and adds a link to it.
-    pub fn publish(&mut self, label: &str, endpoint: Endpoint, link: &str, now_s: u64) -> Result<(), String> {
+    pub(crate) fn publish(&mut self, label: &str, endpoint: Endpoint, link: &str, now_s: u64) -> Result<(), String> {
         let app = self.assign(label, endpoint, now_s)?;
         push_bounded(&mut app.links, Link { digest: digest(link), until_s: now_s + LINK_LIFETIME_S });
         Ok(())
     }
 
     /// Publishes an app if it is new, and adds a key to it.
-    pub fn add_key(&mut self, label: &str, endpoint: Endpoint, key: StoredKey, now_s: u64) -> Result<(), String> {
+    pub(crate) fn add_key(
+        &mut self,
+        label: &str,
+        endpoint: Endpoint,
+        key: StoredKey,
+        now_s: u64,
+    ) -> Result<(), String> {
         self.assign(label, endpoint, now_s)?.keys.add(key, now_s)
     }
 
@@ -148,12 +154,12 @@ impl Apps {
         }
     }
 
-    pub fn endpoint(&self, label: &str) -> Option<Endpoint> {
+    pub(crate) fn endpoint(&self, label: &str) -> Option<Endpoint> {
         self.0.get(label).map(|app| app.endpoint.clone())
     }
 
     /// Returns the names under which a user has published apps.
-    pub fn names_of(&self, uid: u32) -> Vec<&str> {
+    pub(crate) fn names_of(&self, uid: u32) -> Vec<&str> {
         let own = self.0.iter().filter(|(_, app)| app.endpoint.uid == uid);
         own.filter_map(|(label, _)| label.split('-').next()).collect()
     }
@@ -164,35 +170,35 @@ impl Apps {
         own.find(|label| label.split('-').next() == Some(name))
     }
 
-    pub fn first_label(&self) -> Option<String> {
+    pub(crate) fn first_label(&self) -> Option<String> {
         self.0.keys().next().cloned()
     }
 
-    pub fn keys(&mut self, label: &str) -> Option<&mut AppKeys> {
+    pub(crate) fn keys(&mut self, label: &str) -> Option<&mut AppKeys> {
         self.0.get_mut(label).map(|app| &mut app.keys)
     }
 
     /// Returns the app's endpoint if the key is valid there. Records the use, so that newer apps do not displace a
     /// server that is still called.
-    pub fn use_key(&mut self, label: &str, key: &str, now_s: u64) -> Option<Endpoint> {
+    pub(crate) fn use_key(&mut self, label: &str, key: &str, now_s: u64) -> Option<Endpoint> {
         let app = self.0.get_mut(label).filter(|app| app.keys.admits(key, now_s))?;
         app.since_s = now_s;
         Some(app.endpoint.clone())
     }
 
     /// Removes an app. Returns `false` if no app has this label.
-    pub fn withdraw(&mut self, label: &str) -> bool {
+    pub(crate) fn withdraw(&mut self, label: &str) -> bool {
         self.0.remove(label).is_some()
     }
 
     /// Removes all apps that a user has published in a job. Returns `false` if there were none.
-    pub fn withdraw_job(&mut self, uid: u32, job: u32) -> bool {
+    pub(crate) fn withdraw_job(&mut self, uid: u32, job: u32) -> bool {
         self.0.extract_if(.., |_, app| app.endpoint.uid == uid && app.endpoint.job == job).count() > 0
     }
 
     /// Shuts all browsers out of a user's notebooks. Other apps may have guests, who stay. Returns `false` if the user
     /// has no notebook.
-    pub fn log_out(&mut self, uid: u32) -> bool {
+    pub(crate) fn log_out(&mut self, uid: u32) -> bool {
         let mut has_notebook = false;
         for (label, app) in self.0.iter_mut().filter(|(_, app)| app.endpoint.uid == uid) {
             if label.split('-').next() == Some(&gpun_proto::gate::notebook_name(app.endpoint.job)) {
@@ -205,7 +211,7 @@ impl Apps {
     }
 
     /// Shuts all browsers and programs out of a user's apps. Returns `false` if the user has none.
-    pub fn revoke_all(&mut self, uid: u32) -> bool {
+    pub(crate) fn revoke_all(&mut self, uid: u32) -> bool {
         let mut has_app = false;
         for app in self.0.values_mut().filter(|app| app.endpoint.uid == uid) {
             *app = App::new(app.endpoint.clone(), app.since_s);
@@ -216,7 +222,7 @@ impl Apps {
 
     /// Consumes a link, and admits the browser that gets `cookie`. Returns `false` if the link is unknown or has
     /// expired.
-    pub fn redeem(&mut self, label: &str, link: &str, cookie: &str, now_s: u64) -> bool {
+    pub(crate) fn redeem(&mut self, label: &str, link: &str, cookie: &str, now_s: u64) -> bool {
         let Some(app) = self.0.get_mut(label) else { return false };
         let wanted = digest(link);
         let Some(position) = app.links.iter().position(|link| link.digest == wanted && now_s <= link.until_s) else {
@@ -228,7 +234,7 @@ impl Apps {
     }
 
     /// Returns the app's endpoint if the browser with this cookie is admitted.
-    pub fn endpoint_for(&self, label: &str, cookie: &str) -> Option<&Endpoint> {
+    pub(crate) fn endpoint_for(&self, label: &str, cookie: &str) -> Option<&Endpoint> {
         self.0.get(label).filter(|app| app.cookies.contains(&digest(cookie))).map(|app| &app.endpoint)
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a 
 ///
 /// To a browser all apps are one site, so it sends the cookie with such requests too. Only a link that the user follows
 /// may come from elsewhere.
-pub fn is_foreign(headers: &HeaderMap, is_get: bool, origin: &str) -> bool {
+pub(crate) fn is_foreign(headers: &HeaderMap, is_get: bool, origin: &str) -> bool {
     if headers.get(ORIGIN).is_some_and(|named| named != origin) {
         return true;
     }
@@ -35,7 +35,7 @@ pub fn is_foreign(headers: &HeaderMap, is_get: bool, origin: &str) -> bool {
 
 /// Removes the proxy's cookie, so that no app sees it, and returns its values. There can be several, because another
 /// host may have set a cookie of the same name.
-pub fn take_cookie(headers: &mut HeaderMap, name: &str) -> Vec<String> {
+pub(crate) fn take_cookie(headers: &mut HeaderMap, name: &str) -> Vec<String> {
     let all = headers
         .get_all(COOKIE)
         .iter()
@@ -52,7 +52,7 @@ pub fn take_cookie(headers: &mut HeaderMap, name: &str) -> Vec<String> {
 }
 
 /// Turns a browser's headers into those of the request to the app.
-pub fn prepare_for_app(headers: &mut HeaderMap, scheme: &'static str) {
+pub(crate) fn prepare_for_app(headers: &mut HeaderMap, scheme: &'static str) {
     for name in REMOVED_HEADERS {
         headers.remove(name);
     }

@@ -25,7 +25,7 @@ pub(crate) struct StoredKey {
 
 impl StoredKey {
     /// Makes a key, and returns its text too.
-    pub fn generate(lifetime_s: u64, now_s: u64) -> Result<(Self, String), String> {
+    pub(crate) fn generate(lifetime_s: u64, now_s: u64) -> Result<(Self, String), String> {
         if !(1..=LIFETIME_MAX_DAYS * 86_400).contains(&lifetime_s) {
             return Err(format!("a key can be valid for 1s to {LIFETIME_MAX_DAYS}d: change --for"));
         }
@@ -41,7 +41,7 @@ pub(crate) struct AppKeys(Vec<StoredKey>);
 
 impl AppKeys {
     /// Refuses a key beyond the limit, because a program may depend on the oldest one.
-    pub fn add(&mut self, key: StoredKey, now_s: u64) -> Result<(), String> {
+    pub(crate) fn add(&mut self, key: StoredKey, now_s: u64) -> Result<(), String> {
         self.0.retain(|key| now_s < key.expires_s);
         if self.0.len() >= ENTRIES_MAX {
             return Err(format!("an address can have {ENTRIES_MAX} keys: list them with --keys, and --revoke one"));
@@ -51,15 +51,15 @@ impl AppKeys {
     }
 
     /// Returns `false` if no key has this id.
-    pub fn revoke(&mut self, id: &str) -> bool {
+    pub(crate) fn revoke(&mut self, id: &str) -> bool {
         self.0.extract_if(.., |key| key.id == id).count() > 0
     }
 
-    pub fn valid(&self, now_s: u64) -> impl Iterator<Item = &StoredKey> {
+    pub(crate) fn valid(&self, now_s: u64) -> impl Iterator<Item = &StoredKey> {
         self.0.iter().filter(move |key| now_s < key.expires_s)
     }
 
-    pub fn admits(&self, text: &str, now_s: u64) -> bool {
+    pub(crate) fn admits(&self, text: &str, now_s: u64) -> bool {
         let wanted = digest(text);
         self.valid(now_s).any(|key| key.digest == wanted)
     }

@@ -1,4 +1,4 @@
-//! The web proxy for apps in jobs, such as notebooks (ADR 0017).
+//! The web proxy for apps in jobs, such as notebooks (ADR 0017). See ADR 0057.
 //!
 //! A user publishes a port or socket of a job, and gets a link that works once. The browser that opens the link gets a
 //! cookie, and its requests are then forwarded into the job. The proxy holds no key of the cluster: it reaches a job by

@@ -23,10 +23,10 @@ use crate::tunnel::{AppStream, TunnelError, Tunnels};
 use crate::{headers, input, keys, websocket};
 
 /// The path of a link, before its secret.
-pub const LINK_PATH: &str = "/.gpun/enter/";
+pub(crate) const LINK_PATH: &str = "/.gpun/enter/";
 
 /// How long a browser may take for the TLS handshake, and for the head of a request.
-pub const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often an open connection checks that its caller is still admitted.
 const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ const RETRY_AFTER_S: &str = "5";
 type Response = hyper::Response<Either<Incoming, Full<Bytes>>>;
 
 /// The state that all connections share.
-pub struct Gate {
+pub(crate) struct Gate {
     pub site: Site,
     pub apps: AppStore,
     pub tunnels: Tunnels,
@@ -70,7 +70,10 @@ fn page(status: StatusCode, text: &str, extra_headers: &[(HeaderName, &str)]) ->
 
 impl Gate {
     /// Serves one connection of a browser.
-    pub async fn serve_connection(self: Arc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+    pub(crate) async fn serve_connection(
+        self: Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) {
         let service = hyper::service::service_fn(|request| async { Ok::<_, Infallible>(self.answer(request).await) });
         let mut server = hyper::server::conn::http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(128 << 10);

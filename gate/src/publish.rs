@@ -30,11 +30,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_MAX_BYTES: usize = 4096;
 
 /// The listening socket.
-pub struct PublishSocket(UnixListener);
+pub(crate) struct PublishSocket(UnixListener);
 
 impl PublishSocket {
     /// Listens in `folder`. The permissions in `mode` decide who may publish.
-    pub fn bind(folder: &Path, mode: u32) -> anyhow::Result<Self> {
+    pub(crate) fn bind(folder: &Path, mode: u32) -> anyhow::Result<Self> {
         let path = folder.join(GATE_SOCKET);
         let is_in_use = gpun_proto::gate::is_listening(folder);
         ensure!(!is_in_use, "another proxy is already listening on {}", path.display());
@@ -46,7 +46,7 @@ impl PublishSocket {
         Ok(Self(listener))
     }
 
-    pub async fn serve(self, gate: Arc<Gate>) {
+    pub(crate) async fn serve(self, gate: Arc<Gate>) {
         loop {
             let Ok((stream, _)) = self.0.accept().await else {
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;

@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 
 /// The parsed value of `--url`.
 #[derive(Debug)]
-pub struct Site {
+pub(crate) struct Site {
     pub is_secure: bool,
     /// The part of a host name after the app's label: a dot, the domain, and the port unless it is the default.
     suffix: String,
@@ -14,7 +14,7 @@ pub struct Site {
 
 impl Site {
     /// Parses `https://*.DOMAIN[:PORT]`. Under `localhost`, `http` is allowed too, and the port defaults to `own_port`.
-    pub fn parse(url: &str, own_port: u16) -> anyhow::Result<Self> {
+    pub(crate) fn parse(url: &str, own_port: u16) -> anyhow::Result<Self> {
         let usage = format!("--url={url}: expected a form such as https://*.apps.example.edu");
         let url = url.trim().trim_end_matches('/').to_lowercase();
         let Some((scheme, authority)) = url.split_once("://*.") else { bail!(usage) };
@@ -34,21 +34,21 @@ impl Site {
         Ok(Self { is_secure, suffix })
     }
 
-    pub fn scheme(&self) -> &'static str {
+    pub(crate) fn scheme(&self) -> &'static str {
         if self.is_secure { "https" } else { "http" }
     }
 
-    pub fn origin(&self, label: &str) -> String {
+    pub(crate) fn origin(&self, label: &str) -> String {
         format!("{}://{label}{}", self.scheme(), self.suffix)
     }
 
     /// Returns the label of the app that a `Host` header names.
-    pub fn label(&self, host: &str) -> Option<String> {
+    pub(crate) fn label(&self, host: &str) -> Option<String> {
         host.to_lowercase().strip_suffix(&self.suffix).map(str::to_owned)
     }
 
     /// Returns the name of the proxy's cookie. With the prefix `__Host-`, browsers let no other host set it.
-    pub fn cookie_name(&self) -> &'static str {
+    pub(crate) fn cookie_name(&self) -> &'static str {
         if self.is_secure { "__Host-gpun" } else { "gpun" }
     }
 }

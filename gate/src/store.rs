@@ -14,7 +14,7 @@ const APPS_FILE: &str = "gate.json";
 
 /// The published apps, shared by all connections.
 #[derive(Default)]
-pub struct AppStore {
+pub(crate) struct AppStore {
     apps: Mutex<Apps>,
     /// `None` keeps the apps in memory only, for a private proxy, which ends with the command that started it.
     file: Option<PathBuf>,
@@ -22,7 +22,7 @@ pub struct AppStore {
 
 impl AppStore {
     /// Reads the apps from their file in the cluster's folder, if it exists. Changes are written there.
-    pub fn load(cluster: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn load(cluster: &Path) -> anyhow::Result<Self> {
         let file = cluster.join(APPS_FILE);
         let mut apps = Apps::default();
         if file.exists() {
@@ -34,12 +34,12 @@ impl AppStore {
     }
 
     /// Locks the apps. For a change that must outlive a restart, use [`AppStore::change`].
-    pub fn lock(&self) -> MutexGuard<'_, Apps> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Apps> {
         self.apps.lock()
     }
 
     /// Calls `edit`, which returns whether it has changed the apps, and if so saves them. Returns what `edit` returned.
-    pub fn change(&self, edit: impl FnOnce(&mut Apps) -> bool) -> bool {
+    pub(crate) fn change(&self, edit: impl FnOnce(&mut Apps) -> bool) -> bool {
         let mut apps = self.lock();
         let is_changed = edit(&mut apps);
         if is_changed && let Err(error) = self.save(&apps) {
@@ -50,7 +50,7 @@ impl AppStore {
 
     /// Calls `edit`, and saves the apps unless it refuses. Fails if they cannot be saved, since a restart would then
     /// bring a revoked key back.
-    pub fn change_durably(&self, edit: impl FnOnce(&mut Apps) -> Result<(), String>) -> Result<(), String> {
+    pub(crate) fn change_durably(&self, edit: impl FnOnce(&mut Apps) -> Result<(), String>) -> Result<(), String> {
         let mut apps = self.lock();
         edit(&mut apps)?;
         self.save(&apps).map_err(|error| {

@@ -43,7 +43,7 @@ const CARRIER_LINE_BYTES: u64 = 1024;
 
 /// Why an app cannot be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TunnelError {
+pub(crate) enum TunnelError {
     /// The job has ended, or is not the user's.
     NoSuchJob,
     /// Nothing listens at the app's port or socket.
@@ -58,17 +58,17 @@ pub enum TunnelError {
 type TunnelSlots = HashMap<(u32, Option<String>, u32), Arc<tokio::sync::Mutex<Weak<Tunnel>>>>;
 
 /// The tunnels to all jobs. Each lives only as long as its streams hold it.
-pub struct Tunnels {
+pub(crate) struct Tunnels {
     cluster: PathBuf,
     slots: Mutex<TunnelSlots>,
 }
 
-pub struct AppStream {
+pub(crate) struct AppStream {
     pub stream: DuplexStream,
     pub tunnel: Arc<Tunnel>,
 }
 
-pub struct Tunnel {
+pub(crate) struct Tunnel {
     ssh: Handle<SshHandler>,
     flow: FlowControl,
     /// Whether the session has given way.
@@ -82,7 +82,7 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    pub fn is_away(&self) -> bool {
+    pub(crate) fn is_away(&self) -> bool {
         *self.away.borrow()
     }
 
@@ -126,7 +126,7 @@ impl Tunnel {
     }
 
     /// Tells the job that a person has acted. Either its SSH server confirms that, or the session is woken.
-    pub fn report_input(self: &Arc<Self>) {
+    pub(crate) fn report_input(self: &Arc<Self>) {
         if self.is_reporting.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -203,12 +203,12 @@ impl client::Handler for SshHandler {
 }
 
 impl Tunnels {
-    pub fn new(cluster: PathBuf) -> Self {
+    pub(crate) fn new(cluster: PathBuf) -> Self {
         Self { cluster, slots: Mutex::default() }
     }
 
     /// Opens a stream to an app. Only a person's input wakes a session that has given way, and waits for it.
-    pub async fn open(&self, endpoint: &Endpoint, is_input: bool) -> Result<AppStream, TunnelError> {
+    pub(crate) async fn open(&self, endpoint: &Endpoint, is_input: bool) -> Result<AppStream, TunnelError> {
         let mut last_error = None;
         let tries = async {
             loop {

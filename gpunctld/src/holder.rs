@@ -14,7 +14,7 @@ use crate::api::Error;
 
 /// Returns the name of an id's holder. Earlier releases recorded none, so then the id's jobs say who it is: those in
 /// the queue, or else the last one in the history. If the queue has several names, `preferred` wins.
-pub fn find(
+pub(crate) fn find(
     state: &State,
     mirror: &dyn MirrorRead,
     uid: u32,
@@ -29,7 +29,7 @@ pub fn find(
 }
 
 /// Fails unless a user may use what is stored under her id. `user` is what the directory says of her now.
-pub fn require(state: &State, mirror: &dyn MirrorRead, user: &Owner) -> Result<(), Error> {
+pub(crate) fn require(state: &State, mirror: &dyn MirrorRead, user: &Owner) -> Result<(), Error> {
     let uid = user.uid;
     // While the directory does not answer, an id belongs to whoever had it last.
     let name = user.name().or_else(|| Some(&state.present_person(uid)?.name));
@@ -71,7 +71,7 @@ fn last_owner_in_history(mirror: &dyn MirrorRead, uid: u32) -> Result<Option<Own
 }
 
 /// Returns each user id that the history has, with one seek for each.
-pub fn ids_in_history(mirror: &dyn MirrorRead) -> Result<Vec<u32>, Error> {
+pub(crate) fn ids_in_history(mirror: &dyn MirrorRead) -> Result<Vec<u32>, Error> {
     let mut uids = Vec::new();
     let mut next = Some(0_u32);
     while let Some(from) = next.take() {

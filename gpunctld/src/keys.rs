@@ -33,7 +33,7 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
 const OLD_KEY_GRACE: Duration = Duration::from_secs(2);
 
 /// The cluster's key, and this controller's certificate that is signed with it.
-pub struct Keys {
+pub(crate) struct Keys {
     cluster_dir: PathBuf,
     /// The name in this controller's certificate, which is its number.
     name: String,
@@ -46,7 +46,7 @@ pub struct Keys {
 
 impl Keys {
     /// Reads the key, or creates it at the cluster's first start. Refuses to create one in place of a lost key.
-    pub fn open(cluster: &Path, number: u64) -> anyhow::Result<Self> {
+    pub(crate) fn open(cluster: &Path, number: u64) -> anyhow::Result<Self> {
         let path = cluster.join(CLUSTER_KEY_FILE);
         let public = cluster.join(CLUSTER_PUBLIC_FILE);
         anyhow::ensure!(
@@ -65,13 +65,13 @@ impl Keys {
     }
 
     /// Returns the current key.
-    pub fn authority(&self) -> Arc<Authority> {
+    pub(crate) fn authority(&self) -> Arc<Authority> {
         self.authority.load_full()
     }
 
     /// Returns a future that completes shortly after the key's next change. A controller's connection that is accepted
     /// now must be closed then, because its certificate may no longer be valid.
-    pub fn outdated(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn outdated(&self) -> impl Future<Output = ()> + Send + use<> {
         let replaced = self.tls.replaced();
         async move {
             replaced.await;
@@ -83,7 +83,7 @@ impl Keys {
     ///
     /// # Errors
     /// If a member does not take the key, all can still reach each other. Calling this again continues from there.
-    pub async fn replace(&self, members: &[Member]) -> anyhow::Result<()> {
+    pub(crate) async fn replace(&self, members: &[Member]) -> anyhow::Result<()> {
         let _replacing = self.replacing.lock().await;
         for step in self.authority().steps_to_new_key()? {
             for member in members {
@@ -106,7 +106,7 @@ impl Keys {
     }
 
     /// Installs the key that a controller hands over. The answer is empty on success, and otherwise the error's text.
-    pub async fn receive(&self, mut stream: RemoteStream) -> io::Result<()> {
+    pub(crate) async fn receive(&self, mut stream: RemoteStream) -> io::Result<()> {
         let text = read_message(&mut stream).await?;
         let problem = match block_in_place(|| self.install(&String::from_utf8_lossy(&text))) {
             Ok(()) => String::new(),

@@ -96,7 +96,7 @@ const NODE_CALLS_MAX: u32 = 4;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 
 /// The parts of a controller that outlast its terms as leader, and from which each term is started.
-pub struct Leadership {
+pub(crate) struct Leadership {
     pub store: Store<StateMachine>,
     pub config: Arc<LiveConfig>,
     pub keys: Arc<Keys>,
@@ -131,7 +131,7 @@ impl Leadership {
     ///
     /// # Errors
     /// After an error the process cannot continue, and must be restarted.
-    pub async fn run(&self, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
+    pub(crate) async fn run(&self, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
         let mut role = self.store.watch_role();
         loop {
             tokio::select! {

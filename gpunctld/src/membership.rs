@@ -41,7 +41,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the file behind [`folders::peers`] up to date.
 ///
 /// Commands on this machine find the other controllers by that file, also while this one is down.
-pub async fn track_peers(store: &Store<StateMachine>, cluster: &Path, number: u64) -> Infallible {
+pub(crate) async fn track_peers(store: &Store<StateMachine>, cluster: &Path, number: u64) -> Infallible {
     let mut last_written = None;
     loop {
         let members = members(store);
@@ -58,7 +58,7 @@ fn members(store: &Store<StateMachine>) -> Vec<Member> {
     store.status().members.into_iter().map(|status| status.member).collect()
 }
 
-pub fn addresses(store: &Store<StateMachine>) -> Vec<String> {
+pub(crate) fn addresses(store: &Store<StateMachine>) -> Vec<String> {
     members(store).into_iter().map(|member| member.addr).collect()
 }
 
@@ -75,7 +75,7 @@ fn write_peers(cluster: &Path, members: &[Member]) {
 /// Asks the leader to record this machine's `gpunion.toml` whenever it should replace the cluster's settings.
 ///
 /// A new leader records its own file, but the lead may never come to this machine.
-pub async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> Infallible {
+pub(crate) async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> Infallible {
     let mut last_problem = None;
     loop {
         let role = leadership.store.status().role;
@@ -107,7 +107,7 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
 
 /// Returns the request that records the file if that is due, and the file's base afterwards. All members read
 /// `version`.
-pub fn settings_offer(
+pub(crate) fn settings_offer(
     leadership: &Leadership,
     cluster: &Path,
     version: u16,
@@ -138,7 +138,7 @@ pub fn settings_offer(
 }
 
 /// Returns the request that records these settings. Fails if members that read only `version` would not know them.
-pub fn configure_request(
+pub(crate) fn configure_request(
     settings: &Settings,
     partitions: &[Partition],
     source: &SettingsSource,
@@ -154,7 +154,7 @@ pub fn configure_request(
 
 /// Returns the message with which this controller exits if another is too old. Nothing has been written by then, so
 /// the last release can still be installed here.
-pub async fn wait_for_old_member(store: &Store<StateMachine>) -> String {
+pub(crate) async fn wait_for_old_member(store: &Store<StateMachine>) -> String {
     // An old member stops by itself at the first entry that it cannot read.
     while store.view().view.entry_version() < version::LAST_RELEASE {
         if let Err(why) = version::check_peer("another controller", version_to_write(store)) {
@@ -169,7 +169,7 @@ pub async fn wait_for_old_member(store: &Store<StateMachine>) -> String {
 ///
 /// The leader stops speaking to a member that it removes, so the member may never see the entry that removes it. It
 /// asks the others whenever it has been without a leader for a while.
-pub async fn wait_for_removal(store: &Store<StateMachine>, cluster: &Path, number: u64) {
+pub(crate) async fn wait_for_removal(store: &Store<StateMachine>, cluster: &Path, number: u64) {
     // The last time at which this member led a majority, or asked the others.
     let mut last_assured = Instant::now();
     loop {
@@ -195,7 +195,7 @@ pub async fn wait_for_removal(store: &Store<StateMachine>, cluster: &Path, numbe
 }
 
 /// Runs [`peers::ask`] on a thread of its own, which unlike the runtime's threads does not delay the process's exit.
-pub async fn ask_leader<T: Send + 'static>(
+pub(crate) async fn ask_leader<T: Send + 'static>(
     cluster: &Path,
     addresses: Vec<String>,
     call: impl FnMut(&mut BlockingClient) -> Result<T, CallError> + Send + 'static,

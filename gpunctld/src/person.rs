@@ -7,14 +7,14 @@ use crate::users::UserDirectory;
 
 /// The commands that bring the records about one caller up to date.
 #[derive(Debug, Default, PartialEq)]
-pub struct Corrections {
+pub(crate) struct Corrections {
     pub commands: Vec<Command>,
     /// The caller must not be served before the commands are applied.
     pub has_others_rights: bool,
 }
 
 /// Returns whether the state gives a user id rights over others, or bars it.
-pub fn is_special(state: &State, who: &Identity) -> bool {
+pub(crate) fn is_special(state: &State, who: &Identity) -> bool {
     state.is_barred(who.uid) || has_rights(state, who)
 }
 
@@ -23,13 +23,13 @@ fn has_rights(state: &State, who: &Identity) -> bool {
 }
 
 /// Returns false if no record can be out of date about an ordinary user with this name.
-pub fn may_need_corrections(state: &State, name: &str, uid: u32) -> bool {
+pub(crate) fn may_need_corrections(state: &State, name: &str, uid: u32) -> bool {
     let settings = state.settings().source.as_ref();
     !state.records_at_odds_with(name, uid).is_empty() || settings.is_some_and(|source| source.text.contains(name))
 }
 
 /// Asks the directory, without a cache, about the caller and about each name that the state has for her id.
-pub fn look_up_corrections(state: &State, who: &Identity) -> Corrections {
+pub(crate) fn look_up_corrections(state: &State, who: &Identity) -> Corrections {
     let users = UserDirectory::with_people_of(state.clone());
     corrections(state, who, users.name_of(who.uid).as_deref(), |name| users.uid_of_user(name))
 }

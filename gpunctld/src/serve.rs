@@ -60,7 +60,7 @@ const USER_SOCKETS: [(UserSocket, &str); 4] = [
 ];
 
 /// Says which controller to run, and how.
-pub struct StartOptions<'a> {
+pub(crate) struct StartOptions<'a> {
     /// The cluster's folder.
     pub cluster: &'a Path,
     /// The controller's number. [`run`] takes 1 for the machine's first controller, whatever its real number is.
@@ -71,7 +71,7 @@ pub struct StartOptions<'a> {
 }
 
 /// Runs a controller until it gets SIGTERM or SIGINT, or is removed from the cluster.
-pub async fn run(options: &StartOptions<'_>) -> anyhow::Result<()> {
+pub(crate) async fn run(options: &StartOptions<'_>) -> anyhow::Result<()> {
     let app = StateMachine::default();
     let too_old = app.too_old.clone();
     let is_first = controller_dir(options.cluster, options.number) == options.cluster;

@@ -23,7 +23,7 @@ const FALLBACK_HOME: &str = "/";
 
 /// The directory of users, with a cache for [`UserDirectory::owner`].
 #[derive(Default)]
-pub struct UserDirectory {
+pub(crate) struct UserDirectory {
     /// The key is a uid and a gid.
     cache: Mutex<HashMap<(u32, u32), CachedOwner>>,
     /// Returns the state, which has the people without an account on this machine.
@@ -42,11 +42,11 @@ impl CachedOwner {
 }
 
 impl UserDirectory {
-    pub fn with_people_in(store: Store<StateMachine>) -> Self {
+    pub(crate) fn with_people_in(store: Store<StateMachine>) -> Self {
         Self { state: Some(Box::new(move || store.view().view.clone())), ..Self::default() }
     }
 
-    pub fn with_people_of(state: State) -> Self {
+    pub(crate) fn with_people_of(state: State) -> Self {
         Self { state: Some(Box::new(move || state.clone())), ..Self::default() }
     }
 
@@ -57,14 +57,14 @@ impl UserDirectory {
     }
 
     /// Returns the owner if it is in the cache.
-    pub fn cached_owner(&self, uid: u32, gid: u32) -> Option<Owner> {
+    pub(crate) fn cached_owner(&self, uid: u32, gid: u32) -> Option<Owner> {
         let cache = self.cache.lock().ok()?;
         let cached = cache.get(&(uid, gid))?;
         cached.is_fresh().then(|| cached.owner.clone())
     }
 
     /// Returns the names, groups and home that belong to a uid and gid. An unknown id has its number as its name.
-    pub fn owner(&self, uid: u32, gid: u32) -> Owner {
+    pub(crate) fn owner(&self, uid: u32, gid: u32) -> Owner {
         if let Some(owner) = self.cached_owner(uid, gid) {
             return owner;
         }
@@ -83,36 +83,36 @@ impl UserDirectory {
     }
 
     /// Drops a user from the cache, whose account may just have been created.
-    pub fn forget(&self, uid: u32) {
+    pub(crate) fn forget(&self, uid: u32) {
         if let Ok(mut cache) = self.cache.lock() {
             cache.retain(|_, cached| cached.owner.uid != uid);
         }
     }
 
-    pub fn name_of(&self, uid: u32) -> Option<String> {
+    pub(crate) fn name_of(&self, uid: u32) -> Option<String> {
         self.own_name(uid).or_else(|| User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name))
     }
 
     /// Returns the gid of a user's primary group.
-    pub fn primary_gid(&self, uid: u32) -> Option<u32> {
+    pub(crate) fn primary_gid(&self, uid: u32) -> Option<u32> {
         let own = self.own_name(uid).map(|_| uid);
         own.or_else(|| User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.gid.as_raw()))
     }
 
     /// Returns the gid of a group that is given by name or number.
-    pub fn gid_of_group(&self, name: &str) -> Option<u32> {
+    pub(crate) fn gid_of_group(&self, name: &str) -> Option<u32> {
         let found = Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw());
         found.or_else(|| name.parse().ok())
     }
 
     /// Returns the uid of the user with this name. A number is not accepted.
-    pub fn uid_of_name(&self, name: &str) -> Option<u32> {
+    pub(crate) fn uid_of_name(&self, name: &str) -> Option<u32> {
         let own = self.state.as_ref().and_then(|state| state().own_user_id(name));
         own.or_else(|| User::from_name(name).ok().flatten().map(|user| user.uid.as_raw()))
     }
 
     /// Returns the uid of a user who is given by name or number.
-    pub fn uid_of_user(&self, name: &str) -> Option<u32> {
+    pub(crate) fn uid_of_user(&self, name: &str) -> Option<u32> {
         self.uid_of_name(name).or_else(|| name.parse().ok())
     }
 }
@@ -121,7 +121,7 @@ impl UserDirectory {
 ///
 /// A locked password says nothing, because an account that only uses keys or the campus login has one too.
 #[allow(unsafe_code, reason = "nix has no interface to the shadow database")]
-pub fn has_expired(name: &str, now: TimeMs) -> bool {
+pub(crate) fn has_expired(name: &str, now: TimeMs) -> bool {
     let Ok(name) = CString::new(name) else { return false };
     let mut entry = MaybeUninit::uninit();
     let mut texts = [0; 4096];

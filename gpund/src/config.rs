@@ -324,7 +324,7 @@ pub enum MachineError {
 
 impl MachineConfig {
     /// Returns all host folders that jobs without an image can write.
-    pub fn shared_folders(&self) -> Vec<PathBuf> {
+    pub(crate) fn shared_folders(&self) -> Vec<PathBuf> {
         let mut folders = self.writable.clone();
         if !self.private_tmp {
             folders.extend(["/tmp", "/var/tmp"].map(PathBuf::from));

@@ -122,7 +122,7 @@ pub struct StepRequest {
 impl StepRequest {
     /// Derives the connection's key from the step's secret, and stores it in `hello.random` for the step's process.
     /// A connection within the machine has no key.
-    pub fn agree(&mut self, secret: &Digest) {
+    pub(crate) fn agree(&mut self, secret: &Digest) {
         self.hello.random = self.key(secret).map(|key| key.bytes().to_vec()).unwrap_or_default();
         self.nonce = None;
     }
@@ -139,12 +139,12 @@ impl StepRequest {
     }
 
     /// Tells the client why no step is started, if it still listens.
-    pub fn refuse(self, why: &str) {
+    pub(crate) fn refuse(self, why: &str) {
         self.turn_away(from_step::Message::Refused(why.to_owned()));
     }
 
     /// Tells the client that the step cannot start yet, and that it should try again.
-    pub fn put_off(self, why: &str) {
+    pub(crate) fn put_off(self, why: &str) {
         self.turn_away(from_step::Message::Busy(why.to_owned()));
     }
 

@@ -1,8 +1,8 @@
 //! The terms on which the owner takes back the machine or some of its GPUs. Each claim has such an order.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use gpun_core::TimeMs;
 use gpun_core::checkpoint::EvictionNotice;
@@ -11,14 +11,12 @@ use gpun_node::agent::Eviction;
 use gpun_proto::pb::{OwnerDrain, OwnerLeave};
 use serde::{Deserialize, Serialize};
 
-use crate::launch::folder::write_json;
-
 /// The length to which the owner's reason is cut.
 pub(crate) const REASON_MAX_BYTES: usize = 256;
 
 /// An order of the owner. That of `gpun drain` is stored as `owner.json` in the node's folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EvictionOrder {
+pub(crate) struct EvictionOrder {
     /// The time of the order, in Unix milliseconds.
     pub since_ms: u64,
     /// The time at which the order expires. `None` means that it lasts until the owner resumes lending.
@@ -41,7 +39,7 @@ impl EvictionOrder {
     /// took stay taken, on the new terms.
     ///
     /// A request for single GPUs is refused if one does not exist, or if the whole machine is taken already.
-    pub fn new(
+    pub(crate) fn new(
         drain: OwnerDrain,
         previous: Option<&Self>,
         gpu_count: u32,
@@ -121,7 +119,7 @@ impl EvictionOrder {
     }
 
     /// Returns the order in the form that the controller receives.
-    pub fn taken_back(&self) -> EvictionNotice {
+    pub(crate) fn taken_back(&self) -> EvictionNotice {
         EvictionNotice {
             since: TimeMs(self.since_ms),
             until: self.until_ms.map(TimeMs),
@@ -149,29 +147,12 @@ pub(crate) fn file(node_dir: &Path) -> PathBuf {
     node_dir.join("owner.json")
 }
 
-/// Reads the stored order. Returns `None` if no order is stored.
-pub fn read(node_dir: &Path) -> io::Result<Option<EvictionOrder>> {
-    match fs::read(file(node_dir)) {
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Stores an order durably, or removes the stored one if given `None`.
-pub fn write(node_dir: &Path, order: Option<&EvictionOrder>) -> io::Result<()> {
-    match order {
-        Some(order) => write_json(&file(node_dir), order, true),
-        None => crate::sys::ignore_not_found(fs::remove_file(file(node_dir))),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_the_owner_says_is_bounded_and_kept() {
+    fn what_the_owner_says_is_bounded() {
         let drain = |leave: OwnerLeave, within_s, for_s, reason: &str| OwnerDrain {
             leave: leave.into(),
             within_s,
@@ -191,16 +172,10 @@ mod tests {
             ),
             (drain(OwnerLeave::Killed, 5, 0, &long), Some(Eviction::Killed), None, &long[..256]),
         ];
-        let dir = tempfile::tempdir().unwrap();
         for (drain, leave, until_ms, reason) in rows {
             let order = EvictionOrder::new(drain, None, 0, 1000, TimeMs(1000)).unwrap();
             assert_eq!((order.leave, order.until_ms, order.reason.as_str()), (leave, until_ms, reason));
-            write(dir.path(), Some(&order)).unwrap();
-            assert_eq!(read(dir.path()).unwrap(), Some(order));
         }
-        write(dir.path(), None).unwrap();
-        write(dir.path(), None).unwrap();
-        assert_eq!(read(dir.path()).unwrap(), None);
     }
 
     #[test]

@@ -35,7 +35,7 @@ mod desk;
 mod disk_use;
 pub mod doctor;
 pub mod event;
-pub mod eviction;
+pub(crate) mod eviction;
 pub mod gpu;
 pub mod launcher;
 pub mod measure;
@@ -44,14 +44,14 @@ pub mod notice;
 pub mod offline;
 pub mod outbox;
 pub mod output;
-pub mod policy;
+pub(crate) mod policy;
 #[cfg(test)]
 mod released;
 mod sampler;
 pub mod scratch;
 pub mod shim;
 pub mod step;
-pub mod supervisor_link;
+pub(crate) mod supervisor_link;
 pub mod sync_agents;
 
 pub use {gpund_launch as launch, gpund_sys as sys};

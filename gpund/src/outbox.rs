@@ -1,5 +1,5 @@
 //! Sends the pending uploads of ended sealed jobs to the depot, each by a child process, until the depot has all of
-//! them.
+//! them. See ADR 0021.
 //!
 //! A pending upload that the depot cannot take stays for 14 days. It is the only copy of a job's results, so it never
 //! gives way. But while all pending uploads together take more of the disk than one job may, their users start no job

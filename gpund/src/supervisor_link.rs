@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const MESSAGES_LOGGED_MAX: usize = 20;
 
 /// Follows the supervisor of one attempt.
-pub struct SupervisorWatcher {
+pub(crate) struct SupervisorWatcher {
     pub key: Key,
     pub dir: JobDir,
     /// The supervisor's program, if the supervisor has yet to be started.
@@ -55,7 +55,7 @@ pub struct SupervisorWatcher {
 impl SupervisorWatcher {
     /// Runs until the job's end has been reported and the supervisor has exited.
     #[tracing::instrument(name = "attempt", skip_all, fields(job = %self.key))]
-    pub async fn run(self, mut commands: UnboundedReceiver<ShimCommand>) {
+    pub(crate) async fn run(self, mut commands: UnboundedReceiver<ShimCommand>) {
         let child = self.start_if_needed().await;
         let sampling = tokio::spawn(crate::sampler::follow(self.dir.clone()));
         loop {

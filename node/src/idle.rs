@@ -19,7 +19,7 @@ pub struct Work {
 }
 
 /// Returns the interval between readings of [`Work`]: a quarter of `idle_s`, between a second and a minute.
-pub fn look_every_ms(idle_s: u64) -> u64 {
+pub(crate) fn look_every_ms(idle_s: u64) -> u64 {
     idle_s.saturating_mul(250).clamp(1000, 60_000)
 }
 

@@ -86,11 +86,11 @@ pub struct FileFindings {
 
 impl From<FileFindings> for FileUse {
     fn from(found: FileFindings) -> Self {
-        let mut files = Self::default();
-        files.has_resumed = found.has_resumed;
-        files.has_written = found.has_written;
-        files.has_saved_on_signal = found.has_saved_on_signal;
-        files
+        Self {
+            has_resumed: found.has_resumed,
+            has_written: found.has_written,
+            has_saved_on_signal: found.has_saved_on_signal,
+        }
     }
 }
 

@@ -1,4 +1,5 @@
 //! Reports the sessions that are idle or unused, and has the last word on whether one gives way. See [`crate::idle`].
+//! See ADR 0052.
 
 use gpun_core::command::JobEvent;
 use gpun_core::desired::Desired;

@@ -28,7 +28,7 @@ use tonic::{
 use crate::{admission::Peer, known::User};
 
 /// Most bytes that the calls of one user may hold at a time. Root has no limit.
-pub const USER_BYTES_MAX: usize = 64 << 20;
+pub(crate) const USER_BYTES_MAX: usize = 64 << 20;
 
 /// The cost of a call apart from its messages: its headers and the server's bookkeeping.
 const CALL_BYTES: usize = 16 << 10;

@@ -9,7 +9,7 @@ use futures_util::future::select_ok;
 use gpun_core::command::Identity;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
-    time::{sleep, timeout},
+    time::sleep,
 };
 
 use crate::{
@@ -26,16 +26,16 @@ const DIAL_STAGGER: Duration = Duration::from_millis(100);
 
 /// The first byte of each kind of [`Preamble`].
 mod tag {
-    pub const MESSAGES: u8 = 1;
-    pub const SNAPSHOT: u8 = 2;
-    pub const CALLS: u8 = 3;
-    pub const RELAY: u8 = 4;
-    pub const KEYS: u8 = 5;
-    pub const TERMS: u8 = 6;
-    pub const DEPOT: u8 = 7;
-    pub const SEALED_CALLS: u8 = 8;
-    pub const HTTP_OF_USER: u8 = 9;
-    pub const HTTP_ANONYMOUS: u8 = 10;
+    pub(super) const MESSAGES: u8 = 1;
+    pub(crate) const SNAPSHOT: u8 = 2;
+    pub(crate) const CALLS: u8 = 3;
+    pub(crate) const RELAY: u8 = 4;
+    pub(super) const KEYS: u8 = 5;
+    pub(crate) const TERMS: u8 = 6;
+    pub(super) const DEPOT: u8 = 7;
+    pub(crate) const SEALED_CALLS: u8 = 8;
+    pub(crate) const HTTP_OF_USER: u8 = 9;
+    pub(crate) const HTTP_ANONYMOUS: u8 = 10;
 }
 
 /// The purpose of a connection.
@@ -157,11 +157,6 @@ pub async fn dial_any<'a>(
         })
     });
     select_ok(attempts).await.map(|(first, _)| first)
-}
-
-/// Waits for the preamble on a connection that TLS has accepted.
-pub async fn receive_preamble(stream: &mut RemoteStream) -> io::Result<Preamble> {
-    timeout(PREAMBLE_TIMEOUT, Preamble::read(stream)).await?
 }
 
 #[cfg(test)]

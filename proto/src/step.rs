@@ -197,7 +197,10 @@ pub async fn first_frame<M: Message + Default>(stream: &mut (impl AsyncRead + Un
 
 /// Reads exactly one frame, and returns its body undecoded. Returns `None`, with the body unread, if that has more than
 /// `longest` bytes.
-pub async fn read_frame_body(stream: &mut (impl AsyncRead + Unpin), longest: usize) -> io::Result<Option<Vec<u8>>> {
+pub(crate) async fn read_frame_body(
+    stream: &mut (impl AsyncRead + Unpin),
+    longest: usize,
+) -> io::Result<Option<Vec<u8>>> {
     let length = stream.read_u32_le().await? as usize;
     if length > longest {
         return Ok(None);

@@ -80,27 +80,7 @@ impl Controller for EchoController {
         Ok(Response::new(Box::pin(stream)))
     }
 
-    async fn list_nodes(&self, _: Request<pb::ListNodesRequest>) -> Answer<pb::ListNodesReply> {
-        Ok(Response::new(pb::ListNodesReply::default()))
-    }
-
-    async fn list_partitions(&self, _: Request<pb::ListPartitionsRequest>) -> Answer<pb::ListPartitionsReply> {
-        not_implemented()
-    }
-
-    async fn list_reservations(&self, _: Request<pb::ListReservationsRequest>) -> Answer<pb::ListReservationsReply> {
-        not_implemented()
-    }
-
     async fn show_cluster(&self, _: Request<pb::ShowClusterRequest>) -> Answer<pb::ShowClusterReply> {
-        not_implemented()
-    }
-
-    async fn show_accounting(&self, _: Request<pb::ShowAccountingRequest>) -> Answer<pb::ShowAccountingReply> {
-        not_implemented()
-    }
-
-    async fn why(&self, _: Request<pb::WhyRequest>) -> Answer<pb::WhyReply> {
         not_implemented()
     }
 
@@ -112,19 +92,11 @@ impl Controller for EchoController {
         not_implemented()
     }
 
-    async fn measure_jobs(&self, _: Request<pb::MeasureJobsRequest>) -> Answer<pb::MeasureJobsReply> {
-        not_implemented()
-    }
-
     async fn find_step(&self, _: Request<pb::FindStepRequest>) -> Answer<pb::FindStepReply> {
         not_implemented()
     }
 
     async fn backup(&self, _: Request<pb::BackupRequest>) -> Answer<pb::BackupReply> {
-        not_implemented()
-    }
-
-    async fn show_members(&self, _: Request<pb::ShowMembersRequest>) -> Answer<pb::ShowMembersReply> {
         not_implemented()
     }
 
@@ -221,7 +193,6 @@ fn refusals_come_with_their_words() {
     let mut client = BlockingClient::connect(&server.socket()).unwrap();
     let echo = client.act(&pb::ActRequest { act: b"x".to_vec() }).unwrap();
     assert_eq!(echo.outcome, b"x");
-    assert_eq!(client.list_nodes(&pb::ListNodesRequest::default()).unwrap(), pb::ListNodesReply::default());
 
     match client.act(&pb::ActRequest { act: b"down".to_vec() }).unwrap_err() {
         error @ CallError::Status { .. } => {

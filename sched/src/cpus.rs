@@ -1,4 +1,4 @@
-//! Chooses which of a node's CPUs a job gets.
+//! Chooses which of a node's CPUs a job gets. See ADR 0032.
 //!
 //! The planner counts CPUs, and learns their numbers only when a job starts. Where jobs get whole cores or sockets, the
 //! count of free CPUs leaves out the *stranded* ones: those in a core or socket of which a job holds only a part. So

@@ -70,7 +70,7 @@ pub(crate) struct FairTree {
 }
 
 impl FairTree {
-    pub fn new(state: &State, now: TimeMs) -> Self {
+    pub(crate) fn new(state: &State, now: TimeMs) -> Self {
         let spending = state.spending(now);
         let lent_most =
             spending.iter().filter(|(payer, _)| matches!(payer, Payer::Lab(_))).map(|(_, lab)| lab.used).max();
@@ -136,7 +136,7 @@ impl FairTree {
     }
 
     /// Returns the index of a payer's branch.
-    pub fn find(&self, payer: &Payer) -> Option<usize> {
+    pub(crate) fn find(&self, payer: &Payer) -> Option<usize> {
         self.payers.get(payer).copied()
     }
 
@@ -151,7 +151,7 @@ impl FairTree {
 
     /// Charges a job that starts. Returns true if the users were ranked again, which a large tree does only after
     /// several starts.
-    pub fn charge_start(&mut self, payer: &Payer, rate: u64) -> bool {
+    pub(crate) fn charge_start(&mut self, payer: &Payer, rate: u64) -> bool {
         self.charge(payer, 0, rate);
         self.starts += 1;
         // Ranking walks the whole tree. This keeps its cost for each start about the same for trees of any size.
@@ -208,7 +208,7 @@ impl FairTree {
     }
 
     /// Returns the tree as `sshare` shows it. Users without an association have a uid but no name.
-    pub fn views(&self, state: &State) -> Vec<ShareView> {
+    pub(crate) fn views(&self, state: &State) -> Vec<ShareView> {
         let mut views: Vec<ShareView> = self.branches.iter().map(|branch| self.view(state, branch)).collect();
         // Users without an association belong to root, and are listed before its accounts.
         let unassociated = views.iter().filter(|view| view.uid.is_some()).count();

@@ -39,19 +39,19 @@ pub(crate) struct FreeResources<'a> {
 }
 
 impl FreeResources<'_> {
-    pub fn room(&self) -> NodeRoom<'_> {
+    pub(crate) fn room(&self) -> NodeRoom<'_> {
         NodeRoom { cpus: self.level.cpus, memory_mib: self.level.memory, gres: &self.gres }
     }
 
     /// Subtracts a job's share. Saturates at zero.
-    pub fn take(&mut self, share: &NodeShare) {
+    pub(crate) fn take(&mut self, share: &NodeShare) {
         self.level.cpus = self.level.cpus.saturating_sub(share.cpus);
         self.level.memory = self.level.memory.saturating_sub(share.memory);
         self.level.jobs += share.jobs;
         self.combine_gres(&share.gres, u32::saturating_sub);
     }
 
-    pub fn give_back(&mut self, share: &NodeShare) {
+    pub(crate) fn give_back(&mut self, share: &NodeShare) {
         self.level.cpus += share.cpus;
         self.level.memory += share.memory;
         self.level.jobs = self.level.jobs.saturating_sub(share.jobs);
@@ -59,7 +59,7 @@ impl FreeResources<'_> {
     }
 
     /// Keeps only the resources that are free in `other` too.
-    pub fn lower_to(&mut self, other: &Self) {
+    pub(crate) fn lower_to(&mut self, other: &Self) {
         self.level.cpus = self.level.cpus.min(other.level.cpus);
         self.level.memory = self.level.memory.min(other.level.memory);
         self.level.jobs = self.level.jobs.max(other.level.jobs);
@@ -67,7 +67,7 @@ impl FreeResources<'_> {
     }
 
     /// Returns the number of free generic resources of all kinds together.
-    pub fn gres_sum(&self) -> u32 {
+    pub(crate) fn gres_sum(&self) -> u32 {
         self.gres.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
@@ -96,11 +96,11 @@ impl FreeTable {
         self.gres_at[slot as usize] as usize..self.gres_at[slot as usize + 1] as usize
     }
 
-    pub fn of(&self, slot: u32) -> FreeResources<'_> {
+    pub(crate) fn of(&self, slot: u32) -> FreeResources<'_> {
         FreeResources { level: self.nodes[slot as usize], gres: Cow::Borrowed(&self.gres[self.row(slot)]) }
     }
 
-    pub fn take(&mut self, slot: u32, share: &NodeShare) {
+    pub(crate) fn take(&mut self, slot: u32, share: &NodeShare) {
         let mut free = self.of(slot);
         free.take(share);
         let level = free.level;

@@ -44,21 +44,21 @@ pub(crate) struct WorkBudget {
 
 impl WorkBudget {
     /// Starts the budget of the next job.
-    pub fn begin_job(&mut self, tests_max: u64) {
+    pub(crate) fn begin_job(&mut self, tests_max: u64) {
         self.until = self.done.saturating_add(tests_max);
     }
 
-    pub fn spend(&mut self, tests: u64) {
+    pub(crate) fn spend(&mut self, tests: u64) {
         self.done = self.done.saturating_add(tests);
     }
 
     /// Returns the work of the whole plan so far.
-    pub fn done(&self) -> u64 {
+    pub(crate) fn done(&self) -> u64 {
         self.done
     }
 
     /// Returns true if the current job has used up its budget. A search that found nothing may then have ended early.
-    pub fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.done > self.until
     }
 }
@@ -72,7 +72,7 @@ pub(crate) struct UserWork {
 }
 
 impl UserWork {
-    pub fn add(&mut self, uid: u32, tests: u64) {
+    pub(crate) fn add(&mut self, uid: u32, tests: u64) {
         if tests == 0 {
             return;
         }
@@ -82,7 +82,7 @@ impl UserWork {
         }
     }
 
-    pub fn total(&mut self, uid: u32) -> u64 {
+    pub(crate) fn total(&mut self, uid: u32) -> u64 {
         for (uid, tests) in self.recent.drain(..) {
             *self.totals.entry(uid).or_insert(0) += tests;
         }

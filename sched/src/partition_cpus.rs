@@ -23,7 +23,7 @@ pub(crate) struct PartitionCpus {
 
 impl PartitionCpus {
     /// Returns `None` if the partition has no limit.
-    pub fn of(state: &State, partition: &Partition) -> Option<Self> {
+    pub(crate) fn of(state: &State, partition: &Partition) -> Option<Self> {
         let max = partition.max_cpus_per_node?;
         let position = state.partitions().position(|other| other.name == partition.name)?;
         Some(Self { partition: position as u32, max })
@@ -36,7 +36,7 @@ impl PartitionCpus {
 
 impl NodeTable<'_> {
     /// Returns how many more CPUs the partition may hold on a node throughout a window.
-    pub fn cpus_within(&self, limit: PartitionCpus, slot: u32, window: TimeWindow<'_>) -> u32 {
+    pub(crate) fn cpus_within(&self, limit: PartitionCpus, slot: u32, window: TimeWindow<'_>) -> u32 {
         if window.from == NEVER {
             return limit.max;
         }

@@ -192,7 +192,7 @@ pub(crate) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    pub fn new(
+    pub(crate) fn new(
         state: &'a State,
         now: TimeMs,
         limits: PlanLimits,
@@ -252,7 +252,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Makes the plan that follows `last`.
-    pub fn run(mut self, last: &Plan) -> Plan {
+    pub(crate) fn run(mut self, last: &Plan) -> Plan {
         self.chose_victims.clone_from(&last.chose_victims);
         let promised_jobs = last.promises.keys().copied();
         let state = self.state;

@@ -34,7 +34,7 @@ pub(crate) struct Fetches<'a> {
 }
 
 impl<'a> Fetches<'a> {
-    pub fn new(state: &'a State, now: TimeMs) -> Self {
+    pub(crate) fn new(state: &'a State, now: TimeMs) -> Self {
         let mut nodes = BTreeMap::new();
         for node in state.nodes() {
             for fetch in node.fetches.iter().filter(|fetch| fetch.is_recent(now)) {
@@ -52,7 +52,7 @@ impl<'a> Fetches<'a> {
 
     /// Returns the node that a job prefers because its image is fetched there. A job that has its own say in the choice
     /// of nodes has none, and neither has an array, which uses all nodes that are free.
-    pub fn node_of(&self, job: &Job) -> Option<&'a Node> {
+    pub(crate) fn node_of(&self, job: &Job) -> Option<&'a Node> {
         let node = *self.nodes.get(&job.id)?;
         if job.chooses_nodes() || job.array.is_some() { None } else { Some(node) }
     }

@@ -59,11 +59,11 @@ pub(crate) struct AgeAndNice {
 }
 
 impl PriorityParts {
-    pub fn plus(self, terms: AgeAndNice) -> Self {
+    pub(crate) fn plus(self, terms: AgeAndNice) -> Self {
         Self { assigned: self.assigned - terms.nice, own: self.own + terms.points - terms.nice, ..self }
     }
 
-    pub fn minus(self, terms: AgeAndNice) -> Self {
+    pub(crate) fn minus(self, terms: AgeAndNice) -> Self {
         Self { assigned: self.assigned + terms.nice, own: self.own - terms.points + terms.nice, ..self }
     }
 }
@@ -212,7 +212,7 @@ impl Ranking {
     }
 
     /// Returns the priority of a job in a partition, as users see it.
-    pub fn priority_in(&self, state: &State, job: &Job, partition: &Partition) -> u32 {
+    pub(crate) fn priority_in(&self, state: &State, job: &Job, partition: &Partition) -> u32 {
         if job.fixed_priority() == Some(0) {
             return 0;
         }

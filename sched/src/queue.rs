@@ -53,7 +53,7 @@ impl<'a> QueueEntry<'a> {
     }
 
     /// Calls `visit` with each entry of a job.
-    pub fn for_job(state: &'a State, ranking: &Ranking, job: &'a Job, mut visit: impl FnMut(Self)) {
+    pub(crate) fn for_job(state: &'a State, ranking: &Ranking, job: &'a Job, mut visit: impl FnMut(Self)) {
         let mut entries = state.partitions_of(job).map(|partition| Self::new(state, ranking, job, partition));
         let Some(first) = entries.next() else { return };
         let others: Vec<Self> = entries.collect();
@@ -67,12 +67,12 @@ impl<'a> QueueEntry<'a> {
     }
 
     /// Returns true if this entry goes before a job to which a start was promised. Age, size and fair share do not count.
-    pub fn outranks(&self, promised: &Self) -> bool {
+    pub(crate) fn outranks(&self, promised: &Self) -> bool {
         (self.priority.class, self.priority.assigned) > (promised.priority.class, promised.priority.assigned)
     }
 
     /// Returns true for the same job in the same partition.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.id == other.id && self.only.map(|only| &only.name) == other.only.map(|only| &only.name)
     }
 
@@ -118,7 +118,7 @@ pub(crate) struct JobQueue<'a> {
 impl<'a> JobQueue<'a> {
     /// Builds the queue of the ready jobs that `includes` accepts, with the users' ranks from `tree`. For jobs of one
     /// kind, `includes` is asked only about the first.
-    pub fn new(state: &'a State, ranking: &Ranking, tree: &FairTree, includes: impl Fn(&Job) -> bool) -> Self {
+    pub(crate) fn new(state: &'a State, ranking: &Ranking, tree: &FairTree, includes: impl Fn(&Job) -> bool) -> Self {
         let users = std::iter::repeat_with(UserQueue::default).take(tree.branches.len() + 1).collect();
         let mut queue = Self { users, heads: BinaryHeap::new(), skipped_from_s: Vec::new() };
         // The entries of the first job of each kind, without its age and nice value.
@@ -172,7 +172,7 @@ impl<'a> JobQueue<'a> {
     }
 
     /// Applies new ranks of the users.
-    pub fn reorder(&mut self, weights: &Weights, tree: &FairTree) {
+    pub(crate) fn reorder(&mut self, weights: &Weights, tree: &FairTree) {
         for (user, branch) in self.users.iter_mut().zip(&tree.branches) {
             user.user_priority = user_priority(weights, branch);
         }
@@ -181,7 +181,7 @@ impl<'a> JobQueue<'a> {
     }
 
     /// Skips the later jobs of this entry's kind whose time limit is at least as long.
-    pub fn skip_similar(&mut self, entry: &QueueEntry<'_>) {
+    pub(crate) fn skip_similar(&mut self, entry: &QueueEntry<'_>) {
         if let Some(Similarity { kind, limit_s }) = entry.similarity
             && !entry.is_skipped(&self.skipped_from_s)
         {
@@ -189,7 +189,7 @@ impl<'a> JobQueue<'a> {
         }
     }
 
-    pub fn peek(&self) -> Option<QueueEntry<'a>> {
+    pub(crate) fn peek(&self) -> Option<QueueEntry<'a>> {
         let &(_, index) = self.heads.peek()?;
         let user = &self.users[index];
         user.entries.get(user.position).copied()

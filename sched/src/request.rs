@@ -59,7 +59,7 @@ pub(crate) struct ResourceRequest<'a> {
 
 impl<'a> ResourceRequest<'a> {
     /// Returns the request of a job, with the smallest size if it has several.
-    pub fn new(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
+    pub(crate) fn new(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
         let request = Self::as_submitted(state, job, partition, now);
         match state.sizes_to_start(job, partition).as_deref() {
             Some([smallest, ..]) => request.with_size(*smallest),
@@ -67,7 +67,7 @@ impl<'a> ResourceRequest<'a> {
         }
     }
 
-    pub fn with_size(mut self, size: JobSize) -> Self {
+    pub(crate) fn with_size(mut self, size: JobSize) -> Self {
         self.demand.gpus_per_node = size.gpus_per_node;
         match size.nodes {
             Some(nodes) => Self { nodes_min: nodes, nodes_wanted: nodes, nodes_max: nodes, ..self },
@@ -75,7 +75,7 @@ impl<'a> ResourceRequest<'a> {
         }
     }
 
-    pub fn as_submitted(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
+    pub(crate) fn as_submitted(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
         let spec = &job.spec;
         let (nodes_min, mut nodes_max) = spec.node_bounds(partition);
         if state.must_restore(job) {
@@ -109,33 +109,33 @@ impl<'a> ResourceRequest<'a> {
     }
 
     /// Adds the restrictions from reservations and from the terms of machines' owners.
-    pub fn restricted(self, access: ReservationAccess, barred: Option<usize>) -> Self {
+    pub(crate) fn restricted(self, access: ReservationAccess, barred: Option<usize>) -> Self {
         Self { closed: access.closed, within: access.within, barred, ..self }
     }
 
     /// Returns how many tasks a node must hold to run the job by itself.
-    pub fn tasks_on_one(&self) -> u32 {
+    pub(crate) fn tasks_on_one(&self) -> u32 {
         self.tasks.unwrap_or(self.demand.tasks_min)
     }
 
     /// Returns true if several nodes cannot run the job where no single node can.
-    pub fn needs_one_node(&self) -> bool {
+    pub(crate) fn needs_one_node(&self) -> bool {
         self.nodes_max <= 1 || (self.tasks.is_none_or(|tasks| tasks <= 1) && self.demand.gres_total.is_empty())
     }
 
     /// Returns the fewest tasks that each of the job's nodes must hold.
-    pub fn tasks_least(&self) -> u32 {
+    pub(crate) fn tasks_least(&self) -> u32 {
         self.demand.tasks_min
     }
 
     /// Returns true if a single node of the planner's choice could satisfy the request.
-    pub fn may_be_one_node(&self) -> bool {
+    pub(crate) fn may_be_one_node(&self) -> bool {
         let spreads = self.spread && self.tasks.is_some_and(|tasks| tasks > 1) && self.nodes_max > 1;
         self.nodes_min <= 1 && self.nodes_wanted <= 1 && self.node_list.is_empty() && !spreads
     }
 
     /// Returns the role of a node that is of use to the job, and the fewest tasks that it must hold.
-    pub fn least_part(&self) -> (NodeRole, u32) {
+    pub(crate) fn least_part(&self) -> (NodeRole, u32) {
         if self.may_be_one_node() && self.needs_one_node() {
             (NodeRole::Sole, self.tasks_on_one())
         } else {
@@ -144,7 +144,7 @@ impl<'a> ResourceRequest<'a> {
     }
 
     /// Returns true if the node's fixed properties allow this request.
-    pub fn admits(&self, node: &Node) -> bool {
+    pub(crate) fn admits(&self, node: &Node) -> bool {
         self.demand.admits(&node.inventory)
             && self.has_folder_on(node)
             && !self.other_user.contains(&node.id)
@@ -154,12 +154,12 @@ impl<'a> ResourceRequest<'a> {
             && self.prefer.iter().all(|feature| node.inventory.has_feature(feature))
     }
 
-    pub fn has_folder_on(&self, node: &Node) -> bool {
+    pub(crate) fn has_folder_on(&self, node: &Node) -> bool {
         self.folder.is_none_or(|folder| folder.is_met_by(node))
     }
 
     /// Returns how many tasks fit into `free` on a node, or 0 if that is less than [`Self::tasks_least`].
-    pub fn tasks_on(&self, node: &Node, free: &FreeResources<'_>, role: NodeRole) -> u32 {
+    pub(crate) fn tasks_on(&self, node: &Node, free: &FreeResources<'_>, role: NodeRole) -> u32 {
         if self.demand.exclusive && free.level.jobs > 0 {
             return 0;
         }
@@ -167,7 +167,7 @@ impl<'a> ResourceRequest<'a> {
     }
 
     /// Returns a lower bound on what a node must have free for `tasks` tasks. Views are searched with it.
-    pub fn min_free(&self, tasks: u32) -> MinFree {
+    pub(crate) fn min_free(&self, tasks: u32) -> MinFree {
         let demand = &self.demand;
         // An exclusive job's CPUs depend on the node, and overcommitted tasks can share one CPU.
         let cpus = if demand.exclusive || demand.need.overcommit {

@@ -103,7 +103,7 @@ impl RestrictionCache {
 }
 
 impl<'a> NodeRestrictions<'a> {
-    pub fn new(state: &'a State, table: &NodeTable<'a>) -> Self {
+    pub(crate) fn new(state: &'a State, table: &NodeTable<'a>) -> Self {
         let mut all: Vec<&Reservation> = state.reservations().collect();
         all.sort_by_key(|reservation| reservation.start);
         all.truncate(RESERVATIONS_MAX);
@@ -116,7 +116,7 @@ impl<'a> NodeRestrictions<'a> {
     }
 
     /// Returns the index of the restrictions that owners place on a job that starts now, or `None` if there are none.
-    pub fn barred(&self, state: &State, job: &Job, now: TimeMs) -> Option<usize> {
+    pub(crate) fn barred(&self, state: &State, job: &Job, now: TimeMs) -> Option<usize> {
         if self.on_terms.is_empty() && job.confining_lab().is_none() {
             return None;
         }
@@ -154,18 +154,18 @@ impl<'a> NodeRestrictions<'a> {
     }
 
     /// Returns the slots whose owners do not accept a request.
-    pub fn barred_slots(&self, request: &ResourceRequest<'_>) -> Vec<u32> {
+    pub(crate) fn barred_slots(&self, request: &ResourceRequest<'_>) -> Vec<u32> {
         request.barred.map(|set| self.barred.borrow().sets[set].closed.clone()).unwrap_or_default()
     }
 
     /// Returns the slots whose owners take a request only if it has no other node, ascending.
-    pub fn only_alone_slots(&self, request: &ResourceRequest<'_>) -> Vec<u32> {
+    pub(crate) fn only_alone_slots(&self, request: &ResourceRequest<'_>) -> Vec<u32> {
         request.barred.map(|set| self.barred.borrow().sets[set].only_alone.clone()).unwrap_or_default()
     }
 
     /// Returns the effect of the reservations on a job that starts now, or a verdict if its own reservation keeps it
     /// from starting.
-    pub fn access(&self, state: &State, job: &Job, now: TimeMs) -> Result<ReservationAccess, Verdict> {
+    pub(crate) fn access(&self, state: &State, job: &Job, now: TimeMs) -> Result<ReservationAccess, Verdict> {
         let mut access = ReservationAccess::default();
         if self.all.is_empty() && job.spec.reservation.is_none() {
             return Ok(access);
@@ -192,7 +192,7 @@ impl<'a> NodeRestrictions<'a> {
     }
 
     /// Adds the slots that are closed to a request.
-    pub fn exclude(&self, request: &ResourceRequest<'_>, slot_count: u32, excluded: &mut Vec<u32>) {
+    pub(crate) fn exclude(&self, request: &ResourceRequest<'_>, slot_count: u32, excluded: &mut Vec<u32>) {
         for (at, (_, slots)) in self.all.iter().enumerate() {
             if request.closed & (1 << at) != 0 {
                 excluded.extend(slots);
@@ -207,7 +207,7 @@ impl<'a> NodeRestrictions<'a> {
     }
 
     /// Returns true if neither a reservation nor its owner's terms close a slot to a job that starts at `start`.
-    pub fn is_open(&self, table: &NodeTable<'_>, job: &Job, slot: u32, start: TimeMs) -> bool {
+    pub(crate) fn is_open(&self, table: &NodeTable<'_>, job: &Job, slot: u32, start: TimeMs) -> bool {
         let inventory = &table.node(slot).inventory;
         let closes = inventory.terms.as_ref().and_then(|terms| terms.closes);
         if closes.is_some_and(|closes| closes <= start) || table.state.bar(inventory, job, start).is_some() {
@@ -224,12 +224,12 @@ impl<'a> NodeRestrictions<'a> {
     }
 
     /// Returns the end of each reservation with each of its slots.
-    pub fn ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
+    pub(crate) fn ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
         self.all.iter().flat_map(|(reservation, slots)| slots.iter().map(|slot| (reservation.end, *slot)))
     }
 
     /// Returns true if one of the reservations in the bit set `closed` is for maintenance.
-    pub fn has_maintenance(&self, closed: u128) -> bool {
+    pub(crate) fn has_maintenance(&self, closed: u128) -> bool {
         self.all
             .iter()
             .enumerate()

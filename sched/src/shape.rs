@@ -55,7 +55,7 @@ pub(crate) enum FitObstacle {
 }
 
 impl<'a> JobShape<'a> {
-    pub fn new(
+    pub(crate) fn new(
         state: &State,
         table: &NodeTable<'_>,
         view: &PartitionView,
@@ -87,16 +87,16 @@ impl<'a> JobShape<'a> {
         }
     }
 
-    pub fn needs_to_be_alone_on(&self, slot: u32) -> bool {
+    pub(crate) fn needs_to_be_alone_on(&self, slot: u32) -> bool {
         self.only_alone.binary_search(&slot).is_ok()
     }
 
-    pub fn requires_unusable_node(&self, table: &NodeTable<'_>) -> bool {
+    pub(crate) fn requires_unusable_node(&self, table: &NodeTable<'_>) -> bool {
         self.required.iter().any(|&slot| !table.is_usable(slot))
     }
 
     /// Returns true if only free resources and the node's health decide whether the request can use the node.
-    pub fn admits(&self, slot: u32, node: &Node) -> bool {
+    pub(crate) fn admits(&self, slot: u32, node: &Node) -> bool {
         self.excluded.binary_search(&slot).is_err() && self.request.admits(node)
     }
 }

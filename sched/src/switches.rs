@@ -48,7 +48,7 @@ pub(crate) struct RoomNeeded {
 }
 
 impl SwitchTrees {
-    pub fn new(table: &NodeTable<'_>) -> Self {
+    pub(crate) fn new(table: &NodeTable<'_>) -> Self {
         let switches = &table.state.settings().switches;
         // The configuration was checked when it was read.
         let mut trees = subtrees(switches).unwrap_or_default();
@@ -71,13 +71,13 @@ impl SwitchTrees {
     }
 
     /// Returns the level of the lowest switch above all these nodes, or `None` if they have no common one.
-    pub fn common_level(&self, nodes: &[NodeTasks]) -> Option<u32> {
+    pub(crate) fn common_level(&self, nodes: &[NodeTasks]) -> Option<u32> {
         let leaves = self.leaves_of(nodes);
         self.trees.iter().find(|tree| leaves.is_subset(&tree.leaves)).map(|tree| tree.level)
     }
 
     /// Returns how many of these slots have a common switch at most.
-    pub fn most_connected(&self, slots: &[u32]) -> u32 {
+    pub(crate) fn most_connected(&self, slots: &[u32]) -> u32 {
         let mut counts = vec![0_u32; self.leaf_end];
         for &slot in slots {
             counts[self.leaf_of[slot as usize]] += 1;
@@ -89,7 +89,7 @@ impl SwitchTrees {
     ///
     /// `candidates` are nodes with their places in the view. `required` are the slots that the job names. `pick_among`
     /// picks the job's nodes among some places.
-    pub fn pick_closest(
+    pub(crate) fn pick_closest(
         &self,
         candidates: &[(usize, NodeTasks)],
         required: &[u32],

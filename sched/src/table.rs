@@ -90,12 +90,12 @@ pub(crate) struct NodeTable<'a> {
 const NO_SLOT: u32 = u32::MAX;
 
 impl<'a> NodeTable<'a> {
-    pub fn new(state: &'a State, now: TimeMs) -> Self {
+    pub(crate) fn new(state: &'a State, now: TimeMs) -> Self {
         Self::build(state, now, Node::takes_jobs, free_on)
     }
 
     /// Builds a table as if no job ran, in which `usable` decides which nodes accept jobs.
-    pub fn idle(state: &'a State, usable: fn(&Node) -> bool) -> Self {
+    pub(crate) fn idle(state: &'a State, usable: fn(&Node) -> bool) -> Self {
         Self::build(state, NEVER, usable, |slot| all_resources(slot.node))
     }
 
@@ -153,24 +153,24 @@ impl<'a> NodeTable<'a> {
         }
     }
 
-    pub fn node(&self, slot: u32) -> &'a Node {
+    pub(crate) fn node(&self, slot: u32) -> &'a Node {
         self.slots[slot as usize].node
     }
 
-    pub fn is_usable(&self, slot: u32) -> bool {
+    pub(crate) fn is_usable(&self, slot: u32) -> bool {
         self.slots[slot as usize].usable
     }
 
-    pub fn slot_of(&self, node: NodeId) -> Option<u32> {
+    pub(crate) fn slot_of(&self, node: NodeId) -> Option<u32> {
         self.by_id.get(node.0 as usize).copied().filter(|slot| *slot != NO_SLOT)
     }
 
-    pub fn timeline(&self) -> &Rc<Timeline> {
+    pub(crate) fn timeline(&self) -> &Rc<Timeline> {
         self.timeline.get_or_init(|| Rc::new(Timeline::new(self)))
     }
 
     /// Returns `None` if the cluster describes no switches.
-    pub fn switches(&self) -> Option<&SwitchTrees> {
+    pub(crate) fn switches(&self) -> Option<&SwitchTrees> {
         if self.state.settings().switches.is_empty() {
             return None;
         }
@@ -178,7 +178,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns the slots of a partition's nodes, ascending. `None` means all nodes.
-    pub fn slots_of(&self, state: &State, names: Option<&[String]>) -> Vec<u32> {
+    pub(crate) fn slots_of(&self, state: &State, names: Option<&[String]>) -> Vec<u32> {
         match names {
             Some(names) => self.slots_named(state, names),
             None => (0..self.slots.len() as u32).collect(),
@@ -186,7 +186,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns the slots of the nodes with these names, ascending. Unknown names are ignored.
-    pub fn slots_named(&self, state: &State, names: &[String]) -> Vec<u32> {
+    pub(crate) fn slots_named(&self, state: &State, names: &[String]) -> Vec<u32> {
         let found = names.iter().filter_map(|name| self.slot_of(state.node_named(name)?.id));
         let mut slots: Vec<u32> = found.collect();
         slots.sort_unstable();
@@ -195,7 +195,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns how many tasks of a shape fit on a node throughout a window.
-    pub fn tasks_on(&self, shape: &JobShape<'_>, slot: u32, window: TimeWindow<'_>, role: NodeRole) -> u32 {
+    pub(crate) fn tasks_on(&self, shape: &JobShape<'_>, slot: u32, window: TimeWindow<'_>, role: NodeRole) -> u32 {
         let node = self.node(slot);
         if !self.takes_jobs(slot, window.from) || !shape.admits(slot, node) {
             return 0;
@@ -212,7 +212,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Lowers the free CPUs to those that the request's partition may still hold on a node.
-    pub fn keep_within_partition(
+    pub(crate) fn keep_within_partition(
         &self,
         request: &ResourceRequest<'_>,
         slot: u32,
@@ -225,7 +225,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns the resources that a request takes on each of its picked nodes.
-    pub fn shares(
+    pub(crate) fn shares(
         &self,
         request: &ResourceRequest<'_>,
         picked: &[NodeTasks],
@@ -272,7 +272,7 @@ impl<'a> NodeTable<'a> {
 
     /// Distributes the generic resources that a job asks for in total, and returns a count of each for each node. The
     /// sum falls short if the nodes have too few.
-    pub fn distribute_gres_total(
+    pub(crate) fn distribute_gres_total(
         &self,
         request: &ResourceRequest<'_>,
         picked: &[NodeTasks],
@@ -316,7 +316,7 @@ impl<'a> NodeTable<'a> {
 
     /// Returns the quick form of [`Self::distribute_gres_total`]: every node gets its least, and then lighter nodes
     /// are filled first, with one entry after the other.
-    pub fn fill_with_gres_total(
+    pub(crate) fn fill_with_gres_total(
         &self,
         request: &ResourceRequest<'_>,
         picked: &[NodeTasks],
@@ -350,7 +350,12 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns what a candidate can hold of a request throughout a window.
-    pub fn capacity_of(&self, request: &ResourceRequest<'_>, node: NodeTasks, window: TimeWindow<'_>) -> Capacity {
+    pub(crate) fn capacity_of(
+        &self,
+        request: &ResourceRequest<'_>,
+        node: NodeTasks,
+        window: TimeWindow<'_>,
+    ) -> Capacity {
         let mut free = self.free_in(node.slot, window);
         self.keep_within_partition(request, node.slot, window, &mut free);
         let gres = request.demand.total_gres_in(&self.node(node.slot).inventory, free.room());
@@ -358,7 +363,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns the largest parts of a request that a node can hold throughout a window.
-    pub fn parts_on(
+    pub(crate) fn parts_on(
         &self,
         request: &ResourceRequest<'_>,
         slot: u32,
@@ -394,7 +399,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Returns the number of CPUs that [`Self::allocate`] would give a share now, or the share's own if that is more.
-    pub fn cpus_with_surplus(&self, slot: u32, share: &NodeShare) -> u32 {
+    pub(crate) fn cpus_with_surplus(&self, slot: u32, share: &NodeShare) -> u32 {
         if self.node(slot).inventory.cpu_surplus_max(self.state.settings().cpu_unit) == 0 {
             return share.cpus;
         }
@@ -403,7 +408,7 @@ impl<'a> NodeTable<'a> {
 
     /// Chooses the devices for a share, lowest indices first, and the CPUs that are closest to them. Marks both as
     /// taken. The share grows if whole cores or sockets have more CPUs than it.
-    pub fn allocate(&mut self, slot: u32, tasks: u32, share: &mut NodeShare) -> NodeAlloc {
+    pub(crate) fn allocate(&mut self, slot: u32, tasks: u32, share: &mut NodeShare) -> NodeAlloc {
         let node = self.node(slot);
         let cpus = self.choose_cpus(slot, share);
         share.cpus = cpus.len() as u32;
@@ -432,13 +437,13 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Subtracts the share of a job that starts now, until `end`.
-    pub fn start(&mut self, slot: u32, share: NodeShare, end: TimeMs) {
+    pub(crate) fn start(&mut self, slot: u32, share: NodeShare, end: TimeMs) {
         self.free.take(slot, &share);
         self.started.entry(slot).or_default().push(ExpectedRelease { end, share, is_leaving: false });
     }
 
     /// Takes those of `kept` that are free out of this plan, and the CPUs that they leave stranded.
-    pub fn set_aside_cpus(&mut self, slot: u32, kept: &IndexSet) {
+    pub(crate) fn set_aside_cpus(&mut self, slot: u32, kept: &IndexSet) {
         let inventory = &self.node(slot).inventory;
         let unit = self.state.settings().cpu_unit;
         let taken = self.taken_on(slot);
@@ -449,7 +454,7 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Takes as many CPUs, GPUs and as much memory out of this plan as `alloc` has on another node.
-    pub fn set_aside(&mut self, slot: u32, alloc: &NodeAlloc, tenant: Tenant) {
+    pub(crate) fn set_aside(&mut self, slot: u32, alloc: &NodeAlloc, tenant: Tenant) {
         self.returning.entry(slot).or_default().push(tenant);
         let mut missing_gpus = alloc.gpus();
         let mut gres = self.free.of(slot).gres.into_owned();

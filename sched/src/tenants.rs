@@ -22,7 +22,7 @@ impl NodeShare {
 
 impl NodeTable<'_> {
     /// Returns true if a job that must not share a node with `tenant` is on it at some time in a window.
-    pub fn is_excluded(&self, tenant: Tenant, slot: u32, window: TimeWindow<'_>) -> bool {
+    pub(crate) fn is_excluded(&self, tenant: Tenant, slot: u32, window: TimeWindow<'_>) -> bool {
         if !self.has_exclusive_users || window.from == NEVER {
             return false;
         }

@@ -32,7 +32,7 @@ pub(crate) struct ExpectedRelease {
 
 impl ExpectedRelease {
     /// Returns true if the resources count as free at that time. See [`TimeWindow::gone`].
-    pub fn has_happened(&self, at: TimeMs, gone: Option<&PreemptedReleases>) -> bool {
+    pub(crate) fn has_happened(&self, at: TimeMs, gone: Option<&PreemptedReleases>) -> bool {
         self.end <= at || (self.is_leaving && gone.is_some())
     }
 }
@@ -46,7 +46,7 @@ pub(crate) struct PlannedUse {
 }
 
 impl PlannedUse {
-    pub fn covers(&self, at: TimeMs) -> bool {
+    pub(crate) fn covers(&self, at: TimeMs) -> bool {
         self.start <= at && at < self.end
     }
 }
@@ -87,15 +87,15 @@ pub(crate) struct TimeWindow<'w> {
 
 impl TimeWindow<'_> {
     /// The time after every job has ended. Nodes that accept no jobs now accept none then.
-    pub const AT_REST: Self = Self::new(NEVER, NEVER);
+    pub(crate) const AT_REST: Self = Self::new(NEVER, NEVER);
 
-    pub const fn new(from: TimeMs, until: TimeMs) -> Self {
+    pub(crate) const fn new(from: TimeMs, until: TimeMs) -> Self {
         Self { from, until, gone: None }
     }
 }
 
 impl Timeline {
-    pub fn new(table: &NodeTable<'_>) -> Self {
+    pub(crate) fn new(table: &NodeTable<'_>) -> Self {
         let mut timeline = Self { releases_at: vec![0], ..Self::default() };
         let mut multi_node_allocs = BTreeMap::new();
         for (slot, here) in (0..).zip(&table.slots) {
@@ -128,7 +128,7 @@ impl Timeline {
         timeline
     }
 
-    pub fn of(&self, slot: u32) -> &[ExpectedRelease] {
+    pub(crate) fn of(&self, slot: u32) -> &[ExpectedRelease] {
         &self.releases[self.releases_at[slot as usize] as usize..self.releases_at[slot as usize + 1] as usize]
     }
 }
@@ -150,7 +150,7 @@ fn alloc_on<'a>(
 
 impl NodeTable<'_> {
     /// Returns what a running job will free on a node, and when.
-    pub fn release(&self, job: &Job, slot: u32, alloc: &NodeAlloc) -> ExpectedRelease {
+    pub(crate) fn release(&self, job: &Job, slot: u32, alloc: &NodeAlloc) -> ExpectedRelease {
         let mut share = share_of(self.node(slot), alloc);
         share.tenant = self.state.tenant_of(job);
         // Its CPUs already count as free or as another job's, and must not be freed twice.
@@ -168,19 +168,19 @@ impl NodeTable<'_> {
     }
 
     /// Returns true if a node accepts jobs at that time.
-    pub fn takes_jobs(&self, slot: u32, at: TimeMs) -> bool {
+    pub(crate) fn takes_jobs(&self, slot: u32, at: TimeMs) -> bool {
         let here = &self.slots[slot as usize];
         // `TimeWindow::AT_REST` begins at `NEVER`, and must not count on a node that its owner has taken back.
         here.usable || here.opens.is_some_and(|opens| opens <= at && at < NEVER)
     }
 
     /// Returns the resources that are free on a node throughout a window.
-    pub fn free_in(&self, slot: u32, window: TimeWindow<'_>) -> FreeResources<'_> {
+    pub(crate) fn free_in(&self, slot: u32, window: TimeWindow<'_>) -> FreeResources<'_> {
         self.free_while(slot, window, |_| true).unwrap_or_default()
     }
 
     /// Like [`Self::free_in`], but may return `None` early once `is_enough` rejects an intermediate result.
-    pub fn free_while(
+    pub(crate) fn free_while(
         &self,
         slot: u32,
         window: TimeWindow<'_>,
@@ -202,12 +202,12 @@ impl NodeTable<'_> {
         Some(free)
     }
 
-    pub fn planned_on(&self, slot: u32) -> &[PlannedUse] {
+    pub(crate) fn planned_on(&self, slot: u32) -> &[PlannedUse] {
         self.planned.get(&slot).map_or(&[], Vec::as_slice)
     }
 
     /// Returns what the running jobs and those that this plan starts will free on a node.
-    pub fn releases_on(&self, slot: u32) -> impl Iterator<Item = &ExpectedRelease> {
+    pub(crate) fn releases_on(&self, slot: u32) -> impl Iterator<Item = &ExpectedRelease> {
         self.timeline().of(slot).iter().chain(self.started.get(&slot).into_iter().flatten())
     }
 
@@ -245,7 +245,7 @@ impl NodeTable<'_> {
         if is_early && free_cpus.saturating_add(stranded) == self.node(slot).inventory.cpus { stranded } else { 0 }
     }
 
-    pub fn plan_use(&mut self, slot: u32, mut planned: PlannedUse) {
+    pub(crate) fn plan_use(&mut self, slot: u32, mut planned: PlannedUse) {
         // A job that is backfilled may get more CPUs than were counted for it.
         let surplus = self.node(slot).inventory.cpu_surplus_max(self.state.settings().cpu_unit);
         planned.share.cpus = planned.share.cpus.saturating_add(surplus);
@@ -257,12 +257,12 @@ impl NodeTable<'_> {
 
     /// Returns the earliest end for which a job that starts now meets the same planned uses as one that ends at `until`. Jobs
     /// with the same horizon can share the result of a search.
-    pub fn horizon(&self, until: TimeMs) -> TimeMs {
+    pub(crate) fn horizon(&self, until: TimeMs) -> TimeMs {
         self.planned_starts.range(..until).next_back().map_or(self.now, |start| TimeMs(start.0 + 1))
     }
 
     /// Returns the times and slots, unsorted, at which this plan's jobs and planned uses end and at which owners lend again.
-    pub fn planned_ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
+    pub(crate) fn planned_ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
         let job_ends = self.started.iter().flat_map(|(slot, all)| all.iter().map(|release| (release.end, *slot)));
         let planned_ends = self.planned.iter().flat_map(|(slot, all)| all.iter().map(|planned| (planned.end, *slot)));
         job_ends.chain(planned_ends).chain(self.openings.iter().copied())

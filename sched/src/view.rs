@@ -16,7 +16,7 @@ pub(crate) struct MaxFree {
 }
 
 impl MaxFree {
-    pub fn of(node: &Node, free: &FreeResources<'_>) -> Self {
+    pub(crate) fn of(node: &Node, free: &FreeResources<'_>) -> Self {
         let level = free.level;
         // Every job needs a CPU, so this node's other resources would only keep the tree from ruling requests out.
         if level.cpus == 0 {
@@ -45,7 +45,7 @@ impl MaxFree {
         }
     }
 
-    pub fn may_hold(&self, bound: &MinFree) -> bool {
+    pub(crate) fn may_hold(&self, bound: &MinFree) -> bool {
         self.cpus >= bound.cpus.max(1)
             && self.memory >= bound.memory
             && self.gres >= bound.gres
@@ -66,7 +66,7 @@ pub(crate) struct PartitionView {
 }
 
 impl PartitionView {
-    pub fn new(table: &NodeTable<'_>, slots: Vec<u32>) -> Self {
+    pub(crate) fn new(table: &NodeTable<'_>, slots: Vec<u32>) -> Self {
         let width = slots.len().next_power_of_two();
         let mut tree = vec![MaxFree::default(); 2 * width];
         for (place, slot) in slots.iter().enumerate() {
@@ -79,20 +79,20 @@ impl PartitionView {
     }
 
     /// Returns the place of a slot in this view.
-    pub fn place_of(&self, slot: u32) -> Option<usize> {
+    pub(crate) fn place_of(&self, slot: u32) -> Option<usize> {
         self.slots.binary_search(&slot).ok()
     }
 
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.slots.iter().any(|&slot| other.place_of(slot).is_some())
     }
 
-    pub fn has_free_cpu(&self) -> bool {
+    pub(crate) fn has_free_cpu(&self) -> bool {
         self.tree.get(1).is_some_and(|root| root.cpus > 0)
     }
 
     /// Updates the tree after the free resources of a slot have changed.
-    pub fn update(&mut self, table: &NodeTable<'_>, slot: u32) {
+    pub(crate) fn update(&mut self, table: &NodeTable<'_>, slot: u32) {
         let Some(place) = self.place_of(slot) else { return };
         let mut at = self.width + place;
         self.tree[at] = MaxFree::now(table, slot);
@@ -108,7 +108,12 @@ impl PartitionView {
 
     /// Returns the first place at or after `from` that may hold `bound` and whose slot `test` accepts, with the result
     /// of `test`.
-    pub fn find<T>(&self, from: usize, bound: &MinFree, mut test: impl FnMut(u32) -> Option<T>) -> Option<(usize, T)> {
+    pub(crate) fn find<T>(
+        &self,
+        from: usize,
+        bound: &MinFree,
+        mut test: impl FnMut(u32) -> Option<T>,
+    ) -> Option<(usize, T)> {
         if from >= self.slots.len() {
             return None;
         }

@@ -28,7 +28,7 @@ fn gpu_job() -> JobSpec {
 }
 
 /// Returns a sealed job with a folder `/N` for each number and size in MiB. Its image is tiny.
-pub fn with_data(spec: JobSpec, folders: &[(u8, u64)]) -> JobSpec {
+pub(crate) fn with_data(spec: JobSpec, folders: &[(u8, u64)]) -> JobSpec {
     let digest = Digest([0; 32]);
     let image = PinnedImage { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true, cuda: None };
     let mut workspace = Workspace { porter: "n1".into(), list: Some(digest), ..Workspace::default() };

@@ -36,8 +36,7 @@ fn from(node: Option<&str>, mount: u64, spec: JobSpec) -> JobSpec {
 #[test]
 fn a_desks_plain_job_runs_only_there_and_its_sealed_one_prefers_it() {
     let at_desk = |spec| {
-        let mut origin = DeskOrigin::default();
-        origin.account = DeskAccount::new("n3", 1000, "ben");
+        let origin = DeskOrigin { account: DeskAccount::new("n3", 1000, "ben"), ..DeskOrigin::default() };
         JobSpec { desk: Some(Box::new(origin)), ..spec }
     };
     let plain = || at_desk(node_job(1, 1, 60));

@@ -14,7 +14,7 @@ use gpun_core::{
 use gpun_sched::{Plan, PlanLimits};
 use proptest::prelude::*;
 
-pub const NODES: &[&str] = &["n1", "n2", "n3", "n10", "n11"];
+pub(crate) const NODES: &[&str] = &["n1", "n2", "n3", "n10", "n11"];
 
 prop_compose! {
     /// Generates a node with GPUs of the kinds `a` and `b`. Only discovered GPUs have memory, links and faults.
@@ -63,17 +63,17 @@ fn memory_request() -> impl Strategy<Value = MemoryRequest> {
     ]
 }
 
-pub fn optional<T: Clone + std::fmt::Debug>(some: impl Strategy<Value = T>) -> impl Strategy<Value = Option<T>> {
+pub(crate) fn optional<T: Clone + std::fmt::Debug>(some: impl Strategy<Value = T>) -> impl Strategy<Value = Option<T>> {
     prop_oneof![3 => Just(None), 1 => some.prop_map(Some)]
 }
 
 /// Generates mostly no names, and sometimes up to two of `choices`.
-pub fn names(choices: &'static [&'static str]) -> impl Strategy<Value = Vec<String>> {
+pub(crate) fn names(choices: &'static [&'static str]) -> impl Strategy<Value = Vec<String>> {
     let chosen = prop::sample::subsequence(choices, 0..=choices.len().min(2));
     prop_oneof![4 => Just(Vec::new()), 1 => chosen.prop_map(|names| strings(&names))]
 }
 
-pub fn rarely_true() -> impl Strategy<Value = bool> {
+pub(crate) fn rarely_true() -> impl Strategy<Value = bool> {
     prop::bool::weighted(0.1)
 }
 

@@ -137,7 +137,7 @@ impl Controller {
     }
 
     /// Reloads the second replica from the mirror, and checks that it equals the state.
-    pub fn restart_replica(&mut self) -> Result<(), String> {
+    pub(crate) fn restart_replica(&mut self) -> Result<(), String> {
         self.replica = self.mirror.load()?;
         if self.replica == self.state { Ok(()) } else { Err("the mirror does not hold the state".to_owned()) }
     }
@@ -164,7 +164,7 @@ impl Controller {
     /// Stops the controller and forgets its streams, plans and timer.
     ///
     /// The state is kept, so that [`Self::start`] can compare the mirror with it.
-    pub fn die(&mut self) {
+    pub(crate) fn die(&mut self) {
         self.up = false;
         self.life += 1;
         self.attached.clear();
@@ -188,7 +188,7 @@ impl Controller {
     }
 
     /// Returns the id of the node with index `at`, if `session` is its current stream.
-    pub fn node_of(&self, at: usize, session: Session) -> Option<NodeId> {
+    pub(crate) fn node_of(&self, at: usize, session: Session) -> Option<NodeId> {
         self.attached.iter().find(|(_, stream)| stream.at == at && stream.session == session).map(|(node, _)| *node)
     }
 

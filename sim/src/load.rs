@@ -270,7 +270,7 @@ fn to_strings(names: &Vec<&str>) -> Vec<String> {
 }
 
 /// Returns a random request and its sender. The job ids go up to `newest`, and the request may well be refused.
-pub fn user_request(newest: u32, nodes: usize, dice: &mut Dice) -> (Identity, Act) {
+pub(crate) fn user_request(newest: u32, nodes: usize, dice: &mut Dice) -> (Identity, Act) {
     let who = if dice.percent(40) { ROOT } else { Identity { uid: 1000 + dice.range(0, 2) as u32, gid: 1000 } };
     let job = JobId(dice.range(1, u64::from(newest.max(1))) as u32);
     let tasks = dice.percent(20).then(|| (0..dice.range(1, 4) as u32).collect());
@@ -344,7 +344,7 @@ pub fn step(number: u64, newest: u32, dice: &mut Dice) -> NewStep {
 }
 
 /// Returns how long a step runs on a node.
-pub fn step_runs(seed: u64, key: Key, step: u32) -> Ms {
+pub(crate) fn step_runs(seed: u64, key: Key, step: u32) -> Ms {
     let mut dice = Dice::new(seed ^ (u64::from(key.job.0) << 32) ^ (u64::from(key.attempt.0) << 16) ^ u64::from(step));
     dice.choose(&[0, 100, 3_000, 30_000]).unwrap_or(0) + dice.range(0, 3_000)
 }

@@ -239,7 +239,7 @@ impl SimNode {
     }
 
     /// Kills the daemon. Containers and their supervisors keep running.
-    pub fn kill_daemon(&mut self) {
+    pub(crate) fn kill_daemon(&mut self) {
         self.daemon = false;
         self.fetches.clear();
         self.unlink();
@@ -317,7 +317,7 @@ impl SimNode {
     /// Takes the machine back (`Some`) or lends it again (`None`). With `Some(None)`, the running jobs may stay.
     ///
     /// The node then dials again, because the controller learns of the change from the registration.
-    pub fn hear_owner(&mut self, decision: Option<Option<Eviction>>, now: Ms) {
+    pub(crate) fn hear_owner(&mut self, decision: Option<Option<Eviction>>, now: Ms) {
         self.owner = decision.map(|leave| (leave, now));
         let ignores_owner = self.broken == Some(Break::IgnoresOwner);
         self.node.ledger.view.leave = if ignores_owner { None } else { decision.flatten() };

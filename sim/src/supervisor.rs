@@ -108,13 +108,13 @@ pub(crate) struct SimSupervisor {
 
 impl SimSupervisor {
     /// Notes that the script runs. Repeating that changes nothing.
-    pub fn start(&mut self, now: Ms) {
+    pub(crate) fn start(&mut self, now: Ms) {
         self.handle(Event::Started, now);
     }
 
     /// Carries out a command that concerns saves, pauses or the kill, and ignores the others. `next_dump` is how a dump
     /// that begins now would end, and how long it would take. It is `None` for a job that cannot be saved.
-    pub fn obey(&mut self, command: &ShimCommand, next_dump: Option<(SaveOutcome, Ms)>, now: Ms) -> Vec<Effect> {
+    pub(crate) fn obey(&mut self, command: &ShimCommand, next_dump: Option<(SaveOutcome, Ms)>, now: Ms) -> Vec<Effect> {
         self.container.next_dump = next_dump;
         let event = match *command {
             ShimCommand::Save => Event::Save,
@@ -130,24 +130,24 @@ impl SimSupervisor {
     }
 
     /// Returns when the dumper will exit, if there is one that is not [storing](Self::begin_storing).
-    pub fn dump_end(&self) -> Option<Ms> {
+    pub(crate) fn dump_end(&self) -> Option<Ms> {
         self.container.dumper?.until
     }
 
     /// Resumes the job after a periodic dump, whose dumper stays until [`Self::end_storing`] or an eviction. Returns `None`
     /// if the job has to leave with its dump.
-    pub fn begin_storing(&mut self) -> Option<Vec<Effect>> {
+    pub(crate) fn begin_storing(&mut self) -> Option<Vec<Effect>> {
         self.container.dumper.as_mut().filter(|dumper| !dumper.is_for_leaving)?.until = None;
         self.container.resume();
         Some(std::mem::take(&mut self.container.effects))
     }
 
-    pub fn is_storing(&self) -> bool {
+    pub(crate) fn is_storing(&self) -> bool {
         self.container.dumper.is_some_and(|dumper| dumper.until.is_none())
     }
 
     /// Lets a dumper that is storing `saved` exit.
-    pub fn end_storing(&mut self, saved: Leaving, is_stored: bool, now: Ms) -> Vec<Effect> {
+    pub(crate) fn end_storing(&mut self, saved: Leaving, is_stored: bool, now: Ms) -> Vec<Effect> {
         if let Some(dumper) = &mut self.container.dumper {
             dumper.succeeds = is_stored;
         }
@@ -155,7 +155,7 @@ impl SimSupervisor {
     }
 
     /// Lets the dumper exit. `saved` is its checkpoint, should it succeed.
-    pub fn end_dump(&mut self, saved: Leaving, now: Ms) -> Vec<Effect> {
+    pub(crate) fn end_dump(&mut self, saved: Leaving, now: Ms) -> Vec<Effect> {
         let Some(dumper) = self.container.dumper.take() else { return Vec::new() };
         let mut exit = ChildExit::Succeeded;
         if !dumper.succeeds {
@@ -170,7 +170,7 @@ impl SimSupervisor {
     }
 
     /// Returns true if the job was killed in order to leave with its dump.
-    pub fn is_dumped(&self) -> bool {
+    pub(crate) fn is_dumped(&self) -> bool {
         self.supervision.is_dumped()
     }
 

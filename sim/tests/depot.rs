@@ -50,12 +50,14 @@ fn minutes(ms: Ms) -> Ms {
 impl Scenario {
     /// Each state has 10 GB, and each link needs ten minutes for it.
     fn new(machines: usize, work: Vec<CampusJob>) -> Self {
-        let mut depot = Depot::default();
-        depot.link_rate = GB_PER_MINUTE;
-        depot.disk_rate = 100 * GB;
-        depot.user_bytes = 100 * GB;
-        depot.node_link_rates = vec![GB_PER_MINUTE; machines];
-        depot.state_sizes = vec![StateSizes::new(10 * GB, 10 * GB); work.len()];
+        let depot = Depot {
+            link_rate: GB_PER_MINUTE,
+            disk_rate: 100 * GB,
+            user_bytes: 100 * GB,
+            node_link_rates: vec![GB_PER_MINUTE; machines],
+            state_sizes: vec![StateSizes::new(10 * GB, 10 * GB); work.len()],
+            ..Depot::default()
+        };
         let machine = Machine { cpus: 4, memory: MemoryMib(64_000), gpus: 1, ..Machine::default() };
         let machines = (0..machines).map(|index| Machine { name: format!("n{index}"), ..machine.clone() }).collect();
         Self { campus: Campus { machines, work, length: 12 * HOUR, grace_s: 60, ..Campus::default() }, depot }

@@ -25,19 +25,20 @@ impl Default for DepotDescription {
 }
 
 impl DepotDescription {
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         check_range("depot.link_gbit_s", self.link_gbit_s, LINK_GBIT_S_MIN, LINK_GBIT_S_MAX)?;
         check_range("depot.disk_mb_per_s", self.disk_mb_per_s, 1.0, 1e6)?;
         check_range("depot.user_gib", self.user_gib, 0.001, 1e9)
     }
 
     /// Returns a depot that has no machines and no jobs yet.
-    pub fn depot(&self) -> Depot {
-        let mut depot = Depot::default();
-        depot.link_rate = link_rate(self.link_gbit_s);
-        depot.disk_rate = (self.disk_mb_per_s * 1e6) as u64;
-        depot.user_bytes = (self.user_gib * f64::from(1 << 30)) as u64;
-        depot
+    pub(crate) fn depot(&self) -> Depot {
+        Depot {
+            link_rate: link_rate(self.link_gbit_s),
+            disk_rate: (self.disk_mb_per_s * 1e6) as u64,
+            user_bytes: (self.user_gib * f64::from(1 << 30)) as u64,
+            ..Depot::default()
+        }
     }
 }
 

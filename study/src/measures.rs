@@ -188,7 +188,7 @@ pub(crate) struct Spread {
 
 impl Measure {
     /// Returns the spread in the arm at `index`, or `None` if no seed has a value. `seeds` has the arms of each seed.
-    pub fn spread(self, seeds: &[&[ArmResult]], index: usize) -> Option<Spread> {
+    pub(crate) fn spread(self, seeds: &[&[ArmResult]], index: usize) -> Option<Spread> {
         let values: Vec<f64> = seeds.iter().filter_map(|arms| self.value(arms.get(index)?, arms)).collect();
         let min = values.iter().copied().reduce(f64::min)?;
         let max = values.iter().copied().reduce(f64::max)?;
@@ -196,7 +196,7 @@ impl Measure {
     }
 
     /// Returns the value in `run`, which is one of `arms`.
-    pub fn value(self, run: &ArmResult, arms: &[ArmResult]) -> Option<f64> {
+    pub(crate) fn value(self, run: &ArmResult, arms: &[ArmResult]) -> Option<f64> {
         let total: &LabFigures = &run.figures.total;
         let depot = run.outcome.depot;
         let period_ms = run.figures.until.0 - run.figures.from.0;

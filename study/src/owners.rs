@@ -24,7 +24,7 @@ impl Default for DailyOwner {
 }
 
 impl DailyOwner {
-    pub fn check(&self, machine: &str) -> Result<(), String> {
+    pub(crate) fn check(&self, machine: &str) -> Result<(), String> {
         let key = |name| format!("owner.{name} of the machine {machine:?}");
         check_range(&key("returns_hour"), self.returns_hour, 0.0, 24.0)?;
         check_range(&key("within_minutes"), self.within_minutes, 0.0, 1440.0)?;
@@ -32,7 +32,7 @@ impl DailyOwner {
     }
 
     /// Returns a machine's `other` absences together with the owner's stays that begin within `length`.
-    pub fn add_stays(&self, mut other: Vec<Absence>, length: f64, dice: &mut Dice) -> Vec<Absence> {
+    pub(crate) fn add_stays(&self, mut other: Vec<Absence>, length: f64, dice: &mut Dice) -> Vec<Absence> {
         for day in 0..(length / DAY).ceil() as u64 {
             let earliest = (day as f64 * DAY + self.returns_hour * HOUR) as Ms;
             let from = earliest + dice.range(0, (self.within_minutes * 60_000.0) as Ms);

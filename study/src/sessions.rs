@@ -30,7 +30,7 @@ impl Default for SessionModel {
 }
 
 impl SessionModel {
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         check_range("sessions.open_hours", self.open_hours, 0.001, 10_000.0)?;
         check_range("sessions.idle_percent", self.idle_percent, 0.0, 99.9)?;
         check_range("sessions.cell_minutes", self.cell_minutes, 0.01, 10_000.0)?;
@@ -39,7 +39,7 @@ impl SessionModel {
     }
 
     /// Divides the run time of each session among `jobs` into pauses and cells.
-    pub fn divide(&self, jobs: &mut [CampusJob], dice: &mut Dice) -> Result<(), String> {
+    pub(crate) fn divide(&self, jobs: &mut [CampusJob], dice: &mut Dice) -> Result<(), String> {
         let mut count = 0;
         for job in jobs.iter_mut().filter(|job| job.patience.is_some()) {
             let idle = job.runs as f64 * self.idle_percent / 100.0;

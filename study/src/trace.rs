@@ -15,7 +15,7 @@ use gpun_sim::campus::CampusJob;
 use cells::seconds_to_ms;
 
 /// The most jobs that a trace may have.
-pub const JOBS_MAX: usize = 1_000_000;
+pub(crate) const JOBS_MAX: usize = 1_000_000;
 
 /// How a trace is read.
 #[derive(Debug, Clone, Copy, Default)]

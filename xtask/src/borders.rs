@@ -356,7 +356,7 @@ struct DependencyTree {
 }
 
 /// Asks cargo for the dependencies of every workspace member, prints each violation, and fails if there is one.
-pub fn check(context: &Context) -> Result<()> {
+pub(crate) fn check(context: &Context) -> Result<()> {
     let mut trees = BTreeMap::new();
     for (name, _) in Metadata::load(context)?.members() {
         let all = list_dependencies(context, &name, &[])?;
@@ -375,7 +375,7 @@ pub fn check(context: &Context) -> Result<()> {
 }
 
 /// Returns the crates that `package` depends on, as `cargo tree` lists them with these further options.
-pub fn list_dependencies(context: &Context, package: &str, tree_options: &[&str]) -> Result<BTreeSet<String>> {
+pub(crate) fn list_dependencies(context: &Context, package: &str, tree_options: &[&str]) -> Result<BTreeSet<String>> {
     let mut command = context.cargo();
     command.args(["tree", "--package", package, "--edges", "normal", "--prefix", "none"]);
     let text = shell::read(command.args(tree_options).args(context.locked()))?;

@@ -10,12 +10,12 @@ use gpun_testkit::shell::on_path;
 use crate::context::Context;
 
 /// The architecture that the pins are for.
-pub const ARCH: &str = "x86_64";
+pub(crate) const ARCH: &str = "x86_64";
 
 const PINS_FILE: &str = "packaging/toolchain.txt";
 
 /// Returns the pins as micromamba's specifications, each of which matches only the file with that checksum.
-pub fn read_pins(context: &Context) -> Result<Vec<String>> {
+pub(crate) fn read_pins(context: &Context) -> Result<Vec<String>> {
     parse_pins(&fs::read_to_string(context.root.join(PINS_FILE))?)
 }
 
@@ -33,7 +33,7 @@ fn parse_pins(text: &str) -> Result<Vec<String>> {
 }
 
 /// Makes an environment with exactly these packages in `prefix`.
-pub fn install(prefix: &Path, specs: &[String]) -> Result<()> {
+pub(crate) fn install(prefix: &Path, specs: &[String]) -> Result<()> {
     ensure!(
         on_path("micromamba"),
         "micromamba is missing: it installs the package's compiler from conda-forge; put it on the PATH and try again"
@@ -47,7 +47,7 @@ pub fn install(prefix: &Path, specs: &[String]) -> Result<()> {
 }
 
 /// Empties `folder` and calls `make`, unless the folder was made with this recipe.
-pub fn make_once(folder: &Path, recipe: &str, make: impl FnOnce() -> Result<()>) -> Result<()> {
+pub(crate) fn make_once(folder: &Path, recipe: &str, make: impl FnOnce() -> Result<()>) -> Result<()> {
     let recipe_file = folder.join("recipe");
     if fs::read_to_string(&recipe_file).is_ok_and(|made| made == recipe) {
         return Ok(());

@@ -60,12 +60,12 @@ impl Context {
     }
 
     /// Returns `--locked` in continuous integration, where a build must not change a dependency, and nothing elsewhere.
-    pub fn locked(&self) -> &'static [&'static str] {
+    pub(crate) fn locked(&self) -> &'static [&'static str] {
         if self.ci { &["--locked"] } else { &[] }
     }
 
     /// Returns the folder of the binaries that cargo builds in a profile.
-    pub fn binaries(&self, profile: &str) -> PathBuf {
+    pub(crate) fn binaries(&self, profile: &str) -> PathBuf {
         self.target.join(if profile == "dev" { "debug" } else { profile })
     }
 }

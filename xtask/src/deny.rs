@@ -13,7 +13,7 @@ const VERSION: &str = "0.22.3";
 
 /// Checks licences, bans and sources. Also checks advisories if their database can be fetched, and prints a prominent
 /// notice otherwise.
-pub fn check(context: &Context) -> Result<()> {
+pub(crate) fn check(context: &Context) -> Result<()> {
     let tool = tool::install(context, "cargo-deny", VERSION, &[])?;
     shell::run(deny_command(context, &tool).args(["check", "licenses", "bans", "sources"]))?;
     let fetched = deny_command(context, &tool)

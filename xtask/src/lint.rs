@@ -44,7 +44,7 @@ enum Language {
 }
 
 /// Lints every script of the clone.
-pub fn check(context: &Context) -> Result<()> {
+pub(crate) fn check(context: &Context) -> Result<()> {
     let files = tidy::read(context)?;
 
     let shell_files = paths_in_language(&files, Language::Shell);
@@ -70,7 +70,7 @@ pub fn check(context: &Context) -> Result<()> {
 }
 
 /// Runs the tests of the Python package, which need no PyTorch.
-pub fn test_python_package(context: &Context) -> Result<()> {
+pub(crate) fn test_python_package(context: &Context) -> Result<()> {
     let mut command = Command::new(install_python_tools(context)?.join("pytest"));
     command.current_dir(&context.root).env("PYTHONDONTWRITEBYTECODE", "1");
     let cache = context.target.join("pytest");
@@ -125,7 +125,7 @@ fn install_python_tools(context: &Context) -> Result<PathBuf> {
 }
 
 /// Installs Biome, TypeScript and axe-core into the cache if their pins have changed. Returns the folder of programs.
-pub fn install_dashboard_tools(context: &Context) -> Result<PathBuf> {
+pub(crate) fn install_dashboard_tools(context: &Context) -> Result<PathBuf> {
     let source = context.root.join(DASHBOARD_DIR);
     let folder = context.cache.join("dashboard-linters");
     let pins = fs::read(source.join("package-lock.json"))?;

@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::context::Context;
 
 /// The resolved graph of the workspace.
-pub struct Metadata(Value);
+pub(crate) struct Metadata(Value);
 
 /// A crate that is not ours.
-pub struct Dependency {
+pub(crate) struct Dependency {
     /// The name and the version.
     pub name: String,
     pub license: String,
@@ -21,7 +21,7 @@ pub struct Dependency {
 
 impl Metadata {
     /// Runs `cargo metadata`, which may fetch the index and the manifests of crates that were never built here.
-    pub fn load(context: &Context) -> Result<Self> {
+    pub(crate) fn load(context: &Context) -> Result<Self> {
         let mut command = context.cargo();
         command.args(["metadata", "--format-version", "1"]).args(context.locked());
         let text = shell::read(&mut command)?;
@@ -29,7 +29,7 @@ impl Metadata {
     }
 
     /// Returns the name and the manifest path of each workspace member.
-    pub fn members(&self) -> Vec<(String, String)> {
+    pub(crate) fn members(&self) -> Vec<(String, String)> {
         let member_ids: Vec<&str> = array_field(&self.0, "workspace_members").filter_map(Value::as_str).collect();
         let mut members = Vec::new();
         for package in array_field(&self.0, "packages") {
@@ -42,10 +42,8 @@ impl Metadata {
         members
     }
 
-
-
     /// Returns all crates that are not ours, including those that only tests or other systems need.
-    pub fn dependencies(&self) -> Vec<Dependency> {
+    pub(crate) fn dependencies(&self) -> Vec<Dependency> {
         let mut dependencies = Vec::new();
         for package in array_field(&self.0, "packages") {
             if string_field(package, "source").is_empty() {
@@ -61,13 +59,13 @@ impl Metadata {
     }
 
     /// Returns the source folder of the package with this name.
-    pub fn folder(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn folder(&self, name: &str) -> Option<PathBuf> {
         let package = self.package(name)?;
         Path::new(string_field(package, "manifest_path")).parent().map(Path::to_path_buf)
     }
 
     /// Returns the version and the enabled features of the package with this name, or `None` if nothing depends on it.
-    pub fn resolved(&self, name: &str) -> Option<(String, Vec<String>)> {
+    pub(crate) fn resolved(&self, name: &str) -> Option<(String, Vec<String>)> {
         let package = self.package(name)?;
         let node = array_field(self.0.get("resolve")?, "nodes")
             .find(|node| string_field(node, "id") == string_field(package, "id"))?;
@@ -82,12 +80,12 @@ impl Metadata {
 }
 
 /// Returns the string under `key`, or an empty string if `key` holds no string.
-pub fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
+pub(crate) fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns the elements of the array under `key`, or no elements if `key` holds no array.
-pub fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+pub(crate) fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value.get(key).and_then(Value::as_array).into_iter().flatten()
 }
 

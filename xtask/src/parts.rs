@@ -42,7 +42,7 @@ impl Parts {
     }
 
     /// Records that a part could not run, which fails the whole command.
-    pub fn not_run(&mut self, name: &str, why: &str) {
+    pub(crate) fn not_run(&mut self, name: &str, why: &str) {
         self.errors.push(format!("{name}: not run: {why}"));
         self.parts.push(PartRecord { name: name.to_owned(), duration: Duration::ZERO, outcome: Outcome::NotRun });
     }

@@ -30,7 +30,7 @@ const SLOWEST_SHOWN: usize = 20;
 
 /// The time limits of one test command.
 #[derive(Clone, Copy)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// How long the command may run.
     pub run: Duration,
     /// How long processes that the tests started may take to exit after the run.
@@ -39,14 +39,14 @@ pub struct Limits {
 
 impl Limits {
     /// Returns limits with this time for the run, and the default time for processes to exit.
-    pub fn of(run: Duration) -> Self {
+    pub(crate) fn of(run: Duration) -> Self {
         Self { run, exit_wait: Duration::from_secs(120) }
     }
 }
 
 /// The results of tests, collected from the output of one or more commands.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub(crate) struct Tally {
     passed: u64,
     failed: u64,
     /// The measurements that soak tests print as `soak: NAME = VALUE`, without the prefix.
@@ -81,7 +81,7 @@ impl TestDuration {
 }
 
 /// Installs cargo-nextest if it is missing or too old.
-pub fn prepare(context: &Context) -> Result<()> {
+pub(crate) fn prepare(context: &Context) -> Result<()> {
     let found = context.cargo().args(["nextest", "show-config", "version"]).output();
     if found.is_ok_and(|found| found.status.success()) {
         return Ok(());
@@ -101,7 +101,7 @@ pub fn prepare(context: &Context) -> Result<()> {
 }
 
 /// Returns the command `cargo nextest run` with a profile of `.config/nextest.toml`.
-pub fn nextest(context: &Context, profile: &str) -> Command {
+pub(crate) fn nextest(context: &Context, profile: &str) -> Command {
     let mut command = context.cargo();
     command.args(["nextest", "run", "--color=never", "--run-ignored=all", "--profile", profile]).args(context.locked());
     if std::env::var_os(SEED_VARIABLE).is_none() {
@@ -113,7 +113,7 @@ pub fn nextest(context: &Context, profile: &str) -> Command {
 /// Runs a test command and adds its results to the tally, even if it fails.
 ///
 /// Also fails if the command leaves a process running whose program is below `target`.
-pub fn run(command: &mut Command, target: &Path, limits: Limits, tally: &mut Tally) -> Result<()> {
+pub(crate) fn run(command: &mut Command, target: &Path, limits: Limits, tally: &mut Tally) -> Result<()> {
     // A store's thread can write files again after its test has removed them, so the run removes all temporary files.
     // The folder has the mode of `/tmp`, because tests run programs as other users.
     let temporary = tempfile::Builder::new().permissions(Permissions::from_mode(0o1777)).tempdir()?;
@@ -216,7 +216,7 @@ impl Tally {
     }
 
     /// Prints the summary of a run. Fails if a part failed, or no test passed.
-    pub fn finish(self, parts: Parts) -> Result<()> {
+    pub(crate) fn finish(self, parts: Parts) -> Result<()> {
         print_section("time of each crate and suite (tests)", &self.times_by_suite());
         print_section("slowest tests", &self.slowest());
         print_section("figures", &self.figures);

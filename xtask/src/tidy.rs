@@ -19,7 +19,7 @@ use crate::context::Context;
 
 /// A violation of a rule, with its location and a message that says how to fix it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Finding {
+pub(crate) struct Finding {
     path: String,
     line: usize,
     message: String,
@@ -32,10 +32,10 @@ impl fmt::Display for Finding {
 }
 
 /// The contents of the clone's text files, by their path relative to its root.
-pub type Files = BTreeMap<String, String>;
+pub(crate) type Files = BTreeMap<String, String>;
 
 /// Reads every file that git knows or would add, and checks all of them.
-pub fn check(context: &Context) -> Result<()> {
+pub(crate) fn check(context: &Context) -> Result<()> {
     let files = read(context)?;
     let mut findings = run_checks(&files);
     findings.extend(links::check(&files, &|path| context.root.join(path).exists()));
@@ -71,7 +71,7 @@ fn is_build_output(path: &str) -> bool {
 }
 
 /// Reads the text files that git tracks or would add.
-pub fn read(context: &Context) -> Result<Files> {
+pub(crate) fn read(context: &Context) -> Result<Files> {
     let mut command = std::process::Command::new("git");
     command.current_dir(&context.root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let list = shell::read(&mut command).context("the tidy check reads the list of files from git")?;

@@ -10,7 +10,7 @@ use gpun_testkit::shell;
 use crate::context::Context;
 
 /// Returns the path of the program of the crate `name`. `options` are for `cargo install`.
-pub fn install(context: &Context, name: &str, version: &str, options: &[&str]) -> Result<PathBuf> {
+pub(crate) fn install(context: &Context, name: &str, version: &str, options: &[&str]) -> Result<PathBuf> {
     let root = context.cache.join(format!("{name}-{version}"));
     let tool = root.join("bin").join(name);
     if tool.is_file() {

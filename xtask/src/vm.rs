@@ -1,4 +1,4 @@
 //! Runs Debian machines with systemd and cgroup v2 under QEMU, to test what the tests' own machine cannot show.
 
-pub mod disk;
-pub mod machine;
+pub(crate) mod disk;
+pub(crate) mod machine;

@@ -16,7 +16,7 @@ use crate::{catalog::examples, man, out::Out};
 #[command(after_help = examples(&[
     ("gpun man /usr/local/share/man", "install the pages for all users"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The folder for the pages
     dir: String,
     /// Also update the list of Slurm's options in this document; for developers
@@ -28,7 +28,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = PathBuf::from(&args.dir);
     let catalog = super::catalog();
     let files = man::write(&dir, &catalog)?;

@@ -4,7 +4,7 @@ mod as_user;
 pub mod completion;
 pub mod help;
 mod key_shell;
-pub mod man;
+pub(crate) mod man;
 mod operator;
 mod owner;
 mod slurm;
@@ -57,7 +57,7 @@ const SLURM: [SlurmCommand; 18] = [
 ];
 
 /// The names of Slurm's commands.
-pub const SLURM_NAMES: [&str; SLURM.len()] = {
+pub(crate) const SLURM_NAMES: [&str; SLURM.len()] = {
     let mut names = [""; SLURM.len()];
     let mut index = 0;
     while index < names.len() {

@@ -69,7 +69,7 @@ enum Update {
 
 /// A job without a script that this process holds. Its methods report the state as of the last call of
 /// [`Allocation::apply_updates`].
-pub struct Allocation {
+pub(crate) struct Allocation {
     /// The job's id.
     pub job: u32,
     program: &'static str,
@@ -85,7 +85,7 @@ pub struct Allocation {
 
 /// The reason why a wait for an allocation has ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum WaitOutcome {
+pub(crate) enum WaitOutcome {
     /// The condition holds.
     There,
     /// The job has ended, so the condition will never hold.
@@ -97,7 +97,7 @@ pub enum WaitOutcome {
 }
 
 /// The command that requests an allocation, and those of its options that are not part of the job.
-pub struct Requester<'a> {
+pub(crate) struct Requester<'a> {
     /// `srun` or `salloc`.
     pub program: &'static str,
     /// The words that the command prints before the reason for a refusal.
@@ -132,7 +132,7 @@ impl Requester<'_> {
 }
 
 /// Calls [`request::describe`] with this process's current folder and host.
-pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<(), String> {
+pub(crate) fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<(), String> {
     let dir = std::env::current_dir()
         .map_err(|error| format!("getcwd failed: {error}: the current folder no longer exists"))?;
     request::describe(spec, program, args, &dir, &host_name());
@@ -142,7 +142,11 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<()
 /// Submits an allocation with one component for each of `specs`, and returns the job's id.
 ///
 /// With `test_only`, prints when the job would start and returns `None`. The error is the text for standard error.
-pub fn submit(requester: &Requester<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Result<Option<u32>, String> {
+pub(crate) fn submit(
+    requester: &Requester<'_>,
+    mut specs: Vec<JobSpec>,
+    test_only: bool,
+) -> Result<Option<u32>, String> {
     components::carry_over(specs.iter_mut().collect());
     components::share(specs.iter_mut().collect());
     for spec in &mut specs {
@@ -206,7 +210,7 @@ fn is_admitted(requester: &Requester<'_>, trial: &pb::SubmitRequest) -> bool {
 
 impl Allocation {
     /// Starts the thread that holds a job which this process has submitted.
-    pub fn hold(requester: &Requester<'_>, job: u32) -> std::io::Result<Self> {
+    pub(crate) fn hold(requester: &Requester<'_>, job: u32) -> std::io::Result<Self> {
         let (wakeup, wakeup_writer) = UnixStream::pair()?;
         wakeup.set_nonblocking(true)?;
         let (sender, updates) = channel();
@@ -225,12 +229,12 @@ impl Allocation {
     }
 
     /// Returns a descriptor that is readable when [`Allocation::apply_updates`] has updates to apply.
-    pub fn as_fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
         self.wakeup.as_fd()
     }
 
     /// Applies the updates that have arrived, without blocking.
-    pub fn apply_updates(&mut self) {
+    pub(crate) fn apply_updates(&mut self) {
         let mut buffer = [0; 64];
         while matches!((&self.wakeup).read(&mut buffer), Ok(1..)) {}
         while let Ok(update) = self.updates.try_recv() {
@@ -261,29 +265,29 @@ impl Allocation {
     }
 
     /// Returns the job's last known state, or `None` before the controller's first answer.
-    pub fn latest(&self) -> Option<&JobView> {
+    pub(crate) fn latest(&self) -> Option<&JobView> {
         self.latest.as_deref()
     }
 
     /// Returns the job's variables as `NAME=value` entries. There are none until the job has nodes.
-    pub fn environment(&self) -> &[Vec<u8>] {
+    pub(crate) fn environment(&self) -> &[Vec<u8>] {
         &self.environment
     }
 
     /// Returns whether the job has ended or is being ended, or the controller has been unreachable for too long.
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.is_closed || self.latest().is_some_and(|view| view.job.state.is_final())
     }
 
     /// Returns whether the job has ended at its time limit.
-    pub fn is_timed_out(&self) -> bool {
+    pub(crate) fn is_timed_out(&self) -> bool {
         self.latest().is_some_and(|view| view.job.state == JobState::Timeout)
     }
 
     /// Tells the user if a machine's owner or another job has ended the job.
     ///
     /// The tasks may end before the controller knows why, so this waits a few seconds for the job's final state.
-    pub fn say_taken_back(&mut self) {
+    pub(crate) fn say_taken_back(&mut self) {
         self.explain_end(false);
     }
 
@@ -363,7 +367,7 @@ impl Allocation {
     }
 
     /// Returns whether the job's containers run on all of its nodes.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         let run = self.latest().and_then(|view| view.job.run.as_ref());
         self.has_nodes()
             && run.is_some_and(|run| run.parts.iter().all(|part| matches!(part, PartState::Running { .. })))
@@ -372,7 +376,7 @@ impl Allocation {
     /// Waits until `condition` holds, the job ends, the deadline `until` passes, or one of `signals` arrives.
     ///
     /// SIGWINCH and SIGCONT do not end the wait. Without `signals`, every signal has its usual effect.
-    pub fn wait(
+    pub(crate) fn wait(
         &mut self,
         signals: Option<&SignalFd>,
         until: Option<Instant>,
@@ -412,7 +416,7 @@ impl Allocation {
     /// `--immediate`.
     ///
     /// The error is why the wait has ended without nodes. The job is not cancelled.
-    pub fn wait_for_nodes(&mut self, signals: &SignalFd, immediate_s: Option<u64>) -> Result<(), WaitOutcome> {
+    pub(crate) fn wait_for_nodes(&mut self, signals: &SignalFd, immediate_s: Option<u64>) -> Result<(), WaitOutcome> {
         let started = Instant::now();
         let deadline = immediate_s.map(|seconds| started + Duration::from_secs(seconds.max(1)));
         // This always comes before the deadline, which is at least a second away.
@@ -452,19 +456,19 @@ impl Allocation {
     }
 
     /// Prints a line to standard error in the command's name, unless `--quiet` was given.
-    pub fn say(&self, text: &str) {
+    pub(crate) fn say(&self, text: &str) {
         if !self.quiet {
             complain(&format!("{}: {text}", self.program));
         }
     }
 
     /// Cancels the job.
-    pub fn cancel(&self) {
+    pub(crate) fn cancel(&self) {
         self.request_change(&Act::Cancel(reference(self.job)));
     }
 
     /// Ends the job, and records `exit` as the status of the command for which it was allocated.
-    pub fn finish(&self, exit: ExitStatus) {
+    pub(crate) fn finish(&self, exit: ExitStatus) {
         self.request_change(&Act::Finish { jobs: reference(self.job), exit });
     }
 
@@ -540,13 +544,13 @@ fn hold_call(dir: &Path, job: u32, timeouts: HoldTimeouts, updates: &UpdateSende
 }
 
 /// Resolves the value of `--chdir` against the current folder. An empty value means the current folder itself.
-pub fn work_dir(requested: &str) -> PathBuf {
+pub(crate) fn work_dir(requested: &str) -> PathBuf {
     let current = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
     if requested.is_empty() { current } else { current.join(requested) }
 }
 
 /// Returns the exit status for a failure of the command itself: the value of `SLURM_EXIT_ERROR`, or 1.
-pub fn error_status() -> u8 {
+pub(crate) fn error_status() -> u8 {
     slurm::variable("SLURM_EXIT_ERROR").and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
@@ -561,7 +565,7 @@ pub(crate) fn immediate_status() -> u8 {
 }
 
 /// Replaces sbatch's wording in an option error with `refused`, the wording of the command that was called.
-pub fn reworded(error: OptionError, refused: &str) -> OptionError {
+pub(crate) fn reworded(error: OptionError, refused: &str) -> OptionError {
     OptionError { text: error.text.replace("Batch job submission failed", refused), ..error }
 }
 

@@ -21,7 +21,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 const COMMAND_START: &str = "$(";
 
 /// Returns the path at which enroot expects its credentials, or `None` if no variable says where that is.
-pub fn enroot_file() -> Option<PathBuf> {
+pub(crate) fn enroot_file() -> Option<PathBuf> {
     let folder = if let Some(folder) = path_variable("ENROOT_CONFIG_PATH") {
         folder
     } else if let Some(config) = path_variable("XDG_CONFIG_HOME") {
@@ -108,7 +108,7 @@ fn substitute_password(program: &str, mut login: DepotPin) -> Option<DepotPin> {
 }
 
 /// Returns the names of the variables from which enroot's file takes passwords.
-pub fn password_variables() -> Vec<String> {
+pub(crate) fn password_variables() -> Vec<String> {
     let mut names = Vec::new();
     for login in parse_netrc(&read_or_empty(enroot_file())) {
         if let PasswordSource::Variable(name) = source_of(&login.password) {
@@ -133,7 +133,7 @@ fn parse_docker_entry(host: &str, entry: &serde_json::Value) -> Option<DepotPin>
 }
 
 /// Returns the first login to `registry`, of `user` if one is given. Enroot's file is searched before Docker's.
-pub fn find(program: &str, registry: &str, user: Option<&str>) -> Option<DepotPin> {
+pub(crate) fn find(program: &str, registry: &str, user: Option<&str>) -> Option<DepotPin> {
     for login in parse_netrc(&read_or_empty(enroot_file())) {
         if is_for(&login, registry, user)
             && let Some(login) = substitute_password(program, login)
@@ -171,7 +171,7 @@ fn is_replaced_by(line: &str, login: &DepotPin) -> bool {
 }
 
 /// Stores a login in the netrc file at `path`, which only its owner may read afterwards.
-pub fn store(path: &Path, login: &DepotPin) -> io::Result<()> {
+pub(crate) fn store(path: &Path, login: &DepotPin) -> io::Result<()> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         text => text?,

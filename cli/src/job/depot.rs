@@ -43,7 +43,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Returns the path of the socket through which this machine reaches the depot.
 ///
 /// If several controllers share the cluster's folder, this is the socket of the first one that answers.
-pub fn socket() -> PathBuf {
+pub(crate) fn socket() -> PathBuf {
     let dir = cluster::dir();
     let other_controllers = gpun_host::folders::other_controllers(&dir);
     let first = dir.join(DEPOT_SOCKET);
@@ -60,7 +60,7 @@ pub fn socket() -> PathBuf {
 }
 
 /// Runs `action` on a new connection to the depot, and repeats it for a while if the depot may still be starting.
-pub fn with_depot<T>(mut action: impl FnMut(&mut Depot) -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn with_depot<T>(mut action: impl FnMut(&mut Depot) -> io::Result<T>) -> io::Result<T> {
     let timeout = if cluster::dir().exists() { CONTROLLER_WAIT } else { Duration::ZERO };
     let mut hint_due = Some(Instant::now() + PROGRESS_INTERVAL);
     patiently(timeout, || {
@@ -112,7 +112,7 @@ pub(super) fn list_local_image(spec: &JobSpec) -> Option<(PathBuf, FileList)> {
 /// Resolves the name of the job's image to a digest, so that the job gets the same image whenever it starts.
 ///
 /// A local image is only checked and given an absolute path, unless the job is sealed: then it is uploaded.
-pub fn pin(program: &str, spec: &mut JobSpec) -> io::Result<()> {
+pub(crate) fn pin(program: &str, spec: &mut JobSpec) -> io::Result<()> {
     if spec.image.is_none() {
         resolve_image(program, spec)?;
     }
@@ -212,20 +212,20 @@ fn first_rewritten(root: &Path, files: &FileList) -> Option<PathBuf> {
 }
 
 /// Asks the depot how much of an image it has downloaded.
-pub fn progress(image: &PinnedImage) -> io::Result<DepotProgress> {
+pub(crate) fn progress(image: &PinnedImage) -> io::Result<DepotProgress> {
     let answer = with_depot(|depot| depot.ask(Ask::Progress(image.digest.0.to_vec())))?;
     Ok(answer.progress.unwrap_or_default())
 }
 
 /// Describes the progress of a download, and the problem that delays it if there is one.
-pub fn progress_text(progress: &DepotProgress) -> String {
+pub(crate) fn progress_text(progress: &DepotProgress) -> String {
     let problem = if progress.problem.is_empty() { String::new() } else { format!("; {}", progress.problem) };
     format!("{} of {} are in the depot{problem}", size(progress.bytes), size(progress.of_bytes))
 }
 
 /// Has the depot fetch the image that was [pinned](pin), and waits for that. This is for commands that wait for their
 /// job anyway, once they know that it is admitted.
-pub fn wait_for_image(program: &str, spec: &JobSpec) -> io::Result<()> {
+pub(crate) fn wait_for_image(program: &str, spec: &JobSpec) -> io::Result<()> {
     let Some(image) = spec.image.as_ref().filter(|image| !image.is_there) else { return Ok(()) };
     let name = spec.container_image.as_deref().unwrap_or_default();
     let mut printer = ProgressPrinter::new(program);

@@ -15,13 +15,13 @@ use std::{
 use crate::people::{self, Person};
 
 /// The names and values of variables, in their original order.
-pub type Variables = Vec<(OsString, OsString)>;
+pub(crate) type Variables = Vec<(OsString, OsString)>;
 
 /// The most bytes of an environment that are read.
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Parses NUL-terminated `NAME=value` entries. Entries without a name or an equals sign are skipped.
-pub fn split(bytes: &[u8]) -> Variables {
+pub(crate) fn split(bytes: &[u8]) -> Variables {
     bytes.split(|byte| *byte == 0).filter_map(parse_entry).collect()
 }
 
@@ -34,7 +34,7 @@ fn parse_entry(entry: &[u8]) -> Option<(OsString, OsString)> {
 
 /// Reads a file of variables in the format of [`split`]. If `file` is a number above 2, it names an open file
 /// descriptor.
-pub fn from_file(file: &str) -> io::Result<Variables> {
+pub(crate) fn from_file(file: &str) -> io::Result<Variables> {
     let path = match file.parse::<u32>() {
         Ok(number) if number > 2 => format!("/proc/self/fd/{number}"),
         _ => file.to_owned(),
@@ -50,7 +50,7 @@ pub fn from_file(file: &str) -> io::Result<Variables> {
 /// Starts the user's shell as a login shell, and returns the environment that its profiles produce.
 ///
 /// The shell is killed after `limit`. The error is a message for the user.
-pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
+pub(crate) fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
     crate::confined::check_local_program().map_err(|error| error.to_string())?;
     let shell = if person.shell.is_empty() { "/bin/sh" } else { &person.shell };
     let mut child = login_command(shell, person).spawn().map_err(|error| format!("cannot start {shell}: {error}"))?;

@@ -1,6 +1,6 @@
 //! Code that is shared by the commands that submit, change and enter jobs.
 
-pub mod allocation;
+pub(crate) mod allocation;
 pub(crate) mod app;
 mod architecture;
 pub(crate) mod credentials;
@@ -8,7 +8,7 @@ pub(crate) mod data;
 pub(crate) mod depot;
 pub mod environment;
 mod image_file;
-pub mod login;
+pub(crate) mod login;
 pub mod named;
 pub mod request;
 pub(crate) mod seal;

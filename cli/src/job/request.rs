@@ -13,9 +13,7 @@ use gpun_compat::{
     text::{hostlist, moment},
 };
 use gpun_proto::{
-    core::{
-        Refusal, TimeMs, advice, local_folder::LocalFolder, node::Node, partition::Partition, spec::JobSpec, version,
-    },
+    core::{Refusal, TimeMs, advice, local_folder::LocalFolder, node::Node, partition::Partition, spec::JobSpec},
     decode,
     pb::{self, submit_reply},
     quick::{BlockingClient, CallError, Code},
@@ -53,7 +51,7 @@ const PROPAGATED_LIMITS: [Resource; 10] = [
 
 /// Records in `spec` where and how the job was submitted: the command line, host, session, umask and resource limits.
 /// Also resolves the working folder against `dir`, and records whether that is on a local disk.
-pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, host: &str) {
+pub(crate) fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, host: &str) {
     spec.work_dir = dir.join(&spec.work_dir).to_string_lossy().trim_end_matches('/').to_owned();
     if spec.work_dir.is_empty() {
         spec.work_dir.push('/');
@@ -99,7 +97,7 @@ pub(crate) fn umask_variable() -> Option<u32> {
 }
 
 /// Returns the resource number and the soft limit for each limit that jobs and tasks inherit from this process.
-pub fn own_limits() -> impl Iterator<Item = (u32, u64)> {
+pub(crate) fn own_limits() -> impl Iterator<Item = (u32, u64)> {
     PROPAGATED_LIMITS.iter().filter_map(|limit| Some((*limit as u32, getrlimit(*limit).ok()?.0)))
 }
 
@@ -117,7 +115,7 @@ pub(crate) fn read_node_file(path: &str) -> Result<String, String> {
 }
 
 /// Returns the line that `--test-only` prints.
-pub fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
+pub(crate) fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
     let seconds = i64::try_from(estimate.start_ms / 1000).unwrap_or(i64::MAX);
     let start = moment::show(seconds, seconds, &crate::zone::local(), &moment::Style::Standard);
     let nodes = hostlist::compress(&estimate.nodes);
@@ -148,7 +146,7 @@ pub enum Failure {
 /// # Errors
 /// After [`Failure::Text`] the job may exist all the same, and the text then says so. After [`Failure::Call`] it does
 /// not.
-pub fn send(
+pub(crate) fn send(
     program: &str,
     clusters: Option<&str>,
     request: &pb::SubmitRequest,
@@ -202,7 +200,7 @@ fn unconfirmed_text(program: &str, request: &pb::SubmitRequest, error: &CallErro
 
 /// Returns a hint that says which part of a refused request no node can provide. The hint is meant for people, so there
 /// is no hint unless standard error is a terminal.
-pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
+pub(crate) fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
     use Refusal::{CpusPerNode, Feature, Gres, Layout, Memory, NodeConfigUnavailable};
     let is_about_nodes = matches!(refusal, NodeConfigUnavailable | Memory | CpusPerNode | Layout | Feature | Gres);
     if !is_about_nodes || !std::io::stderr().is_terminal() {

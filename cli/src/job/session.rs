@@ -28,7 +28,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The error for a job that has ended, is unknown, or belongs to another user. It holds the message.
 #[derive(Debug)]
-pub struct NoSuchJob(pub String);
+pub(crate) struct NoSuchJob(pub String);
 
 impl fmt::Display for NoSuchJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,13 +39,13 @@ impl fmt::Display for NoSuchJob {
 impl std::error::Error for NoSuchJob {}
 
 /// Returns the id of a job that is named as for other commands, or by its SSH host name such as `gpun-7`.
-pub fn parse_job_name(text: &str) -> anyhow::Result<u32> {
+pub(crate) fn parse_job_name(text: &str) -> anyhow::Result<u32> {
     let (id, _) = named::resolve(text.strip_prefix("gpun-").unwrap_or(text))?;
     Ok(id)
 }
 
 /// Returns the reference by which requests name the whole job `id`.
-pub fn reference(id: u32) -> JobRef {
+pub(crate) fn reference(id: u32) -> JobRef {
     JobRef { job: JobId(id), tasks: None, component: None }
 }
 
@@ -55,7 +55,7 @@ fn list_jobs(request: &pb::ListJobsRequest) -> anyhow::Result<Vec<JobView>> {
 }
 
 /// Returns the current view of a job. Fails with [`NoSuchJob`] if the job is unknown or has ended.
-pub fn fetch_live_job(id: u32) -> anyhow::Result<JobView> {
+pub(crate) fn fetch_live_job(id: u32) -> anyhow::Result<JobView> {
     let views = list_jobs(&controller::request_jobs([&reference(id)]))?;
     match views.into_iter().find(|view| view.job.id.0 == id) {
         Some(view) if view.job.state.is_final() => Err(NoSuchJob(ended_message(&view.job)).into()),
@@ -65,7 +65,7 @@ pub fn fetch_live_job(id: u32) -> anyhow::Result<JobView> {
 }
 
 /// Works like [`fetch_live_job`], and also fails with [`NoSuchJob`] unless the caller owns the job or is root.
-pub fn fetch_own_job(id: u32) -> anyhow::Result<JobView> {
+pub(crate) fn fetch_own_job(id: u32) -> anyhow::Result<JobView> {
     let view = fetch_live_job(id)?;
     if ![0, view.job.owner.uid].contains(&crate::desk::own_uid()) {
         return Err(NoSuchJob(format!("job {id} belongs to another user")).into());
@@ -74,21 +74,21 @@ pub fn fetch_own_job(id: u32) -> anyhow::Result<JobView> {
 }
 
 /// Returns the caller's sessions that have not ended.
-pub fn own_sessions() -> anyhow::Result<Vec<JobView>> {
+pub(crate) fn own_sessions() -> anyhow::Result<Vec<JobView>> {
     let mut views = list_jobs(&pb::ListJobsRequest { mine: true, ..Default::default() })?;
     views.retain(|view| view.job.spec.session && !view.job.state.is_final());
     Ok(views)
 }
 
 /// Returns the message that a job has ended, with its final state.
-pub fn ended_message(job: &Job) -> String {
+pub(crate) fn ended_message(job: &Job) -> String {
     format!("job {} has ended ({})", job.id, job_state::base(job.state).long)
 }
 
 /// Waits until one of the caller's jobs runs, and wakes it if it is a sleeping session.
 ///
 /// Prints a line whenever the reason for the wait changes. Fails once the reader of standard output has gone.
-pub fn wait_until_it_runs(id: u32) -> anyhow::Result<JobView> {
+pub(crate) fn wait_until_it_runs(id: u32) -> anyhow::Result<JobView> {
     let mut interval = FIRST_POLL_INTERVAL;
     let mut last_status = String::new();
     let mut view = fetch_own_job(id)?;
@@ -156,7 +156,7 @@ pub(crate) fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
 }
 
 /// Formats a time in the local zone, such as `17:12`. The day and the year are added if they are not today's.
-pub fn format_time(at: TimeMs) -> String {
+pub(crate) fn format_time(at: TimeMs) -> String {
     let zone = crate::zone::local();
     let timestamp = Timestamp::from_millisecond(at.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX);
     let local = zone.to_datetime(timestamp);
@@ -170,7 +170,7 @@ pub fn format_time(at: TimeMs) -> String {
 }
 
 /// Describes a job's state as the rest of a sentence, such as `runs on n1 until 17:12`.
-pub fn describe_state(view: &JobView) -> String {
+pub(crate) fn describe_state(view: &JobView) -> String {
     let job = &view.job;
     let nodes = view.nodes.join(",");
     let text = match (job.state, job.runs_until()) {

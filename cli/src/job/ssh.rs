@@ -3,13 +3,13 @@
 use std::process::Command;
 
 use anyhow::Context;
-pub use gpun_compat::ssh_config::CIPHERS;
+pub(crate) use gpun_compat::ssh_config::CIPHERS;
 use gpun_host::distribution::{Distribution, Package};
 
 use crate::cluster;
 
 /// Returns an `ssh` command for job `id`. `options` are put before the host name, which is the last argument.
-pub fn command(id: u32, node: Option<&str>, options: &[&str]) -> anyhow::Result<Command> {
+pub(crate) fn command(id: u32, node: Option<&str>, options: &[&str]) -> anyhow::Result<Command> {
     let gpun = std::env::current_exe().context("cannot find this program's executable")?;
     let mut ssh = Command::new("ssh");
     // The path is passed in a variable, because ssh expands `%` in the proxy command and then hands it to a shell.
@@ -39,6 +39,6 @@ pub fn command(id: u32, node: Option<&str>, options: &[&str]) -> anyhow::Result<
 }
 
 /// Returns the error message for an `ssh` that cannot be started.
-pub fn missing_ssh_message() -> String {
+pub(crate) fn missing_ssh_message() -> String {
     format!("cannot run `ssh`: as root, {}", Distribution::current().install_advice(&[Package::SSH_CLIENT]))
 }

@@ -26,7 +26,7 @@ use crate::{
 
 /// How an app is reached.
 #[derive(Args)]
-pub struct PublishOptions {
+pub(crate) struct PublishOptions {
     /// Serve the app from this command, on a loopback port of this machine; the default if no web proxy is running
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
     local: Option<u16>,
@@ -34,7 +34,7 @@ pub struct PublishOptions {
 
 impl PublishOptions {
     /// Publishes the app, prints a link to it, and returns the exit status.
-    pub fn publish(&self, request: &Publish, out: &mut Out) -> anyhow::Result<u8> {
+    pub(crate) fn publish(&self, request: &Publish, out: &mut Out) -> anyhow::Result<u8> {
         if self.local.is_none()
             && let Some(published) = ask(&cluster::dir(), request)?
         {

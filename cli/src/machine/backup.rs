@@ -47,7 +47,7 @@ struct ArchiveSize {
 }
 
 /// Writes a backup of the running cluster to the file `destination`, and returns the exit status.
-pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     let mut client = controller::connect().inspect_err(controller::hint)?;
     let is_leader_local = folders::peers(&dir).is_empty() && !dir.join(folders::JOINED_FILE).exists();
@@ -153,7 +153,7 @@ fn list_entries(dir: &Path, database_copy: &Path) -> anyhow::Result<Vec<(String,
 /// Restores the backup in `archive` as a cluster with one controller, and returns the exit status.
 ///
 /// The cluster's folder must not have a controller's state.
-pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     check_has_no_state(&dir)?;
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir)?;

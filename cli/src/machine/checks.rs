@@ -15,7 +15,7 @@ use crate::out::complain;
 
 /// Warns the user of `command` if this machine cannot start or save jobs, cannot run sealed jobs, or lacks something
 /// that `gpund.toml` names. With `trial`, a real test is run too, which takes a second or two.
-pub fn warn(command: &str, dir: &Path, trial: bool) {
+pub(crate) fn warn(command: &str, dir: &Path, trial: bool) {
     let findings = match run_checks(dir, trial) {
         Ok(findings) => findings,
         Err(error) => {

@@ -89,7 +89,7 @@ impl ControllerProcess {
 }
 
 /// Parses the value of `--controllers`.
-pub fn count(text: &str) -> anyhow::Result<u64> {
+pub(crate) fn count(text: &str) -> anyhow::Result<u64> {
     let count = text.parse().ok().filter(|count| (1..=CONTROLLERS_MAX).contains(count));
     count.with_context(|| {
         format!(
@@ -102,7 +102,7 @@ pub fn count(text: &str) -> anyhow::Result<u64> {
 /// Starts this machine's controllers, and returns a connection once the cluster answers.
 ///
 /// New controllers are added until the cluster has `wanted`. None is removed if it has more.
-pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Result<BlockingClient> {
+pub(crate) fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Result<BlockingClient> {
     progress.say("controller");
     let numbers = folders::controllers(dir);
     // All are started before any is awaited, because one alone may not be a majority.
@@ -148,7 +148,7 @@ pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Re
 }
 
 /// Returns the addresses of all controllers, beginning with those on this machine. Fails if none has an address yet.
-pub fn addresses(dir: &Path) -> anyhow::Result<Vec<String>> {
+pub(crate) fn addresses(dir: &Path) -> anyhow::Result<Vec<String>> {
     let local = folders::controllers(dir).into_iter().filter_map(|number| link_address(dir, number));
     let addresses: Vec<_> = local.chain(folders::peers(dir)).collect();
     ensure!(!addresses.is_empty(), "the controller's address is not known");
@@ -156,7 +156,7 @@ pub fn addresses(dir: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 /// Runs `gpun controller add`.
-pub fn add(out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn add(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     let _lock = daemon::lock(&dir)?;
     ensure!(
@@ -179,7 +179,7 @@ pub(crate) fn say_added(dir: &Path, number: u64, out: &mut Out) {
 }
 
 /// Runs `gpun controller remove N`.
-pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     let number = parse_number(number)?;
     let _lock = daemon::lock(&dir)?;

@@ -22,9 +22,9 @@ use nix::{
 use crate::out::complain;
 
 /// The name of a controller's pid file, which the controller writes itself.
-pub const CONTROLLER_PID: &str = "ctl.pid";
+pub(crate) const CONTROLLER_PID: &str = "ctl.pid";
 /// How often a daemon is checked while a command waits for it.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the kernel may take to remove a process that has been killed.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many lines of a daemon's log an error message quotes.
@@ -45,7 +45,7 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
 
 /// Runs the subcommand `name` of `gpund` for the cluster in `dir`, and returns its standard output. If it fails, the
 /// error has its standard error.
-pub fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
     output_of(chore_command(name, dir)?.args(argument))
 }
 
@@ -100,7 +100,7 @@ impl Daemon {
     }
 
     /// Returns the controller with this number.
-    pub fn controller_of(dir: &Path, number: u64) -> Self {
+    pub(crate) fn controller_of(dir: &Path, number: u64) -> Self {
         let mut mark = vec!["gpunctld".to_owned()];
         let folder = controller_dir(dir, number);
         if folder != dir {
@@ -169,13 +169,13 @@ impl Daemon {
     }
 
     /// Writes the pid file, for a daemon that does not do so itself.
-    pub fn note_pid(&self, child: &Child) -> anyhow::Result<()> {
+    pub(crate) fn note_pid(&self, child: &Child) -> anyhow::Result<()> {
         fs::write(&self.pid_file, format!("{}\n", child.id()))
             .with_context(|| format!("cannot write {}", self.pid_file.display()))
     }
 
     /// Returns the last lines of the daemon's log, for use in an error message.
-    pub fn log_tail(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         // A backtrace would not help the user, and would push the error itself out of the last lines.
         let text = text.rsplit_once("Stack backtrace:").map_or(text.as_str(), |(before, _)| before);
@@ -186,7 +186,7 @@ impl Daemon {
 
     /// Returns the error with which the daemon has exited. Returns `None` if it is running, if its log does not end
     /// with an error, or if the caller may not read the log.
-    pub fn why_it_ended(&self) -> Option<String> {
+    pub(crate) fn why_it_ended(&self) -> Option<String> {
         if self.pid().is_some() {
             return None;
         }
@@ -197,7 +197,7 @@ impl Daemon {
 
     /// Sends SIGTERM without waiting. Returns the process id for [`Daemon::wait_end`], or `None` if the daemon is not
     /// running.
-    pub fn ask_to_end(&self) -> Option<Pid> {
+    pub(crate) fn ask_to_end(&self) -> Option<Pid> {
         let pid = self.pid()?;
         #[expect(
             clippy::let_underscore_must_use,
@@ -209,7 +209,7 @@ impl Daemon {
 
     /// Waits until the process `pid` has exited, and fails after `timeout`. The pid file is of no use here, because it
     /// may be removed before the process exits.
-    pub fn wait_end(&self, pid: Pid, timeout: Duration) -> anyhow::Result<()> {
+    pub(crate) fn wait_end(&self, pid: Pid, timeout: Duration) -> anyhow::Result<()> {
         let started = Instant::now();
         // A process holds its locks until its last thread is gone, which can be well after its first.
         while self.runs_as(pid.as_raw()) || is_process_dying(&pid.to_string()) {
@@ -277,7 +277,7 @@ pub fn lock(dir: &Path) -> anyhow::Result<File> {
 }
 
 /// Works like [`lock`], but tells the user and waits if another `gpun`, such as the service's, holds the lock.
-pub fn wait_for_lock(dir: &Path) -> anyhow::Result<File> {
+pub(crate) fn wait_for_lock(dir: &Path) -> anyhow::Result<File> {
     lock_with(dir, |file| {
         file.try_lock().or_else(|_| {
             complain(&format!("gpun: waiting for another `gpun up` or `gpun down` to finish in {}", dir.display()));

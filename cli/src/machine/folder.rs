@@ -27,7 +27,7 @@ impl Folder {
 }
 
 /// Atomically replaces a file with one that everybody may read. A power cut leaves either the old file or the new one.
-pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
+pub(crate) fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
     // A machine whose disk is full must still start, and only its daemon can free the guests' share.
     if std::fs::read(path).is_ok_and(|present| present == text.as_bytes()) {
         return Ok(());

@@ -32,7 +32,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns whether all containers of the job are running.
-pub fn has_started(job: &Job) -> bool {
+pub(crate) fn has_started(job: &Job) -> bool {
     job.run.as_ref().is_some_and(|run| run.parts.iter().all(|part| matches!(part, PartState::Running { .. })))
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn only_copy_line(dir: &Path, name: String) -> Option<String> {
 /// Waits until no job needs the node `name`, including jobs that an earlier drain has saved.
 ///
 /// Fails if no controller answers, if none of those jobs has a node, or if one is not started and copied in time.
-pub fn wait(dir: &Path, name: &str, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) fn wait(dir: &Path, name: &str, out: &mut Out) -> anyhow::Result<()> {
     let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
     let started = Instant::now();
     let awaited = awaited_copies(dir, name);

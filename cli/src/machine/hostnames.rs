@@ -15,7 +15,7 @@ const HOSTS_FILE: &str = "/etc/hosts";
 const NAMES_PER_LINE: usize = 16;
 
 /// Replaces the names that the cluster in `dir` has in `/etc/hosts`. An empty list removes them all.
-pub fn set(dir: &Path, names: &[&str]) -> io::Result<()> {
+pub(crate) fn set(dir: &Path, names: &[&str]) -> io::Result<()> {
     // The file is changed in place, because running containers have this very inode mounted.
     let mut file = OpenOptions::new().read(true).write(true).open(HOSTS_FILE)?;
     // Several clusters on one machine share this file, and each holds only the lock of its own folder.

@@ -29,7 +29,7 @@ pub fn install(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'stati
 
 /// Works like [`install`] for a cluster's own `bin` folder, which its jobs see too. The program is also copied if jobs
 /// cannot see it.
-pub fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'static str>> {
+pub(crate) fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'static str>> {
     let program = std::env::current_exe().context("cannot find this program's executable")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     archive_replaced_version(&program, dir)?;

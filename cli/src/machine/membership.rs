@@ -18,7 +18,7 @@ pub(crate) const SECRET_BYTES: usize = 16;
 
 /// An invitation to join a cluster, which `gpun invite` prints and `gpun join` takes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Invitation {
+pub(crate) struct Invitation {
     /// The controllers' addresses, as `HOST:PORT`.
     pub controllers: Vec<String>,
     /// The key by which the joining machine recognises the cluster's controllers.
@@ -29,7 +29,7 @@ pub struct Invitation {
 
 impl Invitation {
     /// Parses the format of [`Invitation::to_text`].
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (controllers, code) = text.trim().rsplit_once('/')?;
         // The cluster's public key has 32 bytes, and so 64 hexadecimal digits.
         let (cluster, secret) = code.split_at_checked(64)?;
@@ -42,14 +42,14 @@ impl Invitation {
     }
 
     /// Formats the invitation as a single word: the addresses, a slash, and then the key and the secret in hexadecimal.
-    pub fn to_text(&self) -> String {
+    pub(crate) fn to_text(&self) -> String {
         let secret = hex::encode(self.secret);
         format!("{}/{}{secret}", self.controllers.join(","), self.cluster)
     }
 }
 
 /// Asks the controller to change which machines belong to the cluster, and turns a refusal into an error.
-pub fn change(client: &mut BlockingClient, act: &Act) -> anyhow::Result<()> {
+pub(crate) fn change(client: &mut BlockingClient, act: &Act) -> anyhow::Result<()> {
     count_changes(client, act).map(drop)
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn split_lab(text: &str) -> Option<(&str, &str)> {
 
 /// Returns the controllers' addresses for the cluster that this machine has joined, or `None` if the machine has a
 /// controller of its own.
-pub fn controllers(dir: &Path) -> anyhow::Result<Option<Vec<String>>> {
+pub(crate) fn controllers(dir: &Path) -> anyhow::Result<Option<Vec<String>>> {
     let path = dir.join(JOINED_FILE);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Some(text.lines().map(str::to_owned).collect())),

@@ -36,7 +36,7 @@ pub struct NodeTemplate {
 
 impl NodeTemplate {
     /// Returns whether any option was given.
-    pub fn says_something(&self) -> bool {
+    pub(crate) fn says_something(&self) -> bool {
         *self != Self::default()
     }
 
@@ -79,7 +79,7 @@ impl NodeTemplate {
     }
 
     /// Returns the `[[node]]` table of a configuration.
-    pub fn nodes_toml(&self, host: &str) -> String {
+    pub(crate) fn nodes_toml(&self, host: &str) -> String {
         let name = match self.nodes {
             None => host.to_owned(),
             Some(1) => "n1".to_owned(),
@@ -165,7 +165,7 @@ pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
 
 /// Counts the device files in the FILES part of a resource, such as `/dev/nvidia[0-3]`. Fails if one of them is not a
 /// device on this machine.
-pub fn devices(files: &str) -> anyhow::Result<u64> {
+pub(crate) fn devices(files: &str) -> anyhow::Result<u64> {
     let files = gres::file_list(files)?;
     check_devices(&files)?;
     Ok(files.len() as u64)
@@ -284,7 +284,7 @@ pub struct NodeSize {
 
 impl NodeSize {
     /// Validates these options together with `nodes`, the value of `--nodes`.
-    pub fn wish(&self, nodes: Option<&str>) -> anyhow::Result<NodeTemplate> {
+    pub(crate) fn wish(&self, nodes: Option<&str>) -> anyhow::Result<NodeTemplate> {
         for text in &self.gres {
             // The daemon would refuse these too, but only after they have been written to the configuration.
             let stated = gres::parse(text).with_context(|| format!("--gres {text}"))?;

@@ -3,18 +3,18 @@
 use std::io::{IsTerminal, Write, stderr};
 
 /// A status line that each update overwrites. It is only shown on a terminal, and is cleared when dropped.
-pub struct Progress {
+pub(crate) struct Progress {
     is_enabled: bool,
 }
 
 impl Progress {
     /// Creates an empty status line.
-    pub fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         Self { is_enabled: stderr().is_terminal() }
     }
 
     /// Replaces the line with `text`.
-    pub fn say(&self, text: &str) {
+    pub(crate) fn say(&self, text: &str) {
         if self.is_enabled {
             #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = write!(stderr(), "\r\x1b[K{text}...");
@@ -22,7 +22,7 @@ impl Progress {
     }
 
     /// Clears the line.
-    pub fn done(&self) {
+    pub(crate) fn done(&self) {
         if self.is_enabled {
             #[expect(clippy::let_underscore_must_use, reason = "nobody reads a closed output")]
             let _ = write!(stderr(), "\r\x1b[K");

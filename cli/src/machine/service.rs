@@ -26,7 +26,7 @@ const ENVIRONMENT_FILE: &str = "/etc/default/gpunion";
 /// Returns whether systemd runs this machine and has a service for the cluster in `dir`.
 ///
 /// The package's unit runs `gpun up` without `--dir`, so no other folder than the default has a service.
-pub fn exists(dir: &Path) -> bool {
+pub(crate) fn exists(dir: &Path) -> bool {
     dir == Path::new(DEFAULT_DIR) && Path::new("/run/systemd/system").is_dir() && control_unit(&["cat"]).is_ok()
 }
 
@@ -66,12 +66,12 @@ fn parse_assignment(line: &str) -> Option<(&str, &str)> {
 }
 
 /// Starts the service, and has it start at each boot.
-pub fn enable() -> anyhow::Result<()> {
+pub(crate) fn enable() -> anyhow::Result<()> {
     control_unit(&["enable", "--now"])
 }
 
 /// Stops the service, and keeps it from starting at boot. Jobs keep running.
-pub fn disable() -> anyhow::Result<()> {
+pub(crate) fn disable() -> anyhow::Result<()> {
     control_unit(&["disable", "--now"])
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn begin_start() -> anyhow::Result<()> {
 }
 
 /// Starts the service if it is enabled. It ends by itself whenever `gpun down` stops the daemons.
-pub fn start_if_enabled() -> anyhow::Result<()> {
+pub(crate) fn start_if_enabled() -> anyhow::Result<()> {
     if control_unit(&["is-enabled"]).is_ok() { control_unit(&["start"]) } else { Ok(()) }
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn start_daemons_if_enabled(dir: &Path) -> anyhow::Result<()> {
 
 /// Returns, in `ExecStop`, whether systemd is stopping the service. If the service has ended by itself instead, any
 /// daemons that are running were started anew by somebody else.
-pub fn is_being_stopped() -> bool {
+pub(crate) fn is_being_stopped() -> bool {
     // systemd sets this variable only while the service's main process is running.
     std::env::var_os("MAINPID").is_some()
 }
@@ -117,13 +117,13 @@ pub(crate) fn is_being_restarted() -> bool {
 }
 
 /// Returns whether the machine is shutting down or rebooting.
-pub fn machine_shuts_down() -> bool {
+pub(crate) fn machine_shuts_down() -> bool {
     systemctl(&["is-system-running"]).is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
 /// Moves a daemon into the service's cgroup, if this process runs in the service. If the daemon stayed in the login
 /// session that started it, a shutdown would kill it before it has saved the jobs.
-pub fn adopt(pid: Pid) {
+pub(crate) fn adopt(pid: Pid) {
     let Some(own_cgroup) = cgroup_of("self") else { return };
     let pid = pid.to_string();
     if own_cgroup.ends_with(UNIT) && cgroup_of(&pid).as_ref() != Some(&own_cgroup) {

@@ -23,7 +23,7 @@ const SECTIONS: &[&str] = &[
 ];
 
 /// Returns every fault of a page. A fault in a single line has the form `number: fault: line`.
-pub fn faults(page: &str) -> Vec<String> {
+pub(crate) fn faults(page: &str) -> Vec<String> {
     let lines: Vec<&str> = page.lines().collect();
     let mut faults = Vec::new();
     let mut blocks = OpenBlocks::default();

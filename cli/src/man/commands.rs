@@ -6,7 +6,7 @@ use super::{Page, add_option_variables, add_options, capitalize};
 use crate::catalog::Catalog;
 
 /// The parts of a command's page that do not come from its tables.
-pub struct CommandProse {
+pub(super) struct CommandProse {
     name: &'static str,
     about: &'static str,
     synopsis: &'static [&'static str],
@@ -38,7 +38,7 @@ const REQUEST_STATUSES: &[(&str, &str)] =
     &[("0", "done"), ("1", "an option is invalid, or the controller refused or did not answer")];
 
 /// The prose of each of Slurm's commands.
-pub const COMMANDS: &[CommandProse] = &[
+pub(crate) const COMMANDS: &[CommandProse] = &[
     CommandProse {
         name: "sbatch",
         about: "submit a script as a job",
@@ -509,7 +509,7 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
 ];
 
 /// Builds the page of one of Slurm's commands.
-pub fn page(prose: &CommandProse, catalog: &Catalog) -> Page {
+pub(crate) fn page(prose: &CommandProse, catalog: &Catalog) -> Page {
     let mut page = Page::new(prose.name, 1, prose.about);
     page.heading("SYNOPSIS");
     page.code(&prose.synopsis.join("\n"));
@@ -548,7 +548,7 @@ pub fn page(prose: &CommandProse, catalog: &Catalog) -> Page {
 }
 
 /// Adds a section that lists terms and their meanings.
-pub fn add_list(page: &mut Page, title: &str, items: &[(&str, &str)]) {
+pub(crate) fn add_list(page: &mut Page, title: &str, items: &[(&str, &str)]) {
     page.heading(title);
     for (term, text) in items {
         page.item(&format!("`{term}`"), text);
@@ -556,7 +556,7 @@ pub fn add_list(page: &mut Page, title: &str, items: &[(&str, &str)]) {
 }
 
 /// Adds the EXAMPLES section from pairs of a command line and its description.
-pub fn examples(page: &mut Page, examples: &[(&str, &str)]) {
+pub(crate) fn examples(page: &mut Page, examples: &[(&str, &str)]) {
     page.heading("EXAMPLES");
     for (line, description) in examples {
         page.text(&format!("{}:", capitalize(description)));
@@ -565,7 +565,7 @@ pub fn examples(page: &mut Page, examples: &[(&str, &str)]) {
 }
 
 /// Adds the SEE ALSO section from references such as `gpun(1)`.
-pub fn see_also(page: &mut Page, others: &[&str]) {
+pub(crate) fn see_also(page: &mut Page, others: &[&str]) {
     page.heading("SEE ALSO");
     let marked = others.iter().map(|other| match other.split_once('(') {
         Some((name, section)) => format!("`{name}`({section}"),

@@ -633,7 +633,7 @@ const MACHINE: &[Key] = &[
 ];
 
 /// The pages.
-pub fn pages() -> Vec<Page> {
+pub(crate) fn pages() -> Vec<Page> {
     vec![gpunion(), machine()]
 }
 

@@ -12,7 +12,7 @@ mod own;
 mod preset_keys;
 mod roff;
 mod slurm_options;
-pub mod support;
+pub(crate) mod support;
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -23,7 +23,7 @@ use crate::catalog::Catalog;
 use roff::Page;
 
 /// Returns every page as its path below the manual's folder and its text, sorted by path.
-pub fn pages(catalog: &Catalog) -> Vec<(String, String)> {
+pub(crate) fn pages(catalog: &Catalog) -> Vec<(String, String)> {
     let mut pages: Vec<Page> = commands::COMMANDS.iter().map(|prose| commands::page(prose, catalog)).collect();
     pages.extend(own::pages(catalog));
     pages.extend(keys::pages());
@@ -33,7 +33,7 @@ pub fn pages(catalog: &Catalog) -> Vec<(String, String)> {
 }
 
 /// Writes the pages that are missing from `dir` or out of date, and returns the relative paths of all pages.
-pub fn write(dir: &Path, catalog: &Catalog) -> anyhow::Result<Vec<String>> {
+pub(crate) fn write(dir: &Path, catalog: &Catalog) -> anyhow::Result<Vec<String>> {
     let mut files = Vec::new();
     for (name, text) in pages(catalog) {
         let file = dir.join(&name);

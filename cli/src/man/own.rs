@@ -16,7 +16,7 @@ const DIR_VARIABLE: (&str, &str) = (
 );
 
 /// Builds a page for each subcommand of `gpun`, and the pages gpun(1), gpunctld(8) and gpund(8).
-pub fn pages(catalog: &Catalog) -> Vec<Page> {
+pub(crate) fn pages(catalog: &Catalog) -> Vec<Page> {
     let mut built = catalog.gpun.clone();
     built.build();
     let mut pages: Vec<Page> = built.get_subcommands().map(subcommand_page).collect();

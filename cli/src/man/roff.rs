@@ -10,7 +10,7 @@ const WRAP_WIDTH: usize = 100;
 
 /// A manual page that is being built.
 #[derive(Debug)]
-pub struct Page {
+pub(super) struct Page {
     /// The page's name, such as `sbatch`.
     pub name: String,
     /// The section of the manual, such as 1 for commands.
@@ -20,7 +20,7 @@ pub struct Page {
 
 impl Page {
     /// Starts a page with its title and its NAME section.
-    pub fn new(name: &str, section: u8, about: &str) -> Self {
+    pub(super) fn new(name: &str, section: u8, about: &str) -> Self {
         let version = env!("CARGO_PKG_VERSION");
         let title = name.to_uppercase();
         let mut page = Self { name: name.to_owned(), section, text: String::new() };
@@ -37,27 +37,27 @@ impl Page {
     }
 
     /// Returns the page's path below the manual's folder, such as `man1/sbatch.1`.
-    pub fn file(&self) -> String {
+    pub(super) fn file(&self) -> String {
         format!("man{0}/{1}.{0}", self.section, self.name)
     }
 
     /// Returns the roff source of the page.
-    pub fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         self.text
     }
 
     /// Begins a section.
-    pub fn heading(&mut self, title: &str) {
+    pub(crate) fn heading(&mut self, title: &str) {
         self.push_line(&format!(".SH {}", escape(title)));
     }
 
     /// Begins a subsection.
-    pub fn subheading(&mut self, title: &str) {
+    pub(crate) fn subheading(&mut self, title: &str) {
         self.push_line(&format!(".SS {}", escape(title)));
     }
 
     /// Adds paragraphs of running text.
-    pub fn text(&mut self, text: &str) {
+    pub(super) fn text(&mut self, text: &str) {
         for (index, paragraph) in paragraphs(text).enumerate() {
             if index > 0 || !self.ends_with_heading() {
                 self.push_line(".PP");
@@ -67,7 +67,7 @@ impl Page {
     }
 
     /// Adds a term with an indented description. Both may contain backquotes.
-    pub fn item(&mut self, term: &str, text: &str) {
+    pub(super) fn item(&mut self, term: &str, text: &str) {
         self.push_line(".TP");
         self.push_line(&protect_line_start(&to_roff(term)));
         for (index, paragraph) in paragraphs(text).enumerate() {
@@ -79,7 +79,7 @@ impl Page {
     }
 
     /// Adds indented lines that are neither wrapped nor marked up.
-    pub fn code(&mut self, lines: &str) {
+    pub(super) fn code(&mut self, lines: &str) {
         if !self.ends_with_heading() {
             self.push_line(".PP");
         }
@@ -93,7 +93,7 @@ impl Page {
     }
 
     /// Adds a section that `clap_mangen` has written, and converts its apostrophes and backquotes.
-    pub fn append_roff(&mut self, section: &str) {
+    pub(crate) fn append_roff(&mut self, section: &str) {
         // The lines before the heading define the string `Aq` for an apostrophe, which is replaced here.
         for line in section.lines().skip_while(|line| !line.starts_with(".SH")) {
             let line = line.trim_end().replace("\\*(Aq", "\\(aq");

@@ -1,7 +1,7 @@
 //! The names of the options in the manual pages of Slurm 24.11. A test checks that none is missing from our tables.
 
 /// The long options of sbatch(1).
-pub const SBATCH: &[&str] = &[
+pub(super) const SBATCH: &[&str] = &[
     "account",
     "acctg-freq",
     "array",
@@ -114,7 +114,7 @@ pub const SBATCH: &[&str] = &[
 ];
 
 /// The long options of srun(1).
-pub const SRUN: &[&str] = &[
+pub(crate) const SRUN: &[&str] = &[
     "account",
     "acctg-freq",
     "bb",
@@ -245,7 +245,7 @@ pub const SRUN: &[&str] = &[
 ];
 
 /// The long options of salloc(1).
-pub const SALLOC: &[&str] = &[
+pub(crate) const SALLOC: &[&str] = &[
     "account",
     "acctg-freq",
     "bb",

@@ -16,7 +16,7 @@ const SUBMIT_COMMANDS: [(&str, &[&str]); 3] =
     [("sbatch", slurm::SBATCH), ("srun", slurm::SRUN), ("salloc", slurm::SALLOC)];
 
 /// Returns `document` with a new list between its two marks. Fails if a mark is missing.
-pub fn replace_in(document: &str, catalog: &Catalog) -> anyhow::Result<String> {
+pub(crate) fn replace_in(document: &str, catalog: &Catalog) -> anyhow::Result<String> {
     let (before, rest) =
         document.split_once(BEGIN_MARK).with_context(|| format!("`{}` is missing", BEGIN_MARK.trim()))?;
     let (_, after) = rest.split_once(END_MARK).with_context(|| format!("`{}` is missing", END_MARK.trim()))?;

@@ -122,7 +122,7 @@ exit "$status"
 "#;
 
 /// Returns the argv of a task: `command`, wrapped in [`TASK_WRAPPER`] if there is a task prolog or epilog.
-pub fn task_argv(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
+pub(crate) fn task_argv(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
     let mut argv = Vec::new();
     if options.task_prolog.is_some() || options.task_epilog.is_some() {
         let prolog = options.task_prolog.as_deref().unwrap_or_default();
@@ -137,7 +137,7 @@ pub fn task_argv(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
 ///
 /// `destination` is the value of `--bcast`: a path, a folder that ends with `/`, or empty for the current folder. The
 /// error is the text for standard error.
-pub fn broadcast_program(
+pub(crate) fn broadcast_program(
     job: u32,
     part: usize,
     is_quiet: bool,

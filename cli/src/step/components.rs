@@ -11,7 +11,7 @@ use gpun_proto::pb::StepMade;
 /// Returns the first step, changed so that it describes the nodes and CPUs of all. The nodes are sorted by name.
 ///
 /// `leader` is the id of the job's first component, which all tasks see as their job's id.
-pub fn merge_steps(steps: &[StepMade], leader: u32) -> StepMade {
+pub(crate) fn merge_steps(steps: &[StepMade], leader: u32) -> StepMade {
     let cpus_by_node = cpus_by_node(steps);
     let node_list = hostlist::compress(cpus_by_node.keys().map(String::as_str));
     // Expanding the list again gives the names in the order of the node list, which the CPU counts must follow.

@@ -41,7 +41,7 @@ const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connects this process's standard streams to the SSH server of job `id`, and returns the exit status, 0 or 1.
 ///
 /// Waits for a job that does not run yet, and wakes one that sleeps. See [`PASSIVE_VARIABLE`] for the exception.
-pub fn connect_stdio(id: u32, node: Option<&str>) -> anyhow::Result<u8> {
+pub(crate) fn connect_stdio(id: u32, node: Option<&str>) -> anyhow::Result<u8> {
     let is_passive = std::env::var_os(PASSIVE_VARIABLE).is_some();
     let Some((step, mut link)) = open_step(id, node, is_passive)? else { return Ok(GAVE_WAY) };
     let first_attempt = named::fetch_job(id, &job::reference(id)).ok().map(|job| job.attempt.0);

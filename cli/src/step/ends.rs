@@ -6,7 +6,7 @@ use gpun_compat::text::{hostlist, signal};
 
 /// How one task ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TaskExit {
+pub(crate) struct TaskExit {
     pub code: u8,
     /// The signal that ended the task, or 0 if it exited by itself.
     pub signal: u8,
@@ -16,7 +16,7 @@ pub struct TaskExit {
 
 impl TaskExit {
     /// Returns the status as a shell reports it: the exit code, or 128 plus the signal.
-    pub fn status(self) -> u8 {
+    pub(crate) fn status(self) -> u8 {
         if self.signal > 0 { 128u8.saturating_add(self.signal) } else { self.code }
     }
 
@@ -38,7 +38,7 @@ impl TaskExit {
 
 /// The exits of those tasks of a step that have ended so far.
 #[derive(Debug, Default)]
-pub struct TaskExits {
+pub(crate) struct TaskExits {
     by_task: BTreeMap<u32, TaskExit>,
     reported: BTreeSet<u32>,
     /// Whether a line is left out if the previous one reported the same exit.
@@ -48,40 +48,40 @@ pub struct TaskExits {
 
 impl TaskExits {
     /// Records a task's exit. Only the first exit of a task counts.
-    pub fn add(&mut self, task: u32, exit: TaskExit) {
+    pub(crate) fn add(&mut self, task: u32, exit: TaskExit) {
         self.by_task.entry(task).or_insert(exit);
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.by_task.len()
     }
 
-    pub fn contains(&self, task: u32) -> bool {
+    pub(crate) fn contains(&self, task: u32) -> bool {
         self.by_task.contains_key(&task)
     }
 
     /// Returns whether SIGKILL or SIGTERM has ended a task.
-    pub fn any_killed(&self) -> bool {
+    pub(crate) fn any_killed(&self) -> bool {
         self.by_task.values().any(|exit| exit.was_killed())
     }
 
-    pub fn any_signalled(&self) -> bool {
+    pub(crate) fn any_signalled(&self) -> bool {
         self.by_task.values().any(|exit| exit.signal != 0)
     }
 
     /// Returns the highest status of all tasks, which is normally srun's own exit status.
-    pub fn highest_status(&self) -> u8 {
+    pub(crate) fn highest_status(&self) -> u8 {
         self.by_task.values().map(|exit| exit.status()).max().unwrap_or(0)
     }
 
     /// Returns the highest status of the tasks that neither SIGKILL nor SIGTERM has ended.
-    pub fn highest_status_of_unkilled(&self) -> u8 {
+    pub(crate) fn highest_status_of_unkilled(&self) -> u8 {
         self.by_task.values().filter(|exit| !exit.was_killed()).map(|exit| exit.status()).max().unwrap_or(0)
     }
 
     /// Returns the error lines for those of a node's `tasks` that have failed and were not reported before. Tasks that
     /// ended in the same way share a line.
-    pub fn take_failure_lines(&mut self, node: &str, tasks: &[u32]) -> Vec<String> {
+    pub(crate) fn take_failure_lines(&mut self, node: &str, tasks: &[u32]) -> Vec<String> {
         let mut tasks_by_exit: BTreeMap<TaskExit, Vec<u32>> = BTreeMap::new();
         for &task in tasks {
             let Some(&exit) = self.by_task.get(&task) else { continue };
@@ -103,7 +103,7 @@ impl TaskExits {
 }
 
 /// Formats ranks as `task 0` or `tasks 0-3,7`.
-pub fn format_tasks(tasks: &[u32]) -> String {
+pub(crate) fn format_tasks(tasks: &[u32]) -> String {
     if let [task] = tasks {
         return format!("task {task}");
     }

@@ -118,7 +118,7 @@ fn fetch_step_node(hello: &StepHello) -> Result<StepLocation, CallError> {
 
 /// Pauses after a node has put off a new step because it is saving the job. Returns whether the step should be tried
 /// again, which is `false` if the job has left the node without it.
-pub fn wait_during_save(hello: &StepHello) -> bool {
+pub(crate) fn wait_during_save(hello: &StepHello) -> bool {
     thread::sleep(SAVE_POLL_INTERVAL);
     // If this process runs in that job, it must not open a connection until the save is over.
     while Path::new(SAVING_MARKER_FILE).exists() {
@@ -174,7 +174,7 @@ pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>
 }
 
 /// Decides whether a step that could not be started is tried again, because its job may have been moving.
-pub struct StartRetry<'a> {
+pub(crate) struct StartRetry<'a> {
     job: u32,
     /// Any of these signals, except for SIGWINCH, ends the wait.
     signals: &'a SignalFd,
@@ -185,13 +185,13 @@ pub struct StartRetry<'a> {
 }
 
 impl<'a> StartRetry<'a> {
-    pub fn new(job: u32, signals: &'a SignalFd, quiet: bool) -> Self {
+    pub(crate) fn new(job: u32, signals: &'a SignalFd, quiet: bool) -> Self {
         Self { job, signals, should_report_wait: !quiet, retried_attempt: None }
     }
 
     /// Waits while the job is between two nodes. Returns `true` once for each node on which the job continues, or is
     /// tried after a shortage. `failed_on_node` says that the step was created, but a node has not accepted it.
-    pub fn wait_for_another_try(&mut self, failed_on_node: bool) -> bool {
+    pub(crate) fn wait_for_another_try(&mut self, failed_on_node: bool) -> bool {
         loop {
             let Ok(Some(job)) = fetch_job(self.job) else { return false };
             match next_try(&job, self.retried_attempt) {

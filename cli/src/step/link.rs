@@ -28,7 +28,7 @@ use gpun_proto::pb::{X11Message, x11_message::Event};
 use gpun_proto::resend::{Inbox, ResendBuffer};
 use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE, frame};
 
-pub use super::wire::ConnectError;
+pub(crate) use super::wire::ConnectError;
 use super::{
     follow::{self, YieldStage},
     wire::Wire,
@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const OUTAGE_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// A reliable channel to the tasks on one node.
-pub struct Link {
+pub(crate) struct Link {
     /// The node's name, which changes when the job moves.
     pub node: String,
     /// The ranks of the step's tasks on the node.
@@ -88,7 +88,7 @@ pub(super) enum SearchUpdate {
 
 /// The result of [`Link::poll_reconnect`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReconnectEvent {
+pub(crate) enum ReconnectEvent {
     /// Nothing has happened that the session must report.
     Nothing,
     /// The job has left its node and waits for another. This is returned once for each move.
@@ -126,7 +126,7 @@ enum LinkState {
 
 impl Link {
     /// Connects to a node and sends the greeting. Call [`Link::wait_until_accepted`] next.
-    pub fn connect(
+    pub(crate) fn connect(
         cluster_dir: &Path,
         node: &StepNode,
         tasks: &[u32],
@@ -147,7 +147,7 @@ impl Link {
     }
 
     /// Connects to a node and waits until it accepts. Retries for `timeout` while the node is busy or closes at once.
-    pub fn connect_with_retries(
+    pub(crate) fn connect_with_retries(
         timeout: Duration,
         cluster_dir: &Path,
         node: &StepNode,
@@ -166,7 +166,7 @@ impl Link {
     }
 
     /// Waits for the node's answer to the greeting.
-    pub fn wait_until_accepted(mut self) -> Result<Self, ConnectError> {
+    pub(crate) fn wait_until_accepted(mut self) -> Result<Self, ConnectError> {
         self.wire.wait_until_accepted()?;
         if !self.wire.ranks.is_empty() {
             self.tasks = std::mem::take(&mut self.wire.ranks);
@@ -179,7 +179,7 @@ impl Link {
     }
 
     /// Returns the prefix of the lines that are printed in the node's name.
-    pub fn signature(&self) -> &str {
+    pub(crate) fn signature(&self) -> &str {
         &self.endpoint.node.signature
     }
 
@@ -189,7 +189,7 @@ impl Link {
     }
 
     /// Sends a message, or queues it while the link is not open. Only a local connection can return an error.
-    pub fn send(&mut self, message: ToNode) -> io::Result<()> {
+    pub(crate) fn send(&mut self, message: ToNode) -> io::Result<()> {
         self.resend_buffer.say(frame(&ToStep { message: Some(message) }));
         self.flush()
     }
@@ -209,7 +209,7 @@ impl Link {
     /// Returns the next message that has already been read from the socket.
     ///
     /// The call also marks the previous message as handled, after which the node will not resend it.
-    pub fn next_received(&mut self) -> io::Result<Option<FromNode>> {
+    pub(crate) fn next_received(&mut self) -> io::Result<Option<FromNode>> {
         let mut count_to_acknowledge = self.unacknowledged_bytes.take().and_then(|bytes| self.inbox.took(bytes));
         let message = loop {
             match self.wire.next_received()? {
@@ -250,7 +250,7 @@ impl Link {
     }
 
     /// Reads from the socket once. Returns `false` if the node is lost for good.
-    pub fn read(&mut self) -> io::Result<bool> {
+    pub(crate) fn read(&mut self) -> io::Result<bool> {
         if !self.is_open() {
             return Ok(true);
         }
@@ -266,17 +266,17 @@ impl Link {
     }
 
     /// Returns whether the link has a socket that can be polled.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         matches!(self.state, LinkState::Open | LinkState::Finished)
     }
 
     /// Returns whether the step's job is being moved while this process is outside it.
-    pub fn is_following(&self) -> bool {
+    pub(crate) fn is_following(&self) -> bool {
         matches!(self.state, LinkState::Following { .. })
     }
 
     /// Starts or continues the replacement of a broken or closed connection, without waiting for it.
-    pub fn poll_reconnect(&mut self) -> ReconnectEvent {
+    pub(crate) fn poll_reconnect(&mut self) -> ReconnectEvent {
         match &mut self.state {
             LinkState::Open | LinkState::Finished => {}
             LinkState::Broken => self.start_reconnecting(Instant::now()),
@@ -382,7 +382,7 @@ impl Link {
 
     /// Waits, at most until `deadline`, for the node to close the connection. It does so once the step's end is
     /// recorded.
-    pub fn wait_closed(&mut self, deadline: Instant) {
+    pub(crate) fn wait_closed(&mut self, deadline: Instant) {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() || self.wire.stream.set_read_timeout(Some(remaining)).is_err() {

@@ -9,21 +9,21 @@
 //! 3. [`session`] forwards input, output and signals until all tasks have ended. It writes the output through
 //!    [`streams`] and collects exit statuses in [`ends`].
 
-pub mod around;
-pub mod components;
+pub(crate) mod around;
+pub(crate) mod components;
 pub(crate) mod connection;
-pub mod ends;
-pub mod follow;
-pub mod link;
-pub mod mpi;
-pub mod program;
-pub mod session;
-pub mod signals;
-pub mod streams;
-pub mod terminal;
-pub mod variables;
-pub mod wire;
+pub(crate) mod ends;
+pub(crate) mod follow;
+pub(crate) mod link;
+pub(crate) mod mpi;
+pub(crate) mod program;
+pub(crate) mod session;
+pub(crate) mod signals;
+pub(crate) mod streams;
+pub(crate) mod terminal;
+pub(crate) mod variables;
+pub(crate) mod wire;
 pub(crate) mod x11;
 
 /// A node's name and the ranks of the step's tasks on that node.
-pub type NodeTasks = (String, Vec<u32>);
+pub(crate) type NodeTasks = (String, Vec<u32>);

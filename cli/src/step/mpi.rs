@@ -9,7 +9,7 @@ use super::NodeTasks;
 ///
 /// `secret` becomes part of a PMIx namespace, which keeps others from joining the program. The caller must set `here`
 /// for each node.
-pub fn describe_program(kind: Mpi, step: &str, secret: &str, nodes: &[NodeTasks]) -> StepMpi {
+pub(crate) fn describe_program(kind: Mpi, step: &str, secret: &str, nodes: &[NodeTasks]) -> StepMpi {
     let size = nodes.iter().map(|(_, ranks)| ranks.len() as u32).sum();
     let (kind, name) = match kind {
         Mpi::Pmi2 => ("pmi2", step.to_owned()),
@@ -27,7 +27,7 @@ pub fn describe_program(kind: Mpi, step: &str, secret: &str, nodes: &[NodeTasks]
 }
 
 /// Returns the `PMI_*` variables of one task. Only a PMI-2 program has any.
-pub fn task_variables(program: Option<&StepMpi>, task: u32) -> Vec<Vec<u8>> {
+pub(crate) fn task_variables(program: Option<&StepMpi>, task: u32) -> Vec<Vec<u8>> {
     match program {
         Some(program) if program.kind == "pmi2" => vec![
             format!("PMI_RANK={task}").into_bytes(),

@@ -33,17 +33,17 @@ const HANDLED: [Signal; 9] = [
 ];
 
 /// Blocks the [`HANDLED`] signals and returns a descriptor from which they can be read.
-pub fn watch() -> nix::Result<SignalFd> {
+pub(crate) fn watch() -> nix::Result<SignalFd> {
     watch_only(&HANDLED)
 }
 
 /// Works like [`watch`], and also blocks `others`.
-pub fn watch_with(others: &[Signal]) -> nix::Result<SignalFd> {
+pub(crate) fn watch_with(others: &[Signal]) -> nix::Result<SignalFd> {
     watch_only(&[others, &HANDLED].concat())
 }
 
 /// Blocks exactly `signals` and returns a non-blocking descriptor from which they can be read.
-pub fn watch_only(signals: &[Signal]) -> nix::Result<SignalFd> {
+pub(crate) fn watch_only(signals: &[Signal]) -> nix::Result<SignalFd> {
     let set: SigSet = signals.iter().copied().collect();
     set.thread_block()?;
     SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
@@ -53,7 +53,7 @@ pub fn watch_only(signals: &[Signal]) -> nix::Result<SignalFd> {
 ///
 /// Returns the first signal that asks this process to end. That signal is raised again, so that it is still pending
 /// for the next reader. Other signals that arrived before it are discarded.
-pub fn sleep_unless_ended(signals: &SignalFd, duration: Duration) -> Option<i32> {
+pub(crate) fn sleep_unless_ended(signals: &SignalFd, duration: Duration) -> Option<i32> {
     let timeout = PollTimeout::try_from(duration).unwrap_or(PollTimeout::MAX);
     #[expect(clippy::let_underscore_must_use, reason = "the caller looks at each source again, also after a signal")]
     let _ = poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], timeout);

@@ -15,14 +15,14 @@ use super::NodeTasks;
 
 /// A task's standard output or standard error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OutputStream {
+pub(crate) enum OutputStream {
     Output,
     Error,
 }
 
 /// The value of `--output`, `--error` or `--input`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StreamMode {
+pub(crate) enum StreamMode {
     /// All tasks use srun's own stream.
     Ours,
     /// The task with this rank uses srun's own stream, and the others have none.
@@ -35,7 +35,7 @@ pub enum StreamMode {
 
 impl StreamMode {
     /// Parses an option's value. Blanks are not trimmed, so a keyword with blanks around it is a file name.
-    pub fn parse(text: Option<&str>) -> Self {
+    pub(crate) fn parse(text: Option<&str>) -> Self {
         match text {
             None | Some("all") => Self::Ours,
             Some("none") => Self::None,
@@ -48,7 +48,7 @@ impl StreamMode {
 }
 
 /// The values that replace `%j`, `%t` and the other placeholders in a file name pattern.
-pub struct FileNameValues<'a> {
+pub(crate) struct FileNameValues<'a> {
     pub job: u32,
     /// The id of the job's array, and the job's index in it.
     pub array: Option<(u32, u32)>,
@@ -61,7 +61,7 @@ pub struct FileNameValues<'a> {
 
 impl FileNameValues<'_> {
     /// Returns the file name that `pattern` has for one task.
-    pub fn expand(&self, pattern: &str, task: u32) -> String {
+    pub(crate) fn expand(&self, pattern: &str, task: u32) -> String {
         let step = self.step.to_string();
         let node_index = self.nodes.iter().position(|(_, tasks)| tasks.contains(&task)).unwrap_or(0);
         let values = pattern::Values {
@@ -90,7 +90,7 @@ enum Sink {
 
 /// The destinations of all output of a step.
 #[derive(Default)]
-pub struct Streams {
+pub(crate) struct Streams {
     sinks: BTreeMap<(u32, OutputStream), Sink>,
     files: Vec<File>,
     /// The index in `files` for each device and inode. Streams that name the same file must share its position.
@@ -103,7 +103,7 @@ pub struct Streams {
 
 impl Streams {
     /// Opens the output files of all tasks. An error comes with the path that could not be opened.
-    pub fn open(
+    pub(crate) fn open(
         modes: [(OutputStream, &StreamMode); 2],
         task_count: u32,
         names: &FileNameValues<'_>,
@@ -119,13 +119,13 @@ impl Streams {
     }
 
     /// Begins each line of these tasks with the rank, which is as wide as the last of `task_count`.
-    pub fn label(&mut self, ranks: Range<u32>, task_count: u32) {
+    pub(crate) fn label(&mut self, ranks: Range<u32>, task_count: u32) {
         let width = task_count.saturating_sub(1).to_string().len();
         self.labels.extend(ranks.map(|rank| (rank, format!("{rank:>width$}: "))));
     }
 
     /// Opens the output files of further tasks.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         modes: [(OutputStream, &StreamMode); 2],
         ranks: Range<u32>,
@@ -159,7 +159,7 @@ impl Streams {
     }
 
     /// Writes a piece of a task's output. With labels, an incomplete last line is held back.
-    pub fn write(&mut self, task: u32, stream: OutputStream, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, task: u32, stream: OutputStream, bytes: &[u8]) -> io::Result<()> {
         let Some(label) = self.labels.get(&task) else { return self.write_to_sink(task, stream, bytes) };
         let mut pending = self.partial_lines.remove(&(task, stream)).unwrap_or_default();
         pending.extend_from_slice(bytes);
@@ -177,7 +177,7 @@ impl Streams {
     }
 
     /// Writes the lines that were held back, each with a label and a newline.
-    pub fn finish(&mut self) -> io::Result<()> {
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
         while let Some(&(task, stream)) = self.partial_lines.keys().next() {
             self.write(task, stream, b"\n")?;
         }

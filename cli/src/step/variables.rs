@@ -86,7 +86,7 @@ fn parse_size_mib(size: &[u8]) -> Option<u64> {
 ///
 /// `exported` is srun's own environment after `--export`. The job's variables override it, and the step's override
 /// both. `is_own_job` says whether the job was allocated for this step.
-pub fn for_all_tasks(
+pub(crate) fn for_all_tasks(
     mut exported: Vec<Variable>,
     step: &StepMade,
     options: &Options,
@@ -115,7 +115,7 @@ pub fn for_all_tasks(
 }
 
 /// Gives the step that all parts of `srun A : B` see the memory variables of one part.
-pub fn with_memory_of(part: &StepMade, mut merged: StepMade) -> StepMade {
+pub(crate) fn with_memory_of(part: &StepMade, mut merged: StepMade) -> StepMade {
     let is_memory = |entry: &[u8]| split_entry(entry).is_some_and(|(name, _)| is_listed(&MEMORY_VARIABLES, name));
     merged.environment.retain(|entry| !is_memory(entry));
     merged.environment.extend(part.environment.iter().filter(|entry| is_memory(entry)).cloned());
@@ -350,7 +350,13 @@ fn parse_mask_entries(entries: &[String]) -> Vec<(&str, String)> {
 ///
 /// `node_id` is the node's position in the step. `ranks` are the tasks on that node, and `local_id` is this task's
 /// position among them.
-pub fn for_task(node: &StepNode, node_id: usize, ranks: &[u32], local_id: usize, options: &Options) -> Vec<Vec<u8>> {
+pub(crate) fn for_task(
+    node: &StepNode,
+    node_id: usize,
+    ranks: &[u32],
+    local_id: usize,
+    options: &Options,
+) -> Vec<Vec<u8>> {
     let ranks: Vec<String> = ranks.iter().map(u32::to_string).collect();
     let entries = [
         format!("SLURM_PROCID={}", ranks.get(local_id).map_or("0", String::as_str)),
@@ -388,7 +394,7 @@ const ONLY_ON_NODES: [&str; 19] = [
 ];
 
 /// Returns those of a job's variables that the command of `salloc` gets. That command runs outside the job's nodes.
-pub fn for_salloc_command(job_environment: &[Vec<u8>]) -> impl Iterator<Item = (&OsStr, &OsStr)> {
+pub(crate) fn for_salloc_command(job_environment: &[Vec<u8>]) -> impl Iterator<Item = (&OsStr, &OsStr)> {
     job_environment
         .iter()
         .filter_map(|entry| split_entry(entry))

@@ -41,7 +41,7 @@ const TCP_USER_TIMEOUT_MS: u32 = 20_000;
 
 /// Why a connection to a node could not be established.
 #[derive(Debug)]
-pub enum ConnectError {
+pub(crate) enum ConnectError {
     Unreachable(io::Error),
     /// The node closed the connection without an answer. Its daemon may be restarting, and no task was started.
     Closed,
@@ -52,7 +52,7 @@ pub enum ConnectError {
 }
 
 /// A connection to a node.
-pub struct Wire {
+pub(crate) struct Wire {
     /// The socket. A TCP socket is wrapped in this type too.
     pub stream: UnixStream,
     /// Whether the connection crosses a network, where it can break while the step continues.
@@ -71,7 +71,7 @@ impl Wire {
     }
 
     /// Connects to a node and sends the greeting. Call [`Wire::wait_until_accepted`] next.
-    pub fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, ConnectError> {
+    pub(crate) fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, ConnectError> {
         let socket = cluster_dir.join(SOCKET_FOLDER).join(socket_name(&node.name));
         let Ok(stream) = with_short_path(&socket, UnixStream::connect) else {
             return Self::connect_remote(cluster_dir, node, hello);
@@ -115,14 +115,14 @@ impl Wire {
     ///
     /// A job cannot be saved while it has a socket that leads out of it. The link keeps its `Wire` meanwhile, so
     /// `stream` needs some descriptor.
-    pub fn close(&mut self) -> io::Result<()> {
+    pub(crate) fn close(&mut self) -> io::Result<()> {
         self.stream = UnixStream::from(OwnedFd::from(File::open("/dev/null")?));
         Ok(())
     }
 
     /// Waits for the node's answer to the greeting. Returns how many of the client's messages the node has handled on
     /// earlier connections.
-    pub fn wait_until_accepted(&mut self) -> Result<u64, ConnectError> {
+    pub(crate) fn wait_until_accepted(&mut self) -> Result<u64, ConnectError> {
         match self.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Ready(ready)) => {
                 self.frames.open_with(self.key.and_then(|key| key.seal(Side::Step)));
@@ -137,7 +137,7 @@ impl Wire {
     }
 
     /// Returns the cipher for the frames that are sent after the handshake. A local connection has none.
-    pub fn outgoing_seal(&self) -> Option<Seal> {
+    pub(crate) fn outgoing_seal(&self) -> Option<Seal> {
         self.key.and_then(|key| key.seal(Side::Client))
     }
 
@@ -154,7 +154,7 @@ impl Wire {
     }
 
     /// Returns the next message that has already been read from the socket. Messages of unknown kinds are skipped.
-    pub fn next_received(&mut self) -> io::Result<Option<FromNode>> {
+    pub(crate) fn next_received(&mut self) -> io::Result<Option<FromNode>> {
         while let Some(envelope) = self.frames.next_message::<FromStep>().map_err(io::Error::other)? {
             if envelope.message.is_some() {
                 return Ok(envelope.message);
@@ -164,7 +164,7 @@ impl Wire {
     }
 
     /// Reads from the socket once, which may block. Returns `false` if the node has closed the connection.
-    pub fn read(&mut self) -> io::Result<bool> {
+    pub(crate) fn read(&mut self) -> io::Result<bool> {
         let mut buffer = vec![0; PIECE_BYTES * 2];
         loop {
             match self.stream.read(&mut buffer) {

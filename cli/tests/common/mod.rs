@@ -30,21 +30,23 @@ use gpun_proto::{
     pb::{
         self,
         controller_server::{Controller, ControllerServer},
+        lists_server::{Lists, ListsServer},
         submit_reply,
     },
+    pieces::cut_reply,
 };
 use tokio::{net::UnixListener, sync::oneshot};
 use tokio_stream::{Stream, wrappers::UnixListenerStream};
 use tonic::{Request, Response, Status};
 
 /// 2026-12-01T04:00:00Z, the time in every test.
-pub const NOW: TimeMs = TimeMs(1_796_097_600_000);
+pub(crate) const NOW: TimeMs = TimeMs(1_796_097_600_000);
 /// Alice's uid.
-pub const UID: u32 = 7001;
+pub(crate) const UID: u32 = 7001;
 
 /// The state of the mock controller, and the requests that it has received.
 #[derive(Default)]
-pub struct MockController {
+pub(crate) struct MockController {
     pub state: State,
     pub requests: Vec<pb::SubmitRequest>,
     pub acts: Vec<Act>,
@@ -165,7 +167,7 @@ impl MockController {
         append_to_texts(record, &self.text_suffix)
     }
 
-    pub fn apply(&mut self, command: Command) -> Outcome {
+    pub(crate) fn apply(&mut self, command: Command) -> Outcome {
         let entry = Entry { version: ENTRY_VERSION, stamp: NOW, commands: vec![command] };
         self.state.apply(entry, &mut Discard).pop().unwrap()
     }
@@ -197,7 +199,7 @@ impl MockController {
     }
 
     /// Starts a job, or one task of an array, on the next free CPU of the cluster's first node.
-    pub fn place(&mut self, job: u32, task: Option<u32>) {
+    pub(crate) fn place(&mut self, job: u32, task: Option<u32>) {
         let record = self.state.job(JobId(job)).unwrap();
         let node = self.state.nodes().next().unwrap();
         let debug = self.state.partition("debug").unwrap();
@@ -318,7 +320,7 @@ impl MockController {
     }
 }
 
-pub fn alice() -> Owner {
+pub(crate) fn alice() -> Owner {
     Owner {
         uid: UID,
         gid: UID,
@@ -382,27 +384,6 @@ impl Controller for MockService {
         Ok(Response::new(Box::pin(tokio_stream::iter([Ok(reply)]))))
     }
 
-    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> RpcResult<pb::ListNodesReply> {
-        let controller = self.0.lock().unwrap();
-        let names = &request.get_ref().names;
-        let selected = controller.state.nodes().filter(|node| matches_name_filter(names, &node.name));
-        let nodes = selected.map(|node| controller.with_suffix(&encode(&controller.node_view(node)))).collect();
-        Ok(Response::new(pb::ListNodesReply { nodes, now_ms: NOW.0 }))
-    }
-
-    async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> RpcResult<pb::ListPartitionsReply> {
-        let controller = self.0.lock().unwrap();
-        let names = &request.get_ref().names;
-        let selected = controller.state.partitions().filter(|partition| matches_name_filter(names, &partition.name));
-        let partitions =
-            selected.map(|partition| controller.with_suffix(&encode(&controller.partition_view(partition)))).collect();
-        Ok(Response::new(pb::ListPartitionsReply { partitions }))
-    }
-
-    async fn list_reservations(&self, _: Request<pb::ListReservationsRequest>) -> RpcResult<pb::ListReservationsReply> {
-        Ok(Response::new(pb::ListReservationsReply::default()))
-    }
-
     async fn show_cluster(&self, _: Request<pb::ShowClusterRequest>) -> RpcResult<pb::ShowClusterReply> {
         let controller = self.0.lock().unwrap();
         let cluster = ClusterView {
@@ -420,21 +401,6 @@ impl Controller for MockService {
         Ok(Response::new(pb::ShowClusterReply { cluster: encode(&cluster) }))
     }
 
-    async fn show_accounting(&self, _: Request<pb::ShowAccountingRequest>) -> RpcResult<pb::ShowAccountingReply> {
-        let controller = self.0.lock().unwrap();
-        let book = controller.state.book().view(&controller.state.settings().cluster_name);
-        let book = BookView { caller: "alice".to_owned(), ..book };
-        Ok(Response::new(pb::ShowAccountingReply { book: controller.with_suffix(&encode(&book)) }))
-    }
-
-    async fn why(&self, request: Request<pb::WhyRequest>) -> RpcResult<pb::WhyReply> {
-        let controller = self.0.lock().unwrap();
-        let reference: JobRef = decode(&request.get_ref().job).unwrap();
-        let selected = controller.state.jobs().filter(|job| refers_to(&reference, job));
-        let answers = selected.map(|job| controller.with_suffix(&encode(&controller.why_view(job)))).collect();
-        Ok(Response::new(pb::WhyReply { answers }))
-    }
-
     async fn show_script(&self, request: Request<pb::ShowScriptRequest>) -> RpcResult<pb::ShowScriptReply> {
         let controller = self.0.lock().unwrap();
         let job = controller.state.job(JobId(request.get_ref().job_id)).ok_or_else(|| Status::not_found("no job"))?;
@@ -444,10 +410,6 @@ impl Controller for MockService {
 
     async fn create_step(&self, _: Request<pb::CreateStepRequest>) -> RpcResult<pb::CreateStepReply> {
         Err(Status::unimplemented("this controller runs no steps"))
-    }
-
-    async fn measure_jobs(&self, _: Request<pb::MeasureJobsRequest>) -> RpcResult<pb::MeasureJobsReply> {
-        Err(Status::unimplemented("this controller has no nodes"))
     }
 
     async fn find_step(&self, _: Request<pb::FindStepRequest>) -> RpcResult<pb::FindStepReply> {
@@ -469,8 +431,61 @@ impl Controller for MockService {
     async fn change_member(&self, _: Request<pb::ChangeMemberRequest>) -> RpcResult<pb::ChangeMemberReply> {
         Err(Status::unimplemented("this controller has no other members"))
     }
+}
 
-    async fn show_members(&self, _: Request<pb::ShowMembersRequest>) -> RpcResult<pb::ShowMembersReply> {
+type Pieces = Pin<Box<dyn Stream<Item = Result<pb::ReplyPiece, Status>> + Send>>;
+
+fn in_pieces(reply: impl prost::Message + 'static) -> Response<Pieces> {
+    Response::new(Box::pin(tokio_stream::iter(cut_reply(reply).map(Ok))))
+}
+
+#[tonic::async_trait]
+impl Lists for MockService {
+    type ListNodesStream = Pieces;
+
+    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> RpcResult<Pieces> {
+        let controller = self.0.lock().unwrap();
+        let names = &request.get_ref().names;
+        let selected = controller.state.nodes().filter(|node| matches_name_filter(names, &node.name));
+        let nodes = selected.map(|node| controller.with_suffix(&encode(&controller.node_view(node)))).collect();
+        Ok(in_pieces(pb::ListNodesReply { nodes, now_ms: NOW.0 }))
+    }
+
+    type ListPartitionsStream = Pieces;
+
+    async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> RpcResult<Pieces> {
+        let controller = self.0.lock().unwrap();
+        let names = &request.get_ref().names;
+        let selected = controller.state.partitions().filter(|partition| matches_name_filter(names, &partition.name));
+        let partitions =
+            selected.map(|partition| controller.with_suffix(&encode(&controller.partition_view(partition)))).collect();
+        Ok(in_pieces(pb::ListPartitionsReply { partitions }))
+    }
+
+    type ListReservationsStream = Pieces;
+
+    async fn list_reservations(&self, _: Request<pb::ListReservationsRequest>) -> RpcResult<Pieces> {
+        Ok(in_pieces(pb::ListReservationsReply::default()))
+    }
+
+    type ShowAccountingStream = Pieces;
+
+    async fn show_accounting(&self, _: Request<pb::ShowAccountingRequest>) -> RpcResult<Pieces> {
+        let controller = self.0.lock().unwrap();
+        let book = controller.state.book().view(&controller.state.settings().cluster_name);
+        let book = BookView { caller: "alice".to_owned(), ..book };
+        Ok(in_pieces(pb::ShowAccountingReply { book: controller.with_suffix(&encode(&book)) }))
+    }
+
+    type MeasureJobsStream = Pieces;
+
+    async fn measure_jobs(&self, _: Request<pb::MeasureJobsRequest>) -> RpcResult<Pieces> {
+        Err(Status::unimplemented("this controller has no nodes"))
+    }
+
+    type ShowMembersStream = Pieces;
+
+    async fn show_members(&self, _: Request<pb::ShowMembersRequest>) -> RpcResult<Pieces> {
         let member = pb::Member {
             id: 1,
             address: "127.0.0.1:7".to_owned(),
@@ -480,7 +495,23 @@ impl Controller for MockService {
             applied_index: 10,
             pid: 99,
         };
-        Ok(Response::new(pb::ShowMembersReply { members: vec![member], ..Default::default() }))
+        Ok(in_pieces(pb::ShowMembersReply { members: vec![member], ..Default::default() }))
+    }
+
+    type ShowContactStream = Pieces;
+
+    async fn show_contact(&self, _: Request<pb::ShowContactRequest>) -> RpcResult<Pieces> {
+        Err(Status::unimplemented("this controller has no other members"))
+    }
+
+    type WhyStream = Pieces;
+
+    async fn why(&self, request: Request<pb::WhyRequest>) -> RpcResult<Pieces> {
+        let controller = self.0.lock().unwrap();
+        let reference: JobRef = decode(&request.get_ref().job).unwrap();
+        let selected = controller.state.jobs().filter(|job| refers_to(&reference, job));
+        let answers = selected.map(|job| controller.with_suffix(&encode(&controller.why_view(job)))).collect();
+        Ok(in_pieces(pb::WhyReply { answers }))
     }
 }
 
@@ -489,8 +520,10 @@ fn serve(listener: StdListener, service: MockService, stopped: oneshot::Receiver
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let incoming = UnixListenerStream::new(UnixListener::from_std(listener).unwrap());
+        let lists = ListsServer::new(service.clone());
         let service = ControllerServer::new(service).max_decoding_message_size(gpun_proto::MESSAGE_MAX_BYTES);
-        let serving = tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming);
+        let serving =
+            tonic::transport::Server::builder().add_service(service).add_service(lists).serve_with_incoming(incoming);
         tokio::select! { served = serving => served.unwrap(), _ = stopped => {} }
     });
 }
@@ -529,7 +562,7 @@ fn sample_controller() -> MockController {
 }
 
 /// A temporary cluster folder with a mock controller behind its socket, and with links to `gpun` in `bin`.
-pub struct MockCluster {
+pub(crate) struct MockCluster {
     pub dir: tempfile::TempDir,
     controller: Arc<Mutex<MockController>>,
     /// Dropping the sender stops the server.
@@ -539,14 +572,14 @@ pub struct MockCluster {
 
 impl MockCluster {
     /// Creates the folder and starts the controller.
-    pub fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let mut cluster = Self::without_listener();
         cluster.listen();
         cluster
     }
 
     /// Creates the folder. The controller does not answer until [`Self::listen`] is called.
-    pub fn without_listener() -> Self {
+    pub(crate) fn without_listener() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let program = env!("CARGO_BIN_EXE_gpun");
         let output = Process::new(program).arg("install-links").arg(dir.path().join("bin")).output().unwrap();
@@ -555,15 +588,15 @@ impl MockCluster {
     }
 
     /// Locks the controller's state. It answers no request until the guard is dropped.
-    pub fn controller(&self) -> MutexGuard<'_, MockController> {
+    pub(crate) fn controller(&self) -> MutexGuard<'_, MockController> {
         self.controller.lock().unwrap()
     }
 
-    pub fn socket(&self) -> PathBuf {
+    pub(crate) fn socket(&self) -> PathBuf {
         self.dir.path().join("ctl.sock")
     }
 
-    pub fn listen(&mut self) {
+    pub(crate) fn listen(&mut self) {
         let _ = std::fs::remove_file(self.socket());
         let listener = StdListener::bind(self.socket()).unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -574,7 +607,7 @@ impl MockCluster {
     }
 
     /// Prepares `gpun` or one of Slurm's commands. It runs in [`Self::work_dir`] with an almost empty environment.
-    pub fn command(&self, line: &[&str]) -> Process {
+    pub(crate) fn command(&self, line: &[&str]) -> Process {
         let (name, args) = line.split_first().unwrap();
         let program = match *name {
             "gpun" => PathBuf::from(env!("CARGO_BIN_EXE_gpun")),
@@ -588,21 +621,21 @@ impl MockCluster {
         command
     }
 
-    pub fn work_dir(&self) -> PathBuf {
+    pub(crate) fn work_dir(&self) -> PathBuf {
         self.dir.path().join("w")
     }
 
-    pub fn run(&self, line: &[&str]) -> CommandResult {
+    pub(crate) fn run(&self, line: &[&str]) -> CommandResult {
         CommandResult::from(self.command(line).output().unwrap())
     }
 
     /// Runs a command line whose words are separated by single spaces.
-    pub fn run_line(&self, line: &str) -> CommandResult {
+    pub(crate) fn run_line(&self, line: &str) -> CommandResult {
         let words: Vec<&str> = line.split(' ').collect();
         self.run(&words)
     }
 
-    pub fn run_with_input(&self, line: &[&str], input: &[u8]) -> CommandResult {
+    pub(crate) fn run_with_input(&self, line: &[&str], input: &[u8]) -> CommandResult {
         let mut command = self.command(line);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.unwrap();
@@ -611,20 +644,20 @@ impl MockCluster {
     }
 
     /// Writes a file into [`Self::work_dir`], and returns its path.
-    pub fn write(&self, name: &str, text: &str) -> PathBuf {
+    pub(crate) fn write(&self, name: &str, text: &str) -> PathBuf {
         std::fs::create_dir_all(self.work_dir()).unwrap();
         let path = self.work_dir().join(name);
         std::fs::write(&path, text).unwrap();
         path
     }
 
-    pub fn job(&self, id: u32) -> Job {
+    pub(crate) fn job(&self, id: u32) -> Job {
         let controller = self.controller();
         (**controller.state.job(JobId(id)).unwrap_or_else(|| panic!("no job {id}"))).clone()
     }
 
     /// Returns the environment of the last submission as sorted `NAME=value` entries.
-    pub fn last_environment(&self) -> Vec<String> {
+    pub(crate) fn last_environment(&self) -> Vec<String> {
         let controller = self.controller();
         let mut variables = Vec::new();
         for entry in controller.requests.last().unwrap().environment.split(|byte| *byte == 0) {
@@ -648,7 +681,7 @@ impl Drop for MockCluster {
 
 /// The exit code and the output of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub struct CommandResult {
+pub(crate) struct CommandResult {
     /// The exit code, or -1 if a signal ended the command.
     pub status: i32,
     pub out: String,
@@ -666,6 +699,6 @@ impl From<Output> for CommandResult {
 }
 
 /// Returns the result that a test expects of a command.
-pub fn exited(status: i32, out: &str, err: &str) -> CommandResult {
+pub(crate) fn exited(status: i32, out: &str, err: &str) -> CommandResult {
     CommandResult { status, out: out.to_owned(), err: err.to_owned() }
 }

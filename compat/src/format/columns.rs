@@ -137,7 +137,7 @@ fn starts_with_ignore_case(text: &str, prefix: &str) -> bool {
 }
 
 /// Lays out names in lines of `in_line` names, each padded to `width` and separated by a space.
-pub fn name_grid(names: impl Iterator<Item = String>, in_line: usize, width: usize) -> String {
+pub(crate) fn name_grid(names: impl Iterator<Item = String>, in_line: usize, width: usize) -> String {
     let cells: Vec<String> = names.map(|name| format!("{name:<width$}")).collect();
     cells.chunks(in_line).map(|line| format!("{}\n", line.join(" "))).collect()
 }

@@ -29,14 +29,14 @@ pub struct JobRow<'a> {
 }
 
 /// The text that Slurm's `printf` writes for a missing string.
-pub const NULL: &str = "(null)";
+pub(crate) const NULL: &str = "(null)";
 
 /// The longest `%i` of a pending array, unless `SLURM_BITSTR_LEN` is set. Slurm cuts there too, even inside the
 /// brackets.
 const MAX_ARRAY_ID_LEN: usize = 31;
 
 /// Returns the text, or `(null)` if it is missing or empty.
-pub fn or_null(text: Option<&str>) -> String {
+pub(crate) fn or_null(text: Option<&str>) -> String {
     text.filter(|t| !t.is_empty()).unwrap_or(NULL).to_owned()
 }
 
@@ -79,7 +79,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns `%K`: the task's index, or the indexes of the pending tasks. Returns `None` if the job is not an array.
-    pub fn tasks_text(&self, shown: &FormatContext<'_>) -> Option<String> {
+    pub(crate) fn tasks_text(&self, shown: &FormatContext<'_>) -> Option<String> {
         if let Some(task) = self.task {
             return Some(task.to_string());
         }
@@ -120,7 +120,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns whether the job has started and was allocated resources.
-    pub fn has_alloc(&self) -> bool {
+    pub(crate) fn has_alloc(&self) -> bool {
         self.started_run().is_some_and(|run| !run.allocs.is_empty())
     }
 
@@ -133,7 +133,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns [`Self::node_count`], or for a pending job the nodes that its tasks need if those are more.
-    pub fn expected_node_count(&self) -> u32 {
+    pub(crate) fn expected_node_count(&self) -> u32 {
         self.view.nodes_needed.unwrap_or_else(|| self.node_count())
     }
 
@@ -146,7 +146,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the number of allocated CPUs, or the requested number (at least one per node) before the job starts.
-    pub fn cpu_count(&self) -> u64 {
+    pub(crate) fn cpu_count(&self) -> u64 {
         let spec = &self.job().spec;
         match self.started_run() {
             Some(run) => run.cpus(),
@@ -165,7 +165,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns what the memory request is counted by (`"Node"`, `"CPU"` or `"TRES"`) and its size in MiB.
-    pub fn min_memory(&self, shown: &FormatContext<'_>) -> (&'static str, u64) {
+    pub(crate) fn min_memory(&self, shown: &FormatContext<'_>) -> (&'static str, u64) {
         match self.memory(shown) {
             MemoryRequest::PerNode(size) => ("Node", size.0),
             MemoryRequest::PerCpu(size) => ("CPU", size.0),
@@ -407,7 +407,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the ids of all components of a heterogeneous job, such as `17-19`.
-    pub fn het_set(&self) -> Option<String> {
+    pub(crate) fn het_set(&self) -> Option<String> {
         let het = self.job().het?;
         Some(format!("{}-{}", het.leader, het.leader.0 + het.size.saturating_sub(1)))
     }
@@ -418,7 +418,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns whether the job shares its CPUs: `OK`, `NO`, `USER` or `YES`.
-    pub fn over_subscribe(&self) -> &'static str {
+    pub(crate) fn over_subscribe(&self) -> &'static str {
         let spec = &self.job().spec;
         match (spec.exclusive, spec.oversubscribe) {
             (true, _) => "NO",
@@ -483,7 +483,7 @@ impl<'a> JobRow<'a> {
 }
 
 /// Formats a number, or returns `*` if none was requested.
-pub fn or_star(number: Option<u32>) -> String {
+pub(crate) fn or_star(number: Option<u32>) -> String {
     number.map_or_else(|| "*".to_owned(), |number| number.to_string())
 }
 

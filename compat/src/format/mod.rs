@@ -48,7 +48,7 @@ impl FormatContext<'_> {
     }
 
     /// Formats a point in time, or returns `none` if it is missing or 0.
-    pub fn time_or(&self, at: Option<TimeMs>, none: &str) -> String {
+    pub(crate) fn time_or(&self, at: Option<TimeMs>, none: &str) -> String {
         at.filter(|at| at.0 > 0).map_or_else(|| none.to_owned(), |at| self.time(at))
     }
 

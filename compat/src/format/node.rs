@@ -27,7 +27,7 @@ pub fn gres(list: &[GresInventory]) -> String {
 }
 
 /// Formats how many of each generic resource are in use and their indexes, such as `gpu:a100:1(IDX:0)`.
-pub fn gres_used(node: &NodeView) -> String {
+pub(crate) fn gres_used(node: &NodeView) -> String {
     let inventory = &node.node.inventory.gres;
     if inventory.is_empty() {
         return NULL.to_owned();

@@ -171,7 +171,7 @@ impl State {
     }
 
     /// Returns true if `sinfo` counts the node's CPUs as "other", that is, neither allocated nor idle.
-    pub fn is_other(self) -> bool {
+    pub(crate) fn is_other(self) -> bool {
         matches!(self.base, Base::Down | Base::Unknown) || self.drain
     }
 

@@ -189,7 +189,7 @@ impl<T> Command<T> {
 
     /// Applies the flags' environment variables to `into`, in the order of the table. `lookup` returns the value of a
     /// variable. Stops at the first refused value.
-    pub fn apply_env(
+    pub(crate) fn apply_env(
         &self,
         into: &mut T,
         lookup: &dyn Fn(&str) -> Option<String>,
@@ -234,7 +234,7 @@ impl<T> Command<T> {
 
     /// Returns the text that `-v` prints: a line for each option without effect that is in `given` or in the
     /// environment.
-    pub fn without_effect(&self, given: &[getopt::FoundOption], env: &dyn Fn(&str) -> Option<String>) -> String {
+    pub(crate) fn without_effect(&self, given: &[getopt::FoundOption], env: &dyn Fn(&str) -> Option<String>) -> String {
         let mut text = String::new();
         for (index, Row { flag, .. }) in self.rows.iter().enumerate() {
             let Support::Harmless(why) = flag.support else { continue };

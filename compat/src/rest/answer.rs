@@ -59,7 +59,7 @@ impl Problem {
     }
 
     /// Creates a problem from a command's error message. It gets a number if it contains one of Slurm's error texts.
-    pub fn worded(error: String, description: impl Into<String>) -> Self {
+    pub(crate) fn worded(error: String, description: impl Into<String>) -> Self {
         let known = error::ALL.iter().find(|entry| error.contains(entry.text));
         let number = known.and_then(|entry| entry.number.try_into().ok()).unwrap_or(-1);
         Self { error, ..Self::new(number, description) }

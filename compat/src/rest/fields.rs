@@ -111,7 +111,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Discards the unread fields, so that they cause no warnings.
-    pub fn ignore_rest(&mut self) {
+    pub(crate) fn ignore_rest(&mut self) {
         self.unread.clear();
     }
 

@@ -100,7 +100,7 @@ pub(super) const JOB_FIELDS: &[JobField] = &[
 
 impl JobField {
     /// Reads the field and returns its value in the notation of the commands.
-    pub fn read(&self, fields: &mut Fields<'_>) -> Result<Option<String>, Problem> {
+    pub(super) fn read(&self, fields: &mut Fields<'_>) -> Result<Option<String>, Problem> {
         Ok(match self.kind {
             Text => fields.text(self.name)?,
             List => fields.list(self.name)?.map(|items| items.join(",")),

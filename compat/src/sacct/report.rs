@@ -59,7 +59,7 @@ pub enum LinePart<'a> {
 
 impl<'a> SacctLine<'a> {
     /// Returns whether this is the line of the job itself.
-    pub fn is_job(&self) -> bool {
+    pub(crate) fn is_job(&self) -> bool {
         matches!(self.part, LinePart::Job)
     }
 
@@ -85,7 +85,7 @@ impl<'a> SacctLine<'a> {
     }
 
     /// Returns the field `JobIDRaw`, which uses the job's own id even for an array task.
-    pub fn raw_id(&self) -> String {
+    pub(crate) fn raw_id(&self) -> String {
         self.with_step(self.record.view.job.id.to_string())
     }
 
@@ -125,7 +125,7 @@ impl<'a> SacctLine<'a> {
     }
 
     /// Returns how long the job was suspended, in seconds. It is 0 for a step.
-    pub fn suspended_s(&self, shown: &FormatContext<'_>) -> u64 {
+    pub(crate) fn suspended_s(&self, shown: &FormatContext<'_>) -> u64 {
         match self.part {
             LinePart::Step(_) => 0,
             _ => self.record.view.job.suspended_ms(shown.now()) / 1000,
@@ -346,7 +346,7 @@ impl<'a> SacctLine<'a> {
     }
 
     /// Returns the highest exit status of the steps that `srun` started.
-    pub fn derived_exit(&self) -> ExitStatus {
+    pub(crate) fn derived_exit(&self) -> ExitStatus {
         let exits = self.record.steps.iter().map(|step| (step.exit.code, step.exit.signal));
         let (code, signal) = exits.max().unwrap_or_default();
         ExitStatus { code, signal }

@@ -44,7 +44,7 @@ const fn column<K>(name: &'static str, least: usize, head: &'static str, width: 
 }
 
 /// Columns of accounts, users, associations and the cluster.
-pub const RECORDS: &[Column<RecordField>] = &[
+pub(crate) const RECORDS: &[Column<RecordField>] = &[
     column("Account", 3, "Account", 10, RecordField::Account),
     column("AdminLevel", 2, "Admin", 9, RecordField::Admin),
     column("Cluster", 2, "Cluster", 10, RecordField::Cluster),
@@ -96,19 +96,19 @@ pub const RECORDS: &[Column<RecordField>] = &[
 ];
 
 /// The default format of `show association`.
-pub const ASSOCIATION: &str = "cluster,account,user,partition,share,priority,grpjobs,grptres,grpsubmit,grpwall,grptresmins,\
+pub(crate) const ASSOCIATION: &str = "cluster,account,user,partition,share,priority,grpjobs,grptres,grpsubmit,grpwall,grptresmins,\
     maxjobs,maxtres,maxtrespernode,maxsubmit,maxwall,maxtresmins,qos,defaultqos,grptresrunmins";
 /// The width of the account column with `tree`. It is left-aligned, so that the indentation shows.
-pub const TREE_ACCOUNT_WIDTH: i32 = -20;
+pub(crate) const TREE_ACCOUNT_WIDTH: i32 = -20;
 /// The default format of `show account`.
 pub const ACCOUNT: &str = "account,descr,org";
 /// The columns that `withassoc` appends to [`ACCOUNT`].
-pub const ACCOUNT_ASSOCIATIONS: &str = "cluster,parentname,user,share,priority,grpjobs,grpnodes,grpcpus,grpmem,grpsubmit,\
+pub(crate) const ACCOUNT_ASSOCIATIONS: &str = "cluster,parentname,user,share,priority,grpjobs,grpnodes,grpcpus,grpmem,grpsubmit,\
     grpwall,grpcpumins,maxjobs,maxnodes,maxcpus,maxsubmit,maxwall,maxcpumins,qos,defaultqos";
 /// The default format of `show user`.
 pub const USER: &str = "user,defaultaccount,adminlevel";
 /// The columns that `withassoc` appends to [`USER`].
-pub const USER_ASSOCIATIONS: &str = "cluster,account,partition,share,priority,maxjobs,maxnodes,maxcpus,maxsubmit,maxwall,\
+pub(crate) const USER_ASSOCIATIONS: &str = "cluster,account,partition,share,priority,maxjobs,maxnodes,maxcpus,maxsubmit,maxwall,\
     maxcpumins,qos,defaultqos";
 /// The default format of `show cluster`.
 pub const CLUSTER: &str = "cluster,controlhost,controlport,rpc,share,grpjobs,grptres,grpsubmit,maxjobs,maxtres,maxsubmit,\
@@ -190,7 +190,7 @@ pub const QOS: &[Column<QosField>] = &[
 ];
 
 /// The default format of `show qos`.
-pub const QOS_ALL: &str = "name,priority,gracetime,preempt,preemptexempttime,preemptmode,flags%40,usagethres,usagefactor,\
+pub(crate) const QOS_ALL: &str = "name,priority,gracetime,preempt,preemptexempttime,preemptmode,flags%40,usagethres,usagefactor,\
     grptres,grptresmins,grptresrunmins,grpjobs,grpsubmit,grpwall,maxtres,maxtrespernode,maxtresmins,maxwall,maxtrespu,\
     maxjobspu,maxsubmitpu,maxtrespa,maxtresrunminspa,maxtresrunminspu,maxjobspa,maxsubmitpa,mintres";
 
@@ -211,14 +211,14 @@ pub const WCKEY: &[Column<CellIndex>] = &[
     text_column("User", "User", 10, 2),
 ];
 /// The columns of `show problem`.
-pub const PROBLEM: &[Column<CellIndex>] = &[
+pub(crate) const PROBLEM: &[Column<CellIndex>] = &[
     text_column("Cluster", "Cluster", 10, 0),
     text_column("Account", "Account", 10, 1),
     text_column("User", "User", 10, 2),
     text_column("Problem", "Problem", 40, 3),
 ];
 /// The columns of `show resource`.
-pub const RESOURCE: &[Column<CellIndex>] = &[
+pub(crate) const RESOURCE: &[Column<CellIndex>] = &[
     text_column("Name", "Name", 10, 0),
     text_column("Server", "Server", 10, 1),
     text_column("Type", "Type", 8, 2),

@@ -27,7 +27,7 @@ pub(super) struct Condition {
 
 impl Condition {
     /// Parses the clause of a command about `entity`. A key that does not select such records is an unknown condition.
-    pub fn parse(context: &AccountingContext, entity: Entity, words: &[Word]) -> Result<Self, EarlyExit> {
+    pub(super) fn parse(context: &AccountingContext, entity: Entity, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut condition = Self::default();
         for word in words {
             let names = parse_values(word)?;
@@ -59,29 +59,29 @@ impl Condition {
     /// Returns whether the clause restricts [`Self::select_accounts`].
     ///
     /// `delete` needs this, because a clause that restricts nothing selects every account.
-    pub fn restricts_accounts(&self) -> bool {
+    pub(crate) fn restricts_accounts(&self) -> bool {
         let lists = [&self.names, &self.accounts, &self.parents, &self.descriptions, &self.organizations];
         !lists.into_iter().all(Vec::is_empty)
     }
 
     /// Returns whether the clause restricts users or their associations.
-    pub fn restricts_users(&self) -> bool {
+    pub(crate) fn restricts_users(&self) -> bool {
         let lists = [&self.names, &self.users, &self.default_accounts, &self.accounts, &self.partitions];
         !lists.into_iter().all(Vec::is_empty)
     }
 
     /// Returns whether the clause names accounts or partitions, in a command that is about users.
-    pub fn restricts_associations(&self) -> bool {
+    pub(crate) fn restricts_associations(&self) -> bool {
         !self.accounts.is_empty() || !self.partitions.is_empty()
     }
 
     /// Returns the users that the clause names, in a command that is about users.
-    pub fn user_names(&self) -> Vec<String> {
+    pub(super) fn user_names(&self) -> Vec<String> {
         self.names.iter().chain(&self.users).cloned().collect()
     }
 
     /// Returns the names of the matching accounts.
-    pub fn select_accounts<'a>(&self, book: &'a Book) -> Vec<&'a str> {
+    pub(crate) fn select_accounts<'a>(&self, book: &'a Book) -> Vec<&'a str> {
         let matching = book.accounts().filter(|account| {
             passes_filter(&self.names, &account.name)
                 && passes_filter(&self.accounts, &account.name)
@@ -93,7 +93,7 @@ impl Condition {
     }
 
     /// Returns the names of the users that match by name and by default account.
-    pub fn select_users<'a>(&self, book: &'a Book) -> Vec<&'a str> {
+    pub(crate) fn select_users<'a>(&self, book: &'a Book) -> Vec<&'a str> {
         let names = self.user_names();
         let matching = book.users().filter(|user| {
             passes_filter(&names, &user.name)
@@ -103,7 +103,7 @@ impl Condition {
     }
 
     /// Returns the associations of `users` that match by account and by partition, in the order of `show association`.
-    pub fn select_associations(&self, book: &Book, users: &[&str]) -> Vec<AssociationKey> {
+    pub(super) fn select_associations(&self, book: &Book, users: &[&str]) -> Vec<AssociationKey> {
         let mut places = Vec::new();
         for (_, association) in book.tree() {
             let matches_user = association.user.as_deref().is_some_and(|user| users.contains(&user));

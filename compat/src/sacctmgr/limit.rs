@@ -15,7 +15,7 @@ const MEMORY: Option<Tres> = Some(Tres::Memory);
 const NODE: Option<Tres> = Some(Tres::Node);
 
 /// The limits of associations. An abbreviation means the first row that it matches.
-pub const ASSOCIATION: &[LimitOption] = &[
+pub(crate) const ASSOCIATION: &[LimitOption] = &[
     ("grpcpumins", Rule::GrpTresMin, CPU),
     ("grpcpurunmins", Rule::GrpTresRunMin, CPU),
     ("grpcpus", Rule::GrpTres, CPU),
@@ -192,7 +192,7 @@ fn parse_tres_edit(rule: Rule, tres: Tres, amount: &str) -> Option<LimitEdit> {
 }
 
 /// Formats a limit on resources in the order of their ids, as `sshare` does: `cpu=10,mem=1G,gres/gpu=2`.
-pub fn show_tres(limits: &Limits, rule: Rule) -> String {
+pub(crate) fn show_tres(limits: &Limits, rule: Rule) -> String {
     tres_parts(limits, rule).join(",")
 }
 
@@ -207,7 +207,7 @@ fn tres_parts(limits: &Limits, rule: Rule) -> Vec<String> {
 }
 
 /// Formats a limit that is a single number or time. The result is empty if the limit is not set.
-pub fn show_plain(limits: &Limits, rule: Rule) -> String {
+pub(crate) fn show_plain(limits: &Limits, rule: Rule) -> String {
     match (rule, limits.plain(rule)) {
         (_, None) => String::new(),
         (Rule::MaxWallMin | Rule::GrpWallMin, Some(minutes)) => time::long(minutes.saturating_mul(60)),

@@ -146,7 +146,7 @@ impl EarlyExit {
 }
 
 /// The prompt that asks the user to confirm a proposal.
-pub const COMMIT_QUESTION: &str = "Would you like to commit changes? (You have 30 seconds to decide)\n(N/y): ";
+pub(crate) const COMMIT_QUESTION: &str = "Would you like to commit changes? (You have 30 seconds to decide)\n(N/y): ";
 const RESET_QUESTION: &str = "Would you like to reset usage? (You have 30 seconds to decide)\n(N/y): ";
 /// How long the prompt waits for an answer.
 pub const COMMIT_WAIT_S: u64 = 30;

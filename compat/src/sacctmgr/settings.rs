@@ -29,7 +29,7 @@ pub const FLAGS: &[(&str, QosFlag)] = &[
 ];
 
 /// The names of preemption modes.
-pub const MODES: &[(&str, PreemptMode)] = &[
+pub(crate) const MODES: &[(&str, PreemptMode)] = &[
     ("cluster", PreemptMode::Cluster),
     ("off", PreemptMode::Off),
     ("cancel", PreemptMode::Cancel),
@@ -116,7 +116,7 @@ fn parse_qos_list(book: &Book, word: &Word, before: &QosListChange) -> Result<Qo
 }
 
 /// Parses `word` as a setting of an association and records it in `into`, which is unchanged on failure.
-pub fn parse_association_setting(book: &Book, word: &Word, into: &mut AssociationChange) -> ParsedWord {
+pub(crate) fn parse_association_setting(book: &Book, word: &Word, into: &mut AssociationChange) -> ParsedWord {
     try_rule(book, word, into).unwrap_or_else(ParsedWord::Bad)
 }
 
@@ -195,7 +195,7 @@ fn parse_flags(word: &Word) -> Result<Vec<QosFlag>, String> {
 }
 
 /// Parses `word` as a setting of a quality of service and records it in `into`, which is unchanged on failure.
-pub fn parse_qos_setting(book: &Book, word: &Word, into: &mut QosChange) -> ParsedWord {
+pub(crate) fn parse_qos_setting(book: &Book, word: &Word, into: &mut QosChange) -> ParsedWord {
     try_qos(book, word, into).unwrap_or_else(ParsedWord::Bad)
 }
 
@@ -299,7 +299,7 @@ fn limit_rows(labels: &[(&'static str, Rule)], edits: &[LimitEdit]) -> Vec<(&'st
 }
 
 /// Formats a change to an association as the lines below `Settings`.
-pub fn rule_lines(change: &AssociationChange) -> String {
+pub(crate) fn rule_lines(change: &AssociationChange) -> String {
     let mut rows = Vec::new();
     match change.fairshare {
         Some(Fairshare::Shares(shares)) => rows.push(("Fairshare", shares.to_string())),
@@ -320,7 +320,7 @@ pub fn rule_lines(change: &AssociationChange) -> String {
 }
 
 /// Formats a change to a quality of service as the lines below `Settings`, without the description.
-pub fn qos_lines(change: &QosChange) -> String {
+pub(crate) fn qos_lines(change: &QosChange) -> String {
     let mut rows = Vec::new();
     if let Some(flags) = &change.flags {
         rows.push(("Flags", flag_names(flags)));
@@ -348,16 +348,16 @@ pub fn qos_lines(change: &QosChange) -> String {
 }
 
 /// Returns the names of `flags`, separated by commas, in Slurm's order.
-pub fn flag_names(flags: &[QosFlag]) -> String {
+pub(crate) fn flag_names(flags: &[QosFlag]) -> String {
     let names = FLAGS.iter().filter(|(_, flag)| flags.contains(flag)).map(|(name, _)| *name);
     names.collect::<Vec<_>>().join(",")
 }
 
-pub fn mode_name(mode: PreemptMode) -> &'static str {
+pub(crate) fn mode_name(mode: PreemptMode) -> &'static str {
     MODES.iter().find(|(_, known)| *known == mode).map_or("cluster", |(name, _)| name)
 }
 
 /// Formats millionths as a number with six decimal places.
-pub fn decimal(millionths: u64) -> String {
+pub(crate) fn decimal(millionths: u64) -> String {
     format!("{}.{:06}", millionths / 1_000_000, millionths % 1_000_000)
 }

@@ -131,7 +131,7 @@ pub fn admin_level(text: &str) -> Option<AdminLevel> {
     levels.into_iter().find(|(name, _)| !text.is_empty() && name.starts_with(text.as_str())).map(|(_, level)| level)
 }
 
-pub fn admin_name(level: AdminLevel) -> &'static str {
+pub(crate) fn admin_name(level: AdminLevel) -> &'static str {
     match level {
         AdminLevel::None => "None",
         AdminLevel::Operator => "Operator",
@@ -367,7 +367,7 @@ fn show_clusters(
 }
 
 /// Returns the names of these qualities of service, sorted.
-pub fn qos_names(book: &Book, ids: &[QosId]) -> Vec<String> {
+pub(crate) fn qos_names(book: &Book, ids: &[QosId]) -> Vec<String> {
     let mut names: Vec<String> = ids.iter().filter_map(|id| book.qos(*id)).map(|qos| qos.name.clone()).collect();
     names.sort();
     names

@@ -130,7 +130,7 @@ pub const KEYWORDS: &[Abbreviable] = &[
 ];
 
 /// The entities that may follow `scontrol show`.
-pub const ENTITIES: &[Abbreviable] = &[
+pub(crate) const ENTITIES: &[Abbreviable] = &[
     ("aliases", 2),
     ("assoc_mgr", 2),
     ("bbstat", 2),

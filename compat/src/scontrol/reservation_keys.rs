@@ -60,7 +60,7 @@ const UNIMPLEMENTED_KEYS: &[&str] = &[
 ];
 
 /// Returns the names of `flags`, separated by commas, in Slurm's order.
-pub fn flag_names(flags: &[ReservationFlag]) -> String {
+pub(crate) fn flag_names(flags: &[ReservationFlag]) -> String {
     let named = FLAGS.iter().filter(|(_, flag)| flag.is_some_and(|flag| flags.contains(&flag)));
     named.map(|(name, _)| *name).collect::<Vec<_>>().join(",")
 }

@@ -55,7 +55,7 @@ impl Group<'_> {
     }
 
     /// Returns the state of the first node.
-    pub fn first_state(&self) -> Option<State> {
+    pub(crate) fn first_state(&self) -> Option<State> {
         self.nodes.first().map(|n| self.state(n))
     }
 

@@ -107,7 +107,7 @@ pub(super) struct GresConf<'a> {
 }
 
 impl<'a> GresConf<'a> {
-    pub fn read(lines: &'a [Line], notes: &mut Vec<ImportNote>) -> Self {
+    pub(super) fn read(lines: &'a [Line], notes: &mut Vec<ImportNote>) -> Self {
         let mut conf = Self::default();
         let mut budget = NAMES_MAX;
         for line in lines {
@@ -146,7 +146,12 @@ impl<'a> GresConf<'a> {
     }
 
     /// Returns the `gres` list of `[[node]]` for each of `hosts`, which share the setting `gres`.
-    pub fn resources(&mut self, gres: &Setting<'_>, hosts: &[String], notes: &mut Vec<ImportNote>) -> Vec<Vec<String>> {
+    pub(super) fn resources(
+        &mut self,
+        gres: &Setting<'_>,
+        hosts: &[String],
+        notes: &mut Vec<ImportNote>,
+    ) -> Vec<Vec<String>> {
         let resources = parse_gres(gres, notes);
         hosts.iter().map(|host| self.resources_of_host(host, &resources, gres, notes)).collect()
     }
@@ -211,7 +216,7 @@ impl<'a> GresConf<'a> {
     }
 
     /// Adds the notes for the stored lines. Call it after all nodes have been converted.
-    pub fn note_outcomes(&self, notes: &mut Vec<ImportNote>) {
+    pub(crate) fn note_outcomes(&self, notes: &mut Vec<ImportNote>) {
         for gres_line in &self.lines {
             notes.extend(setting::of(gres_line.line).filter(is_device_key).map(|setting| gres_line.note(setting)));
         }

@@ -305,7 +305,7 @@ const USUAL: &[(&str, &[&str])] = &[
 ];
 
 /// Returns whether a parameter without an equivalent has a value that describes what gpunion does anyway.
-pub fn is_usual(key: &str, value: &str) -> bool {
+pub(crate) fn is_usual(key: &str, value: &str) -> bool {
     let mut values = USUAL.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key)).flat_map(|(_, values)| *values);
     values.any(|usual| usual.eq_ignore_ascii_case(value))
 }

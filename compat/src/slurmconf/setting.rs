@@ -22,22 +22,22 @@ pub(super) fn of(line: &Line) -> impl Iterator<Item = Setting<'_>> {
 }
 
 impl Setting<'_> {
-    pub fn is(&self, key: &str) -> bool {
+    pub(super) fn is(&self, key: &str) -> bool {
         self.key.eq_ignore_ascii_case(key)
     }
 
     /// Returns whether the value is one of `words`, ignoring case.
-    pub fn says(&self, words: &[&str]) -> bool {
+    pub(super) fn says(&self, words: &[&str]) -> bool {
         words.iter().any(|word| word.eq_ignore_ascii_case(self.value))
     }
 
     /// Splits the value at commas.
-    pub fn list(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn list(&self) -> impl Iterator<Item = &str> {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 
     /// Parses a number of at most 32 bits as Slurm does: decimal or hexadecimal, with an optional `k` for 1024.
-    pub fn number<T: TryFrom<u64>>(&self) -> Result<T, String> {
+    pub(super) fn number<T: TryFrom<u64>>(&self) -> Result<T, String> {
         let text = self.value.to_ascii_lowercase();
         let (digits, factor) = text.strip_suffix('k').map_or((text.as_str(), 1), |digits| (digits, 1024));
         let (digits, radix) = digits.strip_prefix("0x").map_or((digits, 10), |digits| (digits, 16));
@@ -47,11 +47,11 @@ impl Setting<'_> {
     }
 
     /// Parses a limit or a default. Zero and `UNLIMITED` become `None`.
-    pub fn amount(&self) -> Result<Option<u64>, String> {
+    pub(super) fn amount(&self) -> Result<Option<u64>, String> {
         if self.says(&["UNLIMITED", "INFINITE"]) { Ok(None) } else { Ok(Some(self.number()?).filter(|n| *n > 0)) }
     }
 
-    pub fn flag(&self) -> Result<bool, String> {
+    pub(super) fn flag(&self) -> Result<bool, String> {
         if self.says(&["YES", "TRUE", "UP", "1"]) {
             Ok(true)
         } else if self.says(&["NO", "FALSE", "DOWN", "0"]) {
@@ -63,20 +63,20 @@ impl Setting<'_> {
 
     /// Expands a host list, and subtracts its length from `budget`. The budget bounds the memory that a short file with
     /// large ranges can take.
-    pub fn hosts(&self, budget: &mut u64) -> Result<Vec<String>, String> {
+    pub(super) fn hosts(&self, budget: &mut u64) -> Result<Vec<String>, String> {
         let hosts = Hostlist::parse(self.value).map_err(|error| error.to_string())?;
         *budget = budget.checked_sub(hosts.len()).ok_or("too many nodes are named")?;
         Ok(hosts.iter().collect())
     }
 
-    pub fn note(&self, fate: ImportOutcome, text: impl Into<String>) -> ImportNote {
+    pub(super) fn note(&self, fate: ImportOutcome, text: impl Into<String>) -> ImportNote {
         let setting = format!("{}={}", self.key, self.value);
         ImportNote { file: self.line.file.clone(), line: self.line.number, setting, fate, text: text.into() }
     }
 
     /// Adds a note that the setting became the key `target`, or that it is wrong if `parsed` is an error. Returns the
     /// parsed value.
-    pub fn carry<T>(&self, target: &str, parsed: Result<T, String>, notes: &mut Vec<ImportNote>) -> Option<T> {
+    pub(super) fn carry<T>(&self, target: &str, parsed: Result<T, String>, notes: &mut Vec<ImportNote>) -> Option<T> {
         match parsed {
             Ok(value) => {
                 notes.push(self.note(ImportOutcome::Carried, target));
@@ -91,7 +91,7 @@ impl Setting<'_> {
 
     /// Returns the note for a setting without an equivalent: `advice`, unless the value describes what gpunion does
     /// anyway.
-    pub fn left_out(&self, advice: &str) -> ImportNote {
+    pub(super) fn left_out(&self, advice: &str) -> ImportNote {
         let is_usual = keys::is_usual(self.key, self.value);
         if is_usual {
             self.note(ImportOutcome::NotNeeded, keys::ANYWAY)

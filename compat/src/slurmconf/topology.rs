@@ -18,7 +18,7 @@ use crate::text::hostlist;
 const NAMES_MAX: u64 = 1 << 20;
 
 /// Returns whether slurm.conf selects the plugin that reads switches.
-pub fn is_tree(conf: &[Line]) -> bool {
+pub(crate) fn is_tree(conf: &[Line]) -> bool {
     let plugin = conf.iter().rev().find_map(|line| line.get("TopologyPlugin"));
     plugin.is_some_and(|plugin| plugin.eq_ignore_ascii_case("topology/tree"))
 }

@@ -279,14 +279,6 @@ impl Submission {
         self.told.push((name, value.to_owned()));
     }
 
-    /// Requests the nodes of [`Self::nodefile`], for a caller that has read that file itself.
-    pub fn use_nodes(&mut self, nodes: Vec<String>) {
-        self.spec.node_list = nodes;
-        if !self.nodes_given {
-            size::count_listed_nodes(&mut self.spec);
-        }
-    }
-
     /// Stores a memory request, and records its source so that [`Self::finish`] can detect conflicts.
     ///
     /// Sources are applied in the order script, environment, command line. The environment overrides a different memory
@@ -371,12 +363,12 @@ pub(crate) mod set {
     use super::*;
     pub(crate) use crate::submit::hosts::{exclude, nodefile, nodelist};
 
-    pub fn account(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn account(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.account = non_empty(given);
         Ok(())
     }
 
-    pub fn array(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn array(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         if given.value.is_empty() {
             submission.spec.array = None;
             return Ok(());
@@ -386,17 +378,17 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn begin(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn begin(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.begin = Some(parse_moment(given)?);
         Ok(())
     }
 
-    pub fn deadline(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn deadline(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.deadline = Some(parse_moment(given)?);
         Ok(())
     }
 
-    pub fn dependency(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn dependency(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.dependency = if given.value.is_empty() {
             None
         } else {
@@ -406,12 +398,12 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn export_file(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn export_file(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.export_file = non_empty(given);
         Ok(())
     }
 
-    pub fn propagate(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn propagate(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let set = crate::text::rlimits::parse(given.value).map_err(|word| {
             ValueError::Plain(format!("Bad rlimit name: {word}\n--propagate={} is not valid.", given.value))
         })?;
@@ -419,7 +411,7 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn get_user_env(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn get_user_env(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         // Slurm allows a mode letter after the timeout: `20S` and `20L` both mean 20 seconds.
         let digits = given.value.trim_end_matches(['s', 'S', 'l', 'L']);
         let seconds = if digits.is_empty() {
@@ -431,7 +423,7 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn uid(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn uid(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         if !given.context.is_root {
             return Err(ValueError::Text("--uid only permitted by root user".to_owned()));
         }
@@ -439,7 +431,7 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn gid(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn gid(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         if !given.context.is_root {
             return Err(ValueError::Text("--gid only permitted by root user".to_owned()));
         }
@@ -447,12 +439,12 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn licenses(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn licenses(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.licenses = license::parse(given.value).map_err(submission_failed)?;
         Ok(())
     }
 
-    pub fn kill_on_invalid_dep(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn kill_on_invalid_dep(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.kill_on_invalid_dep = Some(match given.value.to_ascii_lowercase().as_str() {
             "yes" => true,
             "no" => false,
@@ -461,27 +453,27 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn chdir(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn chdir(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.work_dir = given.value.to_owned();
         Ok(())
     }
 
-    pub fn clusters(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn clusters(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.clusters = non_empty(given);
         Ok(())
     }
 
-    pub fn reservation(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn reservation(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.reservation = non_empty(given);
         Ok(())
     }
 
-    pub fn comment(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn comment(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.comment = non_empty(given);
         Ok(())
     }
 
-    pub fn constraint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn constraint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let parsed = constraint::parse(given.value).map_err(|error| ValueError::Plain(error.to_string()))?;
         let spec = &mut submission.spec;
         spec.features = parsed.all;
@@ -490,7 +482,7 @@ pub(crate) mod set {
         spec.features_same = parsed.same;
         Ok(())
     }
-    pub fn workspace(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn workspace(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         // `shared` is recorded too, because it overrides a partition that seals its jobs by default.
         submission.spec.needs_home = match given.value.to_ascii_lowercase().as_str() {
             "sync" => false,
@@ -501,12 +493,12 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn prefer_home(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn prefer_home(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.prefer_home = true;
         Ok(())
     }
 
-    pub fn mail_type(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn mail_type(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let wanted = mail::parse(given.value).map_err(|_| ValueError::Value)?;
         // `--mail-user` may have come first.
         let to = submission.spec.mail.take().and_then(|mail| mail.to);
@@ -514,12 +506,12 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn mail_user(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn mail_user(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.mail.get_or_insert_default().to = non_empty(given);
         Ok(())
     }
 
-    pub fn checkpoint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn checkpoint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let parsed = checkpoint::parse(given.value);
         let wanted = parsed.map_err(|error| ValueError::Plain(format!("--checkpoint: {error}")))?;
         submission.spec.checkpoint = Some(checkpoint::combine(submission.spec.checkpoint.unwrap_or_default(), wanted));
@@ -527,7 +519,7 @@ pub(crate) mod set {
     }
 
     /// Sets `--checkpoint` for `srun` and `salloc`, whose commands cannot be started again.
-    pub fn interactive_checkpoint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn interactive_checkpoint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         checkpoint(submission, given)?;
         if let Some(option) = super::training_option(&submission.spec) {
             return Err(ValueError::Plain(format!(
@@ -538,7 +530,7 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn resume(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn resume(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let Some(job) = given.value.trim().parse().ok().filter(|job| *job > 0) else {
             return Err(ValueError::Plain(format!(
                 "--resume: `{}` is not the number of a job; for a task of an array, `sacct -o JobID,JobIDRaw` shows it",
@@ -549,58 +541,58 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn container_image(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn container_image(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.container_image = non_empty(given);
         Ok(())
     }
 
-    pub fn container_mounts(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn container_mounts(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.container_mounts = list(given.value);
         Ok(())
     }
 
-    pub fn container_remap_root(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn container_remap_root(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.container_remap_root = true;
         Ok(())
     }
 
-    pub fn no_container_remap_root(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn no_container_remap_root(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.container_remap_root = false;
         Ok(())
     }
 
-    pub fn container_workdir(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn container_workdir(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.container_workdir = non_empty(given);
         Ok(())
     }
 
-    pub fn contiguous(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn contiguous(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.contiguous = true;
         Ok(())
     }
 
-    pub fn cpus_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn cpus_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.cpus_per_task = Some(positive_number(given)?);
         submission.rival_sources.cpus_per_task = Some(given.source);
         Ok(())
     }
 
-    pub fn error(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn error(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.std_err = Some(stream_path(given.value));
         Ok(())
     }
 
-    pub fn output(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn output(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.std_out = Some(stream_path(given.value));
         Ok(())
     }
 
-    pub fn input(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn input(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.std_in = Some(stream_path(given.value));
         Ok(())
     }
 
-    pub fn exclusive(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn exclusive(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let is_for_user = match given.value.to_ascii_lowercase().as_str() {
             "" | "exclusive" => false,
             "user" => true,
@@ -616,39 +608,39 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn export(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn export(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.export = Export::parse(given.value);
         submission.has_export = !given.value.is_empty();
         submission.export_text = non_empty(given).filter(|text| !text.eq_ignore_ascii_case("ALL"));
         Ok(())
     }
 
-    pub fn test_only(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn test_only(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.test_only = true;
         Ok(())
     }
 
-    pub fn hold(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn hold(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.hold = true;
         Ok(())
     }
 
-    pub fn ignore_pbs(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn ignore_pbs(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.ignore_pbs = true;
         Ok(())
     }
 
-    pub fn job_name(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn job_name(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.name = given.value.to_owned();
         Ok(())
     }
 
-    pub fn mem(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn mem(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.set_memory(MemoryOption::Mem, given.source, MemoryRequest::PerNode(parse_memory(given)?));
         Ok(())
     }
 
-    pub fn mem_per_cpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn mem_per_cpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let request = match parse_memory(given)? {
             // Like `--mem=0`, `--mem-per-cpu=0` requests all memory of the node.
             MemoryMib(0) => MemoryRequest::PerNode(MemoryMib(0)),
@@ -658,7 +650,7 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn nice(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn nice(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         if given.value.is_empty() {
             submission.spec.nice = DEFAULT_NICE;
             return Ok(());
@@ -684,7 +676,7 @@ pub(crate) mod set {
     fn nice_out_of_range() -> ValueError {
         ValueError::Text(format!("Invalid --nice value, out of range (+/- {NICE_MAX})"))
     }
-    pub fn nodes(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn nodes(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let range = count::nodes(given.value).map_err(|error| ValueError::Text(error.to_string()))?;
         if range.max == 0 {
             return Err(ValueError::Text(format!("\"{}\" is not a valid node count", given.value)));
@@ -695,17 +687,17 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn ntasks(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn ntasks(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.ntasks = Some(positive_number(given)?);
         Ok(())
     }
 
-    pub fn ntasks_per_node(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn ntasks_per_node(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.ntasks_per_node = Some(positive_number(given)?);
         Ok(())
     }
 
-    pub fn open_mode(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn open_mode(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.open_mode = Some(match given.value.chars().next() {
             Some('a' | 'A') if "append".starts_with(&given.value.to_ascii_lowercase()) => OpenMode::Append,
             Some('t' | 'T') if "truncate".starts_with(&given.value.to_ascii_lowercase()) => OpenMode::Truncate,
@@ -714,23 +706,23 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn overcommit(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn overcommit(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.overcommit = true;
         submission.set_variable("SLURM_OVERCOMMIT", "1");
         Ok(())
     }
 
-    pub fn oversubscribe(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn oversubscribe(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.oversubscribe = Some(true);
         Ok(())
     }
 
-    pub fn parsable(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn parsable(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.parsable = true;
         Ok(())
     }
 
-    pub fn partition(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn partition(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let names = list(given.value);
         if names.is_empty() {
             return Err(ValueError::Plain(
@@ -742,7 +734,7 @@ pub(crate) mod set {
         Ok(())
     }
 
-    pub fn priority(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn priority(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         if given.value.eq_ignore_ascii_case("TOP") {
             submission.spec.priority = Some(TOP_PRIORITY);
             return Ok(());
@@ -763,38 +755,38 @@ pub(crate) mod set {
         };
         Ok(())
     }
-    pub fn qos(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn qos(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.qos = non_empty(given);
         Ok(())
     }
 
-    pub fn quiet(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn quiet(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.quiet = true;
         Ok(())
     }
 
-    pub fn requeue(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn requeue(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.requeue = Some(true);
         Ok(())
     }
 
-    pub fn no_requeue(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn no_requeue(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.requeue = Some(false);
         Ok(())
     }
 
-    pub fn signal(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn signal(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.warn = Some(signal::parse_warning(given.value).ok_or(ValueError::Value)?);
         submission.signal_has_reservation_flag = signal::has_reservation_flag(given.value);
         Ok(())
     }
 
-    pub fn time(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn time(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.time_limit = Some(parse_time_limit(given)?);
         Ok(())
     }
 
-    pub fn time_min(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn time_min(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         match Limit::parse(given.value) {
             Ok(Limit::Seconds(seconds)) if seconds > 0 => submission.spec.time_min = Some(TimeLimit::Seconds(seconds)),
             Ok(_) => {
@@ -804,27 +796,27 @@ pub(crate) mod set {
         }
         Ok(())
     }
-    pub fn tmp(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn tmp(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.tmp_disk = Some(parse_memory(given)?);
         Ok(())
     }
 
-    pub fn verbose(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn verbose(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.verbose = submission.verbose.saturating_add(1);
         Ok(())
     }
 
-    pub fn wait(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn wait(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.wait = true;
         Ok(())
     }
 
-    pub fn wckey(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn wckey(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.wckey = non_empty(given);
         Ok(())
     }
 
-    pub fn wrap(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    pub(crate) fn wrap(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         // Slurm ignores `--wrap` in a script's directives.
         if given.source == Source::CommandLine {
             submission.wrap = Some(given.value.to_owned());

@@ -8,7 +8,7 @@ use gpun_core::index_set::Range;
 use super::count::parse_digits;
 
 /// The highest task number that may be written; the cluster's own limit is checked at submission.
-pub const MAX_TASK: u32 = 4_000_001;
+pub(crate) const MAX_TASK: u32 = 4_000_001;
 
 /// How much of a task list `squeue` prints before `...`, unless `SLURM_BITSTR_LEN` says otherwise.
 pub const DEFAULT_SHOWN_LEN: usize = 64;
@@ -104,7 +104,7 @@ fn as_stepped_range(tasks: &IndexSet) -> Option<Range> {
 }
 
 /// Returns how many bytes of a task list are shown, given the value of `SLURM_BITSTR_LEN`. 0 means all.
-pub fn shown_len(env: Option<&str>) -> usize {
+pub(crate) fn shown_len(env: Option<&str>) -> usize {
     match env {
         None => DEFAULT_SHOWN_LEN,
         Some("") => 0,

@@ -9,7 +9,7 @@ use std::fmt;
 use super::count::parse_digits;
 
 /// The most hosts that one bracket may name (Slurm's own limit).
-pub const MAX_RANGE_HOSTS: u64 = 65_536;
+pub(crate) const MAX_RANGE_HOSTS: u64 = 65_536;
 
 /// The most hosts that one list may name. Brackets multiply, so the limit on each does not bound memory.
 pub const MAX_HOSTS: u64 = 262_144;
@@ -134,7 +134,7 @@ impl Hostlist {
     }
 
     /// Builds a list from plain names. Brackets in them have no special meaning.
-    pub fn from_names<I, S>(names: I) -> Self
+    pub(crate) fn from_names<I, S>(names: I) -> Self
     where
         I: IntoIterator<Item = S>,
         S: AsRef<str>,

@@ -68,7 +68,7 @@ pub fn parse_one(text: &str) -> Option<Selector> {
 /// Parses one id. Returns `None` if it is malformed or 0, and `Some(None)` if its number is too large for a job id.
 ///
 /// `scancel` needs the difference: the first is a syntax error, the second only an unknown job.
-pub fn parse_numeric(text: &str) -> Option<Option<Selector>> {
+pub(crate) fn parse_numeric(text: &str) -> Option<Option<Selector>> {
     let (id, step) = match text.split_once('.') {
         Some((id, step)) if is_digits(step) || matches!(step, "batch" | "extern" | "interactive") => (id, Some(step)),
         Some(_) => return None,

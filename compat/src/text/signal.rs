@@ -43,7 +43,7 @@ const NAMES: &[(&str, i32)] = &[
 pub const MAX: i32 = 64;
 
 /// How many seconds before its time limit a job is signalled if `--signal` names no time.
-pub const DEFAULT_BEFORE_S: u32 = 60;
+pub(crate) const DEFAULT_BEFORE_S: u32 = 60;
 
 /// Parses a number from 1 to [`MAX`], or a signal's name with or without `SIG`, in any case.
 pub fn parse(text: &str) -> Option<i32> {

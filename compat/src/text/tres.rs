@@ -39,7 +39,7 @@ impl Tres {
     }
 
     /// Adds to the count of a generic resource.
-    pub fn add_gres(&mut self, name: &str, count: u64) {
+    pub(crate) fn add_gres(&mut self, name: &str, count: u64) {
         match self.gres.iter_mut().find(|(existing, _)| existing == name) {
             Some((_, total)) => *total = total.saturating_add(count),
             None => self.gres.push((name.to_owned(), count)),

@@ -77,7 +77,7 @@ pub fn parse_exact(text: &str) -> Result<Vec<(Tres, i64)>, BadWeight> {
 }
 
 /// Formats a site's `PriorityWeightTRES`.
-pub fn show_tres(weights: &Weights) -> String {
+pub(crate) fn show_tres(weights: &Weights) -> String {
     let parts = weights.tres_weights().map(|(tres, weight)| format!("{}={}", name(tres), weight as f64 / ONE as f64));
     parts.collect::<Vec<_>>().join(",")
 }
@@ -134,14 +134,14 @@ pub fn parse_flags(text: &str) -> Result<Vec<PriorityFlag>, String> {
 }
 
 /// Formats `PriorityFlags`.
-pub fn show_flags(flags: &[PriorityFlag]) -> String {
+pub(crate) fn show_flags(flags: &[PriorityFlag]) -> String {
     let names = FLAGS.iter().filter(|(_, flag)| flags.contains(flag)).map(|(name, _)| *name);
     names.collect::<Vec<_>>().join(",")
 }
 
 /// Converts Slurm's `PriorityFlags` for `gpunion.toml`, and adds a sentence to `differences` for each flag without
 /// effect. Returns `None` if no flag is left.
-pub fn import_flags(text: &str, differences: &mut Vec<&str>) -> Result<Option<String>, String> {
+pub(crate) fn import_flags(text: &str, differences: &mut Vec<&str>) -> Result<Option<String>, String> {
     let mut kept = Vec::new();
     // Earlier versions of Slurm had to be asked for the fair tree.
     for word in words(text).filter(|word| !word.eq_ignore_ascii_case("FAIR_TREE")) {
@@ -174,13 +174,13 @@ pub fn parse_reset_period(text: &str) -> Result<Option<ResetPeriod>, String> {
 }
 
 /// Formats `PriorityUsageResetPeriod`.
-pub fn show_reset_period(period: Option<ResetPeriod>) -> &'static str {
+pub(crate) fn show_reset_period(period: Option<ResetPeriod>) -> &'static str {
     RESET_PERIODS.iter().find(|(_, other)| *other == period).map_or("NONE", |(name, _)| *name)
 }
 
 /// Converts Slurm's `PriorityUsageResetPeriod` for `gpunion.toml`, and adds to `differences` what will be different.
 /// Returns `None` if there is no period.
-pub fn import_reset_period(text: &str, differences: &mut Vec<&str>) -> Result<Option<String>, String> {
+pub(crate) fn import_reset_period(text: &str, differences: &mut Vec<&str>) -> Result<Option<String>, String> {
     if text.eq_ignore_ascii_case("NOW") {
         differences.push("a restart does not reset usage: run `sacctmgr modify account root set RawUsage=0`");
         return Ok(None);
@@ -216,7 +216,7 @@ fn parse_billing_weight(tres: &Tres, value: &str) -> Option<u64> {
 }
 
 /// Formats `TRESBillingWeights`. The weight of memory is shown per GiB, with three decimals at most.
-pub fn show_billing(billing: &Billing) -> String {
+pub(crate) fn show_billing(billing: &Billing) -> String {
     let mut parts = Vec::new();
     for (tres, fixed_point) in &billing.0 {
         let weight = *fixed_point as f64 / ONE as f64;

@@ -67,7 +67,7 @@ pub fn add_sizes_in_partitions(answer: &mut WhyView, views: &[NodeView]) {
 }
 
 /// Adds a cause for each resource of which nodes have too little. `nodes` are those of the job's partitions.
-pub fn add_sizes(answer: &mut WhyView, nodes: &[&Node]) {
+pub(crate) fn add_sizes(answer: &mut WhyView, nodes: &[&Node]) {
     let Some((index, names)) = size_cause(answer) else { return };
     let named = hostlist::expand(names).unwrap_or_default();
     let mut too_small: BTreeMap<(Resource, u64), Vec<(&str, u64)>> = BTreeMap::new();

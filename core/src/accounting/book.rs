@@ -245,7 +245,7 @@ impl Book {
     }
 
     /// Returns the id of the quality of service [`NORMAL`], unless it was removed.
-    pub fn normal_qos(&self) -> Option<QosId> {
+    pub(crate) fn normal_qos(&self) -> Option<QosId> {
         self.qos_named(NORMAL).map(|qos| qos.id)
     }
 

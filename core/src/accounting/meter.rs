@@ -1,4 +1,4 @@
-//! Measures what runs take from budgets.
+//! Measures what runs take from budgets. See ADR 0031.
 //!
 //! # Method
 //!

@@ -41,7 +41,7 @@ impl Applier<'_> {
 
 impl State {
     /// Returns whether a node that takes jobs has the GPUs for a job's checkpoint, even if other jobs are using them.
-    pub fn offers_saved_gpus(&self, job: &Job) -> bool {
+    pub(crate) fn offers_saved_gpus(&self, job: &Job) -> bool {
         let need = self.needs_to_continue(job);
         let mut nodes = self.partitions_of(job).flat_map(|partition| self.nodes_of(partition));
         nodes.any(|node| {
@@ -51,7 +51,7 @@ impl State {
     }
 
     /// Returns whether an owner will lend the GPUs for a job's checkpoint again before the job could redo its work.
-    pub fn expects_saved_gpus(&self, job: &Job) -> bool {
+    pub(crate) fn expects_saved_gpus(&self, job: &Job) -> bool {
         job.checkpoint.is_some() && self.announced_returns(job).next().is_some()
     }
 
@@ -76,7 +76,7 @@ impl Job {
     }
 
     /// Returns when the job's wait for the GPUs of its checkpoint is over, or `None` if it is not waiting for any.
-    pub fn gpu_wait_due(&self) -> Option<TimeMs> {
+    pub(crate) fn gpu_wait_due(&self) -> Option<TimeMs> {
         let (due, _) = self.gpu_wait?;
         let needs_gpus = self.checkpoint.as_ref().is_some_and(|saved| saved.gpus.is_some());
         let waits = self.state == JobState::Pending && self.hold == Hold::None && !self.may_resume_anywhere();

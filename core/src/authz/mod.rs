@@ -142,7 +142,7 @@ pub fn may_read_script(state: &State, who: &Identity, job: &Job) -> bool {
 ///
 /// Operators may make any change, except to raise somebody above their own level. Coordinators may change what is in
 /// their accounts, and users may choose their default among their own accounts.
-pub fn decide_accounting(state: &State, book: &Book, who: &Identity, change: &Change) -> Result<(), Refusal> {
+pub(crate) fn decide_accounting(state: &State, book: &Book, who: &Identity, change: &Change) -> Result<(), Refusal> {
     let is_allowed = match change {
         Change::ChangeUser { admin: Some(level), .. } => {
             let is_administrator = who.uid == 0 || state.book().admin_level(who.uid) == AdminLevel::Administrator;

@@ -211,7 +211,7 @@ impl GpuNeed<'_> {
     }
 
     /// Returns true if `gpu` suits the job, and others leave enough of its memory.
-    pub fn fits_now(&self, gpu: Option<&Gpu>) -> bool {
+    pub(crate) fn fits_now(&self, gpu: Option<&Gpu>) -> bool {
         self.suits(gpu) && gpu.is_none_or(|gpu| self.has_room_on(gpu))
     }
 

@@ -370,7 +370,7 @@ impl Node {
 
     /// Returns the positions that the owner has taken back while the rest of the machine stays lent. Only GPUs can be
     /// taken back singly.
-    pub fn gres_taken_back(&self, name: &str) -> Option<&IndexSet> {
+    pub(crate) fn gres_taken_back(&self, name: &str) -> Option<&IndexSet> {
         let notice = self.inventory.taken_back.as_deref()?;
         if name == GPU && !notice.gpus.is_empty() { Some(&notice.gpus) } else { None }
     }

@@ -282,7 +282,7 @@ impl Partition {
     }
 
     /// Returns true if jobs may be submitted.
-    pub fn takes_submissions(&self) -> bool {
+    pub(crate) fn takes_submissions(&self) -> bool {
         matches!(self.state, PartitionState::Up | PartitionState::Down)
     }
 

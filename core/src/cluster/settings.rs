@@ -97,7 +97,7 @@ pub struct Settings {
     /// The time without work or input after which a session gives way to a waiting job. `None` and 0 mean never.
     #[n(95)]
     pub session_yield_s: Option<u64>,
-    /// `None` if a version before [`crate::version::SETTINGS_SOURCE`] recorded these settings.
+    /// `None` if a version before [`crate::version::CALLERS`] recorded these settings.
     #[n(55)]
     pub source: Option<SettingsSource>,
     /// The kinds of data that only operators see in full, sorted.

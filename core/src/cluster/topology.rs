@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 use thiserror::Error;
 
 /// The most switches of a cluster.
-pub const SWITCHES_MAX: usize = 4096;
+pub(crate) const SWITCHES_MAX: usize = 4096;
 
 /// The most levels of switches.
 const LEVELS_MAX: u32 = 16;

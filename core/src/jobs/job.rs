@@ -675,7 +675,7 @@ impl Job {
     }
 
     /// Returns true if the job's nodes hold containers while it runs. See [`HetRole::holds`].
-    pub fn has_containers(&self) -> bool {
+    pub(crate) fn has_containers(&self) -> bool {
         self.het.is_none_or(|het| het.offset == 0 || het.holds)
     }
 
@@ -733,15 +733,10 @@ impl Job {
         self.time_limit.min(self.spec.time_min.unwrap_or(TimeLimit::Infinite))
     }
 
-    /// Returns the time after which the job misses its deadline.
+    /// Returns the time after which the job misses its deadline, by the rules of an entry version.
     ///
     /// For a pending job, this is the latest start that lets it end in time, but a job that was accepted with no time
     /// to spare has a few seconds to start. Returns `None` if the job has no deadline or is already ending.
-    pub fn deadline_due(&self) -> Option<TimeMs> {
-        self.deadline_due_under(crate::version::REQUEST_RULES)
-    }
-
-    /// Returns [`Job::deadline_due`] by the rules of an entry version.
     pub fn deadline_due_under(&self, version: u16) -> Option<TimeMs> {
         let deadline = self.spec.deadline?;
         if self.state.is_final() {
@@ -773,7 +768,7 @@ impl Job {
     }
 
     /// Returns the time from the run's start until `end` as a limit, or `None` unless the job is running or suspended.
-    pub fn limit_to_end_at(&self, end: TimeMs) -> Option<TimeLimit> {
+    pub(crate) fn limit_to_end_at(&self, end: TimeMs) -> Option<TimeLimit> {
         if !matches!(self.state, JobState::Running | JobState::Suspended) {
             return None;
         }

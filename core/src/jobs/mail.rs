@@ -270,7 +270,7 @@ impl Job {
     /// Returns the occasion as which an event is reported, or `None` if the user has not subscribed to it.
     ///
     /// A user who has subscribed to ends but not to failures receives a failure as an end.
-    pub fn wants_letter(&self, occasion: MailEvent) -> Option<MailEvent> {
+    pub(crate) fn wants_letter(&self, occasion: MailEvent) -> Option<MailEvent> {
         let wanted = self.spec.mail.as_ref()?;
         if wanted.has(occasion) {
             Some(occasion)
@@ -284,11 +284,6 @@ impl Job {
     /// Returns the time and the occasion of a running job's next letter about a fraction of its time limit.
     ///
     /// The run time before a restore counts towards the limit, and suspensions do not.
-    pub fn letter_due(&self) -> Option<(TimeMs, MailEvent)> {
-        self.letter_due_under(version::RESTORED_MAIL)
-    }
-
-    /// Returns [`Job::letter_due`] by the rules of an entry version.
     ///
     /// Letters are part of the replicated state, so an old entry must write the same ones as on an older controller.
     pub(crate) fn letter_due_under(&self, version: u16) -> Option<(TimeMs, MailEvent)> {
@@ -347,7 +342,7 @@ mod tests {
     #[test]
     fn the_time_before_a_restore_counts_for_letters() {
         for (resumed_s, due_s) in [(0, 1050), (30, 1020), (70, 1000)] {
-            let due = restored_job(resumed_s).letter_due();
+            let due = restored_job(resumed_s).letter_due_under(version::RESTORED_MAIL);
             assert_eq!(due, Some((TimeMs(due_s * 1000), MailEvent::Time50)), "{resumed_s}");
         }
     }

@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// The default of [`crate::settings::Settings::session_idle_s`].
-pub const IDLE_S: u64 = 2 * 3600;
+pub(crate) const IDLE_S: u64 = 2 * 3600;
 
 /// The [`crate::settings::Settings::session_yield_s`] that a new cluster's settings begin with.
 pub const YIELD_S: u64 = 15 * 60;
 
 /// The [`Move::why`] of every sleep. It is stored, so a change needs a new version of entries.
-pub const WHY_SLEPT: &str = "it was idle, and slept";
+pub(crate) const WHY_SLEPT: &str = "it was idle, and slept";
 
 /// The order to an unused session to give way. It is withdrawn by resetting [`Job::sleep`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

@@ -1,4 +1,4 @@
-//! The versions of log entries, each named after the rules that it introduced.
+//! The versions of log entries, each named after the rules that it introduced. See ADR 0002.
 //!
 //! An entry is applied by the rules of its own version, so that a stored log replays to the same state. `apply`
 //! therefore compares the entry's version with these constants. [`crate::command::ENTRY_VERSION`] is the newest.
@@ -6,11 +6,10 @@
 use crate::{Command, Refusal};
 
 /// Request ids are remembered over a jump of the clock.
-pub const CLOCK_JUMPS: u16 = 2;
+pub(crate) const CLOCK_JUMPS: u16 = 2;
 
-/// Adds dependencies, licences, layouts, and heterogeneous and suspended jobs. A hold of a running job takes effect
-/// once the job is pending again.
-pub const DEPENDENCIES: u16 = 3;
+// Version 3: adds dependencies, licences, layouts, and heterogeneous and suspended jobs. A hold of a running job takes effect
+// once the job is pending again.
 
 /// A job's reservation must exist.
 pub const RESERVATIONS: u16 = 4;
@@ -22,21 +21,20 @@ pub const ACCOUNTING: u16 = 5;
 pub const STEPS: u16 = 6;
 
 /// A job that misses its deadline is ended, and a healthy node cannot be resumed.
-pub const DEADLINES: u16 = 9;
+pub(crate) const DEADLINES: u16 = 9;
 
 /// A submission is checked against its submitter's rights, a change cannot make a text longer than a submission may,
 /// and each user has a limit in bytes. A step leaves the state when it ends, and each node of a job reports its own
 /// part.
-pub const LIMITS_AND_PARTS: u16 = 10;
+pub(crate) const LIMITS_AND_PARTS: u16 = 10;
 
 /// Adds allocations without a script, and steps on several nodes.
-pub const ALLOCATIONS: u16 = 11;
+pub(crate) const ALLOCATIONS: u16 = 11;
 
 /// The nodes of all components of a heterogeneous job hold containers, and its steps are counted together.
-pub const HET_CONTAINERS: u16 = 12;
+pub(crate) const HET_CONTAINERS: u16 = 12;
 
-/// A node refuses the jobs of a user whose uid belongs to another person there.
-pub const OTHER_USERS: u16 = 13;
+// Version 13: a node refuses the jobs of a user whose uid belongs to another person there.
 
 /// A job records why it had to leave a node, and an allocation moves as a batch job does.
 pub const MOVES: u16 = 14;
@@ -48,7 +46,7 @@ pub const GPUS: u16 = 15;
 /// A step holds the generic resources that it inherits, gets the nodes that it names, and counts as cancelled when a
 /// signal ends it. A running job can give up nodes. There are defaults for GPU jobs, exit codes that requeue, and
 /// partitions without nodes.
-pub const SHRINKING: u16 = 16;
+pub(crate) const SHRINKING: u16 = 16;
 
 /// The state records the version of its entries, and the numbers that controllers have had. A controller can be
 /// invited, and job ids can be skipped.
@@ -74,7 +72,7 @@ pub const DEPARTURES: u16 = 21;
 /// The rules of a submission hold for a user's later changes, and a coordinator grants no more than the account has.
 /// Qualities of service do not preempt each other in a loop. [`crate::savable`] decides which jobs may run into the end
 /// of lending hours, and which sessions sleep.
-pub const CHECKED_CHANGES: u16 = 22;
+pub(crate) const CHECKED_CHANGES: u16 = 22;
 
 /// An exit code is also taken back in a heterogeneous job, and when a node is lost that has not reported the end of its
 /// tasks.
@@ -82,10 +80,9 @@ pub(crate) const CONFIRMED_RESULTS: u16 = CHECKED_CHANGES;
 
 /// A logout of the dashboard is recorded, and a new name no longer changes the files of a sealed job that has been
 /// placed. A controller that passes a connection on says which kind of caller it has.
-pub const CALLERS: u16 = 23;
-
+///
 /// Settings have the text that they were read from, and replace only the revision before theirs.
-pub const SETTINGS_SOURCE: u16 = CALLERS;
+pub(crate) const CALLERS: u16 = 23;
 
 /// A new end time of a job allows for the time that it was suspended or ran before a restore. A new reservation is
 /// compared with every reservation that it overlaps, not only with the first. A refused restore of a waiting array task
@@ -100,10 +97,9 @@ pub(crate) const RESTORED_MAIL: u16 = 24;
 /// version and the memory that others hold, images a CUDA version, and checkpoints their GPU memory. On a node
 /// whose GPUs have a CUDA version, features such as `sm_80+` mean "at least". A checkpoint whose GPUs are missing
 /// stays until its job starts on others, and `--vram` is met by no more than the size with which a card is sold.
-pub const SHORTAGES: u16 = 25;
-
+///
 /// A batch job can be root in its image.
-pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
+pub const SHORTAGES: u16 = 25;
 
 /// Adds what a Slurm site brings along. The settings can hide data, refuse jobs beyond their partitions' limits, keep
 /// nodes down, and name defaults for steps, a filter for submissions and switches. Nodes describe their cores and
@@ -111,7 +107,7 @@ pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
 /// node. Budgets count what runs use, hold jobs back and stop them, and usage can be reset. Limits count what a
 /// placement allocates, with billing weights, and a running job cannot shrink below a minimum. Nodes report a
 /// script's end before its epilog, and can be rebooted. A job names the resource limits that it inherits.
-pub const SITES: u16 = 26;
+pub(crate) const SITES: u16 = 26;
 
 /// A sealed job has data folders, an environment and an interval for its workspace, which its partition may set too.
 /// Nodes say whether they can run such jobs and fetch their data ahead, and the state remembers which data they have.
@@ -174,7 +170,7 @@ pub const BROWSER: u16 = 31;
 /// A job with a saved training stays in the state after its end, and a new job can take over its saves. It can go back
 /// to the queue at its time limit. Jobs and partitions can ask for the best protection that a job can have. Adds
 /// rehearsals.
-pub const LASTING_TRAININGS: u16 = 32;
+pub(crate) const LASTING_TRAININGS: u16 = 32;
 
 /// A job that fails soon after a restore starts again, and the steps of a restored job know its node by the name of its
 /// first one too.
@@ -190,23 +186,20 @@ pub(crate) const FULL_DISKS: u16 = LASTING_TRAININGS;
 /// long stays. Operators can announce a message.
 ///
 /// The people of each user id are recorded with their SSH keys, and can be renamed and removed. See [`crate::people`].
+///
+/// A training's save can wait on its nodes' disks, and counts when it has arrived from all of them.
+///
+/// Controllers take the settings of the login, the mail and the depot from the text in the state.
+///
+/// Nodes report the daily use of their GPUs, and the energy of jobs. See [`crate::gpu_use`].
 pub(crate) const SOUND_REPLICAS: u16 = 33;
 
 /// A saved training restricts the GPUs and the size with which its job starts again. GPUs have a compute capability,
 /// and a job may accept fewer of them.
 pub(crate) const RESUME_CONDITIONS: u16 = SOUND_REPLICAS;
 
-/// A training's save can wait on its nodes' disks, and counts when it has arrived from all of them.
-pub(crate) const SPOOLS: u16 = SOUND_REPLICAS;
-
 /// Another machine can take over the delivery of a sealed job's files. See [`crate::handover`].
 pub(crate) const HANDOVERS: u16 = SOUND_REPLICAS;
-
-/// Controllers take the settings of the login, the mail and the depot from the text in the state.
-pub const SERVICE_KEYS: u16 = SOUND_REPLICAS;
-
-/// Nodes report the daily use of their GPUs, and the energy of jobs. See [`crate::gpu_use`].
-pub(crate) const GPU_USE: u16 = SOUND_REPLICAS;
 
 /// Jobs get [notices](crate::notice), and letters state the run time of the whole job. A node reports idle GPUs.
 pub(crate) const NOTICES: u16 = SOUND_REPLICAS;
@@ -218,15 +211,18 @@ pub(crate) const SLICES: u16 = SOUND_REPLICAS;
 pub(crate) const YIELDING_SESSIONS: u16 = SOUND_REPLICAS;
 
 /// A plain job whose folder is on a local disk can be kept on that machine. See [`crate::local_folder`].
+///
+/// A node names the cause of a part's end, which was read from its explanation before. See [`crate::moves::PartEndCause`].
+///
+/// A node reports the progress of maps, and a rehearsal's comparison. See [`crate::training::MapProgress`].
+///
+/// The depot can be in an object store. See [`crate::depot::StoreClaim`].
 pub(crate) const LOCAL_FOLDERS: u16 = 34;
 
 /// A lab's job displaces every kind of guest. A barred user's job does not resume. A shard counts as its part of a GPU.
 /// Only a node that could restore a job may fetch it ahead. A waiting job ends with a cancelled component. A
 /// controller that passes on a user of its own machine says her name.
-pub const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
-
-/// A node names the cause of a part's end, which was read from its explanation before. See [`crate::moves::PartEndCause`].
-pub(crate) const END_CAUSES: u16 = LOCAL_FOLDERS;
+pub(crate) const RIGHTS_ON_EVERY_PATH: u16 = LOCAL_FOLDERS;
 
 /// A task of a `singleton` array does not wait for a job that was submitted after the array, unless that runs.
 pub(crate) const SINGLETON_TASKS: u16 = LOCAL_FOLDERS;
@@ -240,16 +236,10 @@ pub(crate) const UNLIKE_MACHINES: u16 = LOCAL_FOLDERS;
 pub(crate) const STREAMED_SAVES: u16 = LOCAL_FOLDERS;
 
 /// The accounts of a machine that is apart can sign in, and submit there. See [`crate::desks`].
-pub const DESKS: u16 = LOCAL_FOLDERS;
-
-/// A node reports the progress of maps, and a rehearsal's comparison. See [`crate::training::MapProgress`].
-pub(crate) const MAP_PROGRESS: u16 = LOCAL_FOLDERS;
+pub(crate) const DESKS: u16 = LOCAL_FOLDERS;
 
 /// The log has an audit trail, and the events of nodes are stored. See [`crate::audit`].
-pub const AUDIT: u16 = LOCAL_FOLDERS;
-
-/// The depot can be in an object store. See [`crate::depot::StoreClaim`].
-pub const DEPOT_STORE: u16 = LOCAL_FOLDERS;
+pub(crate) const AUDIT: u16 = LOCAL_FOLDERS;
 
 /// The history does not say that a job continues after a failed restore.
 pub(crate) const RETRIED_RESTORES: u16 = LOCAL_FOLDERS;

@@ -90,7 +90,7 @@ impl<'a> NodeDemand<'a> {
 
     /// Returns the memory in MiB that the job takes on a node with these numbers of CPUs and GPUs.
     #[inline]
-    pub fn memory_for(&self, node: &Inventory, cpus: u32, gpus: u32) -> u64 {
+    pub(crate) fn memory_for(&self, node: &Inventory, cpus: u32, gpus: u32) -> u64 {
         self.memory.on(node, cpus, gpus).0
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct GresChoice<'a> {
 }
 
 impl<'a> GresChoice<'a> {
-    pub fn new(node: &'a Inventory, need: GpuNeed<'a>, slice: SliceNeed, free: &'a [u32]) -> Self {
+    pub(crate) fn new(node: &'a Inventory, need: GpuNeed<'a>, slice: SliceNeed, free: &'a [u32]) -> Self {
         let lots = node.lots();
         Self { node, need, slice, free, taken: vec![0; lots.len()], lots }
     }
@@ -85,7 +85,7 @@ impl<'a> GresChoice<'a> {
     }
 
     /// Takes the requested resources. Returns false if too few are left, after which the choice must be discarded.
-    pub fn take(&mut self, (name, kind, count): Counted<'_>) -> bool {
+    pub(crate) fn take(&mut self, (name, kind, count): Counted<'_>) -> bool {
         let mut candidates = self.candidates(name, kind);
         if name == SHARD && count > 0 && candidates.iter().all(|&at| self.lots[at].gpu.is_some()) {
             return self.take_shards(&candidates, count);
@@ -119,7 +119,7 @@ impl<'a> GresChoice<'a> {
 
     /// Takes all that is left of that name, for a job that has the node to itself. A job that was saved gets only as
     /// many GPUs as it had, because its checkpoint cannot be restored on any other number.
-    pub fn take_rest(&mut self, name: &str) {
+    pub(crate) fn take_rest(&mut self, name: &str) {
         // The planner's preference for small GPUs would leave the large ones to nobody.
         self.need.memory_max = None;
         let lots_max = match self.need.saved {

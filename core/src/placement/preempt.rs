@@ -188,7 +188,7 @@ impl State {
     }
 
     /// Returns true while the job for which a run was suspended may still take its CPUs.
-    pub fn awaits_preemptor(&self, preemption: &Preemption, now: TimeMs) -> bool {
+    pub(crate) fn awaits_preemptor(&self, preemption: &Preemption, now: TimeMs) -> bool {
         now < preemption.due() && self.job(preemption.to).is_some_and(|job| job.state == JobState::Pending)
     }
 

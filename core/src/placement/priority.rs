@@ -116,11 +116,6 @@ impl Weights {
             self.exact_tres = weights;
         }
     }
-
-    /// Returns whether a field is set that came with [`crate::version::SITES`].
-    pub fn has_site_fields(&self) -> bool {
-        !self.exact_tres.is_empty() || !self.flags.is_empty() || self.usage_reset.is_some()
-    }
 }
 
 /// Changes how a factor of the priority, or the billing, is computed.
@@ -169,7 +164,7 @@ pub enum ResetPeriod {
 
 impl ResetPeriod {
     /// Returns the first beginning of a period that is later than `time`.
-    pub fn next_start(self, time: TimeMs) -> TimeMs {
+    pub(crate) fn next_start(self, time: TimeMs) -> TimeMs {
         const DAY_MS: u64 = 86_400_000;
         let day = time.0 / DAY_MS;
         let next_day = match self {

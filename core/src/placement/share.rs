@@ -98,7 +98,7 @@ impl Spent {
     /// Returns the amount after its decay until `now`.
     ///
     /// All records decay at the same moments, however often they are updated. A half-life of 0 turns the decay off.
-    pub fn left_at(self, now: TimeMs, half_life_s: u64) -> u64 {
+    pub(crate) fn left_at(self, now: TimeMs, half_life_s: u64) -> u64 {
         let step_ms = half_life_s.saturating_mul(1000) / DECAY_STEPS_PER_HALF_LIFE;
         if step_ms == 0 {
             return self.amount;

@@ -1,5 +1,5 @@
 //! Keeps a job away from the nodes that lacked something for its start: GPU memory, host memory, disk space or the
-//! depot.
+//! depot. See ADR 0024.
 //!
 //! Such a shortage passes, so it counts against neither the job nor the node. The job tries its other nodes at once,
 //! each once in a *round*. It returns to the nodes of the round only after a pause, which doubles with every round.

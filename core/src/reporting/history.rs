@@ -66,7 +66,7 @@ mod stored {
         default_memory: MemoryRequest,
     }
 
-    pub fn encode<C, W: minicbor::encode::Write>(
+    pub(super) fn encode<C, W: minicbor::encode::Write>(
         view: &JobView,
         to: &mut Encoder<W>,
         context: &mut C,
@@ -99,7 +99,7 @@ mod stored {
         .encode(to, context)
     }
 
-    pub fn decode<C>(from: &mut Decoder<'_>, context: &mut C) -> Result<JobView, minicbor::decode::Error> {
+    pub(super) fn decode<C>(from: &mut Decoder<'_>, context: &mut C) -> Result<JobView, minicbor::decode::Error> {
         let JobRecord {
             job,
             nodes,
@@ -297,12 +297,12 @@ impl RecordKey {
     }
 
     /// Returns the key in [`Table::RecordByArray`] for a task of `array`.
-    pub fn array_key(&self, array: JobId) -> Vec<u8> {
+    pub(crate) fn array_key(&self, array: JobId) -> Vec<u8> {
         [&array.key()[..], &self.key()].concat()
     }
 
     /// Returns the key in [`Table::RecordBlob`] for one of the job's blobs.
-    pub fn blob_key(&self, digest: &Digest) -> Vec<u8> {
+    pub(crate) fn blob_key(&self, digest: &Digest) -> Vec<u8> {
         [&digest.0[..], &self.key()].concat()
     }
 }

@@ -18,7 +18,7 @@ pub const NAME_MAX: usize = 1024;
 /// The longest path, in bytes.
 pub const PATH_MAX: usize = 4096;
 /// The longest command line of a submission, in bytes (Slurm's `max_submit_line_size`).
-pub const SUBMIT_LINE_MAX: usize = 1 << 20;
+pub(crate) const SUBMIT_LINE_MAX: usize = 1 << 20;
 /// The largest script, in bytes (Slurm's `max_script_size`).
 pub const SCRIPT_MAX: usize = 4 << 20;
 /// The largest environment, in bytes. Linux allows a program this much by default.

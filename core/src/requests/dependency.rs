@@ -33,7 +33,7 @@ pub enum DependencyKind {
 
 impl DependencyKind {
     /// Returns true if the condition depends on the other job's result, so that a forgotten job cannot meet it.
-    pub fn needs_outcome(self) -> bool {
+    pub(crate) fn needs_outcome(self) -> bool {
         matches!(self, Self::AfterOk | Self::AfterNotOk | Self::AfterCorr)
     }
 }
@@ -106,7 +106,7 @@ impl Dependency {
     }
 
     /// Returns true if the job waits for earlier jobs of the same name.
-    pub fn has_singleton(&self) -> bool {
+    pub(crate) fn has_singleton(&self) -> bool {
         self.conditions.iter().any(|condition| condition.kind == DependencyKind::Singleton)
     }
 

@@ -45,13 +45,13 @@ impl Layout {
     /// Returns the number of the node's CPUs that are allocated for each CPU that the job asks for.
     ///
     /// This exceeds 1 if the job uses only some threads of each core, because it then takes the whole core.
-    pub fn cpus_for_one(&self, node: &Inventory) -> u32 {
+    pub(crate) fn cpus_for_one(&self, node: &Inventory) -> u32 {
         let threads = node.threads_per_core.max(1);
         self.threads_per_core.map_or(1, |used| threads.div_ceil(used.clamp(1, threads)))
     }
 
     /// Returns the most tasks that the job may have on `node`, or `u32::MAX` if there is no limit.
-    pub fn tasks_max(&self, node: &Inventory) -> u32 {
+    pub(crate) fn tasks_max(&self, node: &Inventory) -> u32 {
         let sockets = node.sockets.max(1);
         let cores = sockets.saturating_mul(node.cores_per_socket.max(1));
         let by_socket = self.ntasks_per_socket.map_or(u32::MAX, |most| most.saturating_mul(sockets));
@@ -87,7 +87,7 @@ impl JobSpec {
     }
 
     /// Returns the generic resources of the whole job, assuming that it gets its fewest nodes.
-    pub fn gres_of_job(&self) -> Vec<Counted<'_>> {
+    pub(crate) fn gres_of_job(&self) -> Vec<Counted<'_>> {
         if !self.gres_total.is_empty() {
             return multiplied(&self.gres_total, 1).collect();
         }

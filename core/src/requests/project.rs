@@ -105,7 +105,7 @@ impl Workspace {
     }
 
     /// Returns one data folder for each list. A folder behind a link has the same list under several paths.
-    pub fn distinct_folders(&self) -> impl Iterator<Item = &DataFolder> {
+    pub(crate) fn distinct_folders(&self) -> impl Iterator<Item = &DataFolder> {
         let mut seen = BTreeSet::new();
         self.folders.iter().filter(move |folder| seen.insert(folder.list))
     }
@@ -192,7 +192,7 @@ impl JobSpec {
 
 impl Node {
     /// Returns true if a job of this user has lately started on the node with this list.
-    pub fn has_cached(&self, uid: u32, list: Digest, now: TimeMs) -> bool {
+    pub(crate) fn has_cached(&self, uid: u32, list: Digest, now: TimeMs) -> bool {
         self.cached_list(uid, list).is_some_and(|cached| cached.is_recent(now))
     }
 

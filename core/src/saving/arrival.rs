@@ -1,4 +1,4 @@
-//! Lets the likely next node of a job fetch the job's checkpoint while that is still being stored.
+//! Lets the likely next node of a job fetch the job's checkpoint while that is still being stored. See ADR 0058.
 //!
 //! A node reports [`crate::command::JobEvent::MoveExpected`] when a job begins to leave it, or will soon. The planner
 //! picks a node that has room, and records an [`Arrival`] there with [`crate::Command::ExpectJobs`]. That node finds it

@@ -8,7 +8,7 @@ use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::SavedGpus, step::Step};
 
 /// After this many failed restores a checkpoint is dropped. The job then uses the previous one, or starts from its
 /// beginning.
-pub const RESTORES_MAX: u32 = 2;
+pub(crate) const RESTORES_MAX: u32 = 2;
 
 /// An interrupted restore counts as failed only if this many have not succeeded since the job last ran. By then the
 /// checkpoint itself may be what gets the processes killed.

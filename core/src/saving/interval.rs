@@ -12,7 +12,7 @@ use crate::{
 /// job can be saved.
 pub const INTERVAL_MIN_S: u64 = 300;
 /// The longest computed interval.
-pub const INTERVAL_MAX_S: u64 = 4 * 3600;
+pub(crate) const INTERVAL_MAX_S: u64 = 4 * 3600;
 /// The interval after a checkpoint that failed.
 const RETRY_INTERVAL_S: u64 = 3600;
 /// Each machine counts as having left once more, after a stay of this length. So a new machine has an estimate too.
@@ -68,14 +68,14 @@ impl Node {
     }
 
     /// Returns the estimated mean time between the node's departures without notice.
-    pub fn mean_stay_s(&self, now: TimeMs) -> u64 {
+    pub(crate) fn mean_stay_s(&self, now: TimeMs) -> u64 {
         let watched_s = self.watched_since.map_or(0, |since| now.since_s(since));
         (watched_s + ASSUMED_STAY_S) / (self.departures.len() as u64 + 1)
     }
 }
 
 /// Returns the interval that loses the least time, within [`INTERVAL_MIN_S`] and [`INTERVAL_MAX_S`].
-pub fn best_s(cost_ms: u64, mean_stay_s: u64) -> u64 {
+pub(crate) fn best_s(cost_ms: u64, mean_stay_s: u64) -> u64 {
     (cost_ms.saturating_mul(2).saturating_mul(mean_stay_s) / 1000).isqrt().clamp(INTERVAL_MIN_S, INTERVAL_MAX_S)
 }
 

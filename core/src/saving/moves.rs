@@ -63,7 +63,7 @@ pub enum PartEndCause {
 }
 
 impl PartEndCause {
-    /// Derives the cause from the explanation of a node or a supervisor from before [`version::END_CAUSES`].
+    /// Derives the cause from the explanation of a node or a supervisor from before 0.6.
     fn from_text(text: &str, was_killed: bool) -> Self {
         if was_killed && text.contains(PRIVATE_FOLDERS) {
             return Self::OverDiskLimit;

@@ -27,7 +27,7 @@ impl State {
     }
 
     /// Returns true if a user's checkpoints have reached their limit.
-    pub fn is_vault_full(&self, uid: u32) -> bool {
+    pub(crate) fn is_vault_full(&self, uid: u32) -> bool {
         self.settings().user_saved_max.is_some_and(|limit| self.saved_of(uid) >= limit)
     }
 

@@ -1,4 +1,5 @@
 //! Decides which nodes may send states and results to the depot now. A second queue does that for the downloads of states.
+//! See ADR 0075.
 //!
 //! Transfers that share a link all finish late. So only as many run as keep the depot busy, and the others wait. The
 //! queue does not know the depot's link or disk. It finds that number by trying more and fewer, and comparing the rates.

@@ -95,7 +95,7 @@ impl State {
     ///
     /// This time may lag behind the log's time but is never ahead of it, so a clock that is wrong once ages records by
     /// a day at most.
-    pub fn steady_now(&self) -> TimeMs {
+    pub(crate) fn steady_now(&self) -> TimeMs {
         self.meta.steady
     }
 
@@ -239,7 +239,7 @@ impl State {
     }
 
     /// Returns how many tasks of an array have not ended.
-    pub fn array_counts(&self, array: JobId) -> ArrayCounts {
+    pub(crate) fn array_counts(&self, array: JobId) -> ArrayCounts {
         self.derived.array_counts.get(&array).copied().unwrap_or_default()
     }
 

@@ -1,4 +1,5 @@
 //! What a fit tells its user besides its saves: how far a map is, and whether a resumed fit repeats an undisturbed one.
+//! See ADR 0082.
 
 use minicbor::{Decode, Encode};
 

@@ -1,4 +1,4 @@
-//! Lets a saved training outlive the run that saved it.
+//! Lets a saved training outlive the run that saved it. See ADR 0041.
 //!
 //! | way | the job | when |
 //! | --- | --- | --- |
@@ -91,13 +91,6 @@ impl JobSpec {
             conditions: training.conditions.clone(),
         }));
         Ok(())
-    }
-
-    /// Returns true if the request asks for something that came with [`crate::version::LASTING_TRAININGS`].
-    pub fn needs_lasting_trainings(&self) -> bool {
-        self.resume.is_some()
-            || self.is_rehearsal
-            || self.checkpoint.is_some_and(|options| options.best || options.total_s > 0)
     }
 
     /// Returns the time that per-job limits must allow: `limit`, or the total of a job that returns at its limit.

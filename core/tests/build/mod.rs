@@ -26,19 +26,19 @@ use gpun_core::{
 };
 
 /// The time at which every world begins.
-pub const START: TimeMs = TimeMs(1_800_000_000_000);
-pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
-pub const OPERATOR: Identity = Identity { uid: 100, gid: 100 };
-pub const ALICE: Identity = Identity { uid: 1001, gid: 1001 };
-pub const BOB: Identity = Identity { uid: 1002, gid: 1002 };
+pub(crate) const START: TimeMs = TimeMs(1_800_000_000_000);
+pub(crate) const ROOT: Identity = Identity { uid: 0, gid: 0 };
+pub(crate) const OPERATOR: Identity = Identity { uid: 100, gid: 100 };
+pub(crate) const ALICE: Identity = Identity { uid: 1001, gid: 1001 };
+pub(crate) const BOB: Identity = Identity { uid: 1002, gid: 1002 };
 
-pub const EXIT_OK: ExitStatus = ExitStatus { code: 0, signal: 0 };
-pub const BY_SIGTERM: ExitStatus = ExitStatus { code: 0, signal: 15 };
-pub const BY_SIGKILL: ExitStatus = ExitStatus { code: 0, signal: 9 };
+pub(crate) const EXIT_OK: ExitStatus = ExitStatus { code: 0, signal: 0 };
+pub(crate) const BY_SIGTERM: ExitStatus = ExitStatus { code: 0, signal: 15 };
+pub(crate) const BY_SIGKILL: ExitStatus = ExitStatus { code: 0, signal: 9 };
 
 /// The records that a controller would keep on disk, by table and key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mirror(pub BTreeMap<(Table, Vec<u8>), Vec<u8>>);
+pub(crate) struct Mirror(pub BTreeMap<(Table, Vec<u8>), Vec<u8>>);
 
 impl MirrorSink for Mirror {
     fn put(&mut self, table: Table, key: &[u8], value: Vec<u8>) {
@@ -52,7 +52,7 @@ impl MirrorSink for Mirror {
 
 impl Mirror {
     /// Returns the state that a restart would read.
-    pub fn load(&self) -> State {
+    pub(crate) fn load(&self) -> State {
         let mut state = State::default();
         for ((table, key), value) in self.0.iter().filter(|((table, _), _)| Table::LOADED.contains(table)) {
             state.load_record(*table, key, value).expect("record");
@@ -62,27 +62,27 @@ impl Mirror {
     }
 
     /// Returns the encoded records of one table, in the order of their keys.
-    pub fn values(&self, wanted: Table) -> impl Iterator<Item = &Vec<u8>> {
+    pub(crate) fn values(&self, wanted: Table) -> impl Iterator<Item = &Vec<u8>> {
         self.0.iter().filter(move |((table, _), _)| *table == wanted).map(|(_, value)| value)
     }
 
-    pub fn count(&self, table: Table) -> usize {
+    pub(crate) fn count(&self, table: Table) -> usize {
         self.values(table).count()
     }
 
-    pub fn blob_count(&self) -> usize {
+    pub(crate) fn blob_count(&self) -> usize {
         self.count(Table::Blob)
     }
 
     /// Returns the number of ended attempts in the history.
-    pub fn history_count(&self) -> usize {
+    pub(crate) fn history_count(&self) -> usize {
         self.count(Table::Record)
     }
 }
 
 /// A cluster under test. A method that returns no `Result` or `Outcome` fails the test if its command is refused.
 #[derive(Debug, Clone)]
-pub struct World {
+pub(crate) struct World {
     pub state: State,
     pub replica: State,
     pub mirror: Mirror,
@@ -96,7 +96,7 @@ pub struct World {
 
 impl World {
     /// Returns a cluster without nodes and partitions.
-    pub fn bare() -> Self {
+    pub(crate) fn bare() -> Self {
         Self {
             state: State::default(),
             replica: State::default(),
@@ -108,12 +108,12 @@ impl World {
     }
 
     /// Returns a cluster with the nodes `n1` and `n2` in the partition `batch`. Each has 4 CPUs and 4 MiB.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::of_version(ENTRY_VERSION)
     }
 
     /// Returns that cluster, whose entries have this version.
-    pub fn of_version(version: u16) -> Self {
+    pub(crate) fn of_version(version: u16) -> Self {
         let mut world = Self { version, ..Self::bare() };
         world.configure(settings(), vec![Partition::all_nodes("batch")]);
         world.register("n1", cpus(4));
@@ -121,12 +121,12 @@ impl World {
         world
     }
 
-    pub fn configure(&mut self, settings: Settings, partitions: Vec<Partition>) {
+    pub(crate) fn configure(&mut self, settings: Settings, partitions: Vec<Partition>) {
         self.apply_ok(Command::Configure { settings: Box::new(settings), partitions });
     }
 
     /// Registers a node, or reports a new inventory for a known one, as its daemon does after a restart.
-    pub fn register(&mut self, name: &str, inventory: Inventory) -> NodeId {
+    pub(crate) fn register(&mut self, name: &str, inventory: Inventory) -> NodeId {
         match self.apply_ok(Command::RegisterNode { name: name.to_owned(), inventory: Box::new(inventory) }) {
             Outcome::Registered { node } => node,
             other => panic!("{other:?}"),
@@ -134,7 +134,7 @@ impl World {
     }
 
     /// Applies an entry to both replicas and checks everything that must hold after any entry.
-    pub fn apply_entry(&mut self, stamp: TimeMs, commands: Vec<Command>) -> Vec<Outcome> {
+    pub(crate) fn apply_entry(&mut self, stamp: TimeMs, commands: Vec<Command>) -> Vec<Outcome> {
         let before = self.state.clone();
         let entry = Entry { version: self.version, stamp, commands };
         let turns_time_back = entry.commands.iter().any(|command| matches!(command, Command::TurnBack { .. }));
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Applies a node's report by the rules of an earlier version, without the checks of [`World::apply_entry`].
-    pub fn report_as_of(&mut self, version: u16, node: &str, job: JobId, event: JobEvent) {
+    pub(crate) fn report_as_of(&mut self, version: u16, node: &str, job: JobId, event: JobEvent) {
         let node = self.node_id(node);
         let reports = vec![JobReport { job, attempt: self.job(job).attempt, event }];
         let entry = Entry { version, stamp: self.now, commands: vec![Command::Report { node, reports }] };
@@ -174,43 +174,43 @@ impl World {
         self.state.apply(entry, &mut self.mirror);
     }
 
-    pub fn apply(&mut self, command: Command) -> Outcome {
+    pub(crate) fn apply(&mut self, command: Command) -> Outcome {
         self.apply_entry(self.now, vec![command]).remove(0)
     }
 
     /// Applies a command, and fails the test if it is refused.
-    pub fn apply_ok(&mut self, command: Command) -> Outcome {
+    pub(crate) fn apply_ok(&mut self, command: Command) -> Outcome {
         let outcome = self.apply(command);
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
         outcome
     }
 
-    pub fn next_request_id(&mut self) -> RequestId {
+    pub(crate) fn next_request_id(&mut self) -> RequestId {
         self.requests += 1;
         RequestId(self.requests.to_be_bytes())
     }
 
-    pub fn submission(&mut self, who: &Identity, spec: JobSpec) -> Submit {
+    pub(crate) fn submission(&mut self, who: &Identity, spec: JobSpec) -> Submit {
         submission(self.next_request_id(), who, spec)
     }
 
     /// Applies a prepared submission.
-    pub fn send(&mut self, submit: Submit) -> Result<JobId, Refusal> {
+    pub(crate) fn send(&mut self, submit: Submit) -> Result<JobId, Refusal> {
         submitted(self.apply(Command::Submit(Box::new(submit))))
     }
 
-    pub fn try_submit(&mut self, who: &Identity, spec: JobSpec) -> Result<JobId, Refusal> {
+    pub(crate) fn try_submit(&mut self, who: &Identity, spec: JobSpec) -> Result<JobId, Refusal> {
         let submit = self.submission(who, spec);
         self.send(submit)
     }
 
     /// Submits a job as Alice.
-    pub fn submit(&mut self, spec: JobSpec) -> JobId {
+    pub(crate) fn submit(&mut self, spec: JobSpec) -> JobId {
         self.try_submit(&ALICE, spec).expect("the job is accepted")
     }
 
     /// Submits a job as Alice, places it on `n1` and reports its launch.
-    pub fn start_job(&mut self, spec: JobSpec) -> JobId {
+    pub(crate) fn start_job(&mut self, spec: JobSpec) -> JobId {
         let job = self.submit(spec);
         self.place(job, &["n1"]);
         self.launch("n1", job, 1);
@@ -218,7 +218,7 @@ impl World {
     }
 
     /// Performs an act, and returns the number of records that it affected.
-    pub fn act(&mut self, who: &Identity, act: Act) -> Result<u32, Refusal> {
+    pub(crate) fn act(&mut self, who: &Identity, act: Act) -> Result<u32, Refusal> {
         match self.apply(Command::Act { who: who.clone(), act }) {
             Outcome::Done { count } => Ok(count),
             Outcome::Refused(refusal) => Err(refusal),
@@ -227,33 +227,33 @@ impl World {
     }
 
     /// Cancels a job as Alice. A running job is completing until its nodes report their ends.
-    pub fn cancel(&mut self, job: JobId) {
+    pub(crate) fn cancel(&mut self, job: JobId) {
         self.act(&ALICE, Act::Cancel(one(job))).expect("the job can be cancelled");
     }
 
     /// Requeues a job as Alice. A running job stays on its nodes until they report their ends.
-    pub fn requeue(&mut self, job: JobId) {
+    pub(crate) fn requeue(&mut self, job: JobId) {
         self.act(&ALICE, Act::Requeue { jobs: one(job), hold: false }).expect("the job can be requeued");
     }
 
     /// Changes a node as root.
-    pub fn update_node(&mut self, name: &str, change: NodeChange) -> Result<u32, Refusal> {
+    pub(crate) fn update_node(&mut self, name: &str, change: NodeChange) -> Result<u32, Refusal> {
         self.act(&ROOT, Act::UpdateNode { name: name.into(), change })
     }
 
     /// Sets a node down as root.
-    pub fn set_down(&mut self, name: &str) {
+    pub(crate) fn set_down(&mut self, name: &str) {
         self.update_node(name, NodeChange::Down { reason: "smoke".into() }).expect("the node can be set down");
     }
 
     /// Gives a node up, as the leader does when the node has been silent for too long.
-    pub fn lose_node(&mut self, name: &str) -> Outcome {
+    pub(crate) fn lose_node(&mut self, name: &str) -> Outcome {
         let node = self.node_id(name);
         self.apply_ok(Command::NodeLost { node })
     }
 
     /// Returns a placement on the lowest free CPUs of these nodes, with the tasks spread evenly.
-    pub fn placement(&self, job: JobId, task: Option<u32>, nodes: &[&str]) -> Placement {
+    pub(crate) fn placement(&self, job: JobId, task: Option<u32>, nodes: &[&str]) -> Placement {
         let record = self.job(job);
         let tasks_per_node = (record.spec.tasks() / nodes.len() as u32).max(1);
         Placement {
@@ -286,7 +286,7 @@ impl World {
         NodeAlloc { node: node.id, cpus, memory, tasks, gres }
     }
 
-    pub fn try_place(&mut self, placement: Placement) -> Result<(), Refusal> {
+    pub(crate) fn try_place(&mut self, placement: Placement) -> Result<(), Refusal> {
         match self.apply(Command::Place(placement)) {
             Outcome::Done { count: 1 } => Ok(()),
             Outcome::Refused(refusal) => Err(refusal),
@@ -294,75 +294,75 @@ impl World {
         }
     }
 
-    pub fn place(&mut self, job: JobId, nodes: &[&str]) {
+    pub(crate) fn place(&mut self, job: JobId, nodes: &[&str]) {
         let placement = self.placement(job, None, nodes);
         self.try_place(placement).expect("the placement is accepted");
     }
 
     /// Places one task of a waiting array and returns the task's job id.
-    pub fn place_task(&mut self, array: JobId, task: u32, node: &str) -> JobId {
+    pub(crate) fn place_task(&mut self, array: JobId, task: u32, node: &str) -> JobId {
         let placement = self.placement(array, Some(task), &[node]);
         self.try_place(placement).expect("the placement is accepted");
         self.task(array, task).expect("the task has its own record")
     }
 
     /// Returns the job id of an array task, if the task has a record of its own.
-    pub fn task(&self, array: JobId, task: u32) -> Option<JobId> {
+    pub(crate) fn task(&self, array: JobId, task: u32) -> Option<JobId> {
         self.state.array_tasks(array).find(|(number, _)| *number == task).map(|(_, job)| job.id)
     }
 
     /// Applies a node's report about one attempt of a job. Attempts count from 1.
-    pub fn report(&mut self, node: &str, job: JobId, attempt: u32, event: JobEvent) -> Outcome {
+    pub(crate) fn report(&mut self, node: &str, job: JobId, attempt: u32, event: JobEvent) -> Outcome {
         let node = self.node_id(node);
         self.apply(Command::Report { node, reports: vec![JobReport { job, attempt: Attempt(attempt), event }] })
     }
 
     /// Reports that a node has launched its part of the job.
-    pub fn launch(&mut self, node: &str, job: JobId, attempt: u32) -> Outcome {
+    pub(crate) fn launch(&mut self, node: &str, job: JobId, attempt: u32) -> Outcome {
         self.report(node, job, attempt, JobEvent::Launched { at: self.now })
     }
 
     /// Reports that a node's part of the job has ended.
-    pub fn end(&mut self, node: &str, job: JobId, attempt: u32, how: EndKind, exit: ExitStatus) -> Outcome {
+    pub(crate) fn end(&mut self, node: &str, job: JobId, attempt: u32, how: EndKind, exit: ExitStatus) -> Outcome {
         self.report(node, job, attempt, JobEvent::Ended(ended(self.now, how, exit)))
     }
 
     /// Starts a step on all nodes of a job.
-    pub fn start_step(&mut self, job: JobId) -> Outcome {
+    pub(crate) fn start_step(&mut self, job: JobId) -> Outcome {
         let spec = StepSpec::default();
         let new = NewStep { job, request: self.next_request_id(), spec, token: digest(1) };
         self.apply_ok(Command::CreateStep { who: ALICE, new: Box::new(new) })
     }
 
     /// Advances the clock, and applies a tick so that whatever is due happens.
-    pub fn advance(&mut self, seconds: u64) -> Outcome {
+    pub(crate) fn advance(&mut self, seconds: u64) -> Outcome {
         self.now = self.now.plus_s(seconds);
         self.apply(Command::Tick)
     }
 
-    pub fn node(&self, name: &str) -> &Node {
+    pub(crate) fn node(&self, name: &str) -> &Node {
         self.state.node_named(name).expect("the node exists")
     }
 
-    pub fn node_id(&self, name: &str) -> NodeId {
+    pub(crate) fn node_id(&self, name: &str) -> NodeId {
         self.node(name).id
     }
 
-    pub fn job(&self, job: JobId) -> &Job {
+    pub(crate) fn job(&self, job: JobId) -> &Job {
         self.state.job(job).expect("the job exists")
     }
 
-    pub fn job_state(&self, job: JobId) -> JobState {
+    pub(crate) fn job_state(&self, job: JobId) -> JobState {
         self.job(job).state
     }
 }
 
-pub fn exit_code(code: u8) -> ExitStatus {
+pub(crate) fn exit_code(code: u8) -> ExitStatus {
     ExitStatus { code, signal: 0 }
 }
 
 /// Returns a node's report that its part of a job has ended without a checkpoint.
-pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
+pub(crate) fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
     let usage = Usage::default();
     PartEndReport {
         at,
@@ -384,12 +384,12 @@ pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
 }
 
 /// Returns the event of a node that has saved a job and then killed it, as it does when its owner takes it back.
-pub fn released_with(at: TimeMs, checkpoint: Checkpoint) -> JobEvent {
+pub(crate) fn released_with(at: TimeMs, checkpoint: Checkpoint) -> JobEvent {
     JobEvent::Ended(PartEndReport { checkpoint: Some(checkpoint), ..ended(at, EndKind::Released, BY_SIGKILL) })
 }
 
 /// Returns a node's report that the tasks of a step have ended by themselves.
-pub fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
+pub(crate) fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
     StepEnded {
         step,
         at,
@@ -407,7 +407,7 @@ pub fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
 }
 
 /// Returns a checkpoint of one byte, without steps or GPUs.
-pub fn small_checkpoint() -> Checkpoint {
+pub(crate) fn small_checkpoint() -> Checkpoint {
     Checkpoint {
         manifest: digest(7),
         at: TimeMs(5),
@@ -426,7 +426,7 @@ pub fn small_checkpoint() -> Checkpoint {
 }
 
 /// Converts the outcome of a submission into a `Result`.
-pub fn submitted(outcome: Outcome) -> Result<JobId, Refusal> {
+pub(crate) fn submitted(outcome: Outcome) -> Result<JobId, Refusal> {
     match outcome {
         Outcome::Submitted { job } => Ok(job),
         Outcome::Refused(refusal) => Err(refusal),
@@ -435,17 +435,17 @@ pub fn submitted(outcome: Outcome) -> Result<JobId, Refusal> {
 }
 
 /// Returns the settings of [`World::new`]: 1 MiB for each CPU by default, and [`OPERATOR`] as the only operator.
-pub fn settings() -> Settings {
+pub(crate) fn settings() -> Settings {
     Settings { def_mem_per_cpu: Some(MemoryMib(1)), operators: vec![OPERATOR.uid], ..Settings::default() }
 }
 
-pub fn digest(number: u8) -> Digest {
+pub(crate) fn digest(number: u8) -> Digest {
     Digest([number; 32])
 }
 
 /// Returns a submission by the user `u<uid>`, whose script is `digest(1)` and whose environment is `digest(2)`. Each of
 /// the two blobs has three bytes.
-pub fn submission(request: RequestId, who: &Identity, spec: JobSpec) -> Submit {
+pub(crate) fn submission(request: RequestId, who: &Identity, spec: JobSpec) -> Submit {
     let blob = |number: u8| Blob { digest: digest(number), bytes: vec![number; 3] };
     Submit {
         request,
@@ -460,53 +460,53 @@ pub fn submission(request: RequestId, who: &Identity, spec: JobSpec) -> Submit {
 }
 
 /// Returns the inventory of a node with `count` CPUs and 1 MiB for each.
-pub fn cpus(count: u32) -> Inventory {
+pub(crate) fn cpus(count: u32) -> Inventory {
     Inventory { cpus: count, memory: MemoryMib(u64::from(count)), ..Inventory::default() }
 }
 
 /// Returns the inventory of a node with 4 CPUs that the user `uid` has taken back.
-pub fn taken_back_by(uid: u32) -> Inventory {
+pub(crate) fn taken_back_by(uid: u32) -> Inventory {
     let notice = EvictionNotice { since: TimeMs(1), until: None, uid, reason: String::new(), gpus: IndexSet::new() };
     Inventory { taken_back: Some(Box::new(notice)), ..cpus(4) }
 }
 
 /// Returns a request for `count` tasks and one minute.
-pub fn tasks(count: u32) -> JobSpec {
+pub(crate) fn tasks(count: u32) -> JobSpec {
     JobSpec { ntasks: Some(count), time_limit: Some(TimeLimit::Seconds(60)), ..JobSpec::default() }
 }
 
-pub fn gpus(count: u32) -> Vec<GresRequest> {
+pub(crate) fn gpus(count: u32) -> Vec<GresRequest> {
     vec![GresRequest { name: "gpu".into(), kind: None, count, bare: false }]
 }
 
-pub fn minutes(count: u64) -> TimeLimit {
+pub(crate) fn minutes(count: u64) -> TimeLimit {
     TimeLimit::Seconds(count * 60)
 }
 
 /// Returns a request for an array with the tasks `first..=last`.
-pub fn array(first: u32, last: u32, max_running: Option<u32>) -> JobSpec {
+pub(crate) fn array(first: u32, last: u32, max_running: Option<u32>) -> JobSpec {
     JobSpec { array: Some(ArrayRequest { tasks: (first..=last).collect(), max_running }), ..tasks(1) }
 }
 
 /// Returns a reference to a whole job, with all its array tasks or components.
-pub fn one(job: JobId) -> JobRef {
+pub(crate) fn one(job: JobId) -> JobRef {
     JobRef { job, tasks: None, component: None }
 }
 
 /// Returns a reference to some tasks of an array.
-pub fn some_tasks(job: JobId, tasks: &[u32]) -> JobRef {
+pub(crate) fn some_tasks(job: JobId, tasks: &[u32]) -> JobRef {
     JobRef { job, tasks: Some(tasks.iter().copied().collect()), component: None }
 }
 
-pub fn strings(texts: &[&str]) -> Vec<String> {
+pub(crate) fn strings(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
-pub fn update(job: JobId, change: JobChange) -> Act {
+pub(crate) fn update(job: JobId, change: JobChange) -> Act {
     Act::UpdateJob { jobs: one(job), change: Box::new(change) }
 }
 
 /// Returns an act that sends SIGUSR1 to all processes of a job.
-pub fn signal(job: JobId) -> Act {
+pub(crate) fn signal(job: JobId) -> Act {
     Act::Signal { jobs: one(job), signal: 10, scope: SignalScope::All }
 }

@@ -7,7 +7,7 @@ use gpun_core::{
     people::{PersonChange, SshKey},
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let name = || "carol".to_owned();
     let change =
         |change| Command::Act { who: Identity::ROOT, act: Act::ChangePerson { uid: 1004, name: name(), change } };

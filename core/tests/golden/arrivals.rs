@@ -9,7 +9,7 @@ use gpun_core::{
 
 use crate::build::cpus;
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let expected = ExpectedMove { job: JobId(1), attempt: Attempt(1), since: TimeMs(2) };
     let report = JobReport { job: expected.job, attempt: expected.attempt, event: JobEvent::MoveExpected(true) };
     let arrival = Arrival { expected, source: NodeId(2), bytes_max: 3, is_sealed: true };

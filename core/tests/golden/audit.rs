@@ -8,7 +8,7 @@ use gpun_core::{
     mirror::decode,
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let actor = Actor::of(&State::default(), &Caller::Token(Identity::ROOT), "10.0.0.7");
     let mut call = AuditedCall::new(actor, Some(Call::InspectJob));
     call.outcome = AuditOutcome::Failed;
@@ -18,10 +18,7 @@ pub fn commands() -> Vec<Command> {
     let mut record = AuditRecord::new(call, vec![action.clone()]);
     record.is_of_previous_command = true;
 
-    let mut entry = AuditEntry::default();
-    entry.number = 1;
-    entry.time = TimeMs(7);
-    entry.action = action;
+    let entry = AuditEntry { number: 1, time: TimeMs(7), action, ..AuditEntry::default() };
     let mut old = AuditDeletion::default();
     old.entries.push(entry.keys());
     old.node_events.push(decode(b"\x42n1").expect("a string of two bytes"));

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Changes of jobs, nodes and partitions that came with the ninth version, with every field set.
-pub fn control() -> Vec<Act> {
+pub(super) fn control() -> Vec<Act> {
     let text = |text: &str| Some(text.to_owned());
     let list = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
     let gpu = || vec![GresRequest { name: "gpu".into(), kind: None, count: 1, bare: false }];
@@ -69,7 +69,7 @@ fn place_of(account: &str, user: Option<&str>, partition: Option<&str>) -> Assoc
 }
 
 /// Every change of accounting that adds or changes, with every field set.
-pub fn accounting() -> Vec<Change> {
+pub(super) fn accounting() -> Vec<Change> {
     let text = |text: &str| Some(text.to_owned());
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let gpus = Tres::Gres { name: "gpu".into(), kind: text("a100") };
@@ -147,7 +147,7 @@ pub fn accounting() -> Vec<Change> {
 }
 
 /// Every change that takes away.
-pub fn less_accounting() -> Vec<Change> {
+pub(super) fn less_accounting() -> Vec<Change> {
     vec![
         Change::RemoveCoordinator { account: "chem".into(), user: "alice".into() },
         Change::RemoveAssociation { place: place_of("lab", Some("alice"), None) },

@@ -6,7 +6,7 @@ use gpun_core::{
     depot::DepotEvent,
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let reports = vec![JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Leaving { warning_s: 25 } }];
     let held = Act::Depot(DepotEvent::Held(JobId(1013), "no workspace".into()));
     vec![Command::Report { node: NodeId(1), reports }, Command::Act { who: Identity { uid: 0, gid: 0 }, act: held }]

@@ -6,7 +6,7 @@ use gpun_core::{
     depot::{CatalogOwner, DepotEvent, ManifestName, StoreClaim},
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let claim = StoreClaim::after(None, 2, 77, TimeMs(5002)).in_new_epoch();
     let manifest = ManifestName::new(claim.term, 1, claim.epoch, Digest([3; 32]));
     let events = [

@@ -1,7 +1,7 @@
 //! The commands and fields of version 34 for desks.
 
 use gpun_core::{
-    Command, Digest, Refusal, RequestId, TimeMs,
+    Command, Digest, RequestId, TimeMs,
     desks::{Binding, DeskAccount, DeskOrigin, LabJoin, SignIn},
     settings::Settings,
     spec::JobSpec,
@@ -9,7 +9,7 @@ use gpun_core::{
 
 use crate::build::tasks;
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let account = DeskAccount::new("desk", 1005, "ubuntu");
     let mut origin = DeskOrigin::default();
     (origin.account, origin.home, origin.permit) = (account.clone(), "/home/ubuntu".into(), Some(RequestId([7; 16])));

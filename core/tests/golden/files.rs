@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// All recorded logs, the newest last.
-pub const FILES: [&str; 49] = [
+pub(super) const FILES: [&str; 49] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -55,6 +55,6 @@ pub const FILES: [&str; 49] = [
     "entries_v49",
 ];
 
-pub fn golden(name: &str) -> PathBuf {
+pub(super) fn golden(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }

@@ -8,7 +8,7 @@ use gpun_core::{
 
 use crate::build::{EXIT_OK, START, ended};
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let points = vec![Some(GpuPoint { percent: Some(90), memory_mib: 80_000 }), None];
     let gpu_history = Some(Box::new(GpuHistory { start: START, step_s: 5, points }));
     let event = JobEvent::Ended(PartEndReport { gpu_history, ..ended(START, EndKind::Exited, EXIT_OK) });

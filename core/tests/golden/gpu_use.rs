@@ -7,7 +7,7 @@ use gpun_core::{
 
 use crate::build::START;
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let used = GpuUse { measured_ms: 9, owners_ms: 2, guests_ms: 3, metered_ms: 8, energy_mj: 700, guests_mj: 400 };
     let today = Day::of(START);
     vec![

@@ -9,7 +9,7 @@ use gpun_core::{
 
 use crate::build::{EXIT_OK, START, cpus, step_ended};
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let inventory = Box::new(Inventory { saves_max: Some(MemoryMib(5)), ..cpus(4) });
     let slow = SlowSave { memory: MemoryMib(1), takes_s: 4, allowed_s: 2, grace_s: 3 };
     let step_end = StepEnded { precedes_checkpoint: true, ..step_ended(0, START, EXIT_OK) };

@@ -10,7 +10,7 @@ use gpun_core::{
 
 use crate::build::tasks;
 
-pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let workspace = Workspace { porter: "n1".into(), location: Some(Digest([8; 32])), ..Workspace::default() };
     let mut commands = vec![submit(213, JobSpec { workspace: Some(Box::new(workspace)), ..tasks(1) })];
     let steps = [

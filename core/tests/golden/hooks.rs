@@ -15,7 +15,7 @@ fn update(change: NodeChange) -> Command {
     Command::Act { who: ROOT, act: Act::UpdateNode { name: "n1".into(), change } }
 }
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let inventory = Box::new(Inventory { boot: Some(7), ..cpus(4) });
     let event = JobEvent::InEpilog(PartEnd { at: START, exit: exit_code(3), ..PartEnd::default() });
     let request = RebootRequest { is_asap: true, next_state: Some(NextState::Down), reason: Some("kernel".into()) };

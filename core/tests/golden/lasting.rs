@@ -12,7 +12,7 @@ use gpun_core::{
 
 use crate::build::{cpus, tasks};
 
-pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let inventory = Box::new(Inventory { saves_trainings: true, resumes_trainings: true, ..cpus(4) });
     let best = CheckpointOptions { training: true, best: true, ..CheckpointOptions::default() };
     let change = Box::new(PartitionChange { checkpoint: Some(best), ..PartitionChange::default() });

@@ -10,7 +10,7 @@ use gpun_core::{
 
 use crate::build::{cpus, tasks};
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let configure = |local_folders| Command::Configure {
         settings: Box::new(Settings { local_folders, ..Settings::default() }),
         partitions: Vec::new(),

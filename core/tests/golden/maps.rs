@@ -11,7 +11,7 @@ fn report(part: PartTraining) -> Command {
     Command::Report { node: NodeId(1), reports: vec![JobReport { job: JobId(1), attempt: Attempt(1), event }] }
 }
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let progress = Some(MapProgress::new(1, Some(2), Some(3)));
     let comparisons = [Comparison::Equal, Comparison::Close, Comparison::Pending, Comparison::Different];
     comparisons.map(|each| report(PartTraining { progress, comparison: Some(each), ..PartTraining::default() })).into()

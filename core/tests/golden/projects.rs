@@ -14,7 +14,7 @@ use gpun_core::{
 
 use crate::build::{cpus, tasks};
 
-pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let partition = Partition { is_default: false, workspace_every_s: Some(600), ..Partition::all_nodes("projects") };
     let change = Box::new(PartitionChange { workspace_every_s: Some(900), ..PartitionChange::default() });
     let inventory =

@@ -10,7 +10,7 @@ use gpun_core::{
 
 use crate::build::{ALICE, START, digest, one, submission, tasks, update};
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let schedule = Schedule { minutes: Some(1), hours: Some(2), days: Some(4), months: Some(8), weekdays: Some(16) };
     let spec = JobSpec { cpus_total: Some(2), exclusive_user: true, ..tasks(1) };
     let submit = submission(RequestId([219; 16]), &ALICE, spec);

@@ -11,7 +11,7 @@ use gpun_core::{
 
 use crate::build::{cpus, tasks};
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let inventory = Box::new(Inventory { gpus: vec![Gpu { capability: Some(86), ..Gpu::default() }], ..cpus(4) });
     let size = SavedSize { nodes: 1, gpus_per_node: 2, ranks_per_node: 4, rank_counts: vec![4, 8] };
     let gpus = Some(SupportedGpus {

@@ -9,7 +9,7 @@ use gpun_core::{
 
 use crate::build::tasks;
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let settings = Box::new(Settings { session_idle_s: Some(60), ..Settings::default() });
     let reports = vec![JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Idle }];
     vec![

@@ -14,7 +14,7 @@ use gpun_core::{
     spec::{JobSpec, MemoryRequest},
 };
 
-pub fn commands(
+pub(super) fn commands(
     inventory: Inventory,
     act: &dyn Fn(Act) -> Command,
     submit: &dyn Fn(u8, JobSpec) -> Command,

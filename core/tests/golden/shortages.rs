@@ -14,7 +14,7 @@ use gpun_core::{
 
 use crate::build::{START, cpus, digest, ended, exit_code, small_checkpoint, tasks};
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let cuda = Some(CudaVersion { major: 12, minor: 4 });
     let gpu = Gpu { memory: Some(MemoryMib(24_564)), cuda, held_by_others: Some(MemoryMib(512)), ..Gpu::default() };
     let offered = GresInventory { name: "gpu".into(), kind: None, count: 1, files: Vec::new() };

@@ -15,7 +15,7 @@ use gpun_core::{
 
 use crate::build::{cpus, tasks};
 
-pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let switch = Switch { name: "s0".into(), nodes: vec!["n1".into()], switches: Vec::new(), link_speed: Some(100) };
     let weights = Weights {
         exact_tres: vec![(Tres::Memory, -30_000)],

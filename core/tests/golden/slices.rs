@@ -4,7 +4,7 @@ use gpun_core::{Command, MemoryMib, gpu::Gpu, node::Inventory, settings::Setting
 
 use crate::build::cpus;
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let settings = Box::new(Settings { limit_gpu_memory: true, ..Settings::default() });
     let mut commands = vec![Command::Configure { settings, partitions: Vec::new() }];
     for gpu in [Gpu { reserved: Some(MemoryMib(609)), ..Gpu::default() }, Gpu { is_unified: true, ..Gpu::default() }] {

@@ -6,7 +6,7 @@ use gpun_core::{
     spare::GoBack,
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let (job, attempt, node) = (JobId(1), Attempt(1), NodeId(1));
     let mut ended = PartEndReport::default();
     [ended.files.has_resumed, ended.files.has_written, ended.files.has_saved_on_signal] = [true; 3];

@@ -7,7 +7,7 @@ use gpun_core::{
     shortage::Stall,
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let report = |stall| JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Stalled(stall) };
     let mut reports = [Some(Stall::PausedForDisk), Some(Stall::DumpWaits), None].map(report).to_vec();
     let event = JobEvent::GpusIdle(Some(IdleGpuReport { idle_s: 1800, ends_in_s: Some(1800) }));

@@ -11,7 +11,7 @@ use gpun_core::{
 
 use crate::build::{ALICE, EXIT_OK, START, digest, ended, step_ended};
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let inherited_memory = Some(MemoryRequest::PerNode(MemoryMib(2)));
     let spec = StepSpec { inherited_memory, needs_gpus: true, ..StepSpec::default() };
     let new = Box::new(NewStep { job: JobId(1), request: RequestId([218; 16]), spec, token: digest(9) });

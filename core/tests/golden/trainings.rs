@@ -11,7 +11,7 @@ use gpun_core::{
 
 use crate::build::{BY_SIGKILL, START, cpus, ended, tasks};
 
-pub fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+pub(super) fn commands(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let inventory = Box::new(Inventory { saves_trainings: true, ..cpus(4) });
     let checkpoint = Some(CheckpointOptions { training: true, ..CheckpointOptions::default() });
     let training = Some(part(ProblemKind::NotLoaded, LeaveAnswer::Saved));

@@ -6,7 +6,7 @@ use gpun_core::{
     settings::Settings,
 };
 
-pub fn commands() -> Vec<Command> {
+pub(super) fn commands() -> Vec<Command> {
     let settings = Box::new(Settings { session_yield_s: Some(900), ..Settings::default() });
     let report = |is_unused| JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Unused(is_unused) };
     vec![

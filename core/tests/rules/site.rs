@@ -15,21 +15,21 @@ use gpun_core::{
 
 use crate::build::*;
 
-pub const NODES: [&str; 2] = ["n1", "n2"];
+pub(super) const NODES: [&str; 2] = ["n1", "n2"];
 
 /// A cluster with the accounts `lab`, its child `team`, and `other`. Alice and Bob are in all three, and Alice
 /// coordinates `lab`.
 ///
 /// Commands reach only the state of the world, not its replica or mirror.
 #[derive(Clone)]
-pub struct Site {
+pub(super) struct Site {
     pub world: World,
     /// The version of the entries that are applied.
     pub version: u16,
 }
 
 impl Site {
-    pub fn new(version: u16) -> Self {
+    pub(super) fn new(version: u16) -> Self {
         let mut site = Self { world: World::bare(), version };
         let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
         let partitions = vec![
@@ -45,7 +45,7 @@ impl Site {
         site
     }
 
-    pub fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    pub(super) fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
         let entry = Entry { version: self.version, stamp: self.world.now, commands: vec![command] };
         match self.world.state.apply(entry, &mut Discard).remove(0) {
             Outcome::Refused(refusal) => Err(refusal),
@@ -53,30 +53,30 @@ impl Site {
         }
     }
 
-    pub fn act(&mut self, who: &Identity, act: Act) -> Result<(), Refusal> {
+    pub(super) fn act(&mut self, who: &Identity, act: Act) -> Result<(), Refusal> {
         let outcome = self.apply(Command::Act { who: who.clone(), act });
         self.world.state.check().unwrap();
         outcome.map(drop)
     }
 
     /// Makes one change to the accounting records.
-    pub fn manage(&mut self, who: &Identity, change: Change) -> Result<(), Refusal> {
+    pub(super) fn manage(&mut self, who: &Identity, change: Change) -> Result<(), Refusal> {
         self.act(who, Act::Account(vec![change]))
     }
 
-    pub fn submit(&mut self, who: &Identity, spec: JobSpec) -> Result<JobId, Refusal> {
+    pub(super) fn submit(&mut self, who: &Identity, spec: JobSpec) -> Result<JobId, Refusal> {
         let submission = self.world.submission(who, spec);
         submitted(self.apply(Command::Submit(Box::new(submission)))?)
     }
 
     /// Places a job on as many nodes as it needs.
-    pub fn start(&mut self, job: JobId) -> Result<(), Refusal> {
+    pub(super) fn start(&mut self, job: JobId) -> Result<(), Refusal> {
         let nodes = &NODES[..self.world.job(job).spec.nodes_min() as usize];
         self.apply(Command::Place(self.world.placement(job, None, nodes))).map(drop)
     }
 
     /// Reports an exit with 0 from each node that the job still holds.
-    pub fn end(&mut self, job: JobId) {
+    pub(super) fn end(&mut self, job: JobId) {
         let record = self.world.job(job).clone();
         for alloc in record.run.iter().flat_map(|run| run.held()) {
             let event = JobEvent::Ended(ended(self.world.now, EndKind::Exited, EXIT_OK));
@@ -111,24 +111,24 @@ fn initial_accounts() -> Vec<Change> {
 }
 
 /// Returns a request for one task.
-pub fn request(account: &str, qos: &str, minutes: u64) -> JobSpec {
+pub(super) fn request(account: &str, qos: &str, minutes: u64) -> JobSpec {
     let time_limit = Some(TimeLimit::Seconds(minutes * 60));
     JobSpec { account: Some(account.into()), qos: Some(qos.into()), time_limit, ..JobSpec::default() }
 }
 
-pub fn user_name(user: &Identity) -> String {
+pub(super) fn user_name(user: &Identity) -> String {
     format!("u{}", user.uid)
 }
 
-pub fn association(account: &str, user: Option<&Identity>) -> AssociationKey {
+pub(super) fn association(account: &str, user: Option<&Identity>) -> AssociationKey {
     AssociationKey { account: account.into(), user: user.map(user_name), partition: None }
 }
 
-pub fn add_user(user: &Identity) -> Change {
+pub(super) fn add_user(user: &Identity) -> Change {
     Change::AddUser { name: user_name(user), uid: Some(user.uid) }
 }
 
-pub fn add_account(name: &str, parent: &str) -> Change {
+pub(super) fn add_account(name: &str, parent: &str) -> Change {
     Change::AddAccount {
         name: name.into(),
         description: String::new(),
@@ -137,19 +137,19 @@ pub fn add_account(name: &str, parent: &str) -> Change {
     }
 }
 
-pub fn move_account(name: &str, parent: &str) -> Change {
+pub(super) fn move_account(name: &str, parent: &str) -> Change {
     Change::ChangeAccount { name: name.into(), description: None, organization: None, parent: Some(parent.into()) }
 }
 
-pub fn modify(account: &str, user: Option<&Identity>, change: AssociationChange) -> Change {
+pub(super) fn modify(account: &str, user: Option<&Identity>, change: AssociationChange) -> Change {
     Change::ChangeAssociation { place: association(account, user), change: Box::new(change) }
 }
 
-pub fn set_limit(rule: Rule, value: Option<u64>) -> AssociationChange {
+pub(super) fn set_limit(rule: Rule, value: Option<u64>) -> AssociationChange {
     AssociationChange { limits: vec![limit(rule, value)], ..AssociationChange::default() }
 }
 
-pub fn allow_qos(names: &[&str]) -> AssociationChange {
+pub(super) fn allow_qos(names: &[&str]) -> AssociationChange {
     let add = names.iter().map(ToString::to_string).collect();
     AssociationChange { qos: QosListChange::Differ { add, remove: Vec::new() }, ..AssociationChange::default() }
 }

@@ -35,17 +35,17 @@ use super::{
 };
 
 /// The depot's record of one of a user's data folders.
-pub struct DataRecord {
+pub(crate) struct DataRecord {
     store: Arc<BlobStore>,
     folder: PathBuf,
 }
 
 impl DataRecord {
-    pub fn of(store: &Arc<BlobStore>, uid: u32, folder: &[u8]) -> Self {
+    pub(crate) fn of(store: &Arc<BlobStore>, uid: u32, folder: &[u8]) -> Self {
         Self { store: store.clone(), folder: store.user(uid).join(format!("data/{}", blake3::hash(folder))) }
     }
 
-    pub fn all(store: &Arc<BlobStore>, uid: u32) -> io::Result<Vec<Self>> {
+    pub(crate) fn all(store: &Arc<BlobStore>, uid: u32) -> io::Result<Vec<Self>> {
         let folders = store.files.read_folder(&store.user(uid).join("data"))?;
         Ok(folders.into_iter().map(|folder| Self { store: store.clone(), folder }).collect())
     }
@@ -58,17 +58,17 @@ impl DataRecord {
         self.folder.join("hashes")
     }
 
-    pub fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.store.files.exists(&self.folder)
     }
 
     /// Returns the folder's list, if the last upload has reached its end.
-    pub fn list(&self) -> io::Result<Option<Digest>> {
+    pub(crate) fn list(&self) -> io::Result<Option<Digest>> {
         Ok(self.store.read_list_name(&self.latest_path())?.map(|(list, _)| list))
     }
 
     /// Returns the folder's list if it was made from a scan with this fingerprint.
-    pub fn list_with(&self, fingerprint: &[u8]) -> Option<Digest> {
+    pub(crate) fn list_with(&self, fingerprint: &[u8]) -> Option<Digest> {
         let latest = self.store.read_list_name(&self.latest_path());
         let latest =
             latest.inspect_err(|error| tracing::warn!(%error, "cannot use a data folder's record; replacing it"));
@@ -77,12 +77,12 @@ impl DataRecord {
     }
 
     /// Notes that an upload begins. The former list is forgotten, so that its contents can give way to the new ones.
-    pub fn begin(&self) -> io::Result<()> {
+    pub(crate) fn begin(&self) -> io::Result<()> {
         self.write_latest(b"")
     }
 
     /// Notes that the depot has all of the list with this name, and drops the hashes of other contents.
-    pub fn finish(&self, list_name: Digest, list: &FileList, fingerprint: &[u8]) -> io::Result<()> {
+    pub(crate) fn finish(&self, list_name: Digest, list: &FileList, fingerprint: &[u8]) -> io::Result<()> {
         self.write_latest(&[list_name.0.as_slice(), fingerprint].concat())?;
         let recorded = self.hashes();
         let useful = hashes::compact(&recorded, list);
@@ -97,26 +97,26 @@ impl DataRecord {
     }
 
     /// Notes that the unchanged folder is about to be submitted again.
-    pub fn mark_sent(&self) -> io::Result<()> {
+    pub(crate) fn mark_sent(&self) -> io::Result<()> {
         self.store.files.touch(&self.latest_path())?;
         self.mark_used()
     }
 
-    pub fn mark_used(&self) -> io::Result<()> {
+    pub(crate) fn mark_used(&self) -> io::Result<()> {
         self.store.files.touch(&self.folder)
     }
 
     /// Returns how long ago an upload of the folder began or ended.
-    pub fn sent_ago(&self) -> Duration {
+    pub(crate) fn sent_ago(&self) -> Duration {
         self.store.files.age(&self.latest_path())
     }
 
-    pub fn unused_for(&self) -> Duration {
+    pub(crate) fn unused_for(&self) -> Duration {
         self.store.files.age(&self.folder)
     }
 
     /// Returns the hashes. If they cannot be read, the next upload only reads its files again.
-    pub fn hashes(&self) -> Vec<u8> {
+    pub(crate) fn hashes(&self) -> Vec<u8> {
         let read = self.read_hashes();
         read.inspect_err(|error| tracing::warn!(%error, "continuing without a data folder's hashes"))
             .unwrap_or_default()
@@ -127,7 +127,7 @@ impl DataRecord {
     }
 
     /// Appends hashes, and begins anew once a client would refuse them all as too long.
-    pub fn add_hashes(&self, records: &[u8]) -> io::Result<()> {
+    pub(crate) fn add_hashes(&self, records: &[u8]) -> io::Result<()> {
         let path = self.hashes_path();
         let length = self.store.files.size(&path).unwrap_or(0);
         // A power cut may have left a part of a record.
@@ -139,13 +139,13 @@ impl DataRecord {
         self.mark_used()
     }
 
-    pub fn remove(self) -> io::Result<()> {
+    pub(crate) fn remove(self) -> io::Result<()> {
         self.store.files.remove(&self.folder)
     }
 }
 
 /// How much of one content the depot has.
-pub enum Presence {
+pub(crate) enum Presence {
     Whole,
     /// This many of its first bytes, which may be none.
     Beginning(u64),
@@ -158,7 +158,7 @@ impl BlobStore {
 
     /// Looks for a content among a user's files. What is found becomes young, so the collector spares it during the
     /// upload. [`BlobStore::remove_if_damaged`] must come first, since it believes a young file.
-    pub fn claim_content(&self, uid: u32, name: Digest, size: u64) -> io::Result<Presence> {
+    pub(crate) fn claim_content(&self, uid: u32, name: Digest, size: u64) -> io::Result<Presence> {
         let path = self.file(uid, name);
         if self.files.size(&path) == Some(size) && if_found(self.files.touch(&path))?.is_some() {
             return Ok(Presence::Whole);
@@ -175,7 +175,12 @@ impl BlobStore {
 
     /// Reads a content from its offset on, and stores it among a user's files without flushing it. The caller
     /// reserves the room.
-    pub fn receive_content(&self, uid: u32, content: &DepotContent, from: &mut impl Read) -> Result<(), DepotError> {
+    pub(crate) fn receive_content(
+        &self,
+        uid: u32,
+        content: &DepotContent,
+        from: &mut impl Read,
+    ) -> Result<(), DepotError> {
         let expected = name(&content.name)?;
         let path = self.file(uid, expected);
         let partial_path = self.partial(uid, expected);

@@ -13,7 +13,7 @@ use std::{
 };
 
 use gpun_core::JobId;
-pub use gpun_depot::list::BLOCK_BYTES;
+pub(crate) use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::{error::DepotError, size};
 use parking_lot::Mutex;
 
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The limit that each user has, and each user's running sum.
-pub struct Quota {
+pub(crate) struct Quota {
     /// The most bytes that one user may have.
     limit: AtomicU64,
     usage: Mutex<BTreeMap<u32, UserUsage>>,
@@ -50,20 +50,20 @@ impl UserUsage {
 }
 
 impl Quota {
-    pub fn new(limit: u64) -> Self {
+    pub(crate) fn new(limit: u64) -> Self {
         Self { limit: limit.into(), usage: Mutex::default() }
     }
 
-    pub fn limit(&self) -> u64 {
+    pub(crate) fn limit(&self) -> u64 {
         self.limit.load(Ordering::Relaxed)
     }
 
-    pub fn set_limit(&self, limit: u64) {
+    pub(crate) fn set_limit(&self, limit: u64) {
         self.limit.store(limit, Ordering::Relaxed);
     }
 
     /// Returns a user's sum, or `None` if the user's folder has not been counted yet.
-    pub fn used(&self, uid: u32) -> Option<u64> {
+    pub(crate) fn used(&self, uid: u32) -> Option<u64> {
         self.usage.lock().get(&uid).map(|usage| usage.counted_bytes(self.limit()))
     }
 
@@ -79,18 +79,18 @@ impl Quota {
         self.usage.lock().get(&uid).is_some_and(|usage| usage.replaced.contains_key(&(job, kind)))
     }
 
-    pub fn has_room(&self, uid: u32, bytes: u64) -> bool {
+    pub(crate) fn has_room(&self, uid: u32, bytes: u64) -> bool {
         self.used(uid).unwrap_or(0).saturating_add(bytes) <= self.limit()
     }
 
-    pub fn set_used(&self, uid: u32, bytes: u64) {
+    pub(crate) fn set_used(&self, uid: u32, bytes: u64) {
         self.usage.lock().entry(uid).or_insert(UserUsage { bytes, counted: None, replaced: BTreeMap::new() }).bytes =
             bytes;
     }
 
     /// Returns true if the caller should clean and count the folder of a user who has no room. That is the case at most
     /// once in [`RECOUNT_INTERVAL`].
-    pub fn begin_recount(&self, uid: u32) -> bool {
+    pub(crate) fn begin_recount(&self, uid: u32) -> bool {
         let mut all = self.usage.lock();
         let Some(usage) = all.get_mut(&uid) else { return true };
         let is_due = usage.counted.is_none_or(|at| at.elapsed() > RECOUNT_INTERVAL);
@@ -101,14 +101,14 @@ impl Quota {
     }
 
     /// Notes that files of a user are no longer needed, so that cleaning would gain room.
-    pub fn allow_recount(&self, uid: u32) {
+    pub(crate) fn allow_recount(&self, uid: u32) {
         if let Some(usage) = self.usage.lock().get_mut(&uid) {
             usage.counted = None;
         }
     }
 
     /// Adds bytes to a counted user's sum, unless it would exceed the limit by more than `overdraft`.
-    pub fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
+    pub(crate) fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
         if let Some(usage) = self.usage.lock().get_mut(&uid)
             && usage.counted_bytes(self.limit()).saturating_add(bytes) <= self.limit().saturating_add(overdraft)
         {
@@ -119,7 +119,7 @@ impl Quota {
     }
 
     /// Returns the refusal of a file that exceeds the quota. A lent machine may read it, so it names no job.
-    pub fn refusal(&self) -> DepotError {
+    pub(crate) fn refusal(&self) -> DepotError {
         DepotError::NoRoom(format!(
             "this exceeds the {} that a user may have in the depot (`user_gib` in gpunion.toml); `gpun workspace \
              usage` shows which of your jobs hold the room",
@@ -128,7 +128,7 @@ impl Quota {
     }
 
     /// Subtracts the size of a removed file from a user's sum.
-    pub fn release(&self, uid: u32, bytes: u64) {
+    pub(crate) fn release(&self, uid: u32, bytes: u64) {
         if let Some(usage) = self.usage.lock().get_mut(&uid) {
             usage.bytes = usage.bytes.saturating_sub(bytes);
         }

@@ -61,7 +61,7 @@ fn paths_in(record: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 }
 
 /// Records the paths in a folder that a delivery has written, and forgets those that it has deleted.
-pub fn remember(
+pub(crate) fn remember(
     store: &BlobStore,
     uid: u32,
     folder: &Path,
@@ -96,7 +96,7 @@ pub fn remember(
 }
 
 /// Returns the paths in a folder that jobs have returned, and the folders above them. The entries have only paths.
-pub fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<FileList> {
+pub(crate) fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<FileList> {
     let own_name = record_name(folder);
     let mut found: HashSet<Vec<u8>> = HashSet::new();
     let mut bytes = 0;
@@ -122,7 +122,7 @@ pub fn paths_below(store: &BlobStore, uid: u32, folder: &Path) -> io::Result<Fil
     Ok(FileList { entries: found.into_iter().map(|path| FileEntry { path, ..FileEntry::default() }).collect() })
 }
 
-pub fn remove_unused(store: &BlobStore, uid: u32) -> io::Result<()> {
+pub(crate) fn remove_unused(store: &BlobStore, uid: u32) -> io::Result<()> {
     for file in store.files.read_folder(&records_folder(store, uid))? {
         let lifetime = if name_of_record(&file).is_some() { REMEMBERED_FOR } else { UNUSED };
         if store.files.age(&file) > lifetime {

@@ -147,7 +147,7 @@ impl Settings {
         bytes(self.user_gib.unwrap_or(USER_GIB_MAX))
     }
 
-    pub fn images_bytes(&self) -> u64 {
+    pub(crate) fn images_bytes(&self) -> u64 {
         bytes(self.images_gib.unwrap_or(IMAGES_GIB_MAX))
     }
 

@@ -40,20 +40,20 @@ use super::{
 
 /// How long a file that nothing refers to is kept. A younger one may belong to a list that is being sent, or to a job
 /// that is being submitted.
-pub const YOUNG: Duration = Duration::from_secs(3600);
+pub(crate) const YOUNG: Duration = Duration::from_secs(3600);
 
 /// For this long after it was sent or pinned, something does not give way to other files, because its job may be
 /// about to be submitted.
-pub const SUBMISSION_WAIT: Duration = Duration::from_secs(300);
+pub(crate) const SUBMISSION_WAIT: Duration = Duration::from_secs(300);
 
 /// How long something that no job names is kept after its last use.
-pub const UNUSED: Duration = Duration::from_secs(30 * 86_400);
+pub(crate) const UNUSED: Duration = Duration::from_secs(30 * 86_400);
 
 /// On a disk with less room than this, a discarded file is removed at once.
 const DISCARD_ROOM_MIN: u64 = 8 << 30;
 
 /// Stores files under the hashes of their contents, separately for each user.
-pub struct BlobStore {
+pub(crate) struct BlobStore {
     pub(crate) root: PathBuf,
     pub files: Arc<dyn Files>,
     /// One of these two is `files`.
@@ -78,12 +78,12 @@ pub(crate) fn damaged(path: &Path) -> io::Error {
 
 /// Returns the paths in a folder, and none for anything else.
 #[cfg(test)]
-pub fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(crate) fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     crate::files::read_folder(folder).unwrap_or_default().into_iter()
 }
 
 /// Parses the last part of a path as the hash that names its contents.
-pub fn name_of(path: &Path) -> Option<Digest> {
+pub(crate) fn name_of(path: &Path) -> Option<Digest> {
     Digest::from_hex(path.file_name()?.to_str()?)
 }
 
@@ -93,7 +93,7 @@ fn check_name(path: &Path, hash: blake3::Hash) -> io::Result<()> {
 }
 
 /// Copies exactly `bytes` of a stream, and adds them to a hash.
-pub fn copy_and_hash(
+pub(crate) fn copy_and_hash(
     from: &mut impl Read,
     to: &mut impl Write,
     bytes: u64,
@@ -119,7 +119,7 @@ fn read_in_pieces(from: &mut impl Read, bytes: u64, mut take: impl FnMut(&[u8]) 
 
 impl BlobStore {
     /// Creates a store in which each user may have `user_max` bytes. The folder need not exist.
-    pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
+    pub(crate) fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
         let folder = Arc::new(Folder::new(root.clone()));
         let disk = Disk::new(Some(root.clone()), keep_free);
         Self { folder: Some(folder.clone()), ..Self::with_files(root, folder, disk, user_max) }
@@ -150,31 +150,31 @@ impl BlobStore {
         }
     }
 
-    pub fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    pub fn images(&self) -> PathBuf {
+    pub(crate) fn images(&self) -> PathBuf {
         self.root.join("images")
     }
 
     /// Returns the folder of the files that are being written.
-    pub fn unfinished(&self) -> PathBuf {
+    pub(crate) fn unfinished(&self) -> PathBuf {
         self.root.join(UNFINISHED)
     }
 
     /// Returns the uids of all users who have a folder.
-    pub fn users(&self) -> io::Result<Vec<u32>> {
+    pub(crate) fn users(&self) -> io::Result<Vec<u32>> {
         let folders = self.files.read_folder(&self.root.join("users"))?;
         Ok(folders.iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok()).collect())
     }
 
-    pub fn user(&self, uid: u32) -> PathBuf {
+    pub(crate) fn user(&self, uid: u32) -> PathBuf {
         self.root.join(format!("users/{uid}"))
     }
 
     /// Returns the path of a file that a user has sent, after fetching it if only a released copy has it.
-    pub fn file(&self, uid: u32, name: Digest) -> PathBuf {
+    pub(crate) fn file(&self, uid: u32, name: Digest) -> PathBuf {
         let path = self.user(uid).join(format!("files/{name}"));
         self.recall_file(&path);
         path
@@ -184,7 +184,7 @@ impl BlobStore {
     ///
     /// A file in a folder gets its name before it is flushed, and after a power cut some file systems show its length without its
     /// bytes. A file is read for this at most once after the depot's start, because it then gets a new time.
-    pub fn remove_if_damaged(&self, uid: u32, name: Digest) -> io::Result<()> {
+    pub(crate) fn remove_if_damaged(&self, uid: u32, name: Digest) -> io::Result<()> {
         let path = self.file(uid, name);
         let Ok(metadata) = self.files.metadata(&path) else { return Ok(()) };
         if self.folder.is_none() || (self.opened..=SystemTime::now()).contains(&metadata.modified) {
@@ -203,17 +203,17 @@ impl BlobStore {
 
     /// Returns the lock that a sweep of a user's files holds. It comes before the locks of jobs, and whoever holds it
     /// must not charge the quota, which may sweep.
-    pub fn user_lock(&self, uid: u32) -> Arc<Mutex<()>> {
+    pub(crate) fn user_lock(&self, uid: u32) -> Arc<Mutex<()>> {
         self.user_locks.lock().entry(uid).or_default().clone()
     }
 
     /// Returns the lock that is held while one of a user's records of [`super::returned`] is rewritten.
-    pub fn returned_lock(&self, uid: u32) -> Arc<Mutex<()>> {
+    pub(crate) fn returned_lock(&self, uid: u32) -> Arc<Mutex<()>> {
         self.returned_locks.lock().entry(uid).or_default().clone()
     }
 
     /// Checks that a user's files have each content of a list, with the size that the list claims.
-    pub fn check_contents(&self, uid: u32, list: &FileList) -> Result<(), DepotError> {
+    pub(crate) fn check_contents(&self, uid: u32, list: &FileList) -> Result<(), DepotError> {
         for entry in list::files(list) {
             let Some(size) = self.files.size(&self.file(uid, name(&entry.content)?)) else {
                 return Err(DepotError::Missing(format!("the depot does not have {:?}", list::path(entry))));
@@ -226,17 +226,17 @@ impl BlobStore {
     }
 
     /// Returns the file that holds the name of the last list of a user's folder.
-    pub fn latest(&self, uid: u32, folder: &[u8]) -> PathBuf {
+    pub(crate) fn latest(&self, uid: u32, folder: &[u8]) -> PathBuf {
         self.user(uid).join(format!("latest/{}", blake3::hash(folder)))
     }
 
     /// Returns the path of the empty file that keeps a list from the collector until its job starts.
-    pub fn pin(&self, uid: u32, list: Digest) -> PathBuf {
+    pub(crate) fn pin(&self, uid: u32, list: Digest) -> PathBuf {
         self.user(uid).join(format!("pins/{list}"))
     }
 
     /// Returns the room that a user has now. Nothing gives way, so the caller may hold any lock.
-    pub fn user_room(&self, uid: u32) -> io::Result<UserRoom> {
+    pub(crate) fn user_room(&self, uid: u32) -> io::Result<UserRoom> {
         if self.quota.used(uid).is_none() {
             self.count_quota(uid);
         }
@@ -245,19 +245,19 @@ impl BlobStore {
     }
 
     /// Replaces a user's sum in the quota with the size of the user's folder.
-    pub fn count_quota(&self, uid: u32) {
+    pub(crate) fn count_quota(&self, uid: u32) {
         self.quota.set_used(uid, self.files.bytes_below(&self.user(uid)));
     }
 
     /// Begins a file for `path`, if the disk has room for that size.
-    pub fn begin(&self, path: &Path, bytes: u64) -> io::Result<Box<dyn FileWriter>> {
+    pub(crate) fn begin(&self, path: &Path, bytes: u64) -> io::Result<Box<dyn FileWriter>> {
         self.disk.reserve(bytes)?;
         self.files.create(path)
     }
 
     /// Writes exactly `bytes` of a stream into a new file for `folder`, and returns the name of its contents. The
     /// caller reserves the room.
-    pub fn receive(
+    pub(crate) fn receive(
         &self,
         folder: &Path,
         from: &mut impl Read,
@@ -314,7 +314,7 @@ impl BlobStore {
     }
 
     /// Reads a stored list of files, and checks it.
-    pub fn read_list(&self, path: &Path) -> io::Result<FileList> {
+    pub(crate) fn read_list(&self, path: &Path) -> io::Result<FileList> {
         let bytes = self.files.read_at_most(path, list::BYTES_MAX)?;
         let list = list::decode(&bytes)?;
         check_name(path, blake3::hash(&bytes))?;
@@ -323,7 +323,7 @@ impl BlobStore {
 
     /// Calls `visit` with the name of each content in a stored list. Unlike [`Self::read_list`], this takes little
     /// memory.
-    pub fn visit_list(&self, path: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
+    pub(crate) fn visit_list(&self, path: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
         list::visit_contents(BufReader::new(self.files.open(path)?), visit)
     }
 

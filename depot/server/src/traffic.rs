@@ -58,7 +58,7 @@ impl<'a> MeteredStream<'a> {
     }
 
     /// Counts the rest of the connection as a node's if `ask` is one of the requests with which a node begins.
-    pub fn note_request(&self, ask: &Ask) {
+    pub(crate) fn note_request(&self, ask: &Ask) {
         let is_of_node = match ask {
             Ask::Job(job) => job.attempt != 0,
             Ask::Attempt(_) | Ask::Turn(_) => true,

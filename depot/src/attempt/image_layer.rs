@@ -12,7 +12,7 @@ use super::scan::is_in_home_cache;
 use crate::{folder::OpenFolder, list};
 
 /// The folder in the list of a job's home that has the files of its image.
-pub const IMAGE_FOLDER: &str = ".gpun-image";
+pub(crate) const IMAGE_FOLDER: &str = ".gpun-image";
 
 /// The paths in an image that belong to its system, its package managers or the node.
 const SYSTEM_PATHS: [&str; 16] = [

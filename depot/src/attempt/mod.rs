@@ -49,7 +49,7 @@ use crate::{
     client::{Depot, name},
     error::{DepotError, if_present},
     folder::{OpenFolder, ScannedEntry},
-    list, send,
+    list,
     turn::{TransferKind, TurnRequest},
     unpack::{ContentCache, receive_list, unpack_with_cache},
     walk::open_plain,

@@ -41,7 +41,7 @@ const CHUNKS_MAX: u64 = 16;
 const CONFIRMED_BYTES_MIN: u64 = CHUNK_BYTES as u64;
 
 /// Receives each pack that is sent.
-pub type KeepPack<'a> = dyn Fn(&[u8]) + Sync + 'a;
+pub(super) type KeepPack<'a> = dyn Fn(&[u8]) + Sync + 'a;
 
 /// What a node knows of the packs in the depot. Encoded notes can be appended to each other.
 #[derive(Message)]

@@ -1,4 +1,5 @@
 //! Lets a node read and write large files in the depot's object store by itself, with URLs that the depot presigns.
+//! See ADR 0086.
 //!
 //! A file travels in parts, and each part is one object. Whatever the store does not take or give passes through the
 //! depot's connection instead, so a lab that reaches only the controllers needs no setting.

@@ -1,4 +1,4 @@
-//! Packs: the encrypted pieces in which a training's save travels, and lies in the depot.
+//! Packs: the encrypted pieces in which a training's save travels, and lies in the depot. See ADR 0074.
 //!
 //! A file is cut into chunks of [`CHUNK_BYTES`], and each is compressed and encrypted under its [`SecretName`]. A pack is
 //! a series of records: a chunk's public name, the length of what follows as four bytes in little-endian order, and the

@@ -24,7 +24,7 @@ use crate::{
     data,
     error::DepotError,
     list, location,
-    merge::{self, Home, MergeOrder},
+    merge::{self, MergeOrder},
     outgoing, returned, send, size,
     walk::{self, ListingPurpose},
 };

@@ -14,7 +14,8 @@ use gpun_e2e::{Campus, History, Site, Stop, User, add_account, rounds};
 use gpun_host::folders::CLUSTER_KEY_FILE;
 use gpun_proto::{pb, peers, quick::CallError};
 
-pub const TOML: &str = "[cluster]\nname = \"three\"\nnode_down_s = 10\nmin_job_age_s = 3600\ndef_mem_per_cpu = 100\n";
+pub(crate) const TOML: &str =
+    "[cluster]\nname = \"three\"\nnode_down_s = 10\nmin_job_age_s = 3600\ndef_mem_per_cpu = 100\n";
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
 
@@ -51,7 +52,7 @@ fn assert_rest_is_passed_on(site: &Site, user: User) {
 }
 
 /// Submits and lists jobs on one machine until `stop` is set.
-pub fn run_client(site: &Site, history: &History, stop: &AtomicBool) {
+pub(crate) fn run_client(site: &Site, history: &History, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         // Submissions fail while the machine is cut off.
         let _ = history.submit(site);
@@ -62,7 +63,7 @@ pub fn run_client(site: &Site, history: &History, stop: &AtomicBool) {
 
 /// Waits until the clients have had five more jobs accepted. `when` describes the situation for the failure message.
 #[track_caller]
-pub fn wait_for_more_jobs(login: &Site, history: &History, when: &str) {
+pub(crate) fn wait_for_more_jobs(login: &Site, history: &History, when: &str) {
     let before = history.jobs().len();
     login.wait(&format!("jobs are accepted {when}"), || (history.jobs().len() >= before + 5).then_some(()));
 }
@@ -163,7 +164,7 @@ fn distinct_values(jobs: &str, column: usize) -> BTreeSet<&str> {
 }
 
 /// Returns [`list_jobs`] once nothing runs. Each submission has used a different name.
-pub fn assert_each_job_exists_once(login: &Site, history: &History) -> String {
+pub(crate) fn assert_each_job_exists_once(login: &Site, history: &History) -> String {
     login.wait("nothing runs", || run_as_root(login, "squeue", "-h -t R,CG").is_empty().then_some(()));
     let jobs = list_jobs(login);
     let ids = distinct_values(&jobs, 0);

@@ -13,7 +13,7 @@ use gpun_e2e::{Cluster, History, Ran, Stop, User, rounds};
 const ALICE: User = User::Guest(61001);
 
 /// Waits until a controller leads, and returns its number.
-pub fn wait_for_leader(cluster: &Cluster) -> u64 {
+pub(crate) fn wait_for_leader(cluster: &Cluster) -> u64 {
     cluster.wait("a controller leads", || {
         let list = cluster.run(User::Root, "gpun", &["controller", "list"]).out;
         let line = list.lines().find(|line| line.contains(" leader "))?;
@@ -27,7 +27,7 @@ fn pid_file(id: u64) -> String {
 }
 
 /// Runs `kill` with an option such as `-STOP`.
-pub fn send_signal(option: &str, pid: i32) {
+pub(crate) fn send_signal(option: &str, pid: i32) {
     assert!(Command::new("kill").arg(option).arg(pid.to_string()).status().unwrap().success());
 }
 

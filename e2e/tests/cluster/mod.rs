@@ -1,8 +1,8 @@
 //! Controllers and machines: their start, their failures and their upgrades.
 
 mod clocks;
-pub mod controller_machines;
-pub mod controllers;
+pub(crate) mod controller_machines;
+pub(crate) mod controllers;
 mod disk_full;
 mod durability;
 mod faults;

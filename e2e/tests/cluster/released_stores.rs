@@ -96,7 +96,8 @@ fn open(name: &str, depot: Depot) -> Cluster {
     let cluster = Cluster::of_release(name);
     if depot == Depot::MovesIntoStore {
         let store = cluster.work().join("store").display().to_string();
-        cluster.sh(User::Root, &format!("mkdir store; sed -i '/^.depot.$/a store = \"{store}\"' $GPUN_DIR/gpunion.toml"));
+        cluster
+            .sh(User::Root, &format!("mkdir store; sed -i '/^.depot.$/a store = \"{store}\"' $GPUN_DIR/gpunion.toml"));
     }
     start_at_former_date(&cluster);
     if depot == Depot::MovesIntoStore {

@@ -8,7 +8,7 @@ use gpun_core::{
     command::JobRef,
 };
 use gpun_e2e::{Cluster, User, rounds};
-use gpun_proto::{CONTROLLER_SOCKET, MESSAGE_MAX_BYTES, client::connect_local, encode, pb, quick::BlockingClient};
+use gpun_proto::{CONTROLLER_SOCKET, MESSAGE_MAX_BYTES, encode, pb, quick::BlockingClient};
 
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
@@ -74,7 +74,7 @@ fn cancel_all(cluster: &Cluster) {
 }
 
 #[test]
-fn soak_the_largest_array_starts_under_a_memory_cap_beside_another_users_job() {
+fn soak_only_the_largest_array_starts_under_a_memory_cap_beside_another_users_job() {
     let tasks = rounds(12, 1000);
     let cluster = start_one_node(tasks + 1);
     for pid_file in [CONTROLLER_PID_FILE, NODE_PID_FILE] {
@@ -122,7 +122,7 @@ fn a_node_that_cannot_start_jobs_is_drained_with_the_reason() {
 }
 
 #[test]
-fn a_reply_above_the_message_limit_arrives_and_the_former_calls_still_answer() {
+fn a_reply_above_the_message_limit_arrives() {
     const TASKS: usize = 300;
     let cluster = start_one_node(1);
 
@@ -140,14 +140,4 @@ fn a_reply_above_the_message_limit_arrives_and_the_former_calls_still_answer() {
     let answers = client.why(&why).unwrap().answers;
     assert_eq!(answers.len(), TASKS);
     assert!(answers.concat().len() > MESSAGE_MAX_BYTES);
-
-    // Clients of earlier versions make calls with a single reply. Those still work, unless the reply is too large.
-    let partitions = client.list_partitions(&pb::ListPartitionsRequest::default()).unwrap();
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut old_client = connect_local(&socket).await.unwrap();
-        let reply = old_client.list_partitions(pb::ListPartitionsRequest::default()).await.unwrap();
-        assert_eq!(reply.into_inner(), partitions);
-        let refusal = old_client.why(why).await.unwrap_err();
-        assert!(refusal.message().contains("upgrade it, or name one task"), "{refusal}");
-    });
 }

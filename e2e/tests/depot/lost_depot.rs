@@ -3,13 +3,13 @@
 //!
 //! Each job has a name, which is also that of its workspace. Its output is the file `out` there.
 
-use std::{fs, path::Path, thread, time::SystemTime};
+use std::{fs, thread, time::SystemTime};
 
 use gpun_e2e::{Bucket, Campus, LinkDirection, Site, User, program, released_gpun, small_image};
 use gpun_testkit::garage::{BUCKET, Garage};
 use serde_json::Value;
 
-pub const ALICE: User = User::Guest(61001);
+pub(crate) const ALICE: User = User::Guest(61001);
 
 /// Results above 100 KiB wait in the depot for a pull.
 const TOML: &str =
@@ -19,21 +19,21 @@ const TOML: &str =
 const REMEMBER: &str = "word=$(cat /proc/sys/kernel/random/uuid); echo $word\n\
                         until [ -e stop ]; do sleep 0.1; done; echo $word > result; echo done";
 
-pub fn submit(site: &Site, name: &str, options: &str, script: &str) -> u32 {
+pub(crate) fn submit(site: &Site, name: &str, options: &str, script: &str) -> u32 {
     fs::write(site.work().join("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
     let sbatch = format!("sbatch --parsable --workspace=sync --container-image=../e.tar -o out {options} ../script");
     site.sh(ALICE, &format!("mkdir {name}; cd {name}; {sbatch}")).trim().parse().unwrap()
 }
 
 /// Starts [`REMEMBER`] on `node`, and returns the job's id and its word.
-pub fn start_remembering(home: &Site, name: &str, node: &Site) -> (u32, String) {
+pub(crate) fn start_remembering(home: &Site, name: &str, node: &Site) -> (u32, String) {
     let job = submit(home, name, &format!("-w {}", node.name), REMEMBER);
     let word = home.wait("the job runs", || home.read_if(&format!("{name}/out")).filter(|out| out.ends_with('\n')));
     (job, word)
 }
 
 /// Lets a job that runs [`REMEMBER`] end, and returns its result.
-pub fn finish_remembering(home: &Site, name: &str, job: u32) -> String {
+pub(crate) fn finish_remembering(home: &Site, name: &str, job: u32) -> String {
     let stop = format!("srun -Q --overlap --jobid {job} --chdir $PWD/{name} sh -c ': > stop'");
     home.wait("the job has stopped", || {
         // The step fails while the job is starting, and may be ended with the job.
@@ -78,7 +78,7 @@ fn status(site: &Site) -> Value {
 }
 
 /// Waits until a controller other than `former` serves the depot from a store, and returns its number.
-pub fn wait_until_served(site: &Site, store: &str, former: u64) -> u64 {
+pub(crate) fn wait_until_served(site: &Site, store: &str, former: u64) -> u64 {
     site.wait("a leader serves the store", || {
         let shown = &status(site)["depot_store"];
         let is_there = shown["store"] == store && shown["is_moving"] == false;

@@ -4,7 +4,7 @@ mod apart;
 mod data;
 mod depot_disk;
 mod depot_traffic;
-pub mod lost_depot;
+pub(crate) mod lost_depot;
 mod lost_machine;
 mod project_hints;
 mod registry;

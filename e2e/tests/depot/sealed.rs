@@ -669,7 +669,7 @@ fn time_download(home: &Site, sbatch: &str, listener: &TcpListener, bytes: usize
 
 /// Measures a sealed job's start, the upload of its workspace and its network, each against a baseline.
 #[test]
-fn soak_a_sealed_job_beside_a_plain_one() {
+fn soak_only_a_sealed_job_beside_a_plain_one() {
     let campus = start_campus(0);
     let home = &campus.0[0];
 

@@ -348,7 +348,7 @@ fn report_rest_listing(cluster: &Cluster, token: &str, jobs: usize) {
 }
 
 #[test]
-fn soak_a_long_queue_by_rest() {
+fn soak_only_a_long_queue_by_rest() {
     let toml = format!("[cluster]\nmax_job_count = 100000\n{REST_TOML}");
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], &toml);
     let token = cluster.sh(User::Root, "gpun token");

@@ -152,7 +152,7 @@ fn controller_cpu_s(cluster: &Cluster) -> f64 {
 }
 
 /// Prints the share of a core that the controller uses with one open dashboard, and with many.
-pub fn report_open_dashboards(cluster: &Cluster, clients: &[Client], last_job: usize) {
+pub(crate) fn report_open_dashboards(cluster: &Cluster, clients: &[Client], last_job: usize) {
     // The second measurement outlasts the longest cache, which is that of a waiting job's explanation.
     for (dashboards, refreshes) in [(1, rounds(1, 6)), (rounds(5, 200), rounds(1, 13))] {
         let percent = measure_open_dashboards(cluster, clients, last_job, dashboards, refreshes);

@@ -212,7 +212,7 @@ fn assert_axe_finds_a_fault(browser: &Browser) {
 }
 
 #[test]
-fn soak_every_page_of_a_busy_campus_is_accessible() {
+fn soak_only_every_page_of_a_busy_campus_is_accessible() {
     // The doubles' minor numbers end at 255.
     let nodes = rounds(3, 25).clamp(3, 25);
     let waiting = rounds(50, 10_000).max(50);

@@ -4,7 +4,7 @@ mod app_keys;
 mod campus_login;
 mod dashboard;
 mod dashboard_form;
-pub mod dashboard_lists;
+pub(crate) mod dashboard_lists;
 mod dashboard_maintenance;
 mod dashboard_pages;
 mod dashboard_usage;

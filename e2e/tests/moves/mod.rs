@@ -1,7 +1,7 @@
 //! Jobs that leave a node and continue on another.
 
 mod drain;
-pub mod gpu_moves;
+pub(crate) mod gpu_moves;
 mod node_disk;
 mod notices;
 mod own_saves;

@@ -37,12 +37,11 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::UseCrontab, &["Queue/ShowCrontab", "Queue/SetCrontab"]),
     (Call::SignIn, &["Desks/ShowSignIn", "Desks/BeginSignIn"]),
     (Call::ManageSignIns, &["Desks/ConfirmSignIn", "Desks/ListSignIns", "Desks/EndSignIns"]),
-    (Call::ShowCluster, &["Controller/ListNodes", "Controller/ListPartitions", "Controller/ListReservations"]),
     (Call::ShowCluster, &["Lists/ListNodes", "Lists/ListPartitions", "Lists/ListReservations"]),
-    (Call::ShowCluster, &["Controller/ShowCluster", "Controller/ShowMembers", "Lists/ShowMembers"]),
-    (Call::ShowCluster, &["Members/ShowContact", "Lists/ShowContact"]),
-    (Call::ShowRecords, &["Controller/ListRecords", "Controller/ShowAccounting", "Lists/ShowAccounting"]),
-    (Call::ShowRecords, &["Controller/Why", "Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
+    (Call::ShowCluster, &["Controller/ShowCluster", "Lists/ShowMembers"]),
+    (Call::ShowCluster, &["Lists/ShowContact"]),
+    (Call::ShowRecords, &["Controller/ListRecords", "Lists/ShowAccounting"]),
+    (Call::ShowRecords, &["Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
     (Call::ShowRecords, &["Queue/ShowGpuUse", "Audit/ListNodeEvents"]),
     (Call::ListShares, &["Queue/ListShares"]),
     (
@@ -69,7 +68,7 @@ struct Client<'a> {
 }
 
 /// Makes all calls as one caller, and checks that no method of the protocol was left out.
-pub fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+pub(super) fn try_all(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let (socket, kernel_uid) = scene.controller_socket(caller);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let connector = tower::service_fn(move |_| {
@@ -199,7 +198,6 @@ impl Client<'_> {
         let script = pb::ShowScriptRequest { job_id, ..Default::default() };
         self.probe("Controller/ShowScript", Call::InspectJob, about, script, any_reply);
         let usage = pb::MeasureJobsRequest { job: encode(&jobs) };
-        self.probe("Controller/MeasureJobs", Call::InspectJob, about, usage.clone(), usage_is_allowed);
         self.probe("Lists/MeasureJobs", Call::InspectJob, about, usage, |piece: pb::ReplyPiece| {
             usage_is_allowed(Message::decode(&piece.bytes[..]).unwrap())
         });

@@ -76,7 +76,7 @@ impl RestClient {
 }
 
 /// Makes the calls of the REST interface as one caller.
-pub fn try_rest(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+pub(super) fn try_rest(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let client = RestClient::new(scene, caller);
     findings.trail.read_new(caller);
     let may_use_rest = client.allows("GET slurm/ping", &[], None);
@@ -112,14 +112,14 @@ pub fn try_rest(scene: &Scene, caller: &Caller, findings: &mut Findings) {
 }
 
 /// A login to the dashboard. Unlike a browser, it keeps sending its cookie after a logout.
-pub struct Login<'a> {
+pub(super) struct Login<'a> {
     scene: &'a Scene,
     client: Client,
 }
 
 impl<'a> Login<'a> {
     /// Logs in with the link that `gpun web` prints for this user on this machine.
-    pub fn new(scene: &'a Scene, site: &Site, uid: u32) -> Self {
+    pub(super) fn new(scene: &'a Scene, site: &Site, uid: u32) -> Self {
         let output = site.sh(User::Guest(uid), "gpun web");
         Self { scene, client: scene.home().machine.within(|| Client::log_in(&output)) }
     }
@@ -132,13 +132,13 @@ impl<'a> Login<'a> {
     }
 
     /// Sends a request such as `GET campus`, and returns the HTTP status.
-    pub fn status(&self, line: &str) -> u16 {
+    pub(super) fn status(&self, line: &str) -> u16 {
         self.ask(line, None).status
     }
 }
 
 /// Makes the calls of the dashboard as one caller.
-pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+pub(super) fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let login = Login::new(scene, scene.site_of(caller), caller.uid);
     assert_eq!(findings.trail.read_new(caller).pop().unwrap().action.name, "log in");
     let mut probes = vec![

@@ -7,24 +7,24 @@ use gpun_e2e::{Account, Campus, Site, User, processes, small_image};
 use gpun_proto::CONTROLLER_SOCKET;
 use nix::unistd::{Gid, Uid, setegid, seteuid};
 
-pub const ALICE: u32 = 61001;
-pub const OPERATOR: u32 = 61002;
+pub(super) const ALICE: u32 = 61001;
+pub(super) const OPERATOR: u32 = 61002;
 /// The node on the controller's machine.
-pub const HOME: &str = "m1";
+pub(super) const HOME: &str = "m1";
 /// The node on the lent machine.
-pub const LAB: &str = "m3";
+pub(super) const LAB: &str = "m3";
 /// The node on the machine that is apart.
-pub const DESK: &str = "m4";
+pub(super) const DESK: &str = "m4";
 /// An account of the desk that does not sign in.
-pub const NOBODY: u32 = 65_534;
-pub const REST_ADDRESS: &str = "127.0.0.1:6820";
+pub(super) const NOBODY: u32 = 65_534;
+pub(super) const REST_ADDRESS: &str = "127.0.0.1:6820";
 
 /// A sealed job sleeps for this many seconds plus its id, so that its process can be found by its command line.
 const SEALED_SLEEP_S: u32 = 7_654_000;
 
 /// How a caller reaches the cluster, which selects the column of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallerKind {
+pub(super) enum CallerKind {
     /// A user on the controller's machine.
     User,
     /// A user on a machine that has joined with `--submit`.
@@ -44,7 +44,7 @@ pub enum CallerKind {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Caller {
+pub(super) struct Caller {
     pub kind: CallerKind,
     pub uid: u32,
     /// The id was another person's when the scene's jobs were submitted.
@@ -53,7 +53,7 @@ pub struct Caller {
 
 /// A job that runs throughout the test.
 #[derive(Debug)]
-pub struct Job {
+pub(super) struct Job {
     pub id: u32,
     pub uid: u32,
     pub node: &'static str,
@@ -61,7 +61,7 @@ pub struct Job {
 }
 
 /// The cluster on which all calls are made.
-pub struct Scene {
+pub(super) struct Scene {
     campus: Campus,
     /// Alice's plain jobs on [`HOME`] and on [`LAB`], root's on [`HOME`], a sealed job of each on [`LAB`], and
     /// Alice's from [`DESK`].
@@ -69,14 +69,14 @@ pub struct Scene {
 }
 
 impl Caller {
-    pub fn is_signed_in(&self) -> bool {
+    pub(super) fn is_signed_in(&self) -> bool {
         self.kind == CallerKind::Desk && self.uid != NOBODY && !self.has_reused_id
     }
 }
 
 impl Scene {
     /// Starts the machines and the jobs, and waits until all jobs run.
-    pub fn up() -> Self {
+    pub(super) fn up() -> Self {
         let campus = Campus::empty();
         let [home, login, lab, desk] = &campus.0;
         home.begin_with(
@@ -117,16 +117,16 @@ impl Scene {
         scene
     }
 
-    pub fn home(&self) -> &Site {
+    pub(super) fn home(&self) -> &Site {
         &self.campus.0[0]
     }
 
-    pub fn lab(&self) -> &Site {
+    pub(super) fn lab(&self) -> &Site {
         &self.campus.0[2]
     }
 
     /// Submits a sealed job for the lab from the user's folder `pUID`.
-    pub fn submit_sealed(&self, uid: u32, options: &str, script: &str) -> u32 {
+    pub(super) fn submit_sealed(&self, uid: u32, options: &str, script: &str) -> u32 {
         fs::write(self.home().work().join("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
         let sbatch =
             format!("sbatch --parsable -w {LAB} -t60 --workspace=sync --container-image=../e.tar {options} ../script");
@@ -134,7 +134,7 @@ impl Scene {
     }
 
     /// Returns Alice, the operator and root as each kind of caller, and then the sealed jobs.
-    pub fn callers(&self) -> Vec<Caller> {
+    pub(super) fn callers(&self) -> Vec<Caller> {
         let mut callers = Vec::new();
         for kind in [
             CallerKind::User,
@@ -160,7 +160,7 @@ impl Scene {
     }
 
     /// Gives Alice's id this name, and waits until the controller has taken her for that person.
-    pub fn give_alices_id_to(&self, name: &str) {
+    pub(super) fn give_alices_id_to(&self, name: &str) {
         let home = self.home();
         home.sh(User::Root, &format!("sed -i 's/^[^:]*:x:{ALICE}:/{name}:x:{ALICE}:/' /etc/passwd"));
         // No token is made for a name that is only in the controller's cache.
@@ -170,7 +170,7 @@ impl Scene {
     }
 
     /// Returns the machine from which a caller makes its calls.
-    pub fn site_of(&self, caller: &Caller) -> &Site {
+    pub(super) fn site_of(&self, caller: &Caller) -> &Site {
         match caller.kind {
             CallerKind::User | CallerKind::Token | CallerKind::Login => self.home(),
             CallerKind::LoginNode => &self.campus.0[1],
@@ -180,7 +180,7 @@ impl Scene {
     }
 
     /// Returns a caller's socket for gRPC, and the user id that the machine's kernel has for the caller.
-    pub fn controller_socket(&self, caller: &Caller) -> (PathBuf, u32) {
+    pub(super) fn controller_socket(&self, caller: &Caller) -> (PathBuf, u32) {
         let site = self.site_of(caller);
         let CallerKind::SealedJob(id) = caller.kind else { return (site.dir().join(CONTROLLER_SOCKET), caller.uid) };
         let pid = site.wait("the job sleeps", || processes(&[&format!("sleep\0{}", SEALED_SLEEP_S + id)]).pop());
@@ -192,7 +192,7 @@ impl Scene {
 }
 
 /// Runs `act` with this effective user and group id, which are what the peer of a Unix socket learns.
-pub fn as_uid<T>(uid: u32, act: impl FnOnce() -> T) -> T {
+pub(super) fn as_uid<T>(uid: u32, act: impl FnOnce() -> T) -> T {
     struct BackToRoot;
     impl Drop for BackToRoot {
         fn drop(&mut self) {

@@ -46,7 +46,7 @@ fn first_answer<M: Message + Default>(mut stream: UnixStream) -> M {
 
 /// Sends requests to the depot as one caller. A request counts as denied only if its refusal names the table's row,
 /// or the removal of the id's former user.
-pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+pub(super) fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     let rows = [
         (Call::ReachDepot, Ask::Terms(pb::DepotNothing {})),
         (Call::PinImage, Ask::Progress(vec![0; 32])),
@@ -75,7 +75,7 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
 }
 
 /// Asks the relay for a connection to each job's node. If that is allowed, the answer is the node's challenge.
-pub fn try_relay(scene: &Scene, caller: &Caller, findings: &mut Findings) {
+pub(super) fn try_relay(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     for job in &scene.jobs {
         let request = pb::RelayTo { job_id: job.id, node: job.node.to_owned(), ..pb::RelayTo::default() };
         let answer: pb::FromStep = first_answer(send(scene, caller, RELAY_SOCKET, &request));

@@ -12,7 +12,7 @@ use super::scene::{Caller, CallerKind, DESK, Job, LAB, OPERATOR, Scene};
 const FILTERED: [&str; 3] = ["GET campus", "is_yours", "Controller/ListJobs"];
 
 /// Reads the trail as root.
-pub struct Trail {
+pub(super) struct Trail {
     client: BlockingClient,
     last_number: u64,
     /// A call that repeats one of these is only counted.
@@ -20,13 +20,13 @@ pub struct Trail {
 }
 
 impl Trail {
-    pub fn new(scene: &Scene) -> Self {
+    pub(super) fn new(scene: &Scene) -> Self {
         let client = BlockingClient::connect(&scene.home().dir().join(CONTROLLER_SOCKET)).unwrap();
         Self { client, last_number: 0, earlier: Vec::new() }
     }
 
     /// Returns the caller's entries since the last call of this function.
-    pub fn read_new(&mut self, caller: &Caller) -> Vec<AuditEntry> {
+    pub(super) fn read_new(&mut self, caller: &Caller) -> Vec<AuditEntry> {
         let mut entries: Vec<AuditEntry> = Vec::new();
         let request = pb::ListAuditRequest { last: Some(8), ..Default::default() };
         let collect = |chunk: pb::AuditChunk| entries.extend(chunk.items.iter().map(|item| decode(item).unwrap()));
@@ -47,7 +47,7 @@ impl Trail {
     }
 
     /// Returns what is wrong with the trail after a request.
-    pub fn mismatch(
+    pub(super) fn mismatch(
         &mut self,
         caller: &Caller,
         request: &str,

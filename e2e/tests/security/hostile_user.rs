@@ -289,7 +289,7 @@ fn end_attacks(cluster: &Cluster, attacks: &[u32]) {
 }
 
 #[test]
-fn soak_one_users_attacks_cost_another_nothing() {
+fn soak_only_one_users_attacks_cost_another_nothing() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "16", "--mem", "8000"], TOML);
     fs::copy(env!("CARGO_BIN_EXE_gpun-crowd"), cluster.work().join("gpun-crowd")).expect("the work folder is writable");
     let attacks = start_attacks(&cluster);

@@ -36,7 +36,7 @@ use crate::{
 /// How long a link can be used, in seconds.
 const LINK_LIFETIME_S: u64 = 300;
 /// How long a login lasts, in seconds.
-pub const LOGIN_LIFETIME_S: u64 = 12 * 3600;
+pub(crate) const LOGIN_LIFETIME_S: u64 = 12 * 3600;
 /// Most unused links of one user or lent machine. Another one replaces the oldest.
 const LINKS_MAX: usize = 16;
 /// Most bytes of a login's tickets. The whole cookie must fit into 4,096 bytes.
@@ -46,7 +46,7 @@ const KEY_MIN_BYTES: usize = 16;
 
 /// A dashboard login. Its fields are the claims of the signed cookie.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Login {
+pub(crate) struct Login {
     uid: u32,
     gid: u32,
     /// The user's name. Logins of earlier releases have neither it nor `issued_ms`.
@@ -106,13 +106,13 @@ impl Login {
         self.person.is_some()
     }
 
-    pub fn caller(&self) -> Caller {
+    pub(crate) fn caller(&self) -> Caller {
         Caller::DashboardLogin { user: self.identity(), lent_machine: self.lent.clone() }
     }
 }
 
 /// The settings of the HTTP interface, and the unused login links. A new leader starts without links.
-pub struct HttpAuth {
+pub(crate) struct HttpAuth {
     pub config: Arc<LiveConfig>,
     links: UnusedLinks,
 }
@@ -128,13 +128,13 @@ struct UnusedLink {
 }
 
 /// The two values that a logged-in browser sends with each request.
-pub struct Credentials {
+pub(crate) struct Credentials {
     pub cookie: String,
     pub proof: String,
 }
 
 impl HttpAuth {
-    pub fn new(config: Arc<LiveConfig>) -> Self {
+    pub(crate) fn new(config: Arc<LiveConfig>) -> Self {
         Self { config, links: UnusedLinks::default() }
     }
 
@@ -174,7 +174,7 @@ impl UnusedLinks {
 }
 
 /// Reads the file that `rest_jwt_key` names. As in Slurm, all its bytes are the key.
-pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read_key(path: &Path) -> io::Result<Vec<u8>> {
     let key = std::fs::read(path).map_err(|error| unusable_key(path, error))?;
     if key.len() < KEY_MIN_BYTES {
         return Err(unusable_key(path, format!("it has fewer than {KEY_MIN_BYTES} bytes")));
@@ -236,7 +236,7 @@ fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
 
 impl Service {
     /// Returns the key that signs tokens. The file is read each time, so replacing it revokes all tokens.
-    pub async fn token_key(&self) -> Result<Vec<u8>, Error> {
+    pub(crate) async fn token_key(&self) -> Result<Vec<u8>, Error> {
         let Some(path) = self.access.config.current().rest.jwt_key.clone() else {
             return Ok(self.keys.authority().token_key());
         };
@@ -244,7 +244,7 @@ impl Service {
     }
 
     /// Returns a token of the caller, or of the user that root names.
-    pub async fn make_token(&self, caller: &Caller, request: pb::MakeTokenRequest) -> Result<String, Error> {
+    pub(crate) async fn make_token(&self, caller: &Caller, request: pb::MakeTokenRequest) -> Result<String, Error> {
         let mut name = request.user;
         if name.is_empty() {
             name = self.owner(caller.identity().clone()).await?.user;
@@ -298,7 +298,7 @@ impl Service {
     }
 
     /// Revokes a token, which anybody who has it may do. Returns the name of its user.
-    pub async fn revoke_token(&self, text: &str) -> Result<String, Error> {
+    pub(crate) async fn revoke_token(&self, text: &str) -> Result<String, Error> {
         let VerifiedToken { user, id, .. } =
             self.verify_token(text).await.map_err(|error| Error::Invalid(error.to_string()))?;
         match self.proposer.propose(Command::RevokeToken { user: user.clone(), token: id }).await? {
@@ -341,7 +341,7 @@ impl Service {
     }
 
     /// Returns a link that logs one browser in as the caller.
-    pub fn make_link(&self, caller: &Caller, request: pb::MakeLinkRequest) -> Result<pb::MakeLinkReply, Error> {
+    pub(crate) fn make_link(&self, caller: &Caller, request: pb::MakeLinkRequest) -> Result<pb::MakeLinkReply, Error> {
         audit::name("issue login link");
         let origin = self.origin().ok_or_else(|| {
             Error::NotFound(format!(
@@ -370,7 +370,7 @@ impl Service {
     }
 
     /// Ends a login for every later leader too.
-    pub async fn log_out(&self, login: &Login) -> Result<(), Error> {
+    pub(crate) async fn log_out(&self, login: &Login) -> Result<(), Error> {
         self.proposer.propose(Command::EndLogin { owner: login.owner(), login: login.id() }).await?;
         Ok(())
     }
@@ -378,7 +378,7 @@ impl Service {
 
 /// The part of the service that finds out who sends an HTTP request.
 #[derive(Clone, Copy)]
-pub struct Authenticator<'a>(&'a Service);
+pub(crate) struct Authenticator<'a>(&'a Service);
 
 impl<'a> Authenticator<'a> {
     pub(super) fn new(service: &'a Service) -> Self {
@@ -386,7 +386,7 @@ impl<'a> Authenticator<'a> {
     }
 
     /// Returns the caller that a valid token names.
-    pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
+    pub(crate) async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
         let VerifiedToken { user, uid, issued, id, lifespan_s, ssh_keys } = self.0.verify_token(text).await?;
         audit::add_field(format!("{} token_of={user}", describe::credential_id("by_token", id)));
         // The limit also holds for tokens that a service has signed, or that were made before it was set.
@@ -413,7 +413,7 @@ impl<'a> Authenticator<'a> {
     }
 
     /// Returns the caller for a request that also names a user. Root may name anyone, and others only themselves.
-    pub async fn caller_named(self, caller: Caller, name: &str) -> Result<Caller, Error> {
+    pub(crate) async fn caller_named(self, caller: Caller, name: &str) -> Result<Caller, Error> {
         if self.0.is_name_of(&caller, name).await? {
             return Ok(if self.0.may_act_as_another(&caller) {
                 Caller::Token(caller.identity().clone())
@@ -431,12 +431,12 @@ impl<'a> Authenticator<'a> {
     }
 
     /// Returns whether browsers reach the dashboard over TLS.
-    pub fn is_https(self) -> bool {
+    pub(crate) fn is_https(self) -> bool {
         self.0.origin().is_some_and(|origin| origin.starts_with("https:"))
     }
 
     /// Consumes a link and starts a login.
-    pub fn log_in(self, link: &str) -> Result<Credentials, Error> {
+    pub(crate) fn log_in(self, link: &str) -> Result<Credentials, Error> {
         audit::name("log in");
         let now_s = clock_now().as_s();
         let Some(login) = self.0.access.links.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
@@ -446,13 +446,13 @@ impl<'a> Authenticator<'a> {
     }
 
     /// Returns the campus login, if the cluster has a table `[login]`.
-    pub fn campus(self) -> Option<CampusLogin> {
+    pub(crate) fn campus(self) -> Option<CampusLogin> {
         let config = self.0.access.config.current();
         Some(CampusLogin::new(config.rest.login.clone()?, config.rest.slurm_user.clone()))
     }
 
     /// Starts a login for the person whom the site's proxy names.
-    pub async fn log_in_person(self, person: &str) -> Result<Credentials, Error> {
+    pub(crate) async fn log_in_person(self, person: &str) -> Result<Credentials, Error> {
         audit::note(Action::new("log in", format!("campus name {person}")));
         let campus = self.campus().ok_or_else(|| Error::internal("a campus login without a table [login]"))?;
         let user = campus.account_of(person, &self.0.about.cluster_dir).await?;
@@ -488,7 +488,7 @@ impl<'a> Authenticator<'a> {
     ///
     /// A campus login counts only while the proxy names the same person. So it ends with the session at the proxy, and
     /// the next person at a shared browser does not continue it.
-    pub fn logged_in(self, cookie: &str, proof: &str, person: Option<&str>) -> Option<Login> {
+    pub(crate) fn logged_in(self, cookie: &str, proof: &str, person: Option<&str>) -> Option<Login> {
         let claims = token::verify(&self.0.keys.authority().login_key(), cookie, clock_now().as_s()).ok()?;
         let login: Login = serde_json::from_value(claims).ok()?;
         if login.proof != blake3::hash(proof.as_bytes()).to_string() || !self.is_valid(&login) {
@@ -501,7 +501,7 @@ impl<'a> Authenticator<'a> {
     }
 
     /// Compares a valid login with the directory of users, before a request is served.
-    pub async fn identify(self, login: &Login) -> Result<(), Error> {
+    pub(crate) async fn identify(self, login: &Login) -> Result<(), Error> {
         // The account may have been created on the machine of an earlier leader.
         if let Some(person) = &login.person
             && let Some(campus) = self.campus()
@@ -519,7 +519,7 @@ impl<'a> Authenticator<'a> {
 
     /// Returns whether a login is still valid. It ends when it expires, at a logout or a bar, and when its lent machine leaves.
     /// A campus login also ends when its user becomes an operator.
-    pub fn is_valid(self, login: &Login) -> bool {
+    pub(crate) fn is_valid(self, login: &Login) -> bool {
         if login.person.is_some() && is_operator(&self.0.view(), &login.identity()) {
             return false;
         }

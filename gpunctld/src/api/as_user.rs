@@ -82,19 +82,19 @@ impl Service {
 }
 
 impl UserRunner {
-    pub fn new(cluster_dir: String, owner: Owner) -> Self {
+    pub(crate) fn new(cluster_dir: String, owner: Owner) -> Self {
         Self { cluster_dir, owner }
     }
 
     /// Returns the job's id and the warnings of `sbatch`.
-    pub async fn submit(self, job: pb::SealedSubmission) -> Result<(JobId, Vec<String>), Error> {
+    pub(crate) async fn submit(self, job: pb::SealedSubmission) -> Result<(JobId, Vec<String>), Error> {
         let (output, warnings) = self.run(Task::Submit(job), SUBMISSION_TIMEOUT).await?;
         let id: u32 = String::from_utf8_lossy(&output).parse().map_err(Error::internal)?;
         Ok((JobId(id), warnings))
     }
 
     /// Does a task, and returns its standard output and its warnings. `limit` includes the wait for a free process.
-    pub async fn run(&self, task: Task, limit: Duration) -> Result<(Vec<u8>, Vec<String>), Error> {
+    pub(crate) async fn run(&self, task: Task, limit: Duration) -> Result<(Vec<u8>, Vec<String>), Error> {
         let finished = timeout(limit, async move {
             let mut process = self.start(task).await?;
             let mut output = Vec::new();
@@ -106,7 +106,7 @@ impl UserRunner {
             .map_err(|_| Error::Internal(format!("the work on your files took over {} s", limit.as_secs())))?
     }
 
-    pub async fn start(&self, task: Task) -> Result<UserProcess, Error> {
+    pub(crate) async fn start(&self, task: Task) -> Result<UserProcess, Error> {
         let (limit, kind) = match task {
             Task::Submit(_) => (&SUBMISSIONS, "submissions"),
             _ => (&OTHER_TASKS, "downloads"),
@@ -146,7 +146,7 @@ impl UserRunner {
 
 impl UserProcess {
     /// Waits for the process to exit, and returns its warnings. If it has failed, the error has its reason.
-    pub async fn finish(mut self) -> Result<Vec<String>, Error> {
+    pub(crate) async fn finish(mut self) -> Result<Vec<String>, Error> {
         drop(self.output);
         let status = self.child.wait().await.map_err(Error::internal)?;
         let messages = self.messages.await.map_err(Error::internal)?;

@@ -27,19 +27,19 @@ const NAME_MAX_BYTES: usize = 32;
 static CREATING: Mutex<()> = Mutex::const_new(());
 
 /// The accounts that a campus login can reach.
-pub struct CampusLogin {
+pub(crate) struct CampusLogin {
     pub settings: LoginSettings,
     /// The value of `rest_slurm_user`. Tokens with this name act as root, even before it has an account.
     slurm_user: Option<String>,
 }
 
 impl CampusLogin {
-    pub fn new(settings: LoginSettings, slurm_user: Option<String>) -> Self {
+    pub(crate) fn new(settings: LoginSettings, slurm_user: Option<String>) -> Self {
         Self { settings, slurm_user }
     }
 
     /// Returns the account of `person`, which is the value of the proxy's header.
-    pub async fn account_of(&self, person: &str, cluster_dir: &str) -> Result<Identity, Error> {
+    pub(crate) async fn account_of(&self, person: &str, cluster_dir: &str) -> Result<Identity, Error> {
         let name = user_name(person, self.settings.domain.as_deref()).map_err(Error::Denied)?;
         if self.slurm_user.as_ref() == Some(&name) {
             return Err(system_account(&name));

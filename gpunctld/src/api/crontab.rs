@@ -19,7 +19,7 @@ use crate::audit;
 
 impl Service {
     /// Returns the text of a user's table, if there is one. It holds commands, so it is as private as a job's script.
-    pub async fn crontab(&self, caller: &Caller, user: Option<u32>) -> Result<Option<Vec<u8>>, Error> {
+    pub(crate) async fn crontab(&self, caller: &Caller, user: Option<u32>) -> Result<Option<Vec<u8>>, Error> {
         let state = self.fresh_view().await?;
         let uid = user.unwrap_or(caller.uid());
         if uid == caller.uid() {
@@ -32,7 +32,7 @@ impl Service {
     }
 
     /// Replaces a user's table. A refused entry is named in the reply, and is not an error.
-    pub async fn set_crontab(
+    pub(crate) async fn set_crontab(
         &self,
         caller: &Caller,
         request: pb::SetCrontabRequest,

@@ -21,7 +21,11 @@ use crate::{leader::retention, log::propose::clock_now};
 
 impl Service {
     /// Returns `None` if the figures are private.
-    pub async fn gpu_use(&self, caller: &Caller, request: pb::ShowGpuUseRequest) -> Result<Option<GpuUseView>, Error> {
+    pub(crate) async fn gpu_use(
+        &self,
+        caller: &Caller,
+        request: pb::ShowGpuUseRequest,
+    ) -> Result<Option<GpuUseView>, Error> {
         let _slot = self.listings.slot(caller.uid()).await?;
         let state = self.fresh_view().await?;
         if !Viewer::new(&state, caller).sees_gpu_use() {

@@ -10,11 +10,10 @@ use gpun_core::{
     authz::{Call, Caller},
     job::JobState,
 };
+use gpun_host::log::LevelError;
 use gpun_proto::{
-    MESSAGE_MAX_BYTES,
     admission::{ConnectionHandle, Peer},
-    decode, encode,
-    log::{self, LevelError},
+    decode, encode, log,
     meter::metered_response,
     pb::{
         self, audit_server::Audit, controller_server::Controller, create_step_reply, desks_server::Desks,
@@ -39,7 +38,7 @@ const ACT_BYTES_MAX: usize = 2 << 20;
 
 /// Serves [`Service`] over gRPC.
 #[derive(Clone)]
-pub struct GrpcService(pub GuardedService);
+pub(crate) struct GrpcService(pub GuardedService);
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 type ReplyPieces = ReplyStream<pb::ReplyPiece>;
@@ -117,67 +116,16 @@ impl Controller for GrpcService {
         Ok(stream_listing(service, service.records(&caller, request.into_inner()).await?, connection))
     }
 
-    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> GrpcResult<pb::ListNodesReply> {
-        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
-        let nodes = service.nodes(&caller, &request.into_inner().names).await?;
-        Ok(metered_response(pb::ListNodesReply { nodes: nodes.iter().map(encode).collect(), now_ms: clock_now().0 }))
-    }
-
-    async fn list_partitions(
-        &self,
-        request: Request<pb::ListPartitionsRequest>,
-    ) -> GrpcResult<pb::ListPartitionsReply> {
-        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
-        let partitions = service.partitions(&caller, &request.into_inner().names).await?;
-        Ok(metered_response(pb::ListPartitionsReply { partitions: partitions.iter().map(encode).collect() }))
-    }
-
-    async fn list_reservations(
-        &self,
-        request: Request<pb::ListReservationsRequest>,
-    ) -> GrpcResult<pb::ListReservationsReply> {
-        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
-        let reservations = service.reservations(&caller).await?.iter().map(encode).collect();
-        Ok(metered_response(pb::ListReservationsReply { reservations, now_ms: clock_now().0 }))
-    }
-
     async fn show_cluster(&self, request: Request<pb::ShowClusterRequest>) -> GrpcResult<pb::ShowClusterReply> {
         let (service, caller) = self.permit(&request, Call::ShowCluster)?;
         let cluster = service.cluster(&caller, request.get_ref().history).await?;
         Ok(Response::new(pb::ShowClusterReply { cluster: encode(&cluster) }))
     }
 
-    async fn show_accounting(
-        &self,
-        request: Request<pb::ShowAccountingRequest>,
-    ) -> GrpcResult<pb::ShowAccountingReply> {
-        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
-        let book = service.accounting(&caller).await?;
-        Ok(metered_response(pb::ShowAccountingReply { book: encode(&book) }))
-    }
-
     async fn backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<pb::BackupReply> {
         let (service, _) = self.permit(&request, Call::ReadSecrets)?;
         let folder = service.backup().await?;
         Ok(Response::new(pb::BackupReply { folder }))
-    }
-
-    async fn why(&self, request: Request<pb::WhyRequest>) -> GrpcResult<pb::WhyReply> {
-        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
-        let wanted = decode(&request.into_inner().job).map_err(Error::unreadable)?;
-        // Only earlier clients ask here, and they need one message. Others get pieces from `Lists::why`.
-        let mut reply = pb::WhyReply::default();
-        let mut bytes = 0;
-        for answer in service.why(&caller, wanted).await?.iter().map(encode) {
-            bytes += answer.len();
-            if bytes > MESSAGE_MAX_BYTES {
-                return Err(Status::out_of_range(
-                    "the answer is too long for this version of gpun: upgrade it, or name one task",
-                ));
-            }
-            reply.answers.push(answer);
-        }
-        Ok(metered_response(reply))
     }
 
     async fn show_script(&self, request: Request<pb::ShowScriptRequest>) -> GrpcResult<pb::ShowScriptReply> {
@@ -213,29 +161,10 @@ impl Controller for GrpcService {
         Ok(Response::new(pb::FindStepReply { found: Some(pb::CreateStepReply { result: Some(result) }), key }))
     }
 
-    async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> GrpcResult<pb::MeasureJobsReply> {
-        let (service, caller) = self.permit(&request, Call::InspectJob)?;
-        let wanted = decode(&request.into_inner().job).map_err(Error::unreadable)?;
-        let reply = match service.measure_jobs(&caller, &wanted).await {
-            Ok(jobs) => pb::MeasureJobsReply { jobs, refusal: Vec::new() },
-            Err(error) => pb::MeasureJobsReply { jobs: Vec::new(), refusal: encode_refusal(error)? },
-        };
-        Ok(metered_response(reply))
-    }
-
     async fn hold(&self, request: Request<pb::HoldRequest>) -> GrpcResult<Self::HoldStream> {
         let (service, caller) = self.permit(&request, Call::HoldAllocation)?;
         let updates = service.keep_allocation(&caller, JobId(request.into_inner().job_id)).await?;
         Ok(Response::new(Box::pin(updates.map(|reply| reply.map_err(Status::from)))))
-    }
-
-    async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<pb::ShowMembersReply> {
-        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
-        Ok(metered_response(pb::ShowMembersReply {
-            members: service.members(),
-            machines: service.machines(&caller),
-            waiting_deliveries: service.waiting_deliveries(&caller),
-        }))
     }
 
     async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> GrpcResult<pb::ChangeMemberReply> {
@@ -266,11 +195,6 @@ impl Controller for GrpcService {
 #[tonic::async_trait]
 impl Members for GrpcService {
     type FetchBackupStream = ReplyStream<pb::BackupPart>;
-
-    async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> GrpcResult<pb::ShowContactReply> {
-        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
-        Ok(metered_response(service.contact(&caller)))
-    }
 
     async fn take_number(&self, request: Request<pb::TakeNumberRequest>) -> GrpcResult<pb::TakeNumberReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
@@ -491,8 +415,6 @@ impl Web for GrpcService {
 }
 
 /// Serves in pieces the replies that grow with the cluster and could exceed the size of a message.
-///
-/// The calls of the same names in `Controller` and `Members` remain for earlier clients.
 #[tonic::async_trait]
 impl Lists for GrpcService {
     type ListNodesStream = ReplyPieces;
@@ -505,31 +427,51 @@ impl Lists for GrpcService {
     type WhyStream = ReplyPieces;
 
     async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> GrpcResult<ReplyPieces> {
-        Controller::list_nodes(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let nodes = service.nodes(&caller, &request.into_inner().names).await?;
+        Ok(in_pieces(pb::ListNodesReply { nodes: nodes.iter().map(encode).collect(), now_ms: clock_now().0 }))
     }
 
     async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> GrpcResult<ReplyPieces> {
-        Controller::list_partitions(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let partitions = service.partitions(&caller, &request.into_inner().names).await?;
+        Ok(in_pieces(pb::ListPartitionsReply { partitions: partitions.iter().map(encode).collect() }))
     }
 
     async fn list_reservations(&self, request: Request<pb::ListReservationsRequest>) -> GrpcResult<ReplyPieces> {
-        Controller::list_reservations(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let reservations = service.reservations(&caller).await?.iter().map(encode).collect();
+        Ok(in_pieces(pb::ListReservationsReply { reservations, now_ms: clock_now().0 }))
     }
 
     async fn show_accounting(&self, request: Request<pb::ShowAccountingRequest>) -> GrpcResult<ReplyPieces> {
-        Controller::show_accounting(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
+        let book = service.accounting(&caller).await?;
+        Ok(in_pieces(pb::ShowAccountingReply { book: encode(&book) }))
     }
 
     async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> GrpcResult<ReplyPieces> {
-        Controller::measure_jobs(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::InspectJob)?;
+        let wanted = decode(&request.into_inner().job).map_err(Error::unreadable)?;
+        let reply = match service.measure_jobs(&caller, &wanted).await {
+            Ok(jobs) => pb::MeasureJobsReply { jobs, refusal: Vec::new() },
+            Err(error) => pb::MeasureJobsReply { jobs: Vec::new(), refusal: encode_refusal(error)? },
+        };
+        Ok(in_pieces(reply))
     }
 
     async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<ReplyPieces> {
-        Controller::show_members(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        Ok(in_pieces(pb::ShowMembersReply {
+            members: service.members(),
+            machines: service.machines(&caller),
+            waiting_deliveries: service.waiting_deliveries(&caller),
+        }))
     }
 
     async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> GrpcResult<ReplyPieces> {
-        Members::show_contact(self, request).await.map(in_pieces)
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        Ok(in_pieces(service.contact(&caller)))
     }
 
     async fn why(&self, request: Request<pb::WhyRequest>) -> GrpcResult<ReplyPieces> {
@@ -552,8 +494,8 @@ fn estimate_result(estimate: Option<Estimate>) -> submit_reply::Result {
 }
 
 /// Streams a reply. It keeps its weight, and so counts towards its user's limit until it is read.
-fn in_pieces<M: prost::Message + 'static>(reply: Response<M>) -> Response<ReplyPieces> {
-    reply.map(|reply| Box::pin(tokio_stream::iter(cut_reply(reply).map(Ok))) as ReplyPieces)
+fn in_pieces<M: prost::Message + 'static>(reply: M) -> Response<ReplyPieces> {
+    metered_response(reply).map(|reply| Box::pin(tokio_stream::iter(cut_reply(reply).map(Ok))) as ReplyPieces)
 }
 
 impl GrpcService {

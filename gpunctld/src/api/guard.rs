@@ -15,10 +15,10 @@ use crate::{audit, log::propose::Proposer, person};
 
 /// A handle that hands out the service only after the caller's rights have been checked.
 #[derive(Clone)]
-pub struct GuardedService(Arc<Service>);
+pub(crate) struct GuardedService(Arc<Service>);
 
 impl GuardedService {
-    pub fn new(service: Arc<Service>) -> Self {
+    pub(crate) fn new(service: Arc<Service>) -> Self {
         Self(service)
     }
 
@@ -28,29 +28,29 @@ impl GuardedService {
     }
 
     /// Brings the state's records about a caller up to date. This comes before her rights are checked.
-    pub async fn identify(&self, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn identify(&self, caller: &Caller) -> Result<(), Error> {
         self.0.identify(caller).await
     }
 
     /// Returns as whom an account of a desk acts. A lab's own cluster signs a newcomer in.
-    pub async fn welcome(&self, account: DeskAccount) -> Caller {
+    pub(crate) async fn welcome(&self, account: DeskAccount) -> Caller {
         self.0.welcome(account).await
     }
 
     /// Returns the service if the caller may make this call about at least some subjects. The service itself checks
     /// each job or machine that the call concerns.
-    pub fn permit(&self, caller: &Caller, call: Call) -> Result<&Arc<Service>, Error> {
+    pub(crate) fn permit(&self, caller: &Caller, call: Call) -> Result<&Arc<Service>, Error> {
         require(&self.0.store.view().view, caller, call, Subject::Any)?;
         Ok(&self.0)
     }
 
     /// Carries out an act. This needs no permit, because each kind of [`Act`] has its own row.
-    pub async fn act(&self, caller: &Caller, act: Act, messages: &mut Vec<String>) -> Result<Outcome, Error> {
+    pub(crate) async fn act(&self, caller: &Caller, act: Act, messages: &mut Vec<String>) -> Result<Outcome, Error> {
         self.0.act_with_messages(caller, act, messages).await
     }
 
     /// Returns the part of the service that an HTTP request may use before its caller is known.
-    pub fn authenticator(&self) -> Authenticator<'_> {
+    pub(crate) fn authenticator(&self) -> Authenticator<'_> {
         Authenticator::new(&self.0)
     }
 }
@@ -93,7 +93,7 @@ impl Service {
 }
 
 /// Applies the table of rights. Where Slurm refuses the same call, the error is the refusal that has Slurm's wording.
-pub fn require(state: &State, caller: &Caller, call: Call, subject: Subject<'_>) -> Result<(), Error> {
+pub(crate) fn require(state: &State, caller: &Caller, call: Call, subject: Subject<'_>) -> Result<(), Error> {
     match audit::check(state, caller, call, subject) {
         Ok(()) => Ok(()),
         Err(Denial::NotOperator | Denial::WrongSubject) if caller.confined_to().is_none() => {

@@ -17,7 +17,10 @@ use super::{Error, measure::ANSWER_TIMEOUT, read::records::last_recorded_job, se
 use crate::audit;
 
 impl Service {
-    pub async fn job_log(&self, ShowJobLogRequest { job_id, daemon }: ShowJobLogRequest) -> Result<JobLog, Error> {
+    pub(crate) async fn job_log(
+        &self,
+        ShowJobLogRequest { job_id, daemon }: ShowJobLogRequest,
+    ) -> Result<JobLog, Error> {
         let state = self.view();
         let job = match state.job(JobId(job_id)).cloned() {
             None => last_recorded_job(&*self.store.mirror(), JobId(job_id))?,

@@ -37,7 +37,7 @@ use crate::{
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The state that all such calls share.
-pub struct KeepAliveCalls {
+pub(crate) struct KeepAliveCalls {
     events: mpsc::Sender<LoopEvent>,
     stopping: watch::Receiver<bool>,
     next_id: Arc<AtomicU64>,
@@ -45,7 +45,7 @@ pub struct KeepAliveCalls {
 
 impl KeepAliveCalls {
     /// `events` leads to the leader's loop. `stopping` turns true when the controller shuts down.
-    pub fn new(events: mpsc::Sender<LoopEvent>, stopping: watch::Receiver<bool>) -> Self {
+    pub(crate) fn new(events: mpsc::Sender<LoopEvent>, stopping: watch::Receiver<bool>) -> Self {
         Self { events, stopping, next_id: Arc::default() }
     }
 }
@@ -53,7 +53,7 @@ impl KeepAliveCalls {
 impl Service {
     /// Keeps an allocation alive until the returned stream is dropped. The stream reports each change of the job, and
     /// ends with it.
-    pub async fn keep_allocation(
+    pub(crate) async fn keep_allocation(
         &self,
         caller: &Caller,
         id: JobId,

@@ -13,7 +13,7 @@ use crate::network::join::{certify, parse_public_key};
 
 impl Service {
     /// Returns the admitted machines that the caller may see, sorted by name.
-    pub fn machines(&self, caller: &Caller) -> Vec<pb::Machine> {
+    pub(crate) fn machines(&self, caller: &Caller) -> Vec<pb::Machine> {
         let view = self.view();
         let viewer = Viewer::new(&view, caller);
         let visible = view.machines().members.iter().filter(|(name, _)| viewer.sees_node(name));
@@ -26,7 +26,7 @@ impl Service {
     }
 
     /// Admits a machine and returns its certificate.
-    pub async fn admit(&self, caller: &Caller, request: pb::AdmitRequest) -> Result<pb::AdmitReply, Error> {
+    pub(crate) async fn admit(&self, caller: &Caller, request: pb::AdmitRequest) -> Result<pb::AdmitReply, Error> {
         let pb::AdmitRequest { name, role, key: key_bytes } = request;
         let role = match Role::named(&role) {
             // A controller holds the cluster's key and signs its own certificate, so none is issued here.

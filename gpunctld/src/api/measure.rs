@@ -26,7 +26,7 @@ const PARTS_MAX: usize = 4096;
 
 impl Service {
     /// Asks a node a question of the dashboard. A refusal becomes [`Error::Denied`], and silence [`Error::NotFound`].
-    pub async fn ask_node(&self, node: &Node, ask: pb::node_ask::Ask) -> Result<pb::node_answer::Answer, Error> {
+    pub(crate) async fn ask_node(&self, node: &Node, ask: pb::node_ask::Ask) -> Result<pb::node_answer::Answer, Error> {
         let (answer, answered) = oneshot::channel();
         let event = LoopEvent::Ask { node: node.id, ask, answer };
         send_event(&self.events, event).await?;
@@ -38,7 +38,7 @@ impl Service {
     }
 
     /// Asks the nodes of the referenced jobs what these use. Only a job's owner and operators may ask.
-    pub async fn measure_jobs(&self, caller: &Caller, wanted: &JobRef) -> Result<Vec<pb::JobUse>, Error> {
+    pub(crate) async fn measure_jobs(&self, caller: &Caller, wanted: &JobRef) -> Result<Vec<pb::JobUse>, Error> {
         let _slot = self.listings.slot(caller.uid()).await?;
         audit::name("measure job");
         let view = self.view();

@@ -8,7 +8,6 @@ use gpun_core::{
     authz::{Caller, Viewer},
     command::{Act, Identity},
     settings::Settings,
-    version,
 };
 use gpun_host::{folders::CONTROLLERS_MAX, log::Discard as _};
 use gpun_proto::{
@@ -32,7 +31,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 ///
 /// A controller that came back empty under its old number could vote twice, and would take part in past memberships
 /// while it replays them.
-pub async fn reserve_controller_number(store: &Store<StateMachine>, proposer: &Proposer) -> Result<u64, Error> {
+pub(crate) async fn reserve_controller_number(store: &Store<StateMachine>, proposer: &Proposer) -> Result<u64, Error> {
     loop {
         let members = store.status().members;
         if members.len() as u64 >= CONTROLLERS_MAX {
@@ -64,7 +63,7 @@ fn highest_number(members: &[MemberStatus]) -> u64 {
 
 impl Service {
     /// Returns the controllers, sorted by number.
-    pub fn members(&self) -> Vec<pb::Member> {
+    pub(crate) fn members(&self) -> Vec<pb::Member> {
         let status = self.store.status();
         let newest = status.last_log_index.unwrap_or(0);
         let mut members = Vec::new();
@@ -86,7 +85,7 @@ impl Service {
     }
 
     /// Returns the versions of controllers and nodes, which controllers answer, and which nodes have the current key.
-    pub fn contact(&self, caller: &Caller) -> pb::ShowContactReply {
+    pub(crate) fn contact(&self, caller: &Caller) -> pb::ShowContactReply {
         let mut reply = pb::ShowContactReply::default();
         for controller in self.store.status().members {
             let id = controller.member.node_id;
@@ -122,7 +121,7 @@ impl Service {
     ///
     /// # Errors
     /// Otherwise it hands over and returns [`Error::Unavailable`]. Ask the new leader again.
-    pub async fn hand_over(&self, id: u64) -> Result<(), Error> {
+    pub(crate) async fn hand_over(&self, id: u64) -> Result<(), Error> {
         audit::note(Action::new("make leader", format!("controller {id}")));
         if id == self.store.status().node_id {
             return Ok(());
@@ -142,14 +141,14 @@ impl Service {
     }
 
     /// Reserves a number for a new controller. See [`reserve_controller_number`].
-    pub async fn number_for_member(&self) -> Result<u64, Error> {
+    pub(crate) async fn number_for_member(&self) -> Result<u64, Error> {
         audit::name("reserve number of controller");
         reserve_controller_number(&self.store, &self.proposer).await
     }
 
     /// Adds the controller that listens at `address`, and waits until it has caught up and votes. A former controller
     /// at the same address that no longer answers is removed.
-    pub async fn add_member(&self, id: u64, address: String) -> Result<(), Error> {
+    pub(crate) async fn add_member(&self, id: u64, address: String) -> Result<(), Error> {
         if id == 0 || !address.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
             return Err(Error::Invalid(
                 "a controller needs a number of at least 1, and an address such as 10.0.0.6:6817".into(),
@@ -189,7 +188,7 @@ impl Service {
     ///
     /// # Errors
     /// If that controller is the leader, it hands over and returns [`Error::Unavailable`]. Ask the new leader again.
-    pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
+    pub(crate) async fn remove_member(&self, id: u64) -> Result<(), Error> {
         let status = self.store.status();
         let Some(leaving) = status.members.iter().find(|controller| controller.member.node_id == id) else {
             return Err(Error::NotFound(format!("there is no controller {id}")));
@@ -233,7 +232,7 @@ impl Service {
     }
 
     /// Records the settings that a controller on another machine has read from its configuration file.
-    pub async fn configure(&self, request: &pb::ConfigureRequest) -> Result<(), Error> {
+    pub(crate) async fn configure(&self, request: &pb::ConfigureRequest) -> Result<(), Error> {
         let settings: Settings = decode(&request.settings).map_err(Error::unreadable)?;
         let partitions = request.partitions.iter().map(|bytes| decode(bytes)).collect::<Result<_, _>>();
         let settings = Box::new(Settings { mail: true, ..settings });
@@ -245,7 +244,7 @@ impl Service {
     }
 
     /// Installs a new key on all controllers, and revokes all invitations. Nodes get the key with their next stream.
-    pub async fn rekey(&self) -> Result<(), Error> {
+    pub(crate) async fn rekey(&self) -> Result<(), Error> {
         audit::note(Action::new("replace key of cluster", ""));
         let members = self.store.members().await?;
         self.keys.replace(&members).await.map_err(|error| {

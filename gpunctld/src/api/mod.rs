@@ -3,7 +3,7 @@
 //! [`grpc`] and [`http`] translate between their protocols and the [`service`], which answers. Every request passes
 //! [`guard`], which applies the table of rights. Queries are built in [`read`].
 
-pub mod access;
+pub(crate) mod access;
 mod as_user;
 pub(crate) mod audit;
 mod backup;
@@ -15,22 +15,22 @@ pub(crate) mod desks;
 mod filtering;
 mod folders;
 mod gpu_use;
-pub mod grpc;
-pub mod guard;
+pub(crate) mod grpc;
+pub(crate) mod guard;
 mod health;
-pub mod http;
+pub(crate) mod http;
 mod job_log;
-pub mod keep_alive;
+pub(crate) mod keep_alive;
 mod machines;
 mod measure;
-pub mod members;
-pub mod metrics;
+pub(crate) mod members;
+pub(crate) mod metrics;
 mod names;
 mod people;
 mod queue;
-pub mod read;
+pub(crate) mod read;
 mod resume;
-pub mod service;
+pub(crate) mod service;
 mod ssh_keys;
 mod step;
 mod submission;

@@ -7,7 +7,7 @@ use gpun_core::{Refusal, accounting::Change, command::Act};
 use crate::users::UserDirectory;
 
 /// Returns whether the act may contain names, which need a slow lookup in the user directory.
-pub fn need_lookup(act: &Act) -> bool {
+pub(super) fn need_lookup(act: &Act) -> bool {
     match act {
         Act::CreateReservation(_) | Act::Account(_) | Act::Bar { .. } => true,
         Act::UpdateReservation { change, .. } => change.users.is_some(),
@@ -17,7 +17,7 @@ pub fn need_lookup(act: &Act) -> bool {
 }
 
 /// Fills in the number of each name. An unknown user is an error only in a reservation and in a bar.
-pub fn resolve(mut act: Act, users: &UserDirectory) -> Result<Act, Refusal> {
+pub(super) fn resolve(mut act: Act, users: &UserDirectory) -> Result<Act, Refusal> {
     match &mut act {
         Act::CreateReservation(reservation) => {
             reservation.uids =

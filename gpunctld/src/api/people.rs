@@ -81,7 +81,7 @@ impl Service {
         self.ask_users(move |users| holder::require(&state, &*mirror, &users.owner(uid, uid))).await?
     }
 
-    pub async fn people(&self, name: String) -> Result<pb::ListPeopleReply, Error> {
+    pub(crate) async fn people(&self, name: String) -> Result<pb::ListPeopleReply, Error> {
         let state = self.fresh_view().await?;
         let mirror = self.store.mirror();
         self.ask_users(move |users| list(&state, &*mirror, users, &name)).await?

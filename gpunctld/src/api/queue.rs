@@ -27,7 +27,7 @@ const LIMIT_MAX_S: u64 = 365 * 86_400;
 
 impl Service {
     /// Lists the priorities of the jobs that are eligible to start. The first chunk also has the weights.
-    pub async fn priorities(&self, caller: &Caller) -> Result<Listing<pb::ListPrioritiesReply>, Error> {
+    pub(crate) async fn priorities(&self, caller: &Caller) -> Result<Listing<pb::ListPrioritiesReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
         let state = self.fresh_view().await?;
         let now = clock_now();
@@ -48,7 +48,7 @@ impl Service {
     }
 
     /// Lists the fair-share tree, with the names of all users. A lent machine gets only the branch of its lab.
-    pub async fn shares(&self, caller: &Caller) -> Result<Listing<pb::ListSharesReply>, Error> {
+    pub(crate) async fn shares(&self, caller: &Caller) -> Result<Listing<pb::ListSharesReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
         let state = self.fresh_view().await?;
         let users = self.users.clone();
@@ -70,7 +70,7 @@ impl Service {
     }
 
     /// Raises a job's time limit as far towards `wanted_s` as possible. Returns the obstacle if it falls short.
-    pub async fn extend(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<Option<Obstacle>, Error> {
+    pub(crate) async fn extend(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<Option<Obstacle>, Error> {
         /// Extensions take turns: two that each leave a waiting job one way to start could together leave it none.
         static EXTENSION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         crate::audit::name("extend job");
@@ -156,7 +156,7 @@ fn refuse_drained_by_operator(state: &State, job: &Job) -> Result<(), Refusal> {
 
 /// Returns whether a user who is not an operator asks for a higher priority than a pending job is shown with. The state
 /// machine would accept that as an upper bound without effect.
-pub fn raises_priority(state: &State, who: &Identity, act: &Act) -> bool {
+pub(super) fn raises_priority(state: &State, who: &Identity, act: &Act) -> bool {
     let Act::UpdateJob { jobs, change } = act else { return false };
     let Some(wanted) = change.priority else { return false };
     if is_operator(state, who) {

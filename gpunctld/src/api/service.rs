@@ -53,7 +53,7 @@ use crate::{
 };
 
 /// The parts of the leader that requests work with.
-pub struct Service {
+pub(crate) struct Service {
     pub store: Store<StateMachine>,
     pub proposer: Proposer,
     /// The last plan, node health and statistics, as published by the leader's loop.
@@ -77,13 +77,13 @@ pub struct Service {
 
 /// A file that a job was submitted with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JobFile {
+pub(crate) enum JobFile {
     Script,
     Environment,
 }
 
 /// Returns whether a job appears in the caller's lists.
-pub fn may_see(state: &State, caller: &Caller, job: &Job) -> bool {
+pub(crate) fn may_see(state: &State, caller: &Caller, job: &Job) -> bool {
     authorize(state, caller, Call::ListJobs, Subject::Job(job)).is_ok()
 }
 
@@ -105,12 +105,12 @@ impl Service {
     /// Checks the caller's rights and proposes an act.
     ///
     /// A refusal by the cluster's rules is an [`Outcome`], not an error. Only confined callers get [`Error::Denied`].
-    pub async fn act(&self, caller: &Caller, act: Act) -> Result<Outcome, Error> {
+    pub(crate) async fn act(&self, caller: &Caller, act: Act) -> Result<Outcome, Error> {
         self.act_with_messages(caller, act, &mut Vec::new()).await
     }
 
     /// Does what [`Service::act`] does, and adds the lines that the site's filter has for the user to `messages`.
-    pub async fn act_with_messages(
+    pub(crate) async fn act_with_messages(
         &self,
         caller: &Caller,
         act: Act,
@@ -164,7 +164,7 @@ impl Service {
     }
 
     /// Lists the jobs in the state that match the request and that the caller may see.
-    pub async fn jobs(
+    pub(crate) async fn jobs(
         &self,
         caller: &Caller,
         request: pb::ListJobsRequest,
@@ -185,7 +185,7 @@ impl Service {
     }
 
     /// Lists the records for accounting that the caller may see.
-    pub async fn records(
+    pub(crate) async fn records(
         &self,
         caller: &Caller,
         request: pb::ListRecordsRequest,
@@ -209,21 +209,21 @@ impl Service {
     }
 
     /// Returns the named nodes, or all if `names` is empty, sorted by name.
-    pub async fn nodes(&self, caller: &Caller, names: &[String]) -> Result<Vec<NodeView>, Error> {
+    pub(crate) async fn nodes(&self, caller: &Caller, names: &[String]) -> Result<Vec<NodeView>, Error> {
         cluster::nodes(&*self.fresh_view().await?, &self.volatile, caller, names)
     }
 
     /// Returns the named partitions, or all if `names` is empty, in the order of the configuration.
-    pub async fn partitions(&self, caller: &Caller, names: &[String]) -> Result<Vec<PartitionView>, Error> {
+    pub(crate) async fn partitions(&self, caller: &Caller, names: &[String]) -> Result<Vec<PartitionView>, Error> {
         cluster::partitions(&*self.fresh_view().await?, caller, names)
     }
 
-    pub async fn reservations(&self, caller: &Caller) -> Result<Vec<ReservationView>, Error> {
+    pub(crate) async fn reservations(&self, caller: &Caller) -> Result<Vec<ReservationView>, Error> {
         Ok(cluster::reservations(&*self.fresh_view().await?, caller))
     }
 
     /// Returns the cluster's settings and facts about this controller.
-    pub async fn cluster(&self, caller: &Caller, with_details: bool) -> Result<ClusterView, Error> {
+    pub(crate) async fn cluster(&self, caller: &Caller, with_details: bool) -> Result<ClusterView, Error> {
         let state = self.fresh_view().await?;
         let mut view = views::cluster_view(&state, &self.about, clock_now());
         cluster::redact_settings(&state, caller, &mut view);
@@ -237,7 +237,7 @@ impl Service {
 
     /// Returns the statistics since this controller became leader, or since the last reset. Only operators may reset
     /// them.
-    pub fn stats(&self, caller: &Caller, reset: bool) -> Result<StatsView, Error> {
+    pub(crate) fn stats(&self, caller: &Caller, reset: bool) -> Result<StatsView, Error> {
         let state = self.view();
         if reset {
             audit::name("reset statistics");
@@ -250,7 +250,7 @@ impl Service {
     }
 
     /// Copies the whole state into a new folder, and returns its path.
-    pub async fn backup(&self) -> Result<String, Error> {
+    pub(crate) async fn backup(&self) -> Result<String, Error> {
         audit::name("make backup");
         let store = self.store.clone();
         let folder = format!("{}/state/backup", self.about.cluster_dir);
@@ -259,21 +259,21 @@ impl Service {
     }
 
     /// Makes a backup and streams its files, for a caller on another machine.
-    pub async fn fetch_backup(&self, caller: &Caller) -> Result<Listing<pb::BackupPart>, Error> {
+    pub(crate) async fn fetch_backup(&self, caller: &Caller) -> Result<Listing<pb::BackupPart>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
         let mut copy = BackupReader::open(self.backup().await?.as_ref()).map_err(Error::internal)?;
         Ok(Listing::new(slot, move || copy.next().map_err(Error::internal)))
     }
 
     /// Returns the accounts, together with the caller's name and whether the caller is an operator.
-    pub async fn accounting(&self, caller: &Caller) -> Result<BookView, Error> {
+    pub(crate) async fn accounting(&self, caller: &Caller) -> Result<BookView, Error> {
         let state = self.fresh_view().await?;
         let name = self.owner(caller.identity().clone()).await?.user;
         Ok(views::book_view(&state, caller.identity(), name))
     }
 
     /// Explains why the referenced jobs wait, as far as the caller may see them.
-    pub async fn why(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
+    pub(crate) async fn why(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         // An explanation looks at every job, so it counts as a listing.
         let _slot = self.listings.slot(caller.uid()).await?;
         self.why_views(caller, wanted).await
@@ -281,7 +281,11 @@ impl Service {
 
     /// Returns [`Service::why`] as a listing. The tasks of an array share their request in memory, but each encoded
     /// answer repeats it.
-    pub async fn why_in_pieces(&self, caller: &Caller, wanted: JobRef) -> Result<Listing<pb::ReplyPiece>, Error> {
+    pub(crate) async fn why_in_pieces(
+        &self,
+        caller: &Caller,
+        wanted: JobRef,
+    ) -> Result<Listing<pb::ReplyPiece>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
         let views = self.why_views(caller, wanted).await?;
         let mut pieces = views.into_iter().flat_map(|view| cut_reply(pb::WhyReply { answers: vec![encode(&view)] }));
@@ -310,7 +314,7 @@ impl Service {
     }
 
     /// Returns a file that a job was submitted with. With `search_history`, a job that has left the state is found too.
-    pub async fn job_file(
+    pub(crate) async fn job_file(
         &self,
         caller: &Caller,
         id: JobId,

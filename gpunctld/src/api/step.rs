@@ -20,7 +20,7 @@ const TOKEN_BYTES_MIN: usize = 16;
 
 impl Service {
     /// Creates a step. Anyone who shows `token` to the step's nodes may join it.
-    pub async fn create_step(
+    pub(crate) async fn create_step(
         &self,
         caller: &Caller,
         job: JobId,
@@ -43,7 +43,7 @@ impl Service {
     }
 
     /// Finds a running step. Also returns the digest of its token, which lets its user attach to it.
-    pub fn find_step(&self, caller: &Caller, job: JobId, step: u32) -> Result<(pb::StepMade, Digest), Error> {
+    pub(crate) fn find_step(&self, caller: &Caller, job: JobId, step: u32) -> Result<(pb::StepMade, Digest), Error> {
         audit::name("attach to step");
         let view = self.view();
         require(&view, caller, Call::EnterJob, Subject::Job(view.job(job).ok_or(Refusal::UnknownJob)?))?;

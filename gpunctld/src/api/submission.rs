@@ -27,7 +27,7 @@ const ADVICE_PAUSE_FACTOR: u32 = 20;
 
 /// A caller's request for a job, or for the components of a heterogeneous job.
 #[derive(Debug)]
-pub struct Submission {
+pub(crate) struct Submission {
     /// The job's request, or that of its first component.
     pub spec: JobSpec,
     /// The requests of the other components.
@@ -50,7 +50,7 @@ struct ValidSubmission {
 impl Service {
     /// Submits a job, and adds to `messages` the lines that the site's filter has for the user, and any advice.
     /// Repeating a request with the same `id` creates no second job.
-    pub async fn submit(
+    pub(crate) async fn submit(
         &self,
         caller: &Caller,
         id: RequestId,
@@ -101,7 +101,7 @@ impl Service {
 
     /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names. A sealed
     /// job is submitted by `sbatch`, with `options`.
-    pub async fn submit_parsed(
+    pub(crate) async fn submit_parsed(
         &self,
         caller: &Caller,
         id: RequestId,
@@ -140,7 +140,7 @@ impl Service {
 
     /// Estimates when the job would start if it were submitted now. Returns `None` if it would wait for something whose
     /// time is unknown.
-    pub async fn estimate(
+    pub(crate) async fn estimate(
         &self,
         caller: &Caller,
         submission: Submission,

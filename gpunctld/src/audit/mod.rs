@@ -22,10 +22,7 @@ use gpun_core::{
     authz::{Call, Caller, Denial, Subject, authorize},
 };
 use gpun_host::log::Discard as _;
-use gpun_proto::{
-    encode, pb,
-    quick::{BlockingClient, CallError, Code},
-};
+use gpun_proto::{encode, pb};
 use gpun_raft_store::ProposeError;
 use parking_lot::Mutex;
 

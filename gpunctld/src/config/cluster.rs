@@ -111,7 +111,7 @@ enum MpiValue {
 
 impl ClusterTable {
     /// Returns the settings that this table makes, except the operators. All others have their defaults.
-    pub fn settings(&self, source: SourceText<'_>) -> anyhow::Result<Settings> {
+    pub(super) fn settings(&self, source: SourceText<'_>) -> anyhow::Result<Settings> {
         let defaults = Settings::default();
         if let Some(seconds) = &self.node_down_s
             && (1..NODE_DOWN_MIN_S).contains(seconds.get_ref())
@@ -185,7 +185,7 @@ impl ClusterTable {
 
     /// Returns the operators' uids, and the name and the line of those who have none. [`crate::person`] restores the
     /// rights of such an operator once the directory knows her again.
-    pub fn operators(&self, source: SourceText<'_>) -> (Vec<u32>, Vec<(String, String)>) {
+    pub(super) fn operators(&self, source: SourceText<'_>) -> (Vec<u32>, Vec<(String, String)>) {
         let (mut uids, mut unknown) = (Vec::new(), Vec::new());
         for name in &self.operators {
             match UserDirectory::default().uid_of_user(name.get_ref()) {
@@ -252,14 +252,14 @@ enum EnforcedRule {
 
 impl AccountingTable {
     /// Returns the number of days for which records are kept, or `None` if they are kept for ever.
-    pub fn history_days(&self) -> Option<u32> {
+    pub(super) fn history_days(&self) -> Option<u32> {
         match self.keep_days.unwrap_or(DEFAULT_KEEP_DAYS) {
             0 => None,
             days => Some(days),
         }
     }
 
-    pub fn enforce(&self) -> Enforce {
+    pub(super) fn enforce(&self) -> Enforce {
         let safe = self.enforce.contains(&EnforcedRule::Safe);
         let limits = self.enforce.contains(&EnforcedRule::Limits) || safe;
         let qos = self.enforce.contains(&EnforcedRule::Qos);

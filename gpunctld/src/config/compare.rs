@@ -73,7 +73,7 @@ pub(super) fn needs_restart(table: &str, key: &str, value: &toml::Value) -> bool
 
 impl LiveConfig {
     /// Returns this controller's answer to [`Opening::MachineSettings`].
-    pub async fn machine_settings(self: &Arc<Self>) -> io::Result<MachineSettings> {
+    pub(crate) async fn machine_settings(self: &Arc<Self>) -> io::Result<MachineSettings> {
         let config = self.clone();
         Ok(spawn_blocking(move || config.read_machine_settings()).await?)
     }
@@ -145,7 +145,7 @@ impl LiveConfig {
     }
 
     /// Returns what an operator should correct in the controllers' files.
-    pub async fn compare_controllers(&self, tls: &Tls) -> Vec<String> {
+    pub(crate) async fn compare_controllers(&self, tls: &Tls) -> Vec<String> {
         let shares_services = cluster_keys(self.store.view().view.settings()).has_services();
         let mut problems = problems(&self.ask_controllers(tls).await, shares_services);
         let state = self.store.view();

@@ -1,4 +1,5 @@
 //! The settings in effect on this controller: the cluster's keys from the state, and the machine's from its file.
+//! See ADR 0050.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,7 +16,7 @@ use super::{Config, ConfigFile, compare::needs_restart, offer::cluster_keys, res
 use crate::{leader::mail::Mailer, log::app::StateMachine};
 
 /// The configuration of a running controller.
-pub struct LiveConfig {
+pub(crate) struct LiveConfig {
     /// The file as it was at the start, for the keys that need a restart.
     pub started: Arc<Config>,
     pub dir: PathBuf,
@@ -31,19 +32,19 @@ struct CachedConfig {
 }
 
 impl LiveConfig {
-    pub fn new(config: Config, dir: &Path, store: Store<StateMachine>) -> Arc<Self> {
+    pub(crate) fn new(config: Config, dir: &Path, store: Store<StateMachine>) -> Arc<Self> {
         let started = Arc::new(config);
         let file = watch::Sender::new(started.clone());
         Arc::new(Self { started, dir: dir.to_owned(), store, file, cache: Mutex::default() })
     }
 
     /// Returns the file as it was at the start or at the last reload.
-    pub fn file(&self) -> Arc<Config> {
+    pub(crate) fn file(&self) -> Arc<Config> {
         self.file.borrow().clone()
     }
 
     /// Returns the file with the `rest`, `mailer` and `depot` that are in effect.
-    pub fn current(&self) -> Arc<Config> {
+    pub(crate) fn current(&self) -> Arc<Config> {
         let mut cache = self.cache.lock();
         let file = self.file();
         let state = self.store.view();
@@ -78,7 +79,7 @@ impl LiveConfig {
     }
 
     /// Waits until the result of [`Self::current`] meets a condition.
-    pub async fn wait_for(&self, condition: impl Fn(&Arc<Config>) -> bool) {
+    pub(crate) async fn wait_for(&self, condition: impl Fn(&Arc<Config>) -> bool) {
         let mut applied = self.store.watch_applied();
         let mut file = self.file.subscribe();
         while !condition(&self.current()) {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 /// The table `[login]`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LoginSettings {
+pub(crate) struct LoginSettings {
     /// `None` means that the proxy is on another controller's machine.
     pub socket: Option<PathBuf>,
     /// The name of the user who may open the socket.

@@ -8,15 +8,15 @@
 
 mod cluster;
 mod compare;
-pub mod live;
-pub mod login;
-pub mod offer;
+pub(crate) mod live;
+pub(crate) mod login;
+pub(crate) mod offer;
 mod partition;
 pub(crate) mod preset;
 mod priority;
 mod references;
 mod reload;
-pub mod rest;
+pub(crate) mod rest;
 mod switch;
 mod value;
 
@@ -42,7 +42,7 @@ use self::{
 use crate::leader::mail::{MailTable, Mailer};
 
 /// The file's name in the cluster's folder.
-pub const FILE_NAME: &str = "gpunion.toml";
+pub(crate) const FILE_NAME: &str = "gpunion.toml";
 
 const DEFAULT_MIN_FREE_DISK_MIB: u64 = 256;
 const DEFAULT_LOG_BATCH_MAX: usize = 1024;
@@ -121,7 +121,7 @@ impl ControllerTable {
 
 /// The checked configuration, with all defaults filled in.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub(crate) struct Config {
     /// The settings that this file asks for. Those in effect are in the cluster's state.
     pub settings: Settings,
     /// The partitions that this file asks for. Exactly one is the default.
@@ -153,7 +153,7 @@ pub struct Config {
 
 impl Config {
     /// Reads `gpunion.toml` in `dir`. A missing file means the defaults.
-    pub fn read(dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
         let modified = modified(dir);
         let config =
             Self::parse(&read_text(dir)?).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))?;
@@ -161,7 +161,7 @@ impl Config {
     }
 
     /// Reads the file, and also checks what else in it would keep the controller of an existing cluster from starting.
-    pub fn read_for_restart(dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read_for_restart(dir: &Path) -> anyhow::Result<Self> {
         let config = Self::read(dir)?;
         config.check_restart(dir).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))?;
         Ok(config)
@@ -198,7 +198,7 @@ impl Config {
     }
 
     /// Parses and checks the text of a configuration. This looks up users and groups on this machine.
-    pub fn parse(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: ConfigFile = toml::from_str(text)?;
         let source = SourceText(text);
         let mut settings = file.cluster.settings(source)?;

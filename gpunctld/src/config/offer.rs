@@ -11,7 +11,6 @@ use gpun_compat::cluster_keys::{ClusterKeys, Difference, is_machine_key};
 use gpun_core::{
     Command, State,
     settings::{Settings, SettingsSource},
-    version,
 };
 use gpun_host::folders;
 
@@ -22,7 +21,7 @@ const FORMER_DIGEST_FILE: &str = "gpunion.toml.recorded";
 
 /// The result of comparing the file with the cluster's settings.
 #[derive(Debug, PartialEq)]
-pub enum FileStatus {
+pub(crate) enum FileStatus {
     /// The cluster's settings stay as they are.
     NothingNew,
     /// The keys are those of the base, but the text or a group's id differs from the cluster's. Only a machine that has
@@ -36,7 +35,7 @@ pub enum FileStatus {
 
 impl Config {
     /// Compares this file with the `cluster`'s settings and with the base that is stored in `dir`.
-    pub fn status(&self, dir: &Path, cluster: &Settings) -> FileStatus {
+    pub(crate) fn status(&self, dir: &Path, cluster: &Settings) -> FileStatus {
         // A new cluster has no settings yet that the file could undo.
         if cluster.config_digest.is_none() {
             return FileStatus::Changed;
@@ -84,18 +83,18 @@ impl Config {
     }
 
     /// Returns this file as the revision that follows the cluster's.
-    pub fn source_after(&self, cluster: &Settings) -> SettingsSource {
+    pub(crate) fn source_after(&self, cluster: &Settings) -> SettingsSource {
         let revision = cluster.source.as_ref().map_or(0, |source| source.revision);
         SettingsSource { revision: revision.saturating_add(1), text: self.keys(cluster).to_string() }
     }
 
     /// Makes the file as it is the base, with revision 0, so that any revision of the cluster is later.
-    pub fn take_as_base(&self, dir: &Path) {
+    pub(crate) fn take_as_base(&self, dir: &Path) {
         set_base(dir, &SettingsSource { revision: 0, text: ClusterKeys::of_file(&self.table, true).to_string() });
     }
 
     /// Returns the file for a new controller's machine: the cluster's keys, and those of this machine that fit there.
-    pub fn for_new_controller(&self, state: &State) -> String {
+    pub(crate) fn for_new_controller(&self, state: &State) -> String {
         let cluster = state.settings();
         let keys = if cluster.source.is_some() { cluster_keys(cluster) } else { self.keys(cluster) };
         let mut file = keys.put_into(&self.table);
@@ -116,7 +115,7 @@ impl Config {
     }
 
     /// Sets the base of a file that an earlier version has recorded.
-    pub fn adopt_former_digest(&self, dir: &Path) {
+    pub(crate) fn adopt_former_digest(&self, dir: &Path) {
         let recorded = fs::read_to_string(dir.join(FORMER_DIGEST_FILE)).unwrap_or_default();
         if folders::settings_base(dir).is_none() && recorded == self.former_digest() {
             self.take_as_base(dir);
@@ -125,7 +124,7 @@ impl Config {
 }
 
 /// Returns the command that records a change of the cluster's settings which comes from no file.
-pub fn amendment(mut settings: Settings) -> Command {
+pub(crate) fn amendment(mut settings: Settings) -> Command {
     // The log takes settings only with the next revision, so this cannot undo a change that was made meanwhile.
     if let Some(source) = &mut settings.source {
         source.revision = source.revision.saturating_add(1);
@@ -136,7 +135,7 @@ pub fn amendment(mut settings: Settings) -> Command {
 /// Moves the base forward if the file on disk agrees with the cluster, as after a copy from another machine.
 ///
 /// With the old base, a later edit of a copied key would be refused as undoing the other machine's change.
-pub fn follow_cluster(dir: &Path, cluster: &Settings) {
+pub(crate) fn follow_cluster(dir: &Path, cluster: &Settings) {
     let Some(source) = &cluster.source else { return };
     let is_behind = folders::settings_base(dir).is_none_or(|base| base.revision < source.revision);
     let keys = cluster_keys(cluster);
@@ -146,7 +145,7 @@ pub fn follow_cluster(dir: &Path, cluster: &Settings) {
 }
 
 /// Stores the base. A failure is only logged.
-pub fn set_base(dir: &Path, base: &SettingsSource) {
+pub(crate) fn set_base(dir: &Path, base: &SettingsSource) {
     if let Err(error) = folders::set_settings_base(dir, base) {
         tracing::warn!(%error, "cannot record which settings gpunion.toml is based on");
     }

@@ -32,7 +32,7 @@ pub(super) struct PriorityTable {
 }
 
 impl PriorityTable {
-    pub fn weights(&self, source: SourceText<'_>) -> anyhow::Result<Weights> {
+    pub(super) fn weights(&self, source: SourceText<'_>) -> anyhow::Result<Weights> {
         let defaults = Weights::default();
         let tres = source.parse(&self.weight_tres, "priority.weight_tres", |text| Ok(weights::parse_exact(text)?))?;
         let flags = source
@@ -83,7 +83,7 @@ enum PreemptBy {
 }
 
 impl PreemptTable {
-    pub fn rules(&self, source: SourceText<'_>) -> anyhow::Result<PreemptRules> {
+    pub(super) fn rules(&self, source: SourceText<'_>) -> anyhow::Result<PreemptRules> {
         let exempt_s = source.parse(&self.exempt_time, "preempt.exempt_time", parse_seconds)?.unwrap_or(0);
         Ok(PreemptRules {
             by: match self.by {

@@ -154,7 +154,7 @@ impl Config {
     }
 
     /// Fails unless the operators and the mail program exist, as they must for a new cluster.
-    pub fn check_as_new(&self, dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn check_as_new(&self, dir: &Path) -> anyhow::Result<()> {
         let invalid = format!("{} is invalid", dir.join(FILE_NAME).display());
         if let Some((name, line)) = self.unknown_operators.first() {
             anyhow::bail!("{invalid}: {line}: cluster.operators names `{name}`, who is not a user here");

@@ -9,7 +9,6 @@ use gpun_core::{
     authz::{Call, Caller},
     command::Identity,
     settings::{Settings, SettingsSource},
-    version,
     view::{ClusterView, PartitionView},
 };
 use gpun_host::{file::replace, folders, log::Discard as _};
@@ -34,7 +33,7 @@ const TRIAL_FILE: &str = "gpunion.toml.trial";
 
 impl LiveConfig {
     /// Reads the file again, and applies all of it that needs no restart.
-    pub async fn reload(&self, options: ReloadOptions, tls: &Tls) -> pb::Reloaded {
+    pub(crate) async fn reload(&self, options: ReloadOptions, tls: &Tls) -> pb::Reloaded {
         let result = self.try_reload(options, tls).await;
         result.unwrap_or_else(|error| pb::Reloaded { error: format!("{error:#}"), ..pb::Reloaded::default() })
     }

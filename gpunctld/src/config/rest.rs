@@ -8,7 +8,7 @@ use super::{ControllerTable, login::LoginSettings};
 
 /// The `rest_` keys of `[controller]`, and the table `[login]`.
 #[derive(Debug, Clone, Default)]
-pub struct RestSettings {
+pub(crate) struct RestSettings {
     /// The address at which HTTP is served. `None` means that only the Unix socket is.
     pub address: Option<SocketAddr>,
     /// The files of the certificate and of its key, in that order.
@@ -64,7 +64,7 @@ impl RestSettings {
 
     /// Returns the URL that browsers open, or `None` if nothing is served. `host` is this machine's name, which
     /// replaces an address such as `0.0.0.0`.
-    pub fn origin(&self, host: &str) -> Option<String> {
+    pub(crate) fn origin(&self, host: &str) -> Option<String> {
         if let Some(url) = &self.url {
             return Some(url.clone());
         }

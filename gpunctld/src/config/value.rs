@@ -14,13 +14,13 @@ pub(super) struct SourceText<'a>(pub &'a str);
 
 impl SourceText<'_> {
     /// Returns the position of a value as `line N`.
-    pub fn line_of<T>(self, value: &Spanned<T>) -> String {
+    pub(super) fn line_of<T>(self, value: &Spanned<T>) -> String {
         let before = self.0.as_bytes().iter().take(value.span().start);
         format!("line {}", before.filter(|byte| **byte == b'\n').count() + 1)
     }
 
     /// Parses a value, if the file has it. An error begins with the value's line and `key`.
-    pub fn parse<Text: AsRef<str>, T>(
+    pub(super) fn parse<Text: AsRef<str>, T>(
         self,
         value: &Option<Spanned<Text>>,
         key: &str,

@@ -39,7 +39,7 @@ struct RaftLink {
 }
 
 /// Creates the depot of the member `own`. `keep_free` bytes of its disk are left to the cluster's state.
-pub fn create(
+pub(crate) fn create(
     store: Store<StateMachine>,
     cluster: &Path,
     own: Member,
@@ -52,7 +52,7 @@ pub fn create(
 }
 
 /// Has this member give up the lead while only others can serve the depot. Runs for ever.
-pub async fn report_store_access(depot: Arc<DepotHost>, store: Store<StateMachine>) {
+pub(crate) async fn report_store_access(depot: Arc<DepotHost>, store: Store<StateMachine>) {
     loop {
         store.set_degraded(depot.lacks_store().then_some(STORE_PATIENCE));
         tokio::time::sleep(STORE_POLL_INTERVAL).await;

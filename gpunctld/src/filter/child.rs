@@ -19,10 +19,10 @@ use super::{
 };
 
 /// The first word of the process's command line.
-pub const NAME: &str = "gpun-filter";
+pub(crate) const NAME: &str = "gpun-filter";
 
 /// Answers calls until the controller closes the socket.
-pub fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     match serve() {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => ExitCode::SUCCESS,
         Err(error) => {

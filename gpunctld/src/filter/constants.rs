@@ -3,28 +3,28 @@
 use gpun_compat::names::error;
 
 /// The value of an unset field of 16, 32 and 64 bits.
-pub const NO_VAL16: u64 = 0xfffe;
-pub const NO_VAL: u64 = 0xffff_fffe;
-pub const NO_VAL64: u64 = u64::MAX - 1;
+pub(super) const NO_VAL16: u64 = 0xfffe;
+pub(super) const NO_VAL: u64 = 0xffff_fffe;
+pub(super) const NO_VAL64: u64 = u64::MAX - 1;
 
 /// The value of `shared` for `--exclusive=user`.
-pub const SHARED_WITH_USER: u64 = 2;
-pub const INFINITE: u64 = 0xffff_ffff;
+pub(super) const SHARED_WITH_USER: u64 = 2;
+pub(super) const INFINITE: u64 = 0xffff_ffff;
 /// The bit of `pn_min_memory` that makes the amount one for each CPU.
-pub const MEM_PER_CPU: u64 = 1 << 63;
+pub(super) const MEM_PER_CPU: u64 = 1 << 63;
 /// A script sees `nice` with this added.
-pub const NICE_OFFSET: i64 = 1 << 31;
+pub(super) const NICE_OFFSET: i64 = 1 << 31;
 
 // The bits of `bitflags`.
-pub const KILL_INV_DEP: u64 = 1;
-pub const NO_KILL_INV_DEP: u64 = 1 << 1;
-pub const GRES_ENFORCE_BIND: u64 = 1 << 4;
-pub const SPREAD_JOB: u64 = 1 << 8;
-pub const GRES_DISABLE_BIND: u64 = 1 << 19;
+pub(super) const KILL_INV_DEP: u64 = 1;
+pub(super) const NO_KILL_INV_DEP: u64 = 1 << 1;
+pub(super) const GRES_ENFORCE_BIND: u64 = 1 << 4;
+pub(super) const SPREAD_JOB: u64 = 1 << 8;
+pub(super) const GRES_DISABLE_BIND: u64 = 1 << 19;
 
 /// The bit of `mail_type` that asks for mail about each task of an array.
-pub const MAIL_ARRAY_TASKS: u64 = 512;
-pub const MAIL_EVENTS: [(u64, gpun_core::mail::MailEvent); 10] = {
+pub(super) const MAIL_ARRAY_TASKS: u64 = 512;
+pub(super) const MAIL_EVENTS: [(u64, gpun_core::mail::MailEvent); 10] = {
     use gpun_core::mail::MailEvent::*;
     [
         (1024, InvalidDependency),
@@ -41,14 +41,14 @@ pub const MAIL_EVENTS: [(u64, gpun_core::mail::MailEvent); 10] = {
 };
 
 /// A line of `constants.txt`, which lists what a script finds in Slurm 24.11.
-pub struct Constant {
+pub(super) struct Constant {
     pub name: &'static str,
     pub value: f64,
     /// The text of an error number, unless [`error::ALL`] has it.
     text: Option<&'static str>,
 }
 
-pub fn all() -> impl Iterator<Item = Constant> {
+pub(super) fn all() -> impl Iterator<Item = Constant> {
     include_str!("constants.txt").lines().filter_map(|line| {
         let mut words = line.splitn(3, ' ');
         Some(Constant { name: words.next()?, value: words.next()?.parse().ok()?, text: words.next() })
@@ -56,7 +56,7 @@ pub fn all() -> impl Iterator<Item = Constant> {
 }
 
 /// Returns what Slurm prints for a number that a script has returned.
-pub fn error_text(number: i32) -> String {
+pub(super) fn error_text(number: i32) -> String {
     if let Some(text) = u32::try_from(number).ok().and_then(error::by_number) {
         return text.to_owned();
     }

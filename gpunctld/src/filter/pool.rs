@@ -35,10 +35,10 @@ const PATIENCE: Duration = Duration::from_millis(200);
 const SPARES_MAX: usize = 7;
 
 /// Answers the script's questions, which have a topic and a key.
-pub type Answerer<'a> = &'a (dyn Fn(&str, &str) -> Datum + Sync);
+pub(crate) type Answerer<'a> = &'a (dyn Fn(&str, &str) -> Datum + Sync);
 
 /// The processes of one leader. None is started before the first call.
-pub struct FilterPool {
+pub(crate) struct FilterPool {
     cluster_dir: String,
     lasting: Mutex<Option<FilterProcess>>,
     spares: Semaphore,
@@ -47,7 +47,7 @@ pub struct FilterPool {
 }
 
 impl FilterPool {
-    pub fn new(cluster_dir: String) -> Self {
+    pub(crate) fn new(cluster_dir: String) -> Self {
         Self {
             cluster_dir,
             lasting: Mutex::new(None),
@@ -57,7 +57,7 @@ impl FilterPool {
     }
 
     /// Runs the script. If the returned future is dropped meanwhile, the script is killed.
-    pub async fn call(&self, call: &Call, answer: Answerer<'_>) -> Verdict {
+    pub(crate) async fn call(&self, call: &Call, answer: Answerer<'_>) -> Verdict {
         let turn = self.turn_of(call.uid);
         let _turn = turn.lock().await;
         tokio::select! {

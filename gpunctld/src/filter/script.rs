@@ -15,10 +15,10 @@ const MEMORY_BYTES_MAX: usize = 256 << 20;
 const EXACT_MAX: f64 = (1u64 << 53) as f64;
 
 /// Answers the script's questions, which have a topic and a key.
-pub type Asker = Rc<dyn Fn(String, String) -> io::Result<Datum>>;
+pub(super) type Asker = Rc<dyn Fn(String, String) -> io::Result<Datum>>;
 
 /// Keeps a script loaded between calls, so that its global variables last as they do in Slurm.
-pub struct ScriptRunner {
+pub(super) struct ScriptRunner {
     ask: Asker,
     loaded: Option<LoadedScript>,
 }
@@ -32,12 +32,12 @@ struct LoadedScript {
 }
 
 impl ScriptRunner {
-    pub fn new(ask: Asker) -> Self {
+    pub(super) fn new(ask: Asker) -> Self {
         Self { ask, loaded: None }
     }
 
     /// Calls the script, after loading it again if the file has changed.
-    pub fn call(&mut self, call: &Call) -> Verdict {
+    pub(super) fn call(&mut self, call: &Call) -> Verdict {
         let source = match fs::read(&call.path) {
             Ok(source) => source,
             Err(error) => return Verdict::failed(format!("cannot read {} on the leader: {error}", call.path)),
@@ -102,7 +102,7 @@ impl LoadedScript {
 }
 
 /// Fails if a script cannot be read or compiled. None of it runs, so this needs no other process.
-pub fn check_syntax(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn check_syntax(path: &Path) -> anyhow::Result<()> {
     let lua = Lua::new();
     let loaded = lua.load("return select(2, loadfile(...))").call::<Option<LuaString>>(path);
     match loaded {

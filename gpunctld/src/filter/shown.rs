@@ -41,12 +41,12 @@ const NEVER_SET: [(&str, u64); 15] = [
 ];
 
 /// Sets a field, which may be in the list already.
-pub fn replace(fields: &mut Fields, name: &'static str, value: Datum) {
+pub(crate) fn replace(fields: &mut Fields, name: &'static str, value: Datum) {
     fields.retain(|(other, _)| *other != name);
     fields.push((name, value));
 }
 
-pub fn number_or(value: Option<impl Into<u64>>, unset: u64) -> Datum {
+pub(crate) fn number_or(value: Option<impl Into<u64>>, unset: u64) -> Datum {
     Datum::number(value.map_or(unset, Into::into))
 }
 
@@ -66,7 +66,7 @@ fn minutes(limit: Option<TimeLimit>, unset: u64) -> Datum {
     number_or(limit.map(|limit| limit.seconds().map_or(INFINITE, |seconds| seconds.div_ceil(60))), unset)
 }
 
-pub fn moment(time: Option<TimeMs>) -> Datum {
+pub(crate) fn moment(time: Option<TimeMs>) -> Datum {
     number_or(time.map(TimeMs::as_s), 0)
 }
 
@@ -74,7 +74,7 @@ fn mib(memory: Option<MemoryMib>) -> Option<u64> {
     memory.map(|memory| memory.0)
 }
 
-pub fn nice(nice: i32) -> Datum {
+pub(crate) fn nice(nice: i32) -> Datum {
     Datum::Number((NICE_OFFSET + i64::from(nice)) as f64)
 }
 
@@ -102,7 +102,7 @@ fn file(spec: &JobSpec, pattern: &Option<String>) -> Datum {
     }
 }
 
-pub fn bitflags(spec: &JobSpec) -> u64 {
+pub(crate) fn bitflags(spec: &JobSpec) -> u64 {
     sum_of_bits(&[
         (KILL_INV_DEP, spec.kill_on_invalid_dep == Some(true)),
         (NO_KILL_INV_DEP, spec.kill_on_invalid_dep == Some(false)),
@@ -144,7 +144,7 @@ fn memory_fields(memory: MemoryRequest) -> Fields {
 
 /// Refuses a constraint whose text, which a script sees, differs from its lists, by which the job is placed. The client
 /// supplies both.
-pub fn check_constraint(text: Option<&str>, all: &[String], any: &[Vec<String>]) -> Result<(), Refusal> {
+pub(crate) fn check_constraint(text: Option<&str>, all: &[String], any: &[Vec<String>]) -> Result<(), Refusal> {
     let is_consistent = match text {
         Some(text) => constraint::parse(text).is_ok_and(|parsed| parsed.all == all && parsed.any == any),
         None => any.is_empty(),
@@ -189,7 +189,7 @@ fn common_fields(spec: &JobSpec, owner: &Owner) -> Fields {
 }
 
 /// Returns the fields of `job_desc`, without the batch script.
-pub fn request(state: &State, owner: &Owner, spec: &JobSpec) -> Fields {
+pub(crate) fn request(state: &State, owner: &Owner, spec: &JobSpec) -> Fields {
     let layout = &spec.layout;
     let shared = match (spec.exclusive, spec.exclusive_user) {
         (true, _) => Some(0),
@@ -265,7 +265,7 @@ fn qos_name(state: &State, id: QosId) -> Option<String> {
 }
 
 /// Returns a `job_rec`, without the batch script.
-pub fn job(state: &State, job: &Job) -> Datum {
+pub(crate) fn job(state: &State, job: &Job) -> Datum {
     let spec: &JobSpec = &job.spec;
     let run = job.run.as_ref();
     let allocs = run.map_or(&[][..], |run| &run.allocs[..]);
@@ -315,7 +315,7 @@ pub fn job(state: &State, job: &Job) -> Datum {
 }
 
 /// Returns the names in a caller's `part_list`. As in Slurm, only `RootOnly` and `AllowGroups` keep a partition out.
-pub fn partition_names(state: &State, user: &Owner) -> Vec<String> {
+pub(crate) fn partition_names(state: &State, user: &Owner) -> Vec<String> {
     let usable = state
         .partitions()
         .filter(|partition| user.uid == 0 || (!partition.root_only && partition.takes_groups(user.gid, &user.groups)));
@@ -396,7 +396,7 @@ fn reservation_bit(flag: ReservationFlag) -> u64 {
     }
 }
 
-pub fn reservation(reservation: &Reservation) -> Datum {
+pub(crate) fn reservation(reservation: &Reservation) -> Datum {
     let flags: u64 = reservation.flags.iter().fold(0, |bits, flag| bits | reservation_bit(*flag));
     Datum::record(&[
         ("accounts", list(&reservation.accounts)),
@@ -414,7 +414,7 @@ pub fn reservation(reservation: &Reservation) -> Datum {
 }
 
 /// Returns `job_desc.environment` for variables that are each terminated by a NUL.
-pub fn environment(bytes: &[u8]) -> Datum {
+pub(crate) fn environment(bytes: &[u8]) -> Datum {
     let mut variables = Vec::new();
     for entry in bytes.split(|byte| *byte == 0) {
         if let Some(equals) = entry.iter().position(|byte| *byte == b'=') {
@@ -425,7 +425,7 @@ pub fn environment(bytes: &[u8]) -> Datum {
 }
 
 /// Answers those questions of `prelude.lua` that concern the state. The answer is nil if the key names nothing.
-pub fn answer(state: &State, topic: &str, key: &str) -> Datum {
+pub(crate) fn answer(state: &State, topic: &str, key: &str) -> Datum {
     let id = key.parse().ok().map(JobId);
     let found = match topic {
         "job" => id.and_then(|id| state.job(id)).map(|found| job(state, found)),

@@ -20,7 +20,7 @@ use super::{
 };
 
 /// Returns the fields of `job_desc` for a change that `user` asks for.
-pub fn fields(state: &State, user: &Owner, change: &JobChange) -> Fields {
+pub(crate) fn fields(state: &State, user: &Owner, change: &JobChange) -> Fields {
     let mut fields = shown::request(state, user, &as_request(change.clone()));
     replace(&mut fields, "contiguous", number_or(change.contiguous, NO_VAL16));
     replace(&mut fields, "end_time", shown::moment(change.end_time));
@@ -97,7 +97,7 @@ fn as_request(change: JobChange) -> JobSpec {
 }
 
 /// Writes one field of `job_desc`. Nil or an unset number takes the field out of the change.
-pub fn write(change: &mut JobChange, name: &str, value: &Datum) -> Result<Effect, Invalid> {
+pub(crate) fn write(change: &mut JobChange, name: &str, value: &Datum) -> Result<Effect, Invalid> {
     let is_set = *value != Datum::Nil;
     let mut spec = JobSpec::default();
     if is_set {

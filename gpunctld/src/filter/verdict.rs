@@ -44,14 +44,14 @@ impl fmt::Display for FilterRefusal {
 }
 
 /// The batch script and the environment, which all components of a job share.
-pub struct JobFiles {
+pub(crate) struct JobFiles {
     pub script: Vec<u8>,
     /// The variables, each terminated by a NUL.
     pub environment: Vec<u8>,
 }
 
 /// A component of a submission, together with the script's lines for the user about it.
-pub struct Component<'a> {
+pub(crate) struct Component<'a> {
     pub spec: &'a mut JobSpec,
     /// The place in a heterogeneous job. `None` for any other job.
     pub offset: Option<u32>,
@@ -64,7 +64,7 @@ impl Component<'_> {
     }
 
     /// Returns the `job_desc` for `slurm_job_submit`.
-    pub fn description(&self, state: &State, owner: &Owner, files: &JobFiles) -> Datum {
+    pub(crate) fn description(&self, state: &State, owner: &Owner, files: &JobFiles) -> Datum {
         let mut fields = shown::request(state, owner, self.spec);
         if let Some(offset) = self.offset {
             replace(&mut fields, "het_job_offset", Datum::number(offset));
@@ -79,7 +79,7 @@ impl Component<'_> {
     }
 
     /// Changes the request as the script has, or returns the refusal.
-    pub fn apply(&mut self, files: &mut JobFiles, mut verdict: Verdict) -> Result<(), FilterRefusal> {
+    pub(crate) fn apply(&mut self, files: &mut JobFiles, mut verdict: Verdict) -> Result<(), FilterRefusal> {
         require_success(&mut verdict, &mut self.messages)?;
         for (name, value) in &verdict.fields {
             let result = match value {
@@ -105,7 +105,7 @@ impl Component<'_> {
 }
 
 /// Changes an update as the script has, or returns the refusal. The lines for the user are added to `messages`.
-pub fn apply_to_change(
+pub(crate) fn apply_to_change(
     change: &mut JobChange,
     mut verdict: Verdict,
     messages: &mut Vec<String>,

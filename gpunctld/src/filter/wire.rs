@@ -13,7 +13,7 @@ const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// A value of Lua.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
-pub enum Datum {
+pub(crate) enum Datum {
     #[n(0)]
     Nil,
     #[n(1)]
@@ -28,21 +28,21 @@ pub enum Datum {
 }
 
 /// The fields of a job, a partition or a reservation, by the names that a script uses.
-pub type Fields = Vec<(&'static str, Datum)>;
+pub(crate) type Fields = Vec<(&'static str, Datum)>;
 
 impl Datum {
-    pub fn number(number: impl Into<u64>) -> Self {
+    pub(crate) fn number(number: impl Into<u64>) -> Self {
         let number: u64 = number.into();
         Self::Number(number as f64)
     }
 
     /// Returns a string, or nil for an empty one.
-    pub fn text(text: &str) -> Self {
+    pub(crate) fn text(text: &str) -> Self {
         if text.is_empty() { Self::Nil } else { Self::Text(text.into()) }
     }
 
     /// Returns a table of the fields that are not nil.
-    pub fn record(fields: &[(&str, Datum)]) -> Self {
+    pub(crate) fn record(fields: &[(&str, Datum)]) -> Self {
         let present = fields.iter().filter(|(_, value)| *value != Self::Nil);
         Self::Table(present.map(|(name, value)| (Self::text(name), value.clone())).collect())
     }
@@ -50,7 +50,7 @@ impl Datum {
 
 /// A call of `slurm_job_submit`, or of `slurm_job_modify` if it has a job.
 #[derive(Debug, Encode, Decode)]
-pub struct Call {
+pub(crate) struct Call {
     /// The path of the script.
     #[n(0)]
     pub path: String,
@@ -70,7 +70,7 @@ pub struct Call {
 }
 
 #[derive(Debug, Encode, Decode)]
-pub enum Reply {
+pub(crate) enum Reply {
     /// Asks for something that few scripts read, or that is too large to be sent with each call.
     #[n(0)]
     Question {
@@ -85,7 +85,7 @@ pub enum Reply {
 
 /// The result of a [`Call`].
 #[derive(Debug, Default, Encode, Decode)]
-pub struct Verdict {
+pub(crate) struct Verdict {
     /// The number that the script returned. 0 accepts the request.
     #[n(0)]
     pub code: i32,
@@ -107,20 +107,20 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    pub fn failed(why: impl ToString) -> Self {
+    pub(crate) fn failed(why: impl ToString) -> Self {
         Self { failure: Some(why.to_string()), ..Self::default() }
     }
 }
 
 /// Returns a message as it is sent.
-pub fn frame(message: &impl Encode<()>) -> Vec<u8> {
+pub(crate) fn frame(message: &impl Encode<()>) -> Vec<u8> {
     let body = gpun_proto::encode(message);
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     [&length.to_be_bytes()[..], &body[..]].concat()
 }
 
 /// Returns the buffer for the message that follows `prefix`.
-pub fn buffer_for(prefix: [u8; 4]) -> io::Result<Vec<u8>> {
+pub(crate) fn buffer_for(prefix: [u8; 4]) -> io::Result<Vec<u8>> {
     let length = u32::from_be_bytes(prefix) as usize;
     if length > MESSAGE_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {length} bytes is too large")));
@@ -128,6 +128,6 @@ pub fn buffer_for(prefix: [u8; 4]) -> io::Result<Vec<u8>> {
     Ok(vec![0; length])
 }
 
-pub fn parse<T: for<'b> Decode<'b, ()>>(body: &[u8]) -> io::Result<T> {
+pub(crate) fn parse<T: for<'b> Decode<'b, ()>>(body: &[u8]) -> io::Result<T> {
     gpun_proto::decode(body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))
 }

@@ -25,17 +25,17 @@ const UNSUPPORTED: [&str; 9] = [
 ];
 
 /// The reason why a value cannot be used.
-pub type Invalid = String;
+pub(super) type Invalid = String;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub(crate) enum Effect {
     Applied,
     None,
 }
 
 /// Returns the place of a field in the order of writing. `tres_per_task` may name CPUs too, and `min_cpus` depends on
 /// all other counts.
-pub fn rank(name: &str) -> u8 {
+pub(super) fn rank(name: &str) -> u8 {
     match name {
         "tres_per_task" => 0,
         "min_cpus" => 2,
@@ -44,7 +44,7 @@ pub fn rank(name: &str) -> u8 {
 }
 
 /// Returns a value as a string. Nil is the empty one.
-pub fn text(value: &Datum) -> Result<String, Invalid> {
+pub(super) fn text(value: &Datum) -> Result<String, Invalid> {
     match value {
         Datum::Nil => Ok(String::new()),
         Datum::Number(number) => Ok(number.to_string()),
@@ -54,7 +54,7 @@ pub fn text(value: &Datum) -> Result<String, Invalid> {
 }
 
 /// Returns a value as a whole number. Nil, `unset`, and Slurm's wider constants for unset fields are `None`.
-pub fn number(value: &Datum, unset: u64) -> Result<Option<u64>, Invalid> {
+pub(super) fn number(value: &Datum, unset: u64) -> Result<Option<u64>, Invalid> {
     let number: f64 = match value {
         Datum::Nil => return Ok(None),
         Datum::Boolean(value) => return Ok(Some(u64::from(*value))),
@@ -98,7 +98,7 @@ fn hosts(value: &Datum) -> Result<Vec<String>, Invalid> {
 }
 
 /// Returns a number of nodes, tasks or CPUs. No job can have 0 of them, so that means unset too.
-pub fn count(value: &Datum, unset: u64) -> Result<Option<u32>, Invalid> {
+pub(super) fn count(value: &Datum, unset: u64) -> Result<Option<u32>, Invalid> {
     let count = number(value, unset)?.filter(|count| *count != 0 && *count != INFINITE);
     count.map(u32::try_from).transpose().map_err(reason)
 }
@@ -114,7 +114,7 @@ fn time_limit(value: &Datum) -> Result<Option<TimeLimit>, Invalid> {
     }))
 }
 
-pub fn moment(value: &Datum) -> Result<Option<TimeMs>, Invalid> {
+pub(super) fn moment(value: &Datum) -> Result<Option<TimeMs>, Invalid> {
     Ok(number(value, 0)?.map(|seconds| TimeMs(0).plus_s(seconds)))
 }
 
@@ -144,7 +144,7 @@ fn for_each_gpu(value: &Datum) -> Result<Option<u32>, Invalid> {
 }
 
 /// Writes one field of `job_desc`.
-pub fn write(spec: &mut JobSpec, name: &str, value: &Datum) -> Result<Effect, Invalid> {
+pub(super) fn write(spec: &mut JobSpec, name: &str, value: &Datum) -> Result<Effect, Invalid> {
     match name {
         "account" => spec.account = optional_text(value)?,
         "admin_comment" => spec.admin_comment = optional_text(value)?,
@@ -333,7 +333,7 @@ fn write_work_dir(spec: &mut JobSpec, value: &Datum) -> Result<(), Invalid> {
 }
 
 /// Sets a variable among those that are each terminated by a NUL, or removes it if the value is nil.
-pub fn write_variable(environment: &mut Vec<u8>, name: &str, value: &Datum) -> Result<(), Invalid> {
+pub(super) fn write_variable(environment: &mut Vec<u8>, name: &str, value: &Datum) -> Result<(), Invalid> {
     if name.is_empty() || name.contains(['=', '\0']) {
         return Err("that is not the name of a variable".to_owned());
     }

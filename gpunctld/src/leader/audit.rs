@@ -14,7 +14,7 @@ const INTERVAL_PER_JOB: Duration = Duration::from_millis(2);
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 
 /// Audits the state until the task is aborted.
-pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
+pub(crate) async fn run(store: Store<StateMachine>, proposer: Proposer) {
     let mut reported = None;
     let mut pause = FIRST_DELAY;
     loop {

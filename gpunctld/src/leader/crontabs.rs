@@ -18,7 +18,7 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Checks all tables at intervals, until the task is aborted.
-pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
+pub(crate) async fn run(store: Store<StateMachine>, proposer: Proposer) {
     loop {
         let state = store.view().view.clone();
         let now = proposer.log_time();

@@ -13,7 +13,7 @@ use crate::network::relay::RelayCall;
 
 /// An input of the leader's loop.
 #[derive(Debug)]
-pub enum LoopEvent {
+pub(crate) enum LoopEvent {
     /// An event that needs no I/O first, and is passed straight to [`gpun_control::Leader`].
     Leader(gpun_control::Event),
     /// A plan was made, and the log has answered its placements.
@@ -73,4 +73,4 @@ pub enum LoopEvent {
 }
 
 /// Receives each node's answer to an [`LoopEvent::Measure`].
-pub type MeasurementSender = mpsc::Sender<(NodeId, Vec<pb::StepUse>)>;
+pub(crate) type MeasurementSender = mpsc::Sender<(NodeId, Vec<pb::StepUse>)>;

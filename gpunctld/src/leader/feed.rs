@@ -26,7 +26,7 @@ pub(super) struct NodeFeed {
 }
 
 impl NodeFeed {
-    pub fn new(node: NodeId) -> Self {
+    pub(super) fn new(node: NodeId) -> Self {
         Self {
             node,
             document: Desired::default(),
@@ -38,7 +38,7 @@ impl NodeFeed {
     }
 
     /// Replaces the document, and queues the launches that it adds.
-    pub fn update(&mut self, state: &State, document: Desired, launches: &[AttemptId]) {
+    pub(super) fn update(&mut self, state: &State, document: Desired, launches: &[AttemptId]) {
         self.document = document;
         self.is_document_sent = false;
         if self.is_new_stream {
@@ -51,18 +51,18 @@ impl NodeFeed {
         }
     }
 
-    pub fn has_waiting_launches(&self) -> bool {
+    pub(super) fn has_waiting_launches(&self) -> bool {
         self.queue.waiting().next().is_some()
     }
 
     /// Returns true if the attempt was placed before this stream began.
-    pub fn is_inherited(&self, attempt: AttemptId) -> bool {
+    pub(super) fn is_inherited(&self, attempt: AttemptId) -> bool {
         self.inherited.contains(&attempt)
     }
 
     /// Returns the launches that the node has room for now. A launch that cannot be assembled is left out, and the node
     /// reports it as lost.
-    pub fn take_launches(
+    pub(super) fn take_launches(
         &mut self,
         state: &State,
         assemble: impl Fn(AttemptId) -> Option<pb::Launch>,
@@ -84,7 +84,7 @@ impl NodeFeed {
     }
 
     /// Returns the messages that carry the document and these launches, or none if the node is up to date.
-    pub fn messages(&mut self, launches: Vec<pb::Launch>) -> Vec<to_node::Message> {
+    pub(super) fn messages(&mut self, launches: Vec<pb::Launch>) -> Vec<to_node::Message> {
         if self.is_document_sent {
             return Vec::new();
         }

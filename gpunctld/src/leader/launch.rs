@@ -2,8 +2,6 @@
 //!
 //! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
-use std::cell::OnceCell;
-
 use gpun_compat::{
     submit::environment::{AllocatedNode, AllocationFacts, environment_on_node, hook_variables},
     submit::streams::{NULL_DEVICE, StreamPaths, appends_output, stream_paths},
@@ -34,7 +32,7 @@ use crate::log::long_parts;
 
 /// The reason why a launch cannot be assembled.
 #[derive(Debug, Error)]
-pub enum AssembleError {
+pub(crate) enum AssembleError {
     #[error("job {0} is not placed")]
     NotPlaced(JobId),
     #[error("cannot read the script, environment or arguments of job {job}")]
@@ -52,7 +50,7 @@ pub enum AssembleError {
 ///
 /// The job's first node runs the script, if there is one. The other nodes only hold a container of the same kind, in
 /// which steps can run.
-pub fn assemble(
+pub(crate) fn assemble(
     state: &State,
     id: JobId,
     node_id: NodeId,
@@ -357,7 +355,7 @@ fn script_environment(
 }
 
 /// Returns the variables that describe a job, as its script has them, without those that were submitted with it.
-pub fn job_environment(state: &State, id: JobId, cluster_dir: &str) -> Vec<Vec<u8>> {
+pub(crate) fn job_environment(state: &State, id: JobId, cluster_dir: &str) -> Vec<Vec<u8>> {
     let Some(job) = state.job(id) else { return Vec::new() };
     let Some(run) = &job.run else { return Vec::new() };
     let mut variables = script_environment(state, job, run, 0, b"", cluster_dir);

@@ -35,7 +35,7 @@ struct SentLaunch {
 }
 
 impl LaunchQueue {
-    pub fn push(&mut self, uid: u32, attempt: AttemptId) {
+    pub(super) fn push(&mut self, uid: u32, attempt: AttemptId) {
         match self.users.iter_mut().find(|user| user.uid == uid) {
             Some(user) => user.waiting.push_back(attempt),
             None => self.users.push_back(UserLaunches { uid, waiting: [attempt].into(), ..UserLaunches::default() }),
@@ -43,19 +43,19 @@ impl LaunchQueue {
     }
 
     /// Returns the attempts whose launches have not been sent.
-    pub fn waiting(&self) -> impl Iterator<Item = AttemptId> {
+    pub(super) fn waiting(&self) -> impl Iterator<Item = AttemptId> {
         self.users.iter().flat_map(|user| user.waiting.iter().copied())
     }
 
     /// Drops the waiting launches that the node no longer needs.
-    pub fn retain_waiting(&mut self, is_needed: impl Fn(AttemptId) -> bool) {
+    pub(super) fn retain_waiting(&mut self, is_needed: impl Fn(AttemptId) -> bool) {
         for user in &mut self.users {
             user.waiting.retain(|attempt| is_needed(*attempt));
         }
     }
 
     /// Frees the room of the sent launches that the node has begun or given up.
-    pub fn retain_unstarted(&mut self, is_unstarted: impl Fn(AttemptId) -> bool) {
+    pub(super) fn retain_unstarted(&mut self, is_unstarted: impl Fn(AttemptId) -> bool) {
         for user in &mut self.users {
             user.unstarted.retain(|sent| is_unstarted(sent.attempt));
             if user.unstarted.is_empty() {
@@ -66,7 +66,7 @@ impl LaunchQueue {
     }
 
     /// Calls `send` for each launch that there is room for. `send` returns the launch's size in bytes.
-    pub fn release(&mut self, mut send: impl FnMut(AttemptId) -> usize) {
+    pub(super) fn release(&mut self, mut send: impl FnMut(AttemptId) -> usize) {
         let mut unstarted_bytes: usize =
             self.users.iter().flat_map(|user| &user.unstarted).map(|sent| sent.bytes).sum();
         while unstarted_bytes < UNSTARTED_BYTES

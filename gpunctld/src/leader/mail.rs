@@ -43,7 +43,7 @@ const SENDMAIL_PATHS: &[&str] = if cfg!(test) { &[] } else { &["/usr/sbin/sendma
 /// The `[mail]` table of `gpunion.toml`, as written.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct MailTable {
+pub(crate) struct MailTable {
     /// A program that is called like Slurm's `MailProg`.
     program: Option<PathBuf>,
     /// A URL such as `smtp://USER:PASSWORD@HOST:PORT?tls=required`.
@@ -65,7 +65,7 @@ enum MailTransport {
 
 /// The checked settings with which mail is sent.
 #[derive(Debug, Clone)]
-pub struct Mailer {
+pub(crate) struct Mailer {
     transport: MailTransport,
     from: Mailbox,
     domain: Option<String>,
@@ -75,7 +75,7 @@ pub struct Mailer {
 
 /// A message that is ready to be sent.
 #[derive(Debug, Default)]
-pub struct Mail {
+pub(crate) struct Mail {
     /// The job's owner, whose hourly limit the message counts towards.
     uid: u32,
     /// Set for a notice, with the job or array that it is about.
@@ -96,7 +96,7 @@ pub struct Mail {
 
 impl Mailer {
     /// Checks the settings. Returns `None` if they name no transport and the system has no `sendmail`.
-    pub fn new(table: &MailTable, rest: &RestSettings) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn new(table: &MailTable, rest: &RestSettings) -> anyhow::Result<Option<Self>> {
         let transport = match (&table.program, &table.smtp) {
             (Some(program), None) => MailTransport::Program(program.clone()),
             (None, Some(url)) => MailTransport::Smtp(smtp_transport(url)?),
@@ -125,7 +125,7 @@ impl Mailer {
     /// Starts the task that sends mail, and returns its queue. The task exits when all senders are dropped.
     ///
     /// `current` is asked for each message, and returns `None` while this machine cannot send mail.
-    pub fn start(current: impl Fn() -> Option<Self> + Send + 'static) -> mpsc::Sender<Mail> {
+    pub(crate) fn start(current: impl Fn() -> Option<Self> + Send + 'static) -> mpsc::Sender<Mail> {
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
         // Retries use the same queue. The task holds only a weak sender, or it would keep itself alive.
         tokio::spawn(Self::send_queued(current, queue, sender.downgrade()));
@@ -289,7 +289,7 @@ async fn run_mail_program(program: &Path, mail: &Mail, to: &str, body: &str) -> 
 }
 
 /// Turns one of a job's letters into a message. Returns `None` for a notice that is no longer true.
-pub fn compose(state: &State, job: &Job, letter: &Letter) -> Option<Mail> {
+pub(crate) fn compose(state: &State, job: &Job, letter: &Letter) -> Option<Mail> {
     if letter.notice.is_some_and(|notice| !notice.is_true_of(job)) {
         return None;
     }

@@ -2,27 +2,27 @@
 //!
 //! [`shell`] is the loop, and the place to start reading. The other modules are its parts.
 
-pub mod audit;
+pub(crate) mod audit;
 mod chunk_names;
-pub mod crontabs;
-pub mod event;
-pub mod feed;
-pub mod launch;
+pub(crate) mod crontabs;
+pub(crate) mod event;
+pub(crate) mod feed;
+pub(crate) mod launch;
 mod launch_queue;
-pub mod mail;
+pub(crate) mod mail;
 mod mail_limit;
 mod pending;
 mod placements;
 mod planner;
 mod reports;
-pub mod retention;
-pub mod shell;
+pub(crate) mod retention;
+pub(crate) mod shell;
 mod start_faults;
-pub mod stats;
+pub(crate) mod stats;
 mod stored_jobs;
 #[cfg(test)]
 mod tests;
-pub mod volatile;
+pub(crate) mod volatile;
 
 /// Runs slow work on another thread, except in the simulator, which could not repeat a run with several.
 async fn in_background<T: Send + 'static>(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// The open requests of one kind. Each is answered once, and only by the peer that was asked.
 ///
 /// A `Waiter` is the channel that receives the answer.
-pub struct PendingRequests<Peer, Waiter> {
+pub(super) struct PendingRequests<Peer, Waiter> {
     last_number: u64,
     open: BTreeMap<u64, (Peer, Waiter)>,
     has_left: fn(&Waiter) -> bool,
@@ -13,12 +13,12 @@ pub struct PendingRequests<Peer, Waiter> {
 
 impl<Peer: PartialEq, Waiter> PendingRequests<Peer, Waiter> {
     /// Creates an empty table. Each new request removes the old ones whose waiter `has_left`.
-    pub fn new(has_left: fn(&Waiter) -> bool) -> Self {
+    pub(super) fn new(has_left: fn(&Waiter) -> bool) -> Self {
         Self { last_number: 0, open: BTreeMap::new(), has_left }
     }
 
     /// Opens a request and returns its number.
-    pub fn ask(&mut self, peer: Peer, waiter: Waiter) -> u64 {
+    pub(super) fn ask(&mut self, peer: Peer, waiter: Waiter) -> u64 {
         self.open.retain(|_, (_, waiter)| !(self.has_left)(waiter));
         self.last_number += 1;
         self.open.insert(self.last_number, (peer, waiter));
@@ -26,7 +26,7 @@ impl<Peer: PartialEq, Waiter> PendingRequests<Peer, Waiter> {
     }
 
     /// Closes a request and returns its waiter, or `None` if this peer has no open request with that number.
-    pub fn answer(&mut self, peer: &Peer, number: u64) -> Option<Waiter> {
+    pub(super) fn answer(&mut self, peer: &Peer, number: u64) -> Option<Waiter> {
         let (asked_peer, _) = self.open.get(&number)?;
         // Numbers are easy to guess, and a lent node must not answer in the place of another.
         if asked_peer != peer {

@@ -32,13 +32,13 @@ thread_local! {
 /// Runs one task after the other. The thread starts with the first task, and exits once this handle is dropped and the
 /// last task is done.
 #[derive(Default)]
-pub struct PlannerThread {
+pub(super) struct PlannerThread {
     queue: Option<Sender<PlanTask>>,
 }
 
 impl PlannerThread {
     /// Queues a task. If it panics, `result` is dropped, and the thread runs no further task.
-    pub fn run(
+    pub(super) fn run(
         &mut self,
         result: oneshot::Sender<Plan>,
         task: impl FnOnce() -> Plan + Send + 'static,
@@ -86,25 +86,25 @@ fn park_planner_at_panic() {
 
 /// The state of one plan that the leader's loop and the planner's thread share.
 #[derive(Default)]
-pub struct PlanProgress {
+pub(super) struct PlanProgress {
     current_job: AtomicU32,
     is_abandoned: AtomicBool,
 }
 
 impl PlanProgress {
     /// Returns the job that the planner looked at last. If the plan hangs or panics, this job is the suspect.
-    pub fn current_job(&self) -> JobId {
+    pub(super) fn current_job(&self) -> JobId {
         JobId(self.current_job.load(Ordering::Relaxed))
     }
 
     /// Tells the planner to stop at its next job, because nobody waits for the plan any more.
-    pub fn abandon(&self) {
+    pub(super) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
     }
 }
 
 /// Plans on `state` without the jobs in `aside`, and keeps `progress` up to date meanwhile.
-pub fn make_plan(last: &Plan, state: &State, aside: &BTreeSet<JobId>, progress: &PlanProgress) -> Plan {
+pub(super) fn make_plan(last: &Plan, state: &State, aside: &BTreeSet<JobId>, progress: &PlanProgress) -> Plan {
     gpun_sched::plan_after(last, state, clock_now(), &PlanLimits::default(), aside, &mut |job| {
         progress.current_job.store(job.0, Ordering::Relaxed);
         !progress.is_abandoned.load(Ordering::Relaxed)

@@ -17,7 +17,7 @@ const MESSAGES_PER_ROUND_MAX: usize = 1000;
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The decoded reports of one message from a node.
-pub struct ReportBatch {
+pub(super) struct ReportBatch {
     /// The node's number for the message. An acknowledgement of that number also covers all earlier ones.
     pub number: u64,
     pub reports: Vec<JobReport>,
@@ -26,8 +26,11 @@ pub struct ReportBatch {
 }
 
 /// Records and acknowledges batches until their sender is dropped. Batches that arrive during one write share the next.
-pub async fn record<F>(node: NodeId, mut batches: mpsc::UnboundedReceiver<ReportBatch>, propose: impl Fn(Command) -> F)
-where
+pub(super) async fn record<F>(
+    node: NodeId,
+    mut batches: mpsc::UnboundedReceiver<ReportBatch>,
+    propose: impl Fn(Command) -> F,
+) where
     F: Future<Output = Result<Outcome, ProposeError>>,
 {
     let mut waiting = Vec::new();

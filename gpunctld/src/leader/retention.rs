@@ -30,7 +30,7 @@ const FORGET_AUDIT_MAX: usize = 2000;
 const FORGET_STEPS_MAX: u32 = 10_000;
 
 /// Returns the size of the history on disk and the end of its oldest job.
-pub fn history_size(store: &Store<StateMachine>) -> std::io::Result<HistoryView> {
+pub(crate) fn history_size(store: &Store<StateMachine>) -> std::io::Result<HistoryView> {
     let mut oldest = None;
     let scanned = store.mirror().scan(Table::RecordByTime as u8, Bound::Unbounded, Bound::Unbounded, &mut |key, _| {
         oldest = RecordKey::from_time_key(key).map(|record| record.ended);
@@ -41,7 +41,7 @@ pub fn history_size(store: &Store<StateMachine>) -> std::io::Result<HistoryView>
 }
 
 /// Deletes old records at intervals, until the task is aborted.
-pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
+pub(crate) async fn run(store: Store<StateMachine>, proposer: Proposer) {
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         sweeps.tick().await;
@@ -241,7 +241,7 @@ pub(crate) mod tests {
     }
 
     /// Returns the commands that give a cluster one node and make it move ended jobs into the history at once.
-    pub fn setup_commands(history_days: Option<u32>) -> Vec<Command> {
+    pub(crate) fn setup_commands(history_days: Option<u32>) -> Vec<Command> {
         let settings = Settings { min_job_age_s: 0, history_days, ..Settings::default() };
         let inventory = Inventory { cpus: 4, memory: MemoryMib(1000), ..Inventory::default() };
         vec![
@@ -251,7 +251,7 @@ pub(crate) mod tests {
     }
 
     /// Returns the commands that submit a held job and cancel it. All such jobs share their three blobs.
-    pub fn submit_and_cancel(number: u32) -> [Command; 2] {
+    pub(crate) fn submit_and_cancel(number: u32) -> [Command; 2] {
         let blob = |byte: u8| Blob { digest: Digest([byte; 32]), bytes: vec![byte] };
         let submit = Submit {
             request: gpun_core::RequestId(u128::from(number).to_be_bytes()),
@@ -282,7 +282,7 @@ pub(crate) mod tests {
         (state, mirror)
     }
 
-    pub fn apply(state: &mut State, mirror: &mut MemMirror, stamp: u64, commands: Vec<Command>) {
+    pub(crate) fn apply(state: &mut State, mirror: &mut MemMirror, stamp: u64, commands: Vec<Command>) {
         let mut sink = Sink(MirrorBatch::new());
         let outcomes = state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(stamp), commands }, &mut sink);
         assert!(!outcomes.iter().any(|one| matches!(one, gpun_core::Outcome::Refused(_))), "{outcomes:?}");

@@ -54,7 +54,7 @@ use crate::{
 };
 
 /// Most events that wait for the loop. Beyond that, their senders wait.
-pub const EVENTS_MAX: usize = 4096;
+pub(crate) const EVENTS_MAX: usize = 4096;
 /// Most jobs whose letters one [`Act::Post`] sends.
 const JOBS_PER_POST_MAX: usize = 100;
 
@@ -66,7 +66,7 @@ const START_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SILENT_AFTER_S: u64 = 60;
 
 /// The state of the leader's event loop.
-pub struct Shell {
+pub(crate) struct Shell {
     store: Store<StateMachine>,
     proposer: Proposer,
     volatile: Arc<VolatileState>,
@@ -119,7 +119,7 @@ impl NodeOutlet {
 
 impl Shell {
     /// Creates the loop. `events` must send to the receiver that [`Shell::run`] gets.
-    pub fn new(
+    pub(crate) fn new(
         store: Store<StateMachine>,
         proposer: Proposer,
         volatile: Arc<VolatileState>,
@@ -153,7 +153,7 @@ impl Shell {
     }
 
     /// Handles events until the task is aborted or `inbox` is closed.
-    pub async fn run(mut self, mut inbox: mpsc::Receiver<LoopEvent>) {
+    pub(crate) async fn run(mut self, mut inbox: mpsc::Receiver<LoopEvent>) {
         let mut last_event_at = Instant::now();
         loop {
             let wake_at = self.wake_at.unwrap_or_else(Instant::now);

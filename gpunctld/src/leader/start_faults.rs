@@ -47,12 +47,12 @@ struct LaunchOrigin {
 
 impl StartWatch {
     /// Forgets the launches of the last stream: a node that was restarted loses them, and may be well again.
-    pub fn note_new_stream(&mut self) {
+    pub(super) fn note_new_stream(&mut self) {
         self.sent.clear();
         self.failures.clear();
     }
 
-    pub fn note_sent(&mut self, launch: &pb::Launch) {
+    pub(super) fn note_sent(&mut self, launch: &pb::Launch) {
         let uid = launch.user.as_ref().map_or(0, |user| user.uid);
         let has_mounts = launch.mounts.iter().any(|mount| !mount.cluster);
         let is_plain = launch.image.is_none() && launch.resume.is_empty() && !launch.sealed && !has_mounts;
@@ -60,7 +60,7 @@ impl StartWatch {
     }
 
     /// Returns the cause if this report shows that the node is faulty.
-    pub fn note_report(&mut self, report: &JobReport) -> Option<String> {
+    pub(super) fn note_report(&mut self, report: &JobReport) -> Option<String> {
         let attempt = (report.job, report.attempt);
         if let JobEvent::Launched { .. } = report.event {
             self.sent.remove(&attempt);
@@ -89,7 +89,7 @@ impl StartWatch {
 
     /// Returns the command that drains a node which has stalled, or that tries a drained one again. Call it only for a
     /// node that speaks: a silent one is set down instead.
-    pub fn check(&mut self, state: &State, node: &Node, now: Now) -> Option<Command> {
+    pub(super) fn check(&mut self, state: &State, node: &Node, now: Now) -> Option<Command> {
         self.sent.retain(|(job, attempt), _| state.attempt_on(*job, node.id) == Some(*attempt));
         let unbegun = unbegun_attempts(state, node);
         // The wait starts anew when one of the watched attempts has begun or left. New ones do not restart it, or a

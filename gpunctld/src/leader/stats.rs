@@ -20,7 +20,7 @@ const OTHER_USERS_UID: u32 = u32::MAX;
 
 /// The leader's counters since its election or their last reset.
 #[derive(Default)]
-pub struct Stats(Mutex<Counters>);
+pub(crate) struct Stats(Mutex<Counters>);
 
 #[derive(Default)]
 struct Counters {
@@ -39,7 +39,7 @@ impl Stats {
     }
 
     /// Sets all counters to zero, except that of the calls under way.
-    pub fn reset(&self, state: &State) {
+    pub(crate) fn reset(&self, state: &State) {
         let mut counters = self.lock();
         *counters = Counters {
             since: clock_now(),
@@ -49,7 +49,7 @@ impl Stats {
         };
     }
 
-    pub fn count_plan(&self, plan: &Plan, queue_len: usize, duration: Duration) {
+    pub(crate) fn count_plan(&self, plan: &Plan, queue_len: usize, duration: Duration) {
         let duration_us = micros(duration);
         let cycles = &mut self.lock().cycles;
         cycles.count += 1;
@@ -60,7 +60,7 @@ impl Stats {
         cycles.queue = queue_len as u64;
     }
 
-    pub fn count_refused_placements(&self, count: usize) {
+    pub(crate) fn count_refused_placements(&self, count: usize) {
         self.lock().cycles.refused += count as u64;
     }
 
@@ -78,7 +78,7 @@ impl Stats {
     }
 
     /// Returns the counters as clients receive them.
-    pub fn view(&self, state: &State) -> StatsView {
+    pub(crate) fn view(&self, state: &State) -> StatsView {
         let counters = self.lock();
         StatsView {
             now: clock_now(),

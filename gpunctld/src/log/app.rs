@@ -12,7 +12,7 @@ use gpun_raft_store::{Apply, BoxError, DigestTask, MirrorBatch, MirrorRead, Stor
 
 /// The state machine of the controller.
 #[derive(Default)]
-pub struct StateMachine {
+pub(crate) struct StateMachine {
     state: State,
     is_digest_due: bool,
     /// The message for the operator, set when an entry of a later version stops the applying. Raft itself would report
@@ -30,7 +30,7 @@ impl StateMachine {
 }
 
 /// Returns the version of entries that this member writes while it leads: the latest that all members read.
-pub fn version_to_write(store: &Store<StateMachine>) -> u16 {
+pub(crate) fn version_to_write(store: &Store<StateMachine>) -> u16 {
     let written = store.view().view.entry_version();
     if written == ENTRY_VERSION {
         return written;

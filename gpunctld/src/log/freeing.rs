@@ -10,7 +10,7 @@ use gpun_core::{
 /// smaller.
 ///
 /// Commands that create jobs or records, or start something, would use up the disk space that is held in reserve.
-pub fn frees_resources(command: &Command) -> bool {
+pub(crate) fn frees_resources(command: &Command) -> bool {
     match command {
         Command::Act { act, .. } => match act {
             Act::Cancel(_)

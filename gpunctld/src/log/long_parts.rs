@@ -9,7 +9,7 @@ use gpun_core::{
 use gpun_raft_store::{MirrorError, MirrorRead};
 
 /// Returns the long parts with this digest, or `None` if the store does not have them.
-pub fn read(store: &dyn MirrorRead, digest: &Digest) -> Result<Option<LongParts>, MirrorError> {
+pub(crate) fn read(store: &dyn MirrorRead, digest: &Digest) -> Result<Option<LongParts>, MirrorError> {
     let Some(bytes) = store.get(Table::Blob as u8, &digest.0)? else { return Ok(None) };
     match decode(&bytes) {
         Ok(parts) => Ok(Some(parts)),
@@ -19,7 +19,7 @@ pub fn read(store: &dyn MirrorRead, digest: &Digest) -> Result<Option<LongParts>
 
 /// Puts the long parts of its request into a job that is about to be shown. If they have been deleted with the history
 /// meanwhile, the job stays without them.
-pub fn restore_long_parts(store: &dyn MirrorRead, job: &mut Shared<Job>) -> Result<(), MirrorError> {
+pub(crate) fn restore_long_parts(store: &dyn MirrorRead, job: &mut Shared<Job>) -> Result<(), MirrorError> {
     let Some(digest) = job.spec.long else { return Ok(()) };
     if let Some(parts) = read(store, &digest)? {
         job.make_mut().put_back(parts);

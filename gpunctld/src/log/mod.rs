@@ -1,7 +1,7 @@
 //! Connects the cluster's state to the Raft log: [`propose`] writes commands into it, and [`app`] applies its entries.
 
-pub mod app;
+pub(crate) mod app;
 mod debug;
-pub mod freeing;
-pub mod long_parts;
-pub mod propose;
+pub(crate) mod freeing;
+pub(crate) mod long_parts;
+pub(crate) mod propose;

@@ -10,10 +10,9 @@ use std::{
 
 use gpun_control::{LogClock, Now};
 use gpun_core::{
-    Command, Entry, Outcome, Refusal, State, TimeMs,
+    Command, Entry, Outcome, State, TimeMs,
     audit::AuditRecord,
     mirror::{encode, encoded_len},
-    version,
 };
 use gpun_host::log::Discard as _;
 use gpun_raft_store::{ProposeError, Store};
@@ -38,7 +37,7 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 const QUEUE_MAX: usize = 16_384;
 
 /// Returns the machine's wall clock. The rest of the controller reads it through this function.
-pub fn clock_now() -> TimeMs {
+pub(crate) fn clock_now() -> TimeMs {
     #[cfg(test)]
     if let Some(now) = crate::simulation::wall_clock() {
         return now;
@@ -95,7 +94,7 @@ enum EntryKind {
 
 /// A handle with which commands are proposed. Clones share one queue and one clock.
 #[derive(Clone)]
-pub struct Proposer {
+pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,
     clock: Arc<SharedLogClock>,
     store: Store<StateMachine>,
@@ -104,7 +103,7 @@ pub struct Proposer {
 
 impl Proposer {
     /// Starts the task that writes entries of at most `batch_max` commands. It exits when the last handle is dropped.
-    pub fn start(store: Store<StateMachine>, batch_max: usize) -> Self {
+    pub(crate) fn start(store: Store<StateMachine>, batch_max: usize) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_MAX);
         let clock = Arc::new(SharedLogClock::new(store.view().view.now()));
         tokio::spawn(write_batches(store.clone(), clock.clone(), proposals, batch_max));
@@ -120,12 +119,12 @@ impl Proposer {
     }
 
     /// Returns the time with which an entry would be stamped now.
-    pub fn log_time(&self) -> TimeMs {
+    pub(crate) fn log_time(&self) -> TimeMs {
         self.clock.read()
     }
 
     /// Resets the log's clock to the machine's. Call this only if nothing in the log is ahead of the machine's clock.
-    pub fn follow_machine(&self) {
+    pub(crate) fn follow_machine(&self) {
         self.clock.follow_machine();
     }
 
@@ -133,7 +132,7 @@ impl Proposer {
     ///
     /// # Errors
     /// After some errors the command may have been applied all the same. [`ProposeError`] says which those are.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         audit::propose(self, command).await
     }
 

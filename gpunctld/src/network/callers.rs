@@ -9,7 +9,7 @@ use gpun_proto::{
 
 /// The service that a user's or a browser's connection is meant for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Destination {
+pub(crate) enum Destination {
     /// A socket for users, on this machine or another, with the caller who has connected to it.
     Socket(UserSocket, Caller),
     /// `rest_address`, where each request says by a token or a login who calls.
@@ -20,13 +20,13 @@ pub enum Destination {
 
 impl Destination {
     /// Returns the socket whose protocol the connection speaks.
-    pub fn protocol(&self) -> UserSocket {
+    pub(crate) fn protocol(&self) -> UserSocket {
         match self {
             Self::Socket(socket, _) => *socket,
             Self::RestAddress | Self::LoginSocket => UserSocket::Rest,
         }
     }
-    pub fn caller(&self) -> Option<&Caller> {
+    pub(crate) fn caller(&self) -> Option<&Caller> {
         match self {
             Self::Socket(_, caller) => Some(caller),
             Self::RestAddress | Self::LoginSocket => None,
@@ -35,7 +35,7 @@ impl Destination {
 }
 
 /// A user's connection that another machine passes on.
-pub struct Forwarded {
+pub(crate) struct Forwarded {
     pub destination: Destination,
     /// The name that the machine has for its user. The cluster must have the same name for that uid.
     pub local: Option<NodeUser>,
@@ -45,7 +45,7 @@ pub struct Forwarded {
 /// way.
 ///
 /// Only a controller can choose the kind of caller. For a node, the kind follows from the certificate.
-pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarded> {
+pub(crate) fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarded> {
     if machine.role == Role::Controller {
         return from_controller(opening);
     }

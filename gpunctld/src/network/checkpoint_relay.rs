@@ -26,7 +26,7 @@ const LIMITS: ConnectionLimits = ConnectionLimits { per_user: 8, total: 24, rese
 const REQUEST_MAX_BYTES: usize = 1024;
 
 /// Admits relays for checkpoints, and counts those that are open.
-pub struct CheckpointRelays {
+pub(crate) struct CheckpointRelays {
     open: ConnectionLimiter,
 }
 

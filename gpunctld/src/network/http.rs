@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Listens on an address as soon as it is free. If several controllers share a machine, one has it at a time.
 ///
 /// `service` names the purpose of the address in the log.
-pub async fn listen(address: SocketAddr, service: &str) -> TcpListener {
+pub(crate) async fn listen(address: SocketAddr, service: &str) -> TcpListener {
     let mut has_warned = false;
     loop {
         match TcpListener::bind(address).await {
@@ -58,7 +58,7 @@ async fn wait_for_certificate(certificate: &Path, key: &Path) -> TlsAcceptor {
 }
 
 /// Accepts connections to `rest_address`, for ever. `tls` has the files of the certificate and of its key.
-pub async fn serve(listeners: Arc<Listeners>, address: SocketAddr, tls: Option<(PathBuf, PathBuf)>) {
+pub(crate) async fn serve(listeners: Arc<Listeners>, address: SocketAddr, tls: Option<(PathBuf, PathBuf)>) {
     let tls = match tls {
         Some((certificate, key)) => Some(wait_for_certificate(&certificate, &key).await),
         None => None,

@@ -33,7 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_MAX_BYTES: usize = 32 << 10;
 
 /// The leader's service for machines that join.
-pub struct Admission {
+pub(crate) struct Admission {
     pub store: Store<StateMachine>,
     pub proposer: Proposer,
     pub keys: Arc<Keys>,
@@ -42,7 +42,11 @@ pub struct Admission {
 }
 
 /// Answers one request to join. `admission` is `None` if this member does not lead: the machine must ask another.
-pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut RemoteStream, origin: &str) -> io::Result<()> {
+pub(crate) async fn serve(
+    admission: Option<Arc<Admission>>,
+    stream: &mut RemoteStream,
+    origin: &str,
+) -> io::Result<()> {
     let request: pb::Join = timeout(REQUEST_TIMEOUT, first_frame(stream, REQUEST_MAX_BYTES)).await??;
     let answer = match admission {
         Some(admission) => {
@@ -142,12 +146,12 @@ pub(super) fn is_admitted(store: &Store<StateMachine>, machine: &MachineIdentity
 }
 
 /// Parses a machine's public key from the wire.
-pub fn parse_public_key(bytes: &[u8]) -> Result<PublicKey, String> {
+pub(crate) fn parse_public_key(bytes: &[u8]) -> Result<PublicKey, String> {
     bytes.try_into().map(PublicKey).map_err(|_| "a machine's key must have 32 bytes".to_owned())
 }
 
 /// Issues the certificate of a machine that has been admitted.
-pub fn certify(authority: &Authority, role: Role, name: String, key: PublicKey) -> Result<Vec<u8>, String> {
+pub(crate) fn certify(authority: &Authority, role: Role, name: String, key: PublicKey) -> Result<Vec<u8>, String> {
     let certificate = authority.certify(&MachineIdentity { role, name, key }).map_err(|error| error.to_string())?;
     Ok(certificate.to_vec())
 }

@@ -20,7 +20,6 @@ use std::{future::pending, io, net::IpAddr, ops::ControlFlow, sync::Arc, time::D
 use gpun_core::{
     authz::{Call, Caller, Subject, authorize},
     command::Identity,
-    version,
 };
 use gpun_depot_server::DepotHost;
 use gpun_host::log::Discard as _;
@@ -75,11 +74,11 @@ const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const DENIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection in the form in which tonic's servers take it.
-pub type Accepted<S> = io::Result<Connection<S>>;
+pub(crate) type Accepted<S> = io::Result<Connection<S>>;
 
 /// The services that take connections while this member leads.
 #[derive(Clone)]
-pub struct LeaderServices {
+pub(crate) struct LeaderServices {
     pub users: mpsc::Sender<Accepted<IdentifiedStream<UnixStream, Caller>>>,
     pub nodes: mpsc::Sender<Accepted<NodeStream>>,
     pub http: mpsc::Sender<HttpConnection>,
@@ -89,7 +88,7 @@ pub struct LeaderServices {
 }
 
 /// The state that the accept loops of this member share.
-pub struct Listeners {
+pub(crate) struct Listeners {
     own_number: u64,
     keys: Arc<Keys>,
     store: Store<StateMachine>,
@@ -137,7 +136,7 @@ async fn read_bulk_token(stream: &mut TcpStream) -> io::Result<Option<[u8; 32]>>
 
 impl Listeners {
     /// Creates the listeners of a process that may open `open_files_max` files.
-    pub fn new(
+    pub(crate) fn new(
         own_number: u64,
         keys: Arc<Keys>,
         store: Store<StateMachine>,
@@ -168,7 +167,7 @@ impl Listeners {
     }
 
     /// Accepts this machine's users on one of the Unix sockets, for ever.
-    pub async fn accept_users(self: Arc<Self>, listener: UnixListener, socket: UserSocket) {
+    pub(crate) async fn accept_users(self: Arc<Self>, listener: UnixListener, socket: UserSocket) {
         loop {
             let (stream, pass) = self.gate_of(socket).accept(&listener, |why| self.refuse_local(socket, why)).await;
             // If the kernel knows no peer, the peer has closed the connection already.
@@ -204,7 +203,7 @@ impl Listeners {
     }
 
     /// Accepts nodes, other controllers and machines that join, for ever.
-    pub async fn accept_machines(self: Arc<Self>, listener: TcpListener) {
+    pub(crate) async fn accept_machines(self: Arc<Self>, listener: TcpListener) {
         loop {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,

@@ -42,7 +42,7 @@ fn socket_settings(config: &Config) -> Option<SocketSettings> {
 }
 
 /// Accepts the proxy's connections whenever the settings name a socket on this machine.
-pub async fn serve(listeners: Arc<Listeners>, config: Arc<LiveConfig>) {
+pub(crate) async fn serve(listeners: Arc<Listeners>, config: Arc<LiveConfig>) {
     loop {
         let settings = socket_settings(&config.current());
         tokio::select! {

@@ -2,15 +2,15 @@
 //!
 //! [`listeners`] owns the sockets, and is the place to start reading.
 
-pub mod callers;
-pub mod checkpoint_relay;
+pub(crate) mod callers;
+pub(crate) mod checkpoint_relay;
 mod gpu_use;
-pub mod http;
-pub mod join;
-pub mod listeners;
-pub mod login_socket;
-pub mod nodes;
-pub mod peers;
-pub mod ports;
-pub mod relay;
+pub(crate) mod http;
+pub(crate) mod join;
+pub(crate) mod listeners;
+pub(crate) mod login_socket;
+pub(crate) mod nodes;
+pub(crate) mod peers;
+pub(crate) mod ports;
+pub(crate) mod relay;
 mod user_names;

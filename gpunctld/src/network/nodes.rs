@@ -18,7 +18,6 @@ use gpun_proto::{
     decode,
     known::Node,
     pb::{self, from_node, node_link_server::NodeLink, to_node},
-    pieces::is_paced,
     step::RELAYED_MAX,
     trust::PublicKey,
 };
@@ -45,7 +44,7 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const TO_NODE_QUEUE_MAX: usize = 256;
 
 /// The gRPC service that nodes dial.
-pub struct NodeService {
+pub(crate) struct NodeService {
     /// The inbox of the leader's loop.
     pub events: mpsc::Sender<LoopEvent>,
     pub proposer: Proposer,
@@ -57,7 +56,7 @@ pub struct NodeService {
     pub last_stream_id: AtomicU64,
 }
 
-pub type ToNodeStream = Pin<Box<dyn Stream<Item = Result<pb::ToNode, Status>> + Send>>;
+pub(crate) type ToNodeStream = Pin<Box<dyn Stream<Item = Result<pb::ToNode, Status>> + Send>>;
 type FromNodeStream = Pin<Box<dyn Stream<Item = Result<pb::FromNode, Status>> + Send>>;
 type RelayStream = ReceiverStream<Result<pb::Relayed, Status>>;
 
@@ -84,7 +83,7 @@ impl NodeLink for NodeService {
 
 impl NodeService {
     /// Serves a node's messages in a task, and returns those for the node.
-    pub fn start_session(&self, machine: Node, from_node: FromNodeStream) -> ToNodeStream {
+    pub(crate) fn start_session(&self, machine: Node, from_node: FromNodeStream) -> ToNodeStream {
         let (to_node, messages) = mpsc::channel(TO_NODE_QUEUE_MAX);
         let (error_sender, final_error) = mpsc::channel(1);
         let session = NodeSession {

@@ -20,7 +20,7 @@ const ROOT_PORTS: RangeInclusive<u16> = 512..=664;
 /// `link_address` names the port of the machine's first controller. Any other controller takes the next port that none
 /// has, and keeps it. With port 0, the port of the last start is taken again if it is free, so that nodes which are
 /// still running find the controller where it was.
-pub async fn listen(cluster: &Path, number: u64, mut address: SocketAddr) -> anyhow::Result<TcpListener> {
+pub(crate) async fn listen(cluster: &Path, number: u64, mut address: SocketAddr) -> anyhow::Result<TcpListener> {
     let previous = last_address(cluster, number).filter(|previous| previous.ip() == address.ip());
     let is_first_controller = controller_dir(cluster, number) == cluster;
     if address.port() == 0 {

@@ -43,13 +43,13 @@ const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Both directions of the call with which a node opens a relay.
 #[derive(Debug)]
-pub struct RelayCall {
+pub(crate) struct RelayCall {
     pub from_node: Streaming<Relayed>,
     pub to_node: mpsc::Sender<Result<Relayed, Status>>,
 }
 
 /// The leader's service behind the relay socket.
-pub struct RelayService {
+pub(crate) struct RelayService {
     pub store: Store<StateMachine>,
     pub proposer: Proposer,
     /// The inbox of the leader's loop.
@@ -60,7 +60,7 @@ pub struct RelayService {
 
 impl RelayService {
     /// Serves one connection. Holding `_pass` makes it count towards the caller's limit until it ends.
-    pub async fn serve(
+    pub(crate) async fn serve(
         &self,
         mut stream: UnixStream,
         caller: &Caller,
@@ -122,7 +122,7 @@ impl RelayService {
 }
 
 /// Encodes a refusal for `srun`, of the kind after which it may try again.
-pub fn refusal(why: &str) -> Vec<u8> {
+pub(crate) fn refusal(why: &str) -> Vec<u8> {
     frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
 }
 

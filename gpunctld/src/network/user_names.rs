@@ -1,4 +1,4 @@
-//! Decides whether a user id from another machine means one of the cluster's people.
+//! Decides whether a user id from another machine means one of the cluster's people. See ADR 0067.
 //!
 //! Rights go by user id. Where two people have the same one, each would act as the other.
 

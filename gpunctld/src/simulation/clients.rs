@@ -5,16 +5,15 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use gpun_core::{
     Command, Digest, Outcome, RequestId, TimeLimit,
-    command::{Act, Blob, Submit},
+    command::{Blob, Submit},
     job::Owner,
     spec::JobSpec,
 };
 use gpun_sim::commands;
 
 use super::{
-    Bug,
     network::call_leader,
-    world::{draw, has_bug, machine, now, pause, world},
+    world::{draw, machine, now, pause, world},
 };
 use crate::leadership::Leadership;
 
@@ -62,18 +61,11 @@ pub(super) async fn submit_and_list(controller: Arc<Leadership>) {
 }
 
 pub(super) async fn send_every_command(controller: Arc<Leadership>) {
-    // With all kinds of commands, the search for a new seed to pin for this bug takes longer than a test may.
-    let is_narrowed = has_bug(Bug::BrokenJobDoesNotLoad);
-    let is_wanted = |command: &Command| {
-        !is_narrowed || matches!(command, Command::Submit(_) | Command::Act { act: Act::UpdateJob { .. }, .. })
-    };
     while world(|world| world.is_loaded && world.has_every_command) {
         pause(draw(100, 1500)).await;
         let state = controller.store.view().view.clone();
         let commands = world(|world| match state.book().is_founded() {
-            true => {
-                std::iter::repeat_with(|| commands::draw(&state, &mut world.dice)).filter(is_wanted).take(6).collect()
-            }
+            true => std::iter::repeat_with(|| commands::draw(&state, &mut world.dice)).take(6).collect(),
             false => commands::draw_cluster(&mut world.dice),
         });
         call_leader(&controller, async move |leader| {

@@ -34,7 +34,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Killed,
         Self::PowerCut,
         Self::Hangs,
@@ -51,11 +51,11 @@ impl Fault {
     ];
 
     /// Returns whether the controller can still pass its own machine's users on.
-    pub fn spares_own_users(self) -> bool {
+    pub(super) fn spares_own_users(self) -> bool {
         matches!(self, Self::DiskFull { .. } | Self::DiskHangs | Self::WrongClock | Self::Corrupts)
     }
 
-    pub fn begin(self, sim: &mut Sim<'_>, number: u64) {
+    pub(super) fn begin(self, sim: &mut Sim<'_>, number: u64) {
         let own = host(number);
         match self {
             Self::Killed => kill(sim, number),

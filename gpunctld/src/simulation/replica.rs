@@ -17,7 +17,13 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub fn apply(&self, index: u64, entry: Entry, state: &mut State, mirror: &mut dyn MirrorSink) -> Vec<Outcome> {
+    pub(crate) fn apply(
+        &self,
+        index: u64,
+        entry: Entry,
+        state: &mut State,
+        mirror: &mut dyn MirrorSink,
+    ) -> Vec<Outcome> {
         assert!(entry.version <= self.version, "controller {} cannot read entry {index}", self.number);
         let before = state.clone();
         let outcomes = state.apply(entry, mirror);

@@ -65,7 +65,7 @@ pub(super) struct Machine {
 }
 
 impl World {
-    pub fn create(seed: u64, bug: Option<Bug>, folder: &Path) {
+    pub(super) fn create(seed: u64, bug: Option<Bug>, folder: &Path) {
         let mut dice = Dice::new(seed);
         let version = dice.choose(&[LAST_RELEASE, ENTRY_VERSION]).unwrap();
         let machine = |number: u64| Machine { folder: folder.join(number.to_string()), version, ..Machine::default() };
@@ -130,7 +130,7 @@ impl Machine {
         files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).max()
     }
 
-    pub fn lose_unsynced_writes(&mut self) {
+    pub(super) fn lose_unsynced_writes(&mut self) {
         if let Some((log, length)) = self.synced.take().filter(|(log, _)| self.write_ahead_log().as_ref() == Some(log))
         {
             fs::File::options().write(true).open(log).unwrap().set_len(length).unwrap();

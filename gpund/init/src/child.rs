@@ -14,7 +14,7 @@ use crate::raw;
 
 /// Changes to the working directory. If that fails, changes to `/tmp` as Slurm does, and returns a message for the
 /// user.
-pub fn enter_work_dir(work_dir: &[u8]) -> Option<String> {
+pub(crate) fn enter_work_dir(work_dir: &[u8]) -> Option<String> {
     let Err(error) = c_string(work_dir).and_then(|dir| raw::chdir(&dir)) else { return None };
     if raw::chdir(c"/tmp").is_err() {
         let _ = raw::chdir(c"/");
@@ -24,7 +24,7 @@ pub fn enter_work_dir(work_dir: &[u8]) -> Option<String> {
 }
 
 /// Returns the task's environment with `SLURM_TASK_PID` added.
-pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
+pub(crate) fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
     let mut env = task.env.clone();
     add_scratch_folder(&mut env);
     print_warnings(&env);
@@ -37,7 +37,7 @@ pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
 
 /// Makes the folder that `TMPDIR` names if it is missing, as Slurm does. If that fails, tells the user and sets
 /// `TMPDIR` to `/tmp`.
-pub fn provide_tmpdir(task: &Task, env: &mut [Vec<u8>]) {
+pub(crate) fn provide_tmpdir(task: &Task, env: &mut [Vec<u8>]) {
     const TMPDIR: &[u8] = b"TMPDIR=";
     if let Some(entry) = env.iter_mut().find(|entry| entry.starts_with(TMPDIR))
         && let Err(problem) = ensure_temporary_folder(&entry[TMPDIR.len()..])
@@ -79,13 +79,13 @@ fn ensure_temporary_folder(folder: &[u8]) -> Result<(), String> {
 }
 
 /// The arguments and the environment in the form that `execve` takes.
-pub struct ExecArguments {
+pub(crate) struct ExecArguments {
     pub argv: Vec<CString>,
     pub env: Vec<CString>,
 }
 
 /// Converts the task's arguments and `env`. If one contains a NUL, tells the user and returns `None`.
-pub fn exec_arguments(task: &Task, env: &[Vec<u8>]) -> Option<ExecArguments> {
+pub(crate) fn exec_arguments(task: &Task, env: &[Vec<u8>]) -> Option<ExecArguments> {
     if let Ok(argv) = c_strings(&task.argv)
         && let Ok(env) = c_strings(env)
     {
@@ -96,14 +96,14 @@ pub fn exec_arguments(task: &Task, env: &[Vec<u8>]) -> Option<ExecArguments> {
 }
 
 /// Sets the task's soft limits. Call it late, because a low `NOFILE` or `AS` would break the other preparations.
-pub fn apply_limits(task: &Task) {
+pub(crate) fn apply_limits(task: &Task) {
     for &(resource, soft) in &task.rlimits {
         raw::set_soft_limit(resource, soft);
     }
 }
 
 /// Makes this process root if the task asks for that. If it fails, tells the user.
-pub fn apply_remapped_root(task: &Task) -> io::Result<()> {
+pub(crate) fn apply_remapped_root(task: &Task) -> io::Result<()> {
     if !task.is_root {
         return Ok(());
     }
@@ -129,7 +129,7 @@ fn become_namespace_root() -> io::Result<()> {
 
 /// Returns the message for a failed `execve`. The kernel also reports `ENOENT` for a script whose interpreter is
 /// missing, and then the message names the interpreter.
-pub fn describe_exec_error(program: &[u8], error: &io::Error) -> String {
+pub(crate) fn describe_exec_error(program: &[u8], error: &io::Error) -> String {
     if error.raw_os_error() == Some(libc::ENOENT)
         && let Some(interpreter) = read_interpreter(program)
     {
@@ -139,7 +139,7 @@ pub fn describe_exec_error(program: &[u8], error: &io::Error) -> String {
 }
 
 /// Returns the program in a script's `#!` line, or `None` if the file is missing or is not a script.
-pub fn read_interpreter(program: &[u8]) -> Option<String> {
+pub(crate) fn read_interpreter(program: &[u8]) -> Option<String> {
     let script = std::fs::read(OsStr::from_bytes(program)).ok()?;
     let line = script.strip_prefix(b"#!")?.split(|&byte| byte == b'\n').next()?;
     let interpreter = line.split(|&byte| byte == b' ' || byte == b'\t').find(|word| !word.is_empty())?;
@@ -147,24 +147,24 @@ pub fn read_interpreter(program: &[u8]) -> Option<String> {
 }
 
 /// Returns the exit code of a child that could not start its program, which is the error's number.
-pub fn exit_code(error: &io::Error) -> i32 {
+pub(crate) fn exit_code(error: &io::Error) -> i32 {
     error.raw_os_error().unwrap_or(1)
 }
 
 /// Writes an error line for the user to `fd`, in Slurm's format.
-pub fn report_error(fd: RawFd, task: &Task, message: &str) {
+pub(crate) fn report_error(fd: RawFd, task: &Task, message: &str) {
     let signature = String::from_utf8_lossy(&task.signature);
     let _ = raw::write_all(fd, format!("{signature}: error: {message}\n").as_bytes());
 }
 
 /// Returns the system's text for an error, without Rust's `(os error N)`.
-pub fn describe(error: &io::Error) -> String {
+pub(crate) fn describe(error: &io::Error) -> String {
     let full = error.to_string();
     full.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
 /// Fails with `EINVAL` if the bytes contain a NUL.
-pub fn c_string(bytes: &[u8]) -> io::Result<CString> {
+pub(crate) fn c_string(bytes: &[u8]) -> io::Result<CString> {
     CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
 }
 

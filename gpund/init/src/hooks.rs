@@ -21,7 +21,7 @@ const TASK_PID: &str = "SLURM_TASK_PID";
 
 /// Runs the task's prolog in the forked child that becomes the task, and returns `env` with the prolog's changes. If
 /// the prolog fails, tells the user and returns the task's exit code.
-pub fn run_prolog(task: &Task, mut env: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, i32> {
+pub(crate) fn run_prolog(task: &Task, mut env: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, i32> {
     if task.prolog.is_empty() {
         return Ok(env);
     }
@@ -85,7 +85,7 @@ fn obey(output: &[u8], env: &mut Vec<Vec<u8>>) -> Vec<u8> {
     printed
 }
 
-pub fn unset(env: &mut Vec<Vec<u8>>, name: &[u8]) {
+pub(crate) fn unset(env: &mut Vec<Vec<u8>>, name: &[u8]) {
     env.retain(|entry| entry.split(|byte| *byte == b'=').next() != Some(name));
 }
 
@@ -112,7 +112,7 @@ fn exec_hook(task: &Task, program: &[u8], env: &[Vec<u8>], context: &str) -> i32
 
 /// Starts the epilog of a task that had `task_pid`, and returns its pid. Returns `None` if no epilog runs. As in Slurm,
 /// its standard output is discarded.
-pub fn start_epilog(task: &Task, task_pid: i32, stderr: RawFd) -> Option<i32> {
+pub(crate) fn start_epilog(task: &Task, task_pid: i32, stderr: RawFd) -> Option<i32> {
     if task.epilog.is_empty() {
         return None;
     }
@@ -134,14 +134,14 @@ pub fn start_epilog(task: &Task, task_pid: i32, stderr: RawFd) -> Option<i32> {
 }
 
 /// Tells the user if the epilog has failed. The task's result stays as it is.
-pub fn report_epilog(task: &Task, status: i32, stderr: RawFd) {
+pub(crate) fn report_epilog(task: &Task, status: i32, stderr: RawFd) {
     if let Some(code) = failure_code(status) {
         report_error(stderr, task, &format!("TaskEpilog failed status={code}"));
     }
 }
 
 /// The epilog of a step's task. The task's end is reported only when its epilog has ended too.
-pub struct StepEpilog {
+pub(crate) struct StepEpilog {
     task: Task,
     /// The task's pipe for errors, held because the step stops reading it once it has no writer. `None` for a terminal.
     stderr: Option<File>,
@@ -151,7 +151,7 @@ pub struct StepEpilog {
 
 impl StepEpilog {
     /// Returns `None` if the task has no epilog.
-    pub fn prepare(task: Task) -> Option<Self> {
+    pub(crate) fn prepare(task: Task) -> Option<Self> {
         if task.epilog.is_empty() {
             return None;
         }
@@ -163,7 +163,7 @@ impl StepEpilog {
 
     /// Handles the exit of `pid`, which is first the task and then its epilog. Returns the task's wait status and usage
     /// when they must be reported. Otherwise the epilog has started, and `pid` is now its own.
-    pub fn on_exit(&mut self, pid: &mut i32, status: i32, usage: ResourceUsage) -> Option<(i32, ResourceUsage)> {
+    pub(crate) fn on_exit(&mut self, pid: &mut i32, status: i32, usage: ResourceUsage) -> Option<(i32, ResourceUsage)> {
         let stderr = self.stderr.as_ref().map_or(STDERR_FILENO, AsRawFd::as_raw_fd);
         if self.task_end.is_some() {
             report_epilog(&self.task, status, stderr);

@@ -18,14 +18,14 @@ use crate::child::report_error;
 const FAILED_STATUS: i32 = 1 << 8;
 
 /// The folder that stands in for a missing work folder, and ends with the job.
-pub struct DoomedFolder {
+pub(crate) struct DoomedFolder {
     path: PathBuf,
     files_at_start: BTreeSet<PathBuf>,
 }
 
 impl DoomedFolder {
     /// Returns the current folder if it lies in the job's own `/tmp`.
-    pub fn current() -> Option<Self> {
+    pub(crate) fn current() -> Option<Self> {
         Self::at(std::env::current_dir().ok()?)
     }
 
@@ -38,7 +38,7 @@ impl DoomedFolder {
     }
 
     /// Returns a message for the user if something is left in the folder. `who` is "job" or "task".
-    pub fn describe_loss(&self, who: &str) -> Option<String> {
+    pub(crate) fn describe_loss(&self, who: &str) -> Option<String> {
         let files = visible_files(&self.path);
         let lost = files.difference(&self.files_at_start).next()?;
         Some(format!(
@@ -50,7 +50,7 @@ impl DoomedFolder {
 }
 
 /// A step's task that starts in the job's own `/tmp`, because its work folder is missing.
-pub struct DisplacedTask {
+pub(crate) struct DisplacedTask {
     folder: DoomedFolder,
     task: Task,
     /// The task's pipe for errors or its terminal, held because the step stops reading once there is no writer.
@@ -59,7 +59,7 @@ pub struct DisplacedTask {
 
 impl DisplacedTask {
     /// Returns `None` if the task, which is about to start, will be able to enter its work folder or keep its files.
-    pub fn find(task: &Task) -> Option<Self> {
+    pub(crate) fn find(task: &Task) -> Option<Self> {
         // A path that leads into the folder needs the same rights as entering it.
         if fs::metadata(Path::new(OsStr::from_bytes(&task.work_dir)).join(".")).is_ok() {
             return None;
@@ -72,7 +72,7 @@ impl DisplacedTask {
     }
 
     /// Returns the wait status to report for a task that has ended with `status`, and tells the user if it differs.
-    pub fn judge(self, status: i32) -> i32 {
+    pub(crate) fn judge(self, status: i32) -> i32 {
         if status != 0 {
             return status;
         }
@@ -83,7 +83,7 @@ impl DisplacedTask {
 }
 
 /// Returns whether the job's `/tmp` is a folder of the node, which outlasts the job.
-pub fn is_tmp_kept() -> bool {
+pub(crate) fn is_tmp_kept() -> bool {
     Path::new(RUN_DIR).join(KEPT_TMP_FILE).exists()
 }
 

@@ -48,7 +48,7 @@ impl Order {
     pub const NEXT_TO_GROUP: u8 = u8::MAX;
 
     /// All numbers of tasks are below this.
-    pub const START_MAX: u32 = 1 << 30;
+    pub(crate) const START_MAX: u32 = 1 << 30;
 
     /// Marks [`Order::Start`]. The lower bits hold the task's number.
     const START_BIT: i32 = 1 << 30;

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::ptr;
 use std::time::Duration;
 
-pub use gpun_init::ResourceUsage;
+pub(crate) use gpun_init::ResourceUsage;
 
 fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
@@ -24,12 +24,12 @@ fn all_signals() -> libc::sigset_t {
 }
 
 /// Blocks every signal, so that they wait for [`next_signal`].
-pub fn block_signals() -> io::Result<()> {
+pub(crate) fn block_signals() -> io::Result<()> {
     // SAFETY: the set lives through the call; the old mask is not asked for.
     check(unsafe { libc::sigprocmask(libc::SIG_SETMASK, &all_signals(), ptr::null_mut()) }).map(drop)
 }
 
-pub struct ReceivedSignal {
+pub(crate) struct ReceivedSignal {
     pub number: i32,
     /// True if the sender is outside this pid namespace.
     pub from_outside: bool,
@@ -38,7 +38,7 @@ pub struct ReceivedSignal {
 }
 
 /// Sleeps until a signal arrives. Returns `None` if `time` passes first, or the sleep is interrupted.
-pub fn next_signal_within(time: Option<Duration>) -> Option<ReceivedSignal> {
+pub(crate) fn next_signal_within(time: Option<Duration>) -> Option<ReceivedSignal> {
     let limit = time.map(|time| libc::timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ });
     let limit = limit.as_ref().map_or(ptr::null(), ptr::from_ref);
     // SAFETY: an all-zero siginfo_t is a valid value, which sigtimedwait fills in. si_pid and si_value are plain
@@ -55,7 +55,7 @@ pub fn next_signal_within(time: Option<Duration>) -> Option<ReceivedSignal> {
     }
 }
 
-pub enum ReapOutcome {
+pub(crate) enum ReapOutcome {
     /// A child has ended with this wait status.
     Ended {
         pid: i32,
@@ -68,12 +68,12 @@ pub enum ReapOutcome {
 }
 
 /// Waits for any child to end, and reaps it.
-pub fn reap() -> ReapOutcome {
+pub(crate) fn reap() -> ReapOutcome {
     wait_for_child(-1, 0)
 }
 
 /// Reaps a child that has ended, without waiting.
-pub fn try_reap() -> ReapOutcome {
+pub(crate) fn try_reap() -> ReapOutcome {
     // SAFETY: an all-zero siginfo_t is valid.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
     // The child is left unreaped at first, because its counters disappear with it.
@@ -131,26 +131,26 @@ fn to_microseconds(time: libc::timeval) -> u64 {
 }
 
 /// Sends a signal. Returns false if no process has received it.
-pub fn kill(pid: i32, signal: u8) -> bool {
+pub(crate) fn kill(pid: i32, signal: u8) -> bool {
     // SAFETY: kill takes two integers.
     unsafe { libc::kill(pid, libc::c_int::from(signal)) == 0 }
 }
 
 /// Signals the process group that a child leads. A child that has not started its session yet has no group, and is
 /// signalled alone. It keeps the signal pending until it is ready for it.
-pub fn kill_group(leader: i32, signal: u8) {
+pub(crate) fn kill_group(leader: i32, signal: u8) {
     if !kill(-leader, signal) {
         kill(leader, signal);
     }
 }
 
 /// Returns the exit code and the signal in a wait status. At least one of them is 0.
-pub fn split_status(status: i32) -> (u8, u8) {
+pub(crate) fn split_status(status: i32) -> (u8, u8) {
     if libc::WIFSIGNALED(status) { (0, libc::WTERMSIG(status) as u8) } else { (libc::WEXITSTATUS(status) as u8, 0) }
 }
 
 /// Returns the peak memory of the largest child that has been reaped.
-pub fn max_rss_kib() -> u64 {
+pub(crate) fn max_rss_kib() -> u64 {
     // SAFETY: an all-zero rusage is valid, getrusage fills it in.
     unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
@@ -160,19 +160,19 @@ pub fn max_rss_kib() -> u64 {
 }
 
 /// Makes this process the parent of its descendants whose own parent ends, as process 1 is anyway.
-pub fn adopt_orphans() {
+pub(crate) fn adopt_orphans() {
     // SAFETY: all arguments are integers.
     unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, libc::c_ulong::from(true), 0, 0, 0) };
 }
 
 /// Sets whether other processes of the same user may inspect this one.
-pub fn set_dumpable(is_dumpable: bool) {
+pub(crate) fn set_dumpable(is_dumpable: bool) {
     // SAFETY: all arguments are integers.
     unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_ulong::from(is_dumpable), 0, 0, 0) };
 }
 
 /// Adds a seccomp filter to those of this process and its descendants.
-pub fn add_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
+pub(crate) fn add_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_ptr().cast_mut() };
     // Without this flag, some kernels restrict speculation and slow the job down.
     let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
@@ -182,7 +182,7 @@ pub fn add_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
 }
 
 /// Adds the filter of [`gpun_init::Task::filter`].
-pub fn add_encoded_seccomp_filter(bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn add_encoded_seccomp_filter(bytes: &[u8]) -> io::Result<()> {
     let decode = |&[c0, c1, jt, jf, k0, k1, k2, k3]: &[u8; 8]| libc::sock_filter {
         code: u16::from_ne_bytes([c0, c1]),
         jt,
@@ -194,14 +194,14 @@ pub fn add_encoded_seccomp_filter(bytes: &[u8]) -> io::Result<()> {
 
 /// Lets the other processes of the container trace this one, where Yama would allow that only to its ancestors. The
 /// permission lasts through `exec`, but children do not inherit it. Without Yama the call fails, and is not needed.
-pub fn allow_debuggers() {
+pub(crate) fn allow_debuggers() {
     const PROCESS_1: libc::c_ulong = 1;
     // SAFETY: all arguments are integers.
     unsafe { libc::prctl(libc::PR_SET_PTRACER, PROCESS_1, 0, 0, 0) };
 }
 
 /// Sets the file mode creation mask.
-pub fn umask(mask: u32) {
+pub(crate) fn umask(mask: u32) {
     // SAFETY: umask takes an integer and cannot fail.
     unsafe {
         libc::umask(mask & 0o777);
@@ -209,22 +209,22 @@ pub fn umask(mask: u32) {
 }
 
 /// Opens a file that is closed on exec and does not become the controlling terminal.
-pub fn open(path: &CStr, flags: i32, mode: u32) -> io::Result<RawFd> {
+pub(crate) fn open(path: &CStr, flags: i32, mode: u32) -> io::Result<RawFd> {
     // SAFETY: path ends in NUL and lives through the call.
     check(unsafe { libc::open(path.as_ptr(), flags | libc::O_CLOEXEC | libc::O_NOCTTY, mode) })
 }
 
-pub fn mkdir(path: &CStr, mode: libc::mode_t) -> io::Result<()> {
+pub(crate) fn mkdir(path: &CStr, mode: libc::mode_t) -> io::Result<()> {
     // SAFETY: path ends in NUL and lives through the call.
     check(unsafe { libc::mkdir(path.as_ptr(), mode) }).map(drop)
 }
 
-pub fn set_controlling_terminal(fd: RawFd) -> io::Result<()> {
+pub(crate) fn set_controlling_terminal(fd: RawFd) -> io::Result<()> {
     // SAFETY: TIOCSCTTY takes an integer.
     check(unsafe { libc::ioctl(fd, libc::TIOCSCTTY, 0) }).map(drop)
 }
 
-pub fn close(fd: RawFd) {
+pub(crate) fn close(fd: RawFd) {
     // SAFETY: close takes an integer; the caller does not use the descriptor again.
     unsafe {
         libc::close(fd);
@@ -232,7 +232,7 @@ pub fn close(fd: RawFd) {
 }
 
 /// Blocks until it has read one byte, or the input has ended.
-pub fn read_byte(fd: RawFd) {
+pub(crate) fn read_byte(fd: RawFd) {
     let mut byte = 0u8;
     // SAFETY: the pointer is that of a live byte.
     while unsafe { libc::read(fd, (&raw mut byte).cast(), 1) } < 0
@@ -240,24 +240,24 @@ pub fn read_byte(fd: RawFd) {
     {}
 }
 
-pub fn own_pid() -> i32 {
+pub(crate) fn own_pid() -> i32 {
     // SAFETY: getpid takes nothing and cannot fail.
     unsafe { libc::getpid() }
 }
 
-pub fn chdir(path: &CStr) -> io::Result<()> {
+pub(crate) fn chdir(path: &CStr) -> io::Result<()> {
     // SAFETY: path ends in NUL and lives through the call.
     check(unsafe { libc::chdir(path.as_ptr()) }).map(drop)
 }
 
 /// Makes the descriptor `to` a copy of `from` that stays open on exec.
-pub fn dup_to(from: RawFd, to: RawFd) -> io::Result<()> {
+pub(crate) fn dup_to(from: RawFd, to: RawFd) -> io::Result<()> {
     // SAFETY: dup2 takes two integers; no Rust value owns the descriptor that it may close.
     check(unsafe { libc::dup2(from, to) }).map(drop)
 }
 
 /// Writes all bytes at the descriptor's position.
-pub fn write_all(fd: RawFd, mut bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn write_all(fd: RawFd, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         // SAFETY: the pointer and the length are those of a live slice.
         let written = unsafe { libc::write(fd, bytes.as_ptr().cast(), bytes.len()) };
@@ -285,7 +285,7 @@ fn socket_address(path: &CStr) -> io::Result<libc::sockaddr_un> {
 }
 
 /// Connects to the stream socket at `path`. The descriptor stays open on exec.
-pub fn connect(path: &CStr) -> io::Result<RawFd> {
+pub(crate) fn connect(path: &CStr) -> io::Result<RawFd> {
     let address = socket_address(path)?;
     // SAFETY: the address lives through the call and has the stated size.
     unsafe {
@@ -301,7 +301,7 @@ pub fn connect(path: &CStr) -> io::Result<RawFd> {
 
 /// Connects to the socket at `path`, and receives the descriptor that its listener sends at once. The descriptor is
 /// closed on exec.
-pub fn fetch_descriptor(path: &str) -> io::Result<OwnedFd> {
+pub(crate) fn fetch_descriptor(path: &str) -> io::Result<OwnedFd> {
     /// A control message with one descriptor.
     #[repr(C)]
     struct ControlMessage {
@@ -330,7 +330,7 @@ pub fn fetch_descriptor(path: &str) -> io::Result<OwnedFd> {
 }
 
 /// Sends one datagram to the socket at `path`. The kernel tells the receiver which process it came from.
-pub fn send_to(path: &CStr, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn send_to(path: &CStr, bytes: &[u8]) -> io::Result<()> {
     let address = socket_address(path)?;
     let address_size = size_of_val(&address) as libc::socklen_t;
     // A full queue must not block process 1 for ever, because it has other work.
@@ -348,7 +348,7 @@ pub fn send_to(path: &CStr, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Sets a soft limit, capped at the hard one. A limit that the kernel refuses stays as it is.
-pub fn set_soft_limit(resource: u32, soft: u64) {
+pub(crate) fn set_soft_limit(resource: u32, soft: u64) {
     // SAFETY: limit is a valid place for the result and lives through both calls.
     unsafe {
         let mut limit: libc::rlimit = std::mem::zeroed();
@@ -360,7 +360,7 @@ pub fn set_soft_limit(resource: u32, soft: u64) {
 }
 
 /// Runs `child` in a new process and returns its pid. If `child` returns, its result is that process's exit code.
-pub fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
+pub(crate) fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
     // SAFETY: this process has one thread, so the child may call anything. It never returns from this function.
     unsafe {
         match libc::fork() {
@@ -374,7 +374,7 @@ pub fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
 }
 
 /// Starts a new session in a forked child, with no signal blocked or ignored.
-pub fn start_clean_session() {
+pub(crate) fn start_clean_session() {
     // This uses the raw system call, because glibc refuses the two signals that it reserves, and an ancestor may have
     // ignored those. All zeros mean the default action, no flags and an empty mask.
     let default_action = [0u64; 4];
@@ -393,19 +393,19 @@ pub fn start_clean_session() {
 }
 
 /// Returns this process's effective uid and gid.
-pub fn own_ids() -> (u32, u32) {
+pub(crate) fn own_ids() -> (u32, u32) {
     // SAFETY: these take nothing and always succeed.
     unsafe { (libc::geteuid(), libc::getegid()) }
 }
 
 /// Moves this process into a new user namespace, in which no id is mapped yet.
-pub fn enter_new_user_namespace() -> io::Result<()> {
+pub(crate) fn enter_new_user_namespace() -> io::Result<()> {
     // SAFETY: it takes an integer; this process has one thread.
     check(unsafe { libc::unshare(libc::CLONE_NEWUSER) }).map(drop)
 }
 
 /// Executes the program at `argv[0]`. Returns only if that fails.
-pub fn exec(argv: &[CString], env: &[CString]) -> io::Error {
+pub(crate) fn exec(argv: &[CString], env: &[CString]) -> io::Error {
     match argv.first() {
         Some(program) => exec_at(program, argv, env),
         None => io::Error::from_raw_os_error(libc::EINVAL),
@@ -413,7 +413,7 @@ pub fn exec(argv: &[CString], env: &[CString]) -> io::Error {
 }
 
 /// Executes the program at `path`. Returns only if that fails.
-pub fn exec_at(path: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
+pub(crate) fn exec_at(path: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
     let argv = null_terminated(argv);
     let env = null_terminated(env);
     // SAFETY: path ends in NUL, both arrays end in a null pointer, and the strings they point to outlive the call.
@@ -428,6 +428,6 @@ fn null_terminated(strings: &[CString]) -> Vec<*const libc::c_char> {
 }
 
 /// Returns the number of the signal that carries orders.
-pub fn order_signal() -> i32 {
+pub(crate) fn order_signal() -> i32 {
     libc::SIGRTMIN() + gpun_init::Order::RT_OFFSET
 }

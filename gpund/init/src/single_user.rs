@@ -27,7 +27,7 @@ const SKIPPED_CALLS: &[libc::c_long] = &[
     libc::SYS_setgroups,
 ];
 
-pub fn ignore_changes_of_ids() -> io::Result<()> {
+pub(crate) fn ignore_changes_of_ids() -> io::Result<()> {
     let allow = statement(BPF_RET, libc::SECCOMP_RET_ALLOW);
     // The error number is 0.
     let succeed = statement(BPF_RET, libc::SECCOMP_RET_ERRNO);

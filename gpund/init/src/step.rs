@@ -25,7 +25,7 @@ use crate::raw::{self, ResourceUsage};
 
 /// The running tasks of all steps.
 #[derive(Default)]
-pub struct StepTasks {
+pub(crate) struct StepTasks {
     running: Vec<RunningTask>,
 }
 
@@ -90,7 +90,7 @@ fn first_child(pid: i32) -> Option<i32> {
 impl StepTasks {
     /// Starts the task with this number. An unusable task file cannot be reported, because the file names the socket.
     /// The process that wrote the file then times out.
-    pub fn start(&mut self, number: u32, is_job_terminated: bool) {
+    pub(crate) fn start(&mut self, number: u32, is_job_terminated: bool) {
         let Ok(bytes) = std::fs::read(format!("{RUN_DIR}/steps/{number}")) else { return };
         let Ok(task) = Task::decode(&bytes) else { return };
         // No step would end a task that reports to none, such as the SSH server, so it would keep the job until SIGKILL.
@@ -125,7 +125,7 @@ impl StepTasks {
 
     /// Signals each task of one step, or of all steps with `None`. `signal` may be [`Order::TERMINATE`] or
     /// [`Order::NEXT_TO_GROUP`].
-    pub fn signal(&mut self, step: Option<u32>, signal: u8) {
+    pub(crate) fn signal(&mut self, step: Option<u32>, signal: u8) {
         for task in &mut self.running {
             if step.is_none_or(|step| task.number / STEP_TASKS == step) {
                 task.signal(signal);
@@ -134,18 +134,18 @@ impl StepTasks {
     }
 
     /// Records that every running task has been sent SIGTERM.
-    pub fn mark_all_terminated(&mut self) {
+    pub(crate) fn mark_all_terminated(&mut self) {
         for task in &mut self.running {
             task.is_terminated = true;
         }
     }
 
-    pub fn any_running(&self) -> bool {
+    pub(crate) fn any_running(&self) -> bool {
         !self.running.is_empty()
     }
 
     /// Reports the exit of a reaped child, if it was a task.
-    pub fn report_exit(&mut self, pid: i32, status: i32, usage: ResourceUsage) {
+    pub(crate) fn report_exit(&mut self, pid: i32, status: i32, usage: ResourceUsage) {
         let Some(index) = self.running.iter().position(|task| task.pid == pid) else { return };
         let task = &mut self.running[index];
         let status = task.displaced.take().map_or(status, |displaced| displaced.judge(status));

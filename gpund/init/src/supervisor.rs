@@ -15,7 +15,7 @@ const OUTPUT_GRACE: Duration = Duration::from_secs(2);
 /// end may send no SIGCHLD.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub struct Supervisor {
+pub(crate) struct Supervisor {
     /// The script's pid. `None` if the job has no script, or [`Self::wait_for_steps`] has begun.
     script: Option<i32>,
     /// The script's standard error.
@@ -37,7 +37,7 @@ struct ReapSummary {
 }
 
 impl Supervisor {
-    pub fn new(script: Option<i32>, stderr: RawFd) -> Self {
+    pub(crate) fn new(script: Option<i32>, stderr: RawFd) -> Self {
         Self {
             script,
             stderr,
@@ -50,7 +50,7 @@ impl Supervisor {
 
     /// Handles signals until the script ends, and returns its wait status. Without a script, returns 0 once the job has
     /// been told to end and has no processes left.
-    pub fn wait_for_script(&mut self) -> i32 {
+    pub(crate) fn wait_for_script(&mut self) -> i32 {
         let order_signal = raw::order_signal();
         loop {
             if self.is_ending_without_script() && !self.reap_children().has_children && !signal_whole_job(0) {
@@ -80,7 +80,7 @@ impl Supervisor {
     }
 
     /// Handles signals until the script's epilog ends, and returns its wait status.
-    pub fn wait_for_epilog(&mut self, pid: i32) -> i32 {
+    pub(crate) fn wait_for_epilog(&mut self, pid: i32) -> i32 {
         self.script = Some(pid);
         self.wait_for_script()
     }
@@ -93,7 +93,7 @@ impl Supervisor {
     ///
     /// The tasks' output, from this node or others, reaches the job's output through srun, so each srun is waited for
     /// too. After [`Order::AwaitAll`], every process is.
-    pub fn wait_for_steps(&mut self, kill_wait: Duration) {
+    pub(crate) fn wait_for_steps(&mut self, kill_wait: Duration) {
         // The script's pid may be reused from here on.
         self.script = None;
         if !self.reap_children().has_children {
@@ -178,7 +178,7 @@ impl Supervisor {
 }
 
 /// Returns false in a step's container.
-pub fn is_of_job() -> bool {
+pub(crate) fn is_of_job() -> bool {
     raw::own_pid() == 1
 }
 
@@ -220,7 +220,7 @@ fn live_processes() -> impl Iterator<Item = (i32, String)> {
 }
 
 /// Copies `/.gpun/notice` to `stderr`, if that file exists.
-pub fn write_notice(stderr: RawFd) {
+pub(crate) fn write_notice(stderr: RawFd) {
     if let Ok(notice) = std::fs::read(format!("{RUN_DIR}/notice")) {
         let _ = raw::write_all(stderr, &notice);
     }
@@ -228,7 +228,7 @@ pub fn write_notice(stderr: RawFd) {
 
 /// Kills all other processes, and returns whether there were any. One `kill(-1)` is enough, because the kernel lets no
 /// fork finish in a process that has a signal pending.
-pub fn kill_remaining_processes() -> bool {
+pub(crate) fn kill_remaining_processes() -> bool {
     if matches!(raw::try_reap(), ReapOutcome::NoChildren) {
         return false;
     }
@@ -237,6 +237,6 @@ pub fn kill_remaining_processes() -> bool {
 }
 
 /// Waits until all other processes have exited.
-pub fn reap_all() {
+pub(crate) fn reap_all() {
     while !matches!(raw::reap(), ReapOutcome::NoChildren) {}
 }

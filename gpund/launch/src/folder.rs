@@ -295,9 +295,6 @@ pub const NOTICE: &str = "notice";
 /// The names of [`JobDir::streams`].
 pub const STREAMS: [&str; 2] = ["stdout", "stderr"];
 
-/// The file that passes the addresses of a job's first node from a restore to the job's next dump.
-pub const FIRST_ADDRESSES: &str = JobEntry::FirstAddresses.name();
-
 /// The folders in which the runtime's helpers look for programs.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

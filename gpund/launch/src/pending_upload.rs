@@ -33,9 +33,6 @@ use super::folder::{JobDir, STREAMS, WORKSPACE, read_json, write_json};
 use super::spec::LaunchSpec;
 use crate::entry::JobEntry;
 
-/// The pending upload's folder in that of a running attempt.
-pub const UPLOAD_FOLDER: &str = JobEntry::Upload.name();
-
 const LABEL_FILE: &str = "parcel.json";
 
 const REFUSAL_FILE: &str = "refusal";
@@ -175,7 +172,7 @@ impl PendingUpload {
         read_json(&self.0.join(LABEL_FILE))
     }
 
-    pub fn is_labelled(&self) -> bool {
+    pub(crate) fn is_labelled(&self) -> bool {
         self.label().is_ok()
     }
 

@@ -52,7 +52,7 @@ pub(crate) fn divert(folder: c_int, name: &CStr, flags: c_int) -> Option<c_int> 
 /// # Safety
 /// As for the C function.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn execvp(program: *const c_char, arguments: *const *const c_char) -> c_int {
+pub(crate) unsafe extern "C" fn execvp(program: *const c_char, arguments: *const *const c_char) -> c_int {
     // SAFETY: `program` is a C string, and `arguments` is a list of such that ends with a null pointer.
     unsafe {
         let all = (0..).map(|index| *arguments.add(index)).take_while(|argument| !argument.is_null());

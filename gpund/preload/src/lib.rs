@@ -1,4 +1,4 @@
-//! A library that is preloaded into CRIU, and replaces some functions of the C library there.
+//! A library that is preloaded into CRIU, and replaces some functions of the C library there. See ADR 0010.
 //!
 //! CRIU inspects and reopens a job's files as root. An NFS server with `root_squash`, which is the default, treats root
 //! as nobody, who can neither enter a private home nor write to an output file. So a call that fails with `EACCES` is

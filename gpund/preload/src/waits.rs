@@ -22,7 +22,7 @@ type Ptrace = unsafe extern "C" fn(c_uint, pid_t, *mut c_void, *mut c_void) -> c
 /// # Safety
 /// As for the C function. Linux passes its variadic arguments like fixed ones.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ptrace(request: c_uint, pid: pid_t, address: *mut c_void, data: *mut c_void) -> c_long {
+pub(crate) unsafe extern "C" fn ptrace(request: c_uint, pid: pid_t, address: *mut c_void, data: *mut c_void) -> c_long {
     // SAFETY: the C library has this function. For this request `data` is an `iovec`, whose length the kernel has set.
     unsafe {
         let real = std::mem::transmute::<*mut c_void, Ptrace>(libc::dlsym(libc::RTLD_NEXT, c"ptrace".as_ptr()));

@@ -15,8 +15,8 @@ use crate::launch::folder::JobDir;
 use crate::sys::Sys;
 use crate::sys::identity::Identity;
 
-pub const DUMP_LOG: &str = "dump.log";
-pub const RESTORE_LOG: &str = "restore.log";
+pub(crate) const DUMP_LOG: &str = "dump.log";
+pub(crate) const RESTORE_LOG: &str = "restore.log";
 
 static PRELOAD_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpun_preload.so"));
 
@@ -28,7 +28,7 @@ const TAR_OPTIONS: &str =
     "--format=posix --sparse-version=0.0 --pax-option=delete=atime,delete=ctime,exthdr.name=%d/PaxHeaders/%f";
 
 /// Creates [`JobDir::criu_wrapper_dir`] with the wrapper around `criu` and its helpers. The folder must not exist yet.
-pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity) -> io::Result<()> {
+pub(crate) fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity) -> io::Result<()> {
     let folder = dir.criu_wrapper_dir();
     sys.make_dir(&folder, 0o700, None)?;
     sys.symlink(criu, &folder.join("criu-program"))?;
@@ -46,7 +46,7 @@ pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity
 }
 
 /// Returns the arguments that tell the OCI runtime where CRIU's images and logs are.
-pub fn folder_arguments(dir: &JobDir) -> [String; 4] {
+pub(crate) fn folder_arguments(dir: &JobDir) -> [String; 4] {
     [
         "--image-path".to_owned(),
         dir.checkpoint().join("img").to_string_lossy().into_owned(),
@@ -57,7 +57,7 @@ pub fn folder_arguments(dir: &JobDir) -> [String; 4] {
 
 /// Has the next restore punch holes into the images where it has read them, so that the job is not in memory twice. The
 /// images then serve for one try only. On a file system without holes nothing changes, because CRIU would fail there.
-pub fn free_pages_while_restoring(dir: &JobDir) -> io::Result<()> {
+pub(crate) fn free_pages_while_restoring(dir: &JobDir) -> io::Result<()> {
     if can_punch_holes(&dir.checkpoint()) { add_options(dir, "auto-dedup\n") } else { Ok(()) }
 }
 
@@ -72,14 +72,14 @@ pub(super) fn add_options(dir: &JobDir, lines: &str) -> io::Result<()> {
 }
 
 /// Returns the text of [`DUMP_LOG`] or [`RESTORE_LOG`], which is empty if CRIU wrote none.
-pub fn read_log(dir: &JobDir, log_name: &str) -> String {
+pub(crate) fn read_log(dir: &JobDir, log_name: &str) -> String {
     let bytes = fs::read(dir.checkpoint().join("work").join(log_name)).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Returns why a dump or a restore failed, for the job's user. CRIU's first error is the cause of the others. If it
 /// logged none, the runtime failed before or after CRIU.
-pub fn explain_failure(dir: &JobDir, log_name: &str) -> String {
+pub(crate) fn explain_failure(dir: &JobDir, log_name: &str) -> String {
     let log = read_log(dir, log_name);
     if let Some(message) = first_error(&log) {
         let is_automounted = message.contains("has unreachable sharing");
@@ -102,7 +102,7 @@ fn first_error(log: &str) -> Option<&str> {
     Some(message)
 }
 
-pub fn is_error_line(line: &str) -> bool {
+pub(crate) fn is_error_line(line: &str) -> bool {
     // CRIU complains about resource limits even when all goes well.
     line.contains("Error (") && !line.contains("rlimit: Can't setup")
 }

@@ -94,7 +94,7 @@ fn raise_descriptor_limit() -> io::Result<()> {
 }
 
 /// Adds the notes to the images of a frozen job that has these processes. After an error the images cannot be restored.
-pub fn record(
+pub(super) fn record(
     dir: &JobDir,
     spec: &LaunchSpec,
     pids: &[i32],
@@ -188,7 +188,7 @@ fn record_written_files(
 ///
 /// # Errors
 /// The job cannot continue on this node, or on any if the error wraps [`written::FilesChanged`] or [`CopyDiffers`].
-pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+pub(crate) fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     raise_descriptor_limit()?;
     let images = dir.images();
     let view = ContainerView::read(dir, spec)?;
@@ -274,7 +274,7 @@ fn fit_to_copies(
 
 /// Returns the file with CRIU's options for this restore, which name the inherited sockets. They cannot be among the
 /// bundle's options: CRIU 4.1 reads those twice, and closes each socket the first time.
-pub fn restore_options_file(dir: &JobDir) -> PathBuf {
+pub(crate) fn restore_options_file(dir: &JobDir) -> PathBuf {
     dir.checkpoint().join("inherit.conf")
 }
 

@@ -29,7 +29,7 @@ const SUBORDINATE_IDS: [&str; 2] = ["/etc/subuid", "/etc/subgid"];
 
 /// Checks that the job's uid belongs to nobody else on this machine, whose rights the job would otherwise get. Fails
 /// too if the directory cannot answer. May block while it waits for a directory server.
-pub fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
+pub(crate) fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
     let Identity { uid, user_name, .. } = &spec.identity;
     let node = &spec.node_name;
     match local_name(*uid) {
@@ -46,7 +46,7 @@ pub fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
 }
 
 /// Returns the binds that name the user and the groups in a job without an image.
-pub fn for_host(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
+pub(crate) fn for_host(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
     let user = &spec.identity;
     let gids = user.groups.iter().copied().chain([user.gid]).collect();
     let passwd = extend_host_file(sys, dir, spec, PASSWD, [user.uid].into(), |_| host_passwd_line(sys, user))?;
@@ -130,7 +130,12 @@ fn account_lines(user: &Identity) -> [AccountLine; 2] {
 
 /// Names the user and the primary group in an image, as `ssh` and `whoami` demand, and returns the binds that this
 /// needs. If the image has a name for the number, a plain job keeps that. In a sealed job the user's line comes first.
-pub fn for_image(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
+pub(crate) fn for_image(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    rootfs: &Path,
+) -> Result<Vec<Bind>, PrepareError> {
     let (uid, gid) = spec.user();
     let user = Identity { uid, gid, ..spec.identity.clone() };
     let mut binds = Vec::new();

@@ -45,7 +45,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Runs a filter as the kernel would, and returns its action.
-    pub fn verdict(program: &[sock_filter], architecture: u32, number: u32, arguments: [i32; 3]) -> u32 {
+    pub(crate) fn verdict(program: &[sock_filter], architecture: u32, number: u32, arguments: [i32; 3]) -> u32 {
         let [first, second, third] = arguments.map(i32::cast_unsigned);
         let data = [number, architecture, 0, 0, first, 0, second, 0, third];
         let mut at = 0;

@@ -16,7 +16,7 @@ use crate::sys::device::Device;
 use crate::sys::slot::Extent;
 
 /// The name of the file in the bundle that holds CRIU's options.
-pub const CRIU_OPTIONS: &str = "criu.conf";
+pub(crate) const CRIU_OPTIONS: &str = "criu.conf";
 
 /// The content of [`CRIU_OPTIONS`].
 pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
@@ -361,7 +361,7 @@ pub(crate) mod tests {
     use crate::sys::slot::Slot;
 
     /// Returns the launch of a sealed job.
-    pub fn sealed_spec() -> LaunchSpec {
+    pub(crate) fn sealed_spec() -> LaunchSpec {
         let slot = Slot { first: 1 << 30, uid: 7001, gid: 7001 };
         let sealed = Sealed {
             slot,
@@ -373,7 +373,7 @@ pub(crate) mod tests {
         LaunchSpec { sealed: Some(sealed), ..spec() }
     }
 
-    pub fn made(spec: &LaunchSpec, binds: &[Bind], limit_swap: bool, cgroup_v2: bool) -> Value {
+    pub(crate) fn made(spec: &LaunchSpec, binds: &[Bind], limit_swap: bool, cgroup_v2: bool) -> Value {
         let rootfs = Path::new("/share/roots/x");
         let parts = BundleParts { binds, limit_swap, cgroup_v2, ..parts(rootfs) };
         serde_json::from_slice(&config(spec, &parts).unwrap()).unwrap()

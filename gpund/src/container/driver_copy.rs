@@ -227,7 +227,7 @@ pub(super) mod tests {
     }
 
     /// Installs driver 595.1 below `root` as Debian does, beside other libraries, and returns a GPU that has it.
-    pub fn install_like_debian(root: &Path) -> GpuSet {
+    pub(crate) fn install_like_debian(root: &Path) -> GpuSet {
         let system = root.join(&library_folders()[0]);
         let current = system.join("nvidia/current");
         for (name, number) in BESIDE_CUDA {

@@ -44,7 +44,7 @@ impl UserFolders<'_> {
     /// Sets `HOME` in `env`, which is merged with the image's, to the first of these that the user can write: the
     /// image's home, the job's, the account's, and [`SPARE_HOME`]. The image's does not count if the job has a home
     /// mounted.
-    pub fn provide_home(&self, env: &mut Vec<RawText>) {
+    pub(crate) fn provide_home(&self, env: &mut Vec<RawText>) {
         let mut candidates = Vec::new();
         if self.spec.sealed.is_none() && !self.image.mount_home {
             candidates.extend(home_in(env));
@@ -64,7 +64,7 @@ impl UserFolders<'_> {
 
     /// Makes a folder of the image if it is missing, and hands it to the user if necessary. Nothing is changed below a
     /// bind. Returns true if the user can write to the folder afterwards.
-    pub fn provide(&self, path: &Path) -> bool {
+    pub(crate) fn provide(&self, path: &Path) -> bool {
         if path.as_os_str().len() >= libc::PATH_MAX as usize || check_target(path).is_err() {
             return false;
         }

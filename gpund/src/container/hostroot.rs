@@ -14,7 +14,7 @@ use crate::launch::error::{PrepareError, on_node};
 use crate::sys::{FileKind, Sys};
 
 /// The names in the host's `/` that every job sees, read-only.
-pub const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "etc", "opt"];
+pub(crate) const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "etc", "opt"];
 
 /// The folders that every skeleton has.
 const SKELETON_FOLDERS: [&str; 9] = ["/proc", "/sys", "/dev", "/run", "/tmp", "/var", "/var/tmp", "/.gpun", "/mnt"];
@@ -45,7 +45,7 @@ impl Bind {
     }
 
     /// Returns a bind whose source the user has named.
-    pub fn of_user(source: &Path, target: &Path, read_only: bool) -> Self {
+    pub(crate) fn of_user(source: &Path, target: &Path, read_only: bool) -> Self {
         Self { pin: true, ..Self::plain(source, target, read_only) }
     }
 
@@ -123,7 +123,7 @@ pub struct HostPlan {
 }
 
 /// Plans the root file system. `tmp` and `var_tmp` are the job's private folders on the host.
-pub fn plan(facts: &HostFacts, tmp: &Path, var_tmp: &Path) -> HostPlan {
+pub(crate) fn plan(facts: &HostFacts, tmp: &Path, var_tmp: &Path) -> HostPlan {
     let mut plan = HostPlan { skeleton: BTreeMap::new(), shared: true, binds: Vec::new(), private_tmp: Vec::new() };
     for folder in SKELETON_FOLDERS {
         plan.skeleton.insert(folder.into(), SkeletonEntry::Dir);
@@ -340,7 +340,7 @@ pub(super) fn read_mountinfo(sys: &dyn Sys) -> Result<String, PrepareError> {
 }
 
 /// Returns the mount points in the text of `/proc/PID/mountinfo`.
-pub fn mount_points(table: &str) -> Vec<PathBuf> {
+pub(crate) fn mount_points(table: &str) -> Vec<PathBuf> {
     mountinfo::parse(table).map(|mount| mount.point()).collect()
 }
 

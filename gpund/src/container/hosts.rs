@@ -18,15 +18,15 @@ use crate::sys::{FileKind, Sys, behind_links};
 
 pub(super) const HOSTS: &str = "/etc/hosts";
 
-pub const RESOLVER: &str = "/etc/resolv.conf";
+pub(crate) const RESOLVER: &str = "/etc/resolv.conf";
 
 /// The name of the copy of [`RESOLVER`] in the job's run folder.
-pub const RESOLVER_COPY: &str = "resolv.conf";
+pub(crate) const RESOLVER_COPY: &str = "resolv.conf";
 
 /// Repairs [`RESOLVER`] for a job without an image if it is a link to a path that the job does not see, as it is with
 /// systemd-resolved. The skeleton gets a link from that path to a copy. A bind would add a mount that the job's next
 /// node may not have.
-pub fn link_resolver(sys: &dyn Sys, dir: &JobDir, plan: &mut HostPlan) -> Result<(), PrepareError> {
+pub(crate) fn link_resolver(sys: &dyn Sys, dir: &JobDir, plan: &mut HostPlan) -> Result<(), PrepareError> {
     let Some(hidden) = first_hidden_resolver_path(sys) else { return Ok(()) };
     let Ok(text) = sys.read(&behind_links(sys, Path::new(RESOLVER))) else { return Ok(()) };
     let copy = dir.run().join(RESOLVER_COPY);
@@ -49,7 +49,7 @@ fn first_hidden_resolver_path(sys: &dyn Sys) -> Option<PathBuf> {
 }
 
 /// Writes the container's `/etc/hosts` into the bundle and returns its bind.
-pub fn bind(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Bind, PrepareError> {
+pub(crate) fn bind(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Bind, PrepareError> {
     let copy = dir.bundle().join("hosts");
     sys.create(&copy, text(sys, spec).as_bytes(), 0o644, None).map_err(on_node("cannot write", &copy))?;
     Ok(Bind::plain(&copy, Path::new(HOSTS), true))

@@ -28,19 +28,19 @@ pub(super) struct ImageFiles {
 }
 
 impl ImageFiles {
-    pub fn open(rootfs: &Path, owner: (u32, u32)) -> io::Result<Self> {
+    pub(super) fn open(rootfs: &Path, owner: (u32, u32)) -> io::Result<Self> {
         Ok(Self { root: File::open(rootfs)?, owner })
     }
 
-    pub fn root(&self) -> &File {
+    pub(super) fn root(&self) -> &File {
         &self.root
     }
 
-    pub fn has(&self, path: &Path) -> bool {
+    pub(super) fn has(&self, path: &Path) -> bool {
         raw::open_inside(&self.root, path).is_ok()
     }
 
-    pub fn has_folder(&self, path: &Path) -> bool {
+    pub(crate) fn has_folder(&self, path: &Path) -> bool {
         self.open_folder(path).is_ok()
     }
 
@@ -50,7 +50,7 @@ impl ImageFiles {
     }
 
     /// Opens a folder with `O_PATH`, and makes it and its ancestors if they are missing.
-    pub fn ensure_folder(&self, path: &Path) -> io::Result<File> {
+    pub(crate) fn ensure_folder(&self, path: &Path) -> io::Result<File> {
         let mut folder = self.root.try_clone()?;
         let mut reached = PathBuf::new();
         for name in path.components() {
@@ -71,7 +71,7 @@ impl ImageFiles {
     }
 
     /// Gives a folder or a regular file to the job's user, if the image has it.
-    pub fn hand_over(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn hand_over(&self, path: &Path) -> io::Result<()> {
         let Ok(entry) = raw::open_inside(&self.root, path) else { return Ok(()) };
         if !entry.metadata().is_ok_and(|found| found.is_dir() || found.is_file()) {
             return Ok(());
@@ -80,7 +80,7 @@ impl ImageFiles {
     }
 
     /// Makes a symbolic link at `path`, in place of any file of the image.
-    pub fn put_link(&self, path: &Path, destination: &Path) -> io::Result<()> {
+    pub(crate) fn put_link(&self, path: &Path, destination: &Path) -> io::Result<()> {
         self.replace(path, |at| {
             symlink(destination, at)?;
             lchown(at, Some(self.owner.0), Some(self.owner.1))
@@ -88,12 +88,12 @@ impl ImageFiles {
     }
 
     /// Writes a file that everybody may read, in place of any file of the image.
-    pub fn put_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn put_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         self.put_with_mode(path, content, 0o644)
     }
 
     /// Like [`Self::put_file`], for a file that everybody may run.
-    pub fn put_program(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn put_program(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         self.put_with_mode(path, content, 0o755)
     }
 

@@ -16,7 +16,7 @@ use crate::sys::raw;
 pub(super) struct JobTmp(Vec<(&'static str, PathBuf)>);
 
 impl JobTmp {
-    pub fn of(dir: &JobDir, spec: &LaunchSpec) -> Self {
+    pub(super) fn of(dir: &JobDir, spec: &LaunchSpec) -> Self {
         // A step's container has its folder two levels below the job's.
         match dir.path().ancestors().nth(2) {
             Some(job) if spec.part.is_some() => Self(vec![("/tmp", job.join("tmp")), ("/var/tmp", job.join("vartmp"))]),
@@ -25,13 +25,13 @@ impl JobTmp {
     }
 
     /// Returns the node's path of what the job has at `named`, if that exists in one of the folders.
-    pub fn find(&self, named: &Path) -> Option<PathBuf> {
+    pub(super) fn find(&self, named: &Path) -> Option<PathBuf> {
         let path = self.0.iter().find_map(|(seen, real)| Some(real.join(named.strip_prefix(seen).ok()?)))?;
         self.open(&path)?.is_ok().then_some(path)
     }
 
     /// Opens a path that [`Self::find`] has returned. Returns `None` for a path outside the folders.
-    pub fn open(&self, path: &Path) -> Option<io::Result<File>> {
+    pub(super) fn open(&self, path: &Path) -> Option<io::Result<File>> {
         let (folder, below) = self.0.iter().find_map(|(_, real)| Some((real, path.strip_prefix(real).ok()?)))?;
         Some(File::open(folder).and_then(|folder| raw::open_below(&folder, below, 0)))
     }

@@ -216,7 +216,7 @@ pub(crate) fn enter_mount_namespace(sys: &dyn Sys) -> Result<(), PrepareError> {
 }
 
 /// Returns the arguments with which the runtime starts the container.
-pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
+pub(crate) fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
     // `run --detach` creates and starts in one process, which saves a start of the Go runtime (about 5 ms).
     let mut args = vec!["--root".to_owned(), spec.runc_root.to_string_lossy().into_owned()];
     args.extend(["run", "--detach", "--bundle"].map(str::to_owned));
@@ -228,7 +228,7 @@ pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
 }
 
 /// Removes everything that [`prepare`] made, and frees a sealed job's slot. The launch's own file and the logs stay.
-pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+pub(crate) fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     if matches!(spec.root, Root::Image(_)) {
         // The overlay exists only in the supervisor's mount namespace. In any other there is nothing to unmount.
         ignore_not_found(sys.unmount(&dir.bundle().join("rootfs"))).log_err();
@@ -422,7 +422,7 @@ pub(crate) mod tests {
     use crate::sys::record::RecordingSys;
 
     /// Returns a launch for tests.
-    pub fn spec() -> LaunchSpec {
+    pub(crate) fn spec() -> LaunchSpec {
         LaunchSpec {
             attempt: 2,
             work_dir: "/data/p".into(),

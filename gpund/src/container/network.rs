@@ -32,7 +32,7 @@ use crate::sys::{Linux, Sys, ensure_dirs, find_program, firewall, raw, slot};
 const ADDRESS: &str = "169.254.77.2";
 pub(crate) const GATEWAY: &str = "169.254.77.1";
 /// The job's name server. pasta forwards queries for this address to the machine's name server.
-pub const RESOLVER: &str = "169.254.77.53";
+pub(crate) const RESOLVER: &str = "169.254.77.53";
 
 const TUN: &str = "/dev/net/tun";
 
@@ -51,7 +51,7 @@ pub(crate) fn find_pasta() -> Option<PathBuf> {
 }
 
 /// Returns the reason why this machine cannot run sealed jobs, or `None` if it can.
-pub fn lacking() -> Option<&'static str> {
+pub(crate) fn lacking() -> Option<&'static str> {
     if find_pasta().is_none() {
         Some("pasta is not installed")
     } else if find_program("nft").is_none() {
@@ -122,7 +122,7 @@ impl Network {
     }
 
     /// Runs `action` with this thread in the job's network. A child that it starts stays there.
-    pub fn inside<T>(&self, action: impl FnOnce() -> T) -> io::Result<T> {
+    pub(crate) fn inside<T>(&self, action: impl FnOnce() -> T) -> io::Result<T> {
         setns(&self.job_namespace, CloneFlags::CLONE_NEWNET)?;
         let result = action();
         setns(&self.host_namespace, CloneFlags::CLONE_NEWNET)?;
@@ -130,7 +130,7 @@ impl Network {
     }
 
     /// Ensures that the machine's firewall has the rules for guests.
-    pub fn guard(&self) -> io::Result<()> {
+    pub(crate) fn guard(&self) -> io::Result<()> {
         firewall::ensure(&self.node_dir, || Ok(crate::policy::read(&self.node_dir)?.policy.opening))
     }
 

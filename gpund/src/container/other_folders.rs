@@ -1,5 +1,5 @@
 //! Finds the node's folders that a job without an image sees besides the system's: everything else in `/`, and the
-//! file systems that are mounted there.
+//! file systems that are mounted there. See ADR 0028 and 0029.
 //!
 //! Each file system gets a bind of its own, so that a job has none that its user cannot reach, and none that hangs.
 //! Permissions are the node's. `/run` is left out, because the sockets of root's daemons and of the user's own session

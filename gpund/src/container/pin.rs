@@ -27,7 +27,7 @@ use crate::sys::identity::Identity;
 use crate::sys::{FileKind, Sys, ensure_dirs, raw};
 
 /// The staging area of one launch.
-pub struct StagingArea<'a> {
+pub(crate) struct StagingArea<'a> {
     sys: &'a dyn Sys,
     spec: &'a LaunchSpec,
     /// The number in the name of the next mount point.
@@ -60,7 +60,7 @@ fn staging_folder(spec: &LaunchSpec) -> PathBuf {
 }
 
 /// Returns the folder in which the sources that the user names are staged.
-pub fn user_sources_folder(spec: &LaunchSpec) -> PathBuf {
+pub(crate) fn user_sources_folder(spec: &LaunchSpec) -> PathBuf {
     Section::User.folder(spec)
 }
 
@@ -92,7 +92,7 @@ impl MountTable {
 
 impl<'a> StagingArea<'a> {
     /// Mounts an empty staging area.
-    pub fn open(sys: &'a dyn Sys, spec: &'a LaunchSpec) -> Result<Self, PrepareError> {
+    pub(crate) fn open(sys: &'a dyn Sys, spec: &'a LaunchSpec) -> Result<Self, PrepareError> {
         let folder = staging_folder(spec);
         ensure_dirs(sys, &folder).map_err(on_node("cannot create", &folder))?;
         sys.mount_memory(&folder).map_err(on_node("cannot create", &folder))?;
@@ -139,7 +139,12 @@ impl<'a> StagingArea<'a> {
     /// Stages a sealed job's root file system and returns its staged path, because that job's runtime cannot enter the
     /// node's folders. The folders that belong to a checkpoint are staged too, in the [`user_sources_folder`] folder.
     /// So are the data folders, because a checkpoint copies none of the open files that are staged there.
-    pub fn stage_sealed(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
+    pub(crate) fn stage_sealed(
+        &self,
+        dir: &JobDir,
+        rootfs: &Path,
+        binds: &mut [Bind],
+    ) -> Result<PathBuf, PrepareError> {
         for folder in [staging_folder(self.spec), Section::User.folder(self.spec), Section::Node.folder(self.spec)] {
             self.sys.own(&folder, 0o711, (0, 0)).map_err(on_node("cannot open", &folder))?;
         }
@@ -153,7 +158,7 @@ impl<'a> StagingArea<'a> {
 
     /// Returns one bind for each file system that `binds` show, in order. Nothing is mounted below a returned source,
     /// except an automounter's, and the sources of read-only binds are read-only already.
-    pub fn split_by_file_system(&self, binds: Vec<Bind>) -> Result<Vec<Bind>, PrepareError> {
+    pub(crate) fn split_by_file_system(&self, binds: Vec<Bind>) -> Result<Vec<Bind>, PrepareError> {
         let table = MountTable::read(self.sys)?;
         let mut split = Vec::new();
         for bind in &binds {
@@ -207,14 +212,14 @@ impl<'a> StagingArea<'a> {
     }
 
     /// Returns a read-only bind of the host's `/sys`. A user namespace cannot mount a sysfs for the host's network.
-    pub fn bind_sysfs(&self) -> Result<Bind, PrepareError> {
+    pub(crate) fn bind_sysfs(&self) -> Result<Bind, PrepareError> {
         let sysfs = Path::new("/sys");
         self.finish_bind(&self.stage(sysfs, Section::Node)?, sysfs, true)
     }
 
     /// Makes a file for each device that anyone in the container may open, and returns their binds. The host's own
     /// file would not do, because the job is not in its group.
-    pub fn bind_devices(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
+    pub(crate) fn bind_devices(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
         let mut binds = Vec::new();
         for (number, device) in devices.iter().enumerate() {
             let file = Section::Node.folder(self.spec).join(format!("device{number}"));
@@ -226,7 +231,7 @@ impl<'a> StagingArea<'a> {
 
     /// Makes a complete `/dev` with these devices and returns its binds. Unlike a bind for each device, it can be
     /// restored on a node whose GPUs have other names.
-    pub fn bind_whole_dev(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
+    pub(crate) fn bind_whole_dev(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
         let dev = self.new_mount_point(Section::Node, true)?.join("dev");
         self.fill_dev(&dev, devices).map_err(on_node("cannot fill", &dev))?;
         let dev_bind = self.finish_bind(&self.stage(&dev, Section::Node)?, Path::new("/dev"), true)?;

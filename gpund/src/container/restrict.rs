@@ -145,7 +145,7 @@ fn holder_of(mounts: &[(PathBuf, mountinfo::Mount<'_>)], path: &Path) -> Option<
 
 impl<'a> Restrictions<'a> {
     /// Resolves the launch's folders. A sealed job has none, because it sees only what the owner offers.
-    pub fn of(sys: &'a dyn Sys, dir: &'a JobDir, spec: &'a LaunchSpec) -> Self {
+    pub(super) fn of(sys: &'a dyn Sys, dir: &'a JobDir, spec: &'a LaunchSpec) -> Self {
         let named: &[PathBuf] = if spec.sealed.is_some() { &[] } else { &spec.folders.hidden };
         let (answered, unanswered) = split_by_answer(named, ANSWER_TIMEOUT);
         Self::with_hidden(sys, dir, spec, resolve(sys, spec, &answered), &unanswered)
@@ -179,12 +179,12 @@ impl<'a> Restrictions<'a> {
     }
 
     /// Returns the hidden folder that contains `path`, if any.
-    pub fn hiding(&self, path: &Path) -> Option<&PathBuf> {
+    pub(crate) fn hiding(&self, path: &Path) -> Option<&PathBuf> {
         self.hidden.iter().find(|folder| path.starts_with(folder))
     }
 
     /// Changes `binds`, which are in the order of mounting, so that they obey the restrictions.
-    pub fn apply(&self, binds: &mut Vec<Bind>) -> Result<(), PrepareError> {
+    pub(crate) fn apply(&self, binds: &mut Vec<Bind>) -> Result<(), PrepareError> {
         for folder in &self.read_only {
             self.protect(folder, binds);
         }

@@ -27,12 +27,12 @@ const IMAGE_CONFLICTS: [&str; 6] = [
 ];
 
 /// Returns the last line that is not blank, or `""`.
-pub fn last_line(output: &str) -> &str {
+pub(crate) fn last_line(output: &str) -> &str {
     output.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default()
 }
 
 /// Extracts the last error message from the runtime's log.
-pub fn message(log: &str) -> String {
+pub(crate) fn message(log: &str) -> String {
     let line = last_line(log);
     if let Some((_, rest)) = line.split_once("msg=\"")
         && let Some((quoted, _)) = rest.rsplit_once('"')
@@ -43,7 +43,7 @@ pub fn message(log: &str) -> String {
 }
 
 /// Classifies an error message of the runtime as [`ExitKind::LaunchFailed`] or [`ExitKind::NodeFailed`].
-pub fn kind(message: &str, spec: &LaunchSpec) -> ExitKind {
+pub(crate) fn kind(message: &str, spec: &LaunchSpec) -> ExitKind {
     if is_fault_of_request(message, spec) { ExitKind::LaunchFailed } else { ExitKind::NodeFailed }
 }
 

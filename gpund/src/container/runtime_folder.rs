@@ -11,9 +11,6 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{Sys, ensure_dir};
 
-/// The subfolder of a job's folder that the job sees at [`TARGET`].
-pub(crate) const FOLDER: &str = JobEntry::RunUser.name();
-
 /// The parent of the user's folder is bound, so that all users can share one skeleton.
 const TARGET: &str = "/run/user";
 
@@ -59,7 +56,7 @@ mod tests {
             (false, "tmp", "/run/user/7001/work", false),
             (false, "tmp", "/run", false),
             (true, "tmp", "/run/lock", false),
-            (true, FOLDER, "/run/lock", true),
+            (true, JobEntry::RunUser.name(), "/run/lock", true),
         ];
         for (is_restored, brought, other, is_provided) in rows {
             let file = format!("/j/{brought}/x");

@@ -20,14 +20,14 @@ use crate::sys::text::RawText;
 use crate::sys::{Sys, ensure_dir, ensure_dirs, ignore_not_found};
 
 /// The daemon's two sockets for sealed jobs, in the node's folder: one for calls to the controller, one for `srun`.
-pub const SOCKETS: [&str; 2] = ["guest-calls.sock", "guest-steps.sock"];
+pub(crate) const SOCKETS: [&str; 2] = ["guest-calls.sock", "guest-steps.sock"];
 
 /// The commands that a sealed job has. The controller refuses those that concern other jobs, and says why.
 const COMMANDS: [&str; 9] = ["srun", "sattach", "sbcast", "sbatch", "squeue", "scancel", "scontrol", "sinfo", "sacct"];
 
 /// Makes a sealed job's files and returns its binds in order, including the launch's own mounts. Folders that a
 /// checkpoint has brought are kept.
-pub fn binds(
+pub(crate) fn binds(
     sys: &dyn Sys,
     dir: &JobDir,
     spec: &LaunchSpec,
@@ -137,7 +137,7 @@ fn write_wrapper(sys: &dyn Sys, path: &Path, command: &str) -> io::Result<()> {
 /// has been removed.
 ///
 /// A daemon that restarts makes new sockets, so it calls this for the jobs that are running.
-pub fn link_sockets(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+pub(crate) fn link_sockets(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     let names = [PathBuf::from(CONTROLLER_SOCKET), Path::new(SOCKET_FOLDER).join(socket_name(&spec.node_name))];
     for (socket, name) in SOCKETS.iter().zip(names) {
         let link = dir.socket_dir().join(name);
@@ -148,7 +148,7 @@ pub fn link_sockets(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
 }
 
 /// Appends the commands' folder to `PATH`, which the image may have replaced.
-pub fn add_commands_to_path(env: &mut Vec<RawText>) {
+pub(crate) fn add_commands_to_path(env: &mut Vec<RawText>) {
     if !env.iter().any(|entry| entry.0.starts_with(b"PATH=")) {
         env.push("PATH=/usr/local/bin:/usr/bin:/bin".into());
     }

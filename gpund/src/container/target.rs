@@ -47,7 +47,7 @@ impl ContainerView<'_> {
     ///
     /// Refuses a target that links lead into a reserved folder, and one that root would have to make in a user's
     /// folder.
-    pub fn settle(
+    pub(crate) fn settle(
         &self,
         binds: &mut [Bind],
         placements: &[MountPlacement],

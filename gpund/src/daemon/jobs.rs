@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use gpun_core::TimeMs;
 use gpun_core::command::JobEvent;
-use gpun_core::{TimeMs, version};
 use gpun_host::log::Discard as _;
 use gpun_node::Act;
 use gpun_node::agent::Key;

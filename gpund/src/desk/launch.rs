@@ -129,6 +129,7 @@ fn permitted(permit: JobPermit, launch: &Launch, cluster_dir: &Path) -> Launch {
         hook_variables: launch.hook_variables,
         training: launch.training,
         keeps_newer: launch.keeps_newer,
+        cuts_memory: launch.cuts_memory,
         is_of_lab: launch.is_of_lab,
         earlier_runs_from_ms: launch.earlier_runs_from_ms,
         earlier_runs_until_ms: launch.earlier_runs_until_ms,

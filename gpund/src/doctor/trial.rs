@@ -46,7 +46,7 @@ const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/re
                       i=0; while [ $((i += 1)) -le 3000 ]; do sleep 0.1; done\n";
 
 /// Moves a plain job from one node to the other, and leaves nothing behind.
-pub fn run(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Result<()> {
+pub(super) fn run(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Result<()> {
     in_scratch_folder(machine, cluster_dir, TRIAL_FOLDER, |machine, dir| {
         let [from, to] = NODES.map(|node| spec(machine, dir, node));
         move_job(dir, shim, &from?, to?)?.verify_and_end()
@@ -158,7 +158,7 @@ pub(super) struct ScriptJob {
 
 impl ScriptJob {
     /// Starts the job, and waits until its script runs.
-    pub fn start(dir: &Path, shim: &Path, spec: &LaunchSpec) -> Result<Self> {
+    pub(super) fn start(dir: &Path, shim: &Path, spec: &LaunchSpec) -> Result<Self> {
         let mut job = TrialJob::start(dir, spec, shim, SCRIPT)?;
         let init_pid = job.wait_until_running().context("cannot start a user's job")?;
         let ready = PathBuf::from(format!("/proc/{init_pid}/root/tmp/ready"));
@@ -167,7 +167,7 @@ impl ScriptJob {
     }
 
     /// Ends the job, and checks that it still had the number in its memory.
-    pub fn verify_and_end(self) -> Result<()> {
+    pub(crate) fn verify_and_end(self) -> Result<()> {
         let exit = self.job.end_by(ShimCommand::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
         ensure!(exit.code == 42, "the job ended with {}:{} instead of continuing", exit.code, exit.signal);
         Ok(())
@@ -224,7 +224,7 @@ pub(super) struct TrialJob {
 }
 
 impl TrialJob {
-    pub fn start(dir: &Path, spec: &LaunchSpec, shim: &Path, script: &str) -> Result<Self> {
+    pub(super) fn start(dir: &Path, spec: &LaunchSpec, shim: &Path, script: &str) -> Result<Self> {
         let dir = JobDir::prepare(job_folder(dir, spec), spec, script.as_bytes())?;
         let mut command = dir.shim_command(shim)?;
         let client = ShimClient::connect(dir.path())?;
@@ -249,7 +249,7 @@ impl TrialJob {
     }
 
     /// Waits until the job runs, and returns the pid of its process 1.
-    pub fn wait_until_running(&mut self) -> Result<i32> {
+    pub(super) fn wait_until_running(&mut self) -> Result<i32> {
         loop {
             match self.next_phase()? {
                 None | Some(Phase::Creating) => {}
@@ -263,7 +263,7 @@ impl TrialJob {
     }
 
     /// Takes a checkpoint, after which the job runs on.
-    pub fn checkpoint(&mut self) -> Result<()> {
+    pub(super) fn checkpoint(&mut self) -> Result<()> {
         self.client.send(ShimCommand::Save)?;
         while let Some(phase) = self.next_phase()? {
             if let Phase::Ended(exit) = phase {
@@ -274,12 +274,12 @@ impl TrialJob {
     }
 
     /// Saves the job as a drain would, and waits until it has ended.
-    pub fn save_and_end(self) -> Result<ExitRecord> {
+    pub(crate) fn save_and_end(self) -> Result<ExitRecord> {
         self.end_by(ShimCommand::Release { within_s: WAIT_TIMEOUT.as_secs() / 2 })
     }
 
     /// Sends a command to the supervisor, and waits until the job has ended.
-    pub fn end_by(mut self, command: ShimCommand) -> Result<ExitRecord> {
+    pub(crate) fn end_by(mut self, command: ShimCommand) -> Result<ExitRecord> {
         self.send_and_await_end(command)
     }
 

@@ -27,7 +27,7 @@ pub(crate) fn job_share(sample: &GpuSample, pids: &[i32]) -> GpuUsage {
 
 /// The use that a job has made of its GPUs so far. It is kept in the job's folder.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GpuUsageTotals {
+pub(crate) struct GpuUsageTotals {
     /// The sum of the utilisation over all samples and GPUs.
     percent_sum: u64,
     /// The number of samples that had a utilisation.
@@ -130,7 +130,7 @@ impl GpuUsageTotals {
     }
 
     /// Returns the mean utilisation and the peak memory in MiB, for [`gpun_node::phase::Usage::gpu`].
-    pub fn figures(&self) -> (Option<u32>, u64) {
+    pub(crate) fn figures(&self) -> (Option<u32>, u64) {
         let mean_percent = self.percent_sum.checked_div(self.sample_count).map(|mean| mean as u32);
         (mean_percent, self.peak_memory_mib)
     }

@@ -148,7 +148,7 @@ impl NodeGpus {
     }
 
     /// Returns the positions of the GPUs on which a program from outside gpunion works. A desktop does not count.
-    pub fn used_by_others(&self) -> Vec<u32> {
+    pub(crate) fn used_by_others(&self) -> Vec<u32> {
         self.work_of_others().into_keys().collect()
     }
 

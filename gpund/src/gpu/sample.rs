@@ -26,7 +26,7 @@ pub(super) const EMPTY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The state of one GPU at one moment. A value that the driver does not report is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GpuSample {
+pub(crate) struct GpuSample {
     /// The GPU has vanished.
     pub is_lost: bool,
     /// The driver answers "Unknown Error" for it, as many do for a GPU that has vanished.
@@ -49,7 +49,7 @@ pub struct GpuSample {
 
 /// The share of one process in a GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GpuProcess {
+pub(crate) struct GpuProcess {
     pub bytes: Option<u64>,
     pub percent: Option<u32>,
     /// The driver lists it as a graphics process, like a desktop or a browser.
@@ -66,7 +66,7 @@ struct XidEvent {
 }
 
 /// Takes samples of a list of GPUs.
-pub struct Sampler<'a> {
+pub(crate) struct Sampler<'a> {
     found: &'a GpuSet,
     /// `None` if all GPUs are AMD's.
     nvml: Option<Nvml>,
@@ -75,14 +75,14 @@ pub struct Sampler<'a> {
 }
 
 impl<'a> Sampler<'a> {
-    pub fn open(found: &'a GpuSet) -> io::Result<Self> {
+    pub(crate) fn open(found: &'a GpuSet) -> io::Result<Self> {
         let has_nvidia = found.units.iter().any(|unit| unit.sort != GpuKind::Amd);
         let nvml = if has_nvidia { Some(nvidia::load_nvml(&found.root).map_err(nvidia::explain)?) } else { None };
         Ok(Self { found, nvml, read_until: RefCell::default() })
     }
 
     /// Returns a sample of each GPU, in the order of the list.
-    pub fn sample(&self) -> Vec<GpuSample> {
+    pub(crate) fn sample(&self) -> Vec<GpuSample> {
         let mut samples = Vec::new();
         for unit in &self.found.units {
             let sample = self.sample_gpu(unit);
@@ -148,7 +148,11 @@ impl<'a> Sampler<'a> {
     }
 
     /// Passes samples to `report` at this interval, and at once after an error of a GPU, until `report` fails.
-    pub fn watch(&self, interval: Duration, mut report: impl FnMut(&[GpuSample]) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn watch(
+        &self,
+        interval: Duration,
+        mut report: impl FnMut(&[GpuSample]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let events = self.nvml.as_ref().and_then(subscribe_to_xids);
         let mut last_event: Option<XidEvent> = None;
         loop {

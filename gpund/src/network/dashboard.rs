@@ -37,7 +37,7 @@ static SLOW_REQUESTS: Semaphore = Semaphore::const_new(16);
 static PROXY_REQUESTS: Semaphore = Semaphore::const_new(128);
 
 /// Issues a ticket to a user who may act as the machine's owner.
-pub fn ticket(uid: u32) -> String {
+pub(crate) fn ticket(uid: u32) -> String {
     token::sign(&*TICKET_KEY, &json!({"uid": uid, "exp": probe::now().as_s() + TICKET_LIFETIME_S}))
 }
 
@@ -48,7 +48,7 @@ fn verify_ticket(ticket: &str) -> Option<u32> {
 }
 
 /// The handler of one request from the dashboard.
-pub struct Dashboard {
+pub(crate) struct Dashboard {
     /// The channel to the daemon's loop.
     pub news: UnboundedSender<Event>,
     /// The path of the `gpund-shim` program.
@@ -61,7 +61,7 @@ pub struct Dashboard {
 
 impl Dashboard {
     /// Answers a request. An error becomes a refusal, whose text speaks of this node as "it".
-    pub async fn answer(self, NodeAsk { number, ask }: NodeAsk) -> NodeAnswer {
+    pub(crate) async fn answer(self, NodeAsk { number, ask }: NodeAsk) -> NodeAnswer {
         let turns = if matches!(ask, Some(node_ask::Ask::App(_))) { &PROXY_REQUESTS } else { &SLOW_REQUESTS };
         let turn = turns.try_acquire();
         let answer = match ask {

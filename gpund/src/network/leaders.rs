@@ -16,7 +16,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The controller that has announced the latest Raft term.
 #[derive(Debug, Clone, Default)]
-pub struct Leader {
+pub(super) struct Leader {
     term: u64,
     /// The controller's address. It is empty until one has announced a term.
     pub address: String,
@@ -24,7 +24,7 @@ pub struct Leader {
 
 impl Leader {
     /// Returns the addresses with the leader's moved to the front.
-    pub fn put_first(&self, addresses: &[String]) -> Vec<String> {
+    pub(crate) fn put_first(&self, addresses: &[String]) -> Vec<String> {
         let mut addresses = addresses.to_vec();
         addresses.sort_by_key(|address| *address != self.address);
         addresses
@@ -32,7 +32,7 @@ impl Leader {
 }
 
 /// Spawns a task that keeps a connection to each controller, and returns a receiver of the leader.
-pub fn follow(controllers: watch::Receiver<Vec<String>>, tls: Tls) -> watch::Receiver<Leader> {
+pub(crate) fn follow(controllers: watch::Receiver<Vec<String>>, tls: Tls) -> watch::Receiver<Leader> {
     let (sender, receiver) = watch::channel(Leader::default());
     tokio::spawn(follow_all(controllers, tls, sender));
     receiver
@@ -89,7 +89,7 @@ async fn read_terms(address: &str, tls: &Tls, leader: &watch::Sender<Leader>) ->
 }
 
 /// Waits until a controller other than the one at `address` begins to lead.
-pub async fn wait_for_other_than(leader: &mut watch::Receiver<Leader>, address: &str) {
+pub(crate) async fn wait_for_other_than(leader: &mut watch::Receiver<Leader>, address: &str) {
     while leader.changed().await.is_ok() {
         if leader.borrow_and_update().address != address {
             return;

@@ -9,7 +9,7 @@
 //! | [`users`], `stand_in` | the controller's sockets, on a machine where no controller runs |
 
 pub mod controller;
-pub mod dashboard;
+pub(crate) mod dashboard;
 mod leaders;
 pub mod owner;
 pub mod relay;

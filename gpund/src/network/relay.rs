@@ -26,7 +26,7 @@ const RECONNECT_WAIT: Duration = Duration::from_secs(60);
 
 /// Opens the relay that the controller asked for, and runs it until both ends have closed. The relay leads to this
 /// node's socket for steps, where the caller still has to prove that a step is its own.
-pub async fn carry(controller: String, tls: Tls, request: OpenRelay, steps_at: SocketAddr) {
+pub(crate) async fn carry(controller: String, tls: Tls, request: OpenRelay, steps_at: SocketAddr) {
     let mut step = match TcpStream::connect(steps_at).await {
         Ok(step) => step,
         Err(error) => return tracing::warn!(%error, "cannot connect to the socket of this node's steps"),

@@ -11,7 +11,7 @@ const ENDLESS_AFTER_S: u64 = WEEK as u64 * 60 + 86_400;
 
 /// Returns whether the machine is lent at `now`, and when that changes. `hours` are those of a
 /// `LendingPolicy`: ranges of minutes since Monday 00:00, or none for always.
-pub fn state_at(hours: &[(u32, u32)], zone: &TimeZone, now: TimeMs) -> Hours {
+pub(crate) fn state_at(hours: &[(u32, u32)], zone: &TimeZone, now: TimeMs) -> Hours {
     if hours.is_empty() {
         return Hours::Open(None);
     }

@@ -23,10 +23,10 @@ const ACTIVITY_WINDOW: Duration = Duration::from_secs(30);
 const BUSY_SHARE: u32 = 20;
 
 /// Holds the description of a login that is in use, or `None` if no login is.
-pub type LoginWatch = watch::Receiver<Option<String>>;
+pub(super) type LoginWatch = watch::Receiver<Option<String>>;
 
 /// Starts a thread that keeps the returned value up to date, until that is dropped.
-pub fn watch() -> LoginWatch {
+pub(super) fn watch() -> LoginWatch {
     let (sender, receiver) = watch::channel(None);
     let started = std::thread::Builder::new().name("logins".to_owned()).spawn(move || {
         let mut meters = BTreeMap::new();
@@ -41,7 +41,7 @@ pub fn watch() -> LoginWatch {
 }
 
 /// Returns whether the machine has a logind to ask.
-pub fn has_logind() -> bool {
+pub(crate) fn has_logind() -> bool {
     Path::new("/run/systemd/seats").exists() && find_program("loginctl").is_some()
 }
 

@@ -25,7 +25,6 @@ use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
 use crate::claims::Claims;
-use crate::eviction::EvictionOrder;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::probe::{self, cpu_list};
 
@@ -34,14 +33,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The terms that the controller is told: the policy, and the time at which jobs are sent away because the current
 /// hours end.
-pub type Offer = (LendingPolicy, Option<TimeMs>);
+pub(crate) type Offer = (LendingPolicy, Option<TimeMs>);
 
 fn policy_file(node_dir: &Path) -> PathBuf {
     node_dir.join(POLICY_FILE)
 }
 
 /// Reads a node's policy. A node without a policy file has the default one.
-pub fn read(node_dir: &Path) -> io::Result<ActivePolicy> {
+pub(crate) fn read(node_dir: &Path) -> io::Result<ActivePolicy> {
     match fs::read(policy_file(node_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ActivePolicy::default()),
         Err(error) => Err(error),
@@ -58,7 +57,7 @@ pub(crate) fn is_lent(node_dir: &Path, policy: &LendingPolicy) -> bool {
 
 /// A node's policy, with the facts on which it is applied and the last decision.
 #[derive(Clone)]
-pub struct Lender {
+pub(crate) struct Lender {
     node_dir: PathBuf,
     in_force: ActivePolicy,
     sight: Sight,
@@ -85,7 +84,7 @@ pub struct Lender {
 
 impl Lender {
     /// Reads the policy of a node that has `gpus` GPUs.
-    pub fn open(node_dir: &Path, gpus: u32) -> io::Result<Self> {
+    pub(crate) fn open(node_dir: &Path, gpus: u32) -> io::Result<Self> {
         Ok(Self {
             node_dir: node_dir.to_owned(),
             in_force: read(node_dir)?,
@@ -107,7 +106,7 @@ impl Lender {
 
     /// Returns a copy under the encoded `policy` that the user `uid` has sent, or the reason why it is refused. The new
     /// policy is not on disk before [`Lender::keep`] is called.
-    pub fn under(&self, policy: &[u8], uid: u32, now: TimeMs) -> Result<Self, String> {
+    pub(crate) fn under(&self, policy: &[u8], uid: u32, now: TimeMs) -> Result<Self, String> {
         let policy: LendingPolicy =
             gpun_proto::decode(policy).map_err(|_| "this version of gpund cannot read that policy")?;
         // These keys open the lab's network and folders to guests, which is more than a member of `owners` may grant.
@@ -135,12 +134,12 @@ impl Lender {
     }
 
     /// Writes the policy to disk.
-    pub fn keep(&self) -> io::Result<()> {
+    pub(crate) fn keep(&self) -> io::Result<()> {
         gpun_host::file::replace(&policy_file(&self.node_dir), &gpun_proto::encode(&self.in_force), 0o600)
     }
 
     /// Adds to a launch the offered folders that `features` name, and the limits of a lent machine.
-    pub fn furnish(&self, spec: &mut LaunchSpec, features: &[String]) {
+    pub(crate) fn furnish(&self, spec: &mut LaunchSpec, features: &[String]) {
         let policy = &self.in_force.policy;
         if let Some(sealed) = &mut spec.sealed {
             sealed.offers = policy.opening.offers.iter().filter(|(name, _)| features.contains(name)).cloned().collect();
@@ -157,7 +156,7 @@ impl Lender {
     }
 
     /// Registers a job that has these GPUs and arrived at the time `came`.
-    pub fn admit(&mut self, spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) {
+    pub(crate) fn admit(&mut self, spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) {
         self.tenants.insert(Key::new(spec.job_id, spec.attempt), tenant_of(spec, gpus, came));
     }
 
@@ -171,18 +170,12 @@ impl Lender {
     }
 
     /// Forgets a job that has ended.
-    pub fn dismiss(&mut self, key: Key) {
+    pub(crate) fn dismiss(&mut self, key: Key) {
         self.tenants.remove(&key);
     }
 
-    /// Counts the jobs that the owner's `order` evicts within their promised time, except those that the order `before`
-    /// had evicted already.
-    pub fn count_broken(&mut self, order: &EvictionOrder, before: Option<&EvictionOrder>) {
-        let is_new = |tenant: &Tenant| evicts(order, tenant) && !before.is_some_and(|before| evicts(before, tenant));
-        self.count_promised(TimeMs(order.since_ms), is_new);
-    }
-
-    /// Works like [`Lender::count_broken`] for claims that have changed `now`.
+    /// Counts the jobs that `claims` evict within their promised time, except those that the claims `before` had
+    /// evicted already.
     pub(crate) fn count_broken_by(&mut self, claims: &Claims, before: &Claims, now: TimeMs) {
         self.count_promised(now, |job| {
             claims.eviction_of(&job.gpus).is_some() && before.eviction_of(&job.gpus).is_none()
@@ -200,7 +193,7 @@ impl Lender {
 
     /// Decides anew, and returns how soon to do so again. `computing` returns the GPUs on which a process outside of
     /// the jobs works.
-    pub fn look(&mut self, now: TimeMs, computing: impl FnOnce() -> Vec<u32>) -> Option<Duration> {
+    pub(crate) fn look(&mut self, now: TimeMs, computing: impl FnOnce() -> Vec<u32>) -> Option<Duration> {
         let now_s = now.0 / 1000;
         // The daemon calls this after every batch of events, so the facts are gathered at most once a second.
         if self.observed_s != now_s {
@@ -286,13 +279,13 @@ impl Lender {
     }
 
     /// Returns the jobs that the policy sends away.
-    pub fn leaving(&self) -> &BTreeSet<Key> {
+    pub(crate) fn leaving(&self) -> &BTreeSet<Key> {
         &self.decision.leaving
     }
 
     /// Returns the eviction notice for the controller: what the policy withholds, combined with what the owner has
     /// `typed`. A notice without GPUs is about the whole machine, and takes precedence.
-    pub fn notice(&self, typed: Option<EvictionNotice>) -> Option<EvictionNotice> {
+    pub(crate) fn notice(&self, typed: Option<EvictionNotice>) -> Option<EvictionNotice> {
         if typed.as_ref().is_some_and(|typed| typed.gpus.is_empty()) {
             return typed;
         }
@@ -319,7 +312,7 @@ impl Lender {
     }
 
     /// Brings an offer up to date, and returns whether it has changed.
-    pub fn update(&self, offer: &mut Offer) -> bool {
+    pub(crate) fn update(&self, offer: &mut Offer) -> bool {
         // A job that cannot be saved has to end before the saving begins, which would end it.
         let closes = match self.hours {
             Hours::Open(Some(end)) => Some(TimeMs(end.0.saturating_sub(self.grace_s() * 1000))),
@@ -335,7 +328,7 @@ impl Lender {
     }
 
     /// Adds the policy and its effects to an answer for the owner.
-    pub fn describe(&self, answer: &mut OwnerAnswer) {
+    pub(crate) fn describe(&self, answer: &mut OwnerAnswer) {
         let (Hours::Open(change) | Hours::Closed(change)) = self.hours;
         let gpus: Vec<String> = self.decision.withheld.iter().map(|gpu| self.describe_withheld(*gpu)).collect();
         answer.withheld = match self.decision.closed {
@@ -382,11 +375,6 @@ pub(crate) fn tenant_of(spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) -
 /// Returns the controller's highest number among the CPUs in a cpuset's list.
 fn last_cpu(list: &str, cpu_numbers: &[(u32, u32)]) -> Option<u32> {
     cpu_list::parse(list)?.iter().map(|number| from_kernel(cpu_numbers, number)).max()
-}
-
-/// Returns whether an owner's order makes this job leave. An order without GPUs is about the whole machine.
-fn evicts(order: &EvictionOrder, tenant: &Tenant) -> bool {
-    order.leave.is_some() && (order.gpus.is_empty() || !order.gpus.is_disjoint(&tenant.gpus))
 }
 
 #[cfg(test)]

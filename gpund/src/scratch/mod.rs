@@ -506,7 +506,7 @@ pub fn start(jobs: PathBuf, percent: u32) -> io::Result<()> {
 }
 
 /// Like [`start`]. `cap` returns the owner's `caps.disk`, which applies to the jobs that start from then on.
-pub fn start_capped(
+pub(crate) fn start_capped(
     jobs: PathBuf,
     percent: u32,
     cap: impl Fn() -> Option<MemoryMib> + Send + 'static,

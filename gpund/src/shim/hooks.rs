@@ -20,7 +20,7 @@ use crate::sys::text::RawText;
 const TIMEOUT_S: u32 = 300;
 
 /// The program through which a hook is started, so that it gets an environment of its own.
-pub const RUNNER: &str = "/usr/bin/env";
+pub(crate) const RUNNER: &str = "/usr/bin/env";
 
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

@@ -28,7 +28,7 @@ pub(super) struct GatedProcess {
 
 impl GatedProcess {
     /// Starts the process for a request that has been authenticated. The job's supervisor must have been started.
-    pub fn spawn(shim: &Path, dir: &JobDir, step: &DesiredStep, request: &StepRequest) -> io::Result<Self> {
+    pub(super) fn spawn(shim: &Path, dir: &JobDir, step: &DesiredStep, request: &StepRequest) -> io::Result<Self> {
         let log = std::fs::OpenOptions::new().append(true).open(dir.entry(JobEntry::Log))?;
         let (gate_reader, gate) = io::pipe()?;
         let mut command = Command::new(shim);
@@ -39,12 +39,12 @@ impl GatedProcess {
         Ok(Self { child: command.spawn()?, gate })
     }
 
-    pub fn if_alive(mut self) -> Option<Self> {
+    pub(crate) fn if_alive(mut self) -> Option<Self> {
         matches!(self.child.try_wait(), Ok(None)).then_some(self)
     }
 
     /// Opens the gate.
-    pub fn release(mut self) -> io::Result<Child> {
+    pub(super) fn release(mut self) -> io::Result<Child> {
         self.gate.write_all(b"!")?;
         Ok(self.child)
     }

@@ -44,10 +44,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSED: &str = "stands";
 
 /// The answer of a step that cannot pause at the moment, but may soon.
-pub const NOT_NOW: &str = "it is being started, or is ending";
+pub(crate) const NOT_NOW: &str = "it is being started, or is ending";
 
 /// The line by which a restored step's process says that its tasks may be restored.
-pub const READY: &str = "ready";
+pub(crate) const READY: &str = "ready";
 
 const SAVED_STEP_BYTES_MAX: u64 = 64 << 20;
 
@@ -117,7 +117,7 @@ fn step_in_file_name(name: &str) -> Option<u32> {
 }
 
 /// Lists the steps in a checkpoint, in ascending order.
-pub fn saved_steps(images: &Path) -> Vec<u32> {
+pub(crate) fn saved_steps(images: &Path) -> Vec<u32> {
     let Ok(entries) = fs::read_dir(images) else { return Vec::new() };
     let mut steps: Vec<u32> =
         entries.flatten().filter_map(|entry| step_in_file_name(entry.file_name().to_str()?)).collect();
@@ -214,7 +214,7 @@ pub(super) fn is_away(dir: &JobDir) -> bool {
 }
 
 /// Lets srun reconnect and new steps begin, for a job that continues on this node after a dump.
-pub fn resume_steps(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+pub(crate) fn resume_steps(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let folder = dir.entry(JobEntry::Steps);
     for name in sys.list(&folder).unwrap_or_default() {
         if name.ends_with(".left") {
@@ -225,7 +225,7 @@ pub fn resume_steps(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
 }
 
 /// Tells a restored job the name of its new node, by which srun finds that node, and lets srun reconnect.
-pub fn arrive(sys: &dyn Sys, dir: &JobDir, node: &str) -> io::Result<()> {
+pub(crate) fn arrive(sys: &dyn Sys, dir: &JobDir, node: &str) -> io::Result<()> {
     ignore_not_found(sys.remove_file(&host_path(dir, NODE_NAME_FILE)))?;
     sys.create(&host_path(dir, NODE_NAME_FILE), node.as_bytes(), 0o644, None)?;
     ignore_not_found(sys.remove_file(&host_path(dir, SAVING_MARKER_FILE)))
@@ -267,7 +267,7 @@ impl DumperConnection {
     }
 
     /// Sends the step's state.
-    pub async fn tell(&mut self, saved: &SavedStep) {
+    pub(crate) async fn tell(&mut self, saved: &SavedStep) {
         let mut line = serde_json::to_vec(saved).unwrap_or_default();
         line.push(b'\n');
         self.0.write_all(&line).await.log_err();

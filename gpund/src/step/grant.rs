@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::sys::probe::CpuLocation;
 
 /// The environment variable that passes a step's process the key of its first connection, if that crosses a network.
-pub const SESSION_KEY_VARIABLE: &str = "GPUN_STEP_KEY";
+pub(crate) const SESSION_KEY_VARIABLE: &str = "GPUN_STEP_KEY";
 
 /// The resources of a step on this node, which gpund passes to the step's process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl StepGrant {
 
     /// Returns the CPUs for the `local`th of `tasks` tasks, or `None` if it is not bound. `place` returns the location
     /// of a CPU.
-    pub fn cpus_of(
+    pub(crate) fn cpus_of(
         &self,
         bind: &StepBind,
         tasks: usize,
@@ -53,7 +53,7 @@ impl StepGrant {
 }
 
 /// Formats CPUs as a hexadecimal mask, without a prefix.
-pub fn mask(cpus: &[u32]) -> String {
+pub(crate) fn mask(cpus: &[u32]) -> String {
     let digit_count = cpus.iter().max().map_or(1, |highest| highest / 4 + 1);
     let mut text = String::new();
     for position in (0..digit_count).rev() {

@@ -72,12 +72,12 @@ fn to_async(descriptor: OwnedFd) -> io::Result<UnixStream> {
 }
 
 /// Sends a connection to the process that listens at `path`. Fails if none does.
-pub fn hand_over(path: &Path, hello: &StepHello, stream: &StdStream) -> io::Result<()> {
+pub(crate) fn hand_over(path: &Path, hello: &StepHello, stream: &StdStream) -> io::Result<()> {
     send(path, &frame(hello), stream)
 }
 
 /// Asks the process that listens at `path` to pause while the other end of `stream` is open. Fails if none listens.
-pub fn ask_to_pause(path: &Path, stream: &StdStream) -> io::Result<()> {
+pub(crate) fn ask_to_pause(path: &Path, stream: &StdStream) -> io::Result<()> {
     send(path, PAUSE_REQUEST, stream)
 }
 

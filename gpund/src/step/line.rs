@@ -98,7 +98,7 @@ impl SrunLink {
         saved.taken = self.inbox.tell();
     }
 
-    pub fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.stream.is_some()
     }
 
@@ -109,22 +109,22 @@ impl SrunLink {
     }
 
     /// Restarts the time in which srun has to reconnect.
-    pub fn expect_back(&mut self) {
+    pub(crate) fn expect_back(&mut self) {
         self.reconnect_deadline = Instant::now() + SILENCE_WAIT;
     }
 
     /// Queues a message, which [`SrunLink::turn`] sends.
-    pub fn say(&mut self, message: &FromStep) {
+    pub(crate) fn say(&mut self, message: &FromStep) {
         self.resend_buffer.say(frame(message));
     }
 
     /// Returns false while too much is unacknowledged. Messages that can wait should then be held back.
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.resend_buffer.has_room()
     }
 
     /// Returns true if srun has acknowledged every message.
-    pub fn is_heard(&self) -> bool {
+    pub(crate) fn is_heard(&self) -> bool {
         self.resend_buffer.is_heard()
     }
 

@@ -14,7 +14,7 @@ struct ProcessStat {
 
 /// Returns true if a process or one of its ancestors is in the session of one of these tasks. Each task leads a
 /// session.
-pub fn descends_from(sys: &dyn Sys, mut pid: i32, tasks: &[i32]) -> bool {
+pub(crate) fn descends_from(sys: &dyn Sys, mut pid: i32, tasks: &[i32]) -> bool {
     for _ in 0..DEPTH_MAX {
         let Some(stat) = read_stat(sys, pid) else { return false };
         if tasks.contains(&stat.session) {

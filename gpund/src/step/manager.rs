@@ -51,7 +51,7 @@ struct WaitingRequest {
 
 /// Tracks the steps of all jobs on this node.
 #[derive(Default)]
-pub struct StepManager {
+pub(crate) struct StepManager {
     waiting: Vec<WaitingRequest>,
     /// The time at which each step was first listed while its job was running.
     listed_since: BTreeMap<StepKey, Instant>,
@@ -73,7 +73,7 @@ pub struct StepManager {
 }
 
 /// The facts about the node that a [`StepManager`] needs.
-pub struct NodeContext<'a> {
+pub(crate) struct NodeContext<'a> {
     /// Returns true if an attempt's container runs.
     pub runs: &'a dyn Fn(Key) -> bool,
     /// Returns an attempt's folder.
@@ -101,12 +101,12 @@ impl StepManager {
     }
 
     /// Queues a request for the next [`StepManager::look`].
-    pub fn ask(&mut self, request: StepRequest) {
+    pub(crate) fn ask(&mut self, request: StepRequest) {
         self.waiting.push(WaitingRequest { since: Instant::now(), request, process: None });
     }
 
     /// Notes that the process of a step has exited.
-    pub fn over(&mut self, key: Key, step: u32) {
+    pub(crate) fn over(&mut self, key: Key, step: u32) {
         if let Some(connection) = self.children.remove(&(key, step)) {
             self.closing.insert((key, step), connection);
         }
@@ -124,17 +124,17 @@ impl StepManager {
     }
 
     /// Returns the steps whose process has died. Their tasks may still run, and the caller must kill them.
-    pub fn take_broken(&mut self) -> Vec<StepKey> {
+    pub(crate) fn take_broken(&mut self) -> Vec<StepKey> {
         std::mem::take(&mut self.broken)
     }
 
     /// Makes the manager report all unconfirmed ends again, after the stream to the controller was lost.
-    pub fn nothing_taken(&mut self) {
+    pub(crate) fn nothing_taken(&mut self) {
         self.told.nothing_taken();
     }
 
     /// Answers the waiting requests that can be answered. Returns the ends to report, and when to call this again.
-    pub fn look(
+    pub(crate) fn look(
         &mut self,
         desired: Option<&Desired>,
         context: &NodeContext<'_>,

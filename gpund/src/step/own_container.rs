@@ -27,7 +27,7 @@ use crate::sys::text::RawText;
 use crate::sys::{Linux, tree};
 
 /// The subfolder of a job's folder that holds its steps' containers.
-pub const FOLDER: &str = JobEntry::StepContainers.name();
+pub(crate) const FOLDER: &str = JobEntry::StepContainers.name();
 
 /// The time between two checks of a container that is being created.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -39,7 +39,7 @@ const CONTAINERS_MAX: usize = 64;
 const NAME_MAX: usize = 64;
 
 /// A running container in which a step's tasks run instead of the job's.
-pub struct OwnContainer {
+pub(crate) struct OwnContainer {
     pub dir: JobDir,
     pub spec: LaunchSpec,
     pub running: Running,
@@ -50,7 +50,7 @@ pub struct OwnContainer {
 impl OwnContainer {
     /// Creates the container, or finds it by its name. Sets the environment and working folder in `launch` to those
     /// that the tasks have in it. Errors are worded for the user.
-    pub async fn open(
+    pub(crate) async fn open(
         job: &JobDir,
         job_spec: &LaunchSpec,
         step: u32,
@@ -117,7 +117,7 @@ impl OwnContainer {
     }
 
     /// Ends the container unless it has a name, and waits until nothing of it is left.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let Some(mut supervisor) = self.supervisor.take() else { return };
         if let Ok(init) = hold_init(&self.running) {
             init.signal(libc::SIGKILL).log_err();
@@ -156,7 +156,7 @@ fn part_name(name: &str, step: u32) -> io::Result<String> {
 }
 
 /// Returns true if a cgroup of this name below a job's may belong to such a container.
-pub fn is_part(group: &str) -> bool {
+pub(crate) fn is_part(group: &str) -> bool {
     group.starts_with("step_") || group.starts_with("name_")
 }
 

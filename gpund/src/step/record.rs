@@ -114,7 +114,7 @@ impl StepFiles {
 
     /// Claims the step for the calling process, for as long as the returned file is open. Returns `None` if the step
     /// has begun before.
-    pub fn claim(&self) -> io::Result<Option<File>> {
+    pub(crate) fn claim(&self) -> io::Result<Option<File>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
         // The file is locked before it gets its name, because an unlocked one means that the step's process has died.
         let temporary = self.path(&std::process::id().to_string());
@@ -131,12 +131,12 @@ impl StepFiles {
     }
 
     /// Returns true if the step has ever been claimed.
-    pub fn is_begun(&self) -> bool {
+    pub(crate) fn is_begun(&self) -> bool {
         self.path(LOCK).exists()
     }
 
     /// Returns true if the step's process holds its claim.
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         let Ok(file) = File::open(self.path(LOCK)) else { return false };
         matches!(file.try_lock(), Err(TryLockError::WouldBlock))
     }
@@ -149,17 +149,17 @@ impl StepFiles {
     }
 
     /// Returns true if any step of a job has a process that has not recorded its end yet.
-    pub fn any_alive(job_dir: &Path) -> bool {
+    pub(crate) fn any_alive(job_dir: &Path) -> bool {
         Self::begun_steps(job_dir).into_iter().any(|step| Self::new(job_dir, step).is_alive())
     }
 
     /// Records the number and host pid of each task, so that the tasks can be measured separately.
-    pub fn write_tasks(&self, tasks: &[(u32, i32)]) -> io::Result<()> {
+    pub(crate) fn write_tasks(&self, tasks: &[(u32, i32)]) -> io::Result<()> {
         write_json(&self.path(TASKS), &tasks, false)
     }
 
     /// Returns the number and host pid of each task, or nothing if they were not recorded.
-    pub fn read_tasks(&self) -> Vec<(u32, i32)> {
+    pub(crate) fn read_tasks(&self) -> Vec<(u32, i32)> {
         let Ok(json) = fs::read(self.path(TASKS)) else { return Vec::new() };
         serde_json::from_slice(&json).unwrap_or_default()
     }
@@ -179,22 +179,22 @@ impl StepFiles {
     }
 
     /// Marks the step as an SSH connection.
-    pub fn set_connection(&self) -> io::Result<()> {
+    pub(crate) fn set_connection(&self) -> io::Result<()> {
         fs::write(self.path(SSH), b"")
     }
 
     /// Returns true if the step is an SSH connection.
-    pub fn is_connection(&self) -> bool {
+    pub(crate) fn is_connection(&self) -> bool {
         self.path(SSH).exists()
     }
 
     /// Returns true if the step continues elsewhere with its job, and so has no end on this node.
-    pub fn has_left(&self) -> bool {
+    pub(crate) fn has_left(&self) -> bool {
         self.path(LEFT).exists()
     }
 
     /// Marks the step as continuing elsewhere. `away::resume_steps` removes the mark if the job stays after all.
-    pub fn set_left(&self) -> io::Result<()> {
+    pub(crate) fn set_left(&self) -> io::Result<()> {
         fs::write(self.path(LEFT), b"")
     }
 
@@ -216,7 +216,7 @@ impl StepFiles {
     }
 
     /// Returns the step's end, or `None` if it has not been recorded.
-    pub fn read_end(&self) -> Option<StepEnd> {
+    pub(crate) fn read_end(&self) -> Option<StepEnd> {
         serde_json::from_slice(&fs::read(self.path(END)).ok()?).ok()
     }
 
@@ -230,7 +230,7 @@ impl StepFiles {
 
     /// Records the step's end. The file has to outlive processes, but not the machine, whose crash ends the job too. It
     /// is therefore not flushed to disk.
-    pub fn write_end(&self, end: &StepEnd) -> io::Result<()> {
+    pub(crate) fn write_end(&self, end: &StepEnd) -> io::Result<()> {
         // The normal end of an SSH connection is that its client goes away.
         let is_hung_up = (end.cancelled || end.signal > 0) && self.is_connection();
         let end = if is_hung_up { &StepEnd { code: 0, signal: 0, cancelled: false, ..end.clone() } } else { end };

@@ -24,7 +24,7 @@ use crate::sys::text::RawText;
 use crate::sys::{ignore_not_found, raw};
 
 /// Returns the number by which process 1 knows a task, and which names its files. `index` must be below [`STEP_TASKS`].
-pub fn sequence(step: u32, index: u32) -> u32 {
+pub(crate) fn sequence(step: u32, index: u32) -> u32 {
     (step % STEPS) * STEP_TASKS + index
 }
 

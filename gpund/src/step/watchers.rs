@@ -60,7 +60,7 @@ struct MissedFrames {
 }
 
 /// The watchers of a step.
-pub struct Watchers {
+pub(crate) struct Watchers {
     /// The queue of frames for each watcher.
     list: Vec<Sender<Vec<u8>>>,
     missed: Option<MissedFrames>,
@@ -72,7 +72,7 @@ pub struct Watchers {
 
 impl Watchers {
     /// Creates an empty set of watchers, whose messages will go to `to_step`.
-    pub fn new(to_step: Sender<FromSrun>) -> Self {
+    pub(crate) fn new(to_step: Sender<FromSrun>) -> Self {
         Self { list: Vec::new(), missed: None, recent: RecentOutput::default(), ranks: Vec::new(), to_step }
     }
 
@@ -83,12 +83,12 @@ impl Watchers {
 
     /// Keeps frames for the watchers of a restored step. `missed` is what [`Watchers::missed`] returned at the dump.
     #[must_use]
-    pub fn expecting(self, missed: Option<Vec<Vec<u8>>>) -> Self {
+    pub(crate) fn expecting(self, missed: Option<Vec<Vec<u8>>>) -> Self {
         Self { missed: missed.map(|frames| MissedFrames { frames, resumed: Some(Instant::now()) }), ..self }
     }
 
     /// Asks the watchers to disconnect, and to look for the step again.
-    pub fn leave(&mut self) {
+    pub(crate) fn leave(&mut self) {
         self.list.retain(|watcher| !watcher.is_closed());
         self.missed =
             if self.list.is_empty() { None } else { Some(MissedFrames { frames: Vec::new(), resumed: None }) };
@@ -99,14 +99,14 @@ impl Watchers {
     }
 
     /// Notes that the step continues on this node, which starts the time in which watchers have to come back.
-    pub fn expect_back(&mut self) {
+    pub(crate) fn expect_back(&mut self) {
         if let Some(missed) = &mut self.missed {
             missed.resumed = Some(Instant::now());
         }
     }
 
     /// Returns the frames that were sent since the watchers left, or `None` if no watcher is expected back.
-    pub fn missed(&mut self) -> Option<&mut Vec<Vec<u8>>> {
+    pub(crate) fn missed(&mut self) -> Option<&mut Vec<Vec<u8>>> {
         if self.missed.as_ref()?.resumed.is_some_and(|resumed| resumed.elapsed() > MISSED_KEPT_FOR) {
             self.missed = None;
         }
@@ -114,7 +114,7 @@ impl Watchers {
     }
 
     /// Adds a watcher, unless there are too many. It receives the missed frames, and everything from now on.
-    pub fn join(&mut self, stream: UnixStream, session: Option<Session>) {
+    pub(crate) fn join(&mut self, stream: UnixStream, session: Option<Session>) {
         let missed = self.missed().cloned().unwrap_or_default();
         self.admit(stream, session, missed);
     }
@@ -142,7 +142,7 @@ impl Watchers {
     }
 
     /// Sends a message to all watchers, and drops those whose queue is full.
-    pub fn tell(&mut self, message: &FromStep) {
+    pub(crate) fn tell(&mut self, message: &FromStep) {
         if matches!(message.message, Some(ToSrun::Output(_) | ToSrun::Error(_))) {
             self.recent.push(frame(message));
         }

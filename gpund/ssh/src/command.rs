@@ -25,10 +25,10 @@ use crate::{last_output, news, node_file, signals};
 const READS_AFTER_EXIT_MAX: usize = 64;
 
 /// The exit status that is reported when a program's own is not known.
-pub const UNKNOWN_EXIT_STATUS: u32 = 255;
+pub(crate) const UNKNOWN_EXIT_STATUS: u32 = 255;
 
 /// The program that a client asks to run on a channel.
-pub enum ProgramRequest<'a> {
+pub(crate) enum ProgramRequest<'a> {
     Shell,
     /// A command line for the shell.
     Command(&'a [u8]),
@@ -36,7 +36,7 @@ pub enum ProgramRequest<'a> {
 }
 
 /// A session channel on which no program runs yet.
-pub struct PendingChannel {
+pub(crate) struct PendingChannel {
     pub input: QueueReader,
     pub output: ChannelWriteHalf<Msg>,
     /// Completes when the channel is closed.
@@ -50,7 +50,7 @@ impl PendingChannel {
     /// Starts the program, and a task that carries its streams. The returned pid lasts until the program has exited.
     ///
     /// The pid may then be reused, so a client's signal must no longer be sent to it.
-    pub fn start(
+    pub(crate) fn start(
         self,
         login: &LoginEnvironment,
         request: &ProgramRequest<'_>,
@@ -223,7 +223,7 @@ async fn report_exit(
 
 /// The role `run`: starts a session, and replaces this process by a program. `args` are the program, the name by which
 /// it is called, and its arguments. Returns only on failure.
-pub fn exec_in_new_session(mut args: impl Iterator<Item = OsString>) -> io::Error {
+pub(crate) fn exec_in_new_session(mut args: impl Iterator<Item = OsString>) -> io::Error {
     #[expect(clippy::let_underscore_must_use, reason = "the command also runs without a controlling terminal")]
     let _ = rustix::process::setsid();
     #[expect(

@@ -19,7 +19,7 @@ use crate::home::LoginEnvironment;
 use crate::signals;
 use crate::terminal::Terminal;
 
-pub struct Connection {
+pub(crate) struct Connection {
     login: Arc<LoginEnvironment>,
     flow: FlowControl,
     /// See [`gpun_ssh::PROXY_USER`].
@@ -37,7 +37,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn new(login: Arc<LoginEnvironment>) -> Self {
+    pub(crate) fn new(login: Arc<LoginEnvironment>) -> Self {
         Self {
             login,
             flow: FlowControl::default(),

@@ -45,7 +45,7 @@ struct EditorFolder {
 
 /// Links the editors' folders of this job to their stores, and keeps storing new servers. Outside a session it does
 /// nothing.
-pub fn share(home: &Path, job: String) {
+pub(crate) fn share(home: &Path, job: String) {
     let mut editors = Vec::new();
     for name in ssh_files::EDITORS {
         if is_own_mount(&home.join(name)) {

@@ -27,7 +27,7 @@ const HARDLINK: &str = "hardlink@openssh.com";
 const FSYNC: &str = "fsync@openssh.com";
 
 /// Serves on the standard streams until the input ends.
-pub async fn serve() -> io::Result<()> {
+pub(crate) async fn serve() -> io::Result<()> {
     let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
     let (_serving, served) = oneshot::channel();

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 /// Restricts the lookup of host names to `/etc/hosts` and DNS. Other services are libraries of the image, which a
 /// static program cannot load safely.
 #[allow(unsafe_code)]
-pub fn limit_name_services() {
+pub(crate) fn limit_name_services() {
     unsafe extern "C" {
         fn __nss_configure_lookup(database: *const std::ffi::c_char, services: *const std::ffi::c_char) -> i32;
     }
@@ -24,7 +24,7 @@ pub fn limit_name_services() {
 }
 
 /// Connects to a port from within the job. `localhost` is resolved here, because an image need not know that name.
-pub async fn connect(host: String, port: u32) -> io::Result<TcpStream> {
+pub(crate) async fn connect(host: String, port: u32) -> io::Result<TcpStream> {
     let port = u16::try_from(port).map_err(io::Error::other)?;
     let stream = if host == "localhost" {
         let loopbacks = [(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()];
@@ -38,7 +38,7 @@ pub async fn connect(host: String, port: u32) -> io::Result<TcpStream> {
 
 /// Accepts the client's request for a channel if `connecting` succeeds, and then carries the stream. Rejects it
 /// otherwise.
-pub fn open<S: AsyncRead + AsyncWrite + Send + 'static>(
+pub(crate) fn open<S: AsyncRead + AsyncWrite + Send + 'static>(
     flow: &FlowControl,
     channel: Channel<Msg>,
     reply: ChannelOpenHandle,
@@ -55,7 +55,7 @@ pub fn open<S: AsyncRead + AsyncWrite + Send + 'static>(
 
 /// The place on the client's side to which a forwarded Unix socket leads.
 #[derive(Clone, Copy)]
-pub enum SocketPeer {
+pub(crate) enum SocketPeer {
     /// The client's authentication agent.
     Agent,
     /// The socket that the client has associated with the path in the job.
@@ -63,7 +63,7 @@ pub enum SocketPeer {
 }
 
 /// A port or socket in the job whose connections are passed to the client. Dropping this closes it.
-pub struct ForwardingListener {
+pub(crate) struct ForwardingListener {
     task: JoinHandle<()>,
     socket_file: Option<PathBuf>,
 }
@@ -73,7 +73,12 @@ impl ForwardingListener {
     /// it is 0.
     ///
     /// A plain job shares its node's network, so any other address would open the port to other machines.
-    pub async fn on_port(flow: FlowControl, client: Handle, address: String, port: u32) -> io::Result<(Self, u32)> {
+    pub(crate) async fn on_port(
+        flow: FlowControl,
+        client: Handle,
+        address: String,
+        port: u32,
+    ) -> io::Result<(Self, u32)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, u16::try_from(port).map_err(io::Error::other)?)).await?;
         let port = u32::from(listener.local_addr()?.port());
         let task = tokio::spawn(async move {
@@ -91,7 +96,7 @@ impl ForwardingListener {
     }
 
     /// Listens on a Unix socket at `path`. A socket there on which nobody listens is replaced.
-    pub fn on_socket(flow: FlowControl, client: Handle, path: &Path, peer: SocketPeer) -> io::Result<Self> {
+    pub(crate) fn on_socket(flow: FlowControl, client: Handle, path: &Path, peer: SocketPeer) -> io::Result<Self> {
         let is_left_over = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket())
             && std::os::unix::net::UnixStream::connect(path).is_err();
         if is_left_over {

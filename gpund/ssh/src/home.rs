@@ -34,7 +34,7 @@ const STALE_VARIABLES: [&str; 13] = [
 const OPEN_FILES_LIMIT: u64 = 65_536;
 
 /// The environment that all connections to a job share.
-pub struct LoginEnvironment {
+pub(crate) struct LoginEnvironment {
     pub variables: BTreeMap<OsString, OsString>,
     /// The working directory of new programs.
     pub folder: PathBuf,
@@ -44,7 +44,7 @@ pub struct LoginEnvironment {
 impl LoginEnvironment {
     /// Derives the environment from that of the job's script, or from this process's own if the job has no script. Also
     /// links the editors' folders, creates `XDG_RUNTIME_DIR`, and raises the limit on open files.
-    pub fn set_up() -> Self {
+    pub(crate) fn set_up() -> Self {
         let task = fs::read(node_file("task")).ok().and_then(|bytes| Task::decode(&bytes).ok()).unwrap_or_default();
         let mut variables: BTreeMap<_, _> = std::env::vars_os().collect();
         // With a conda environment this process has the script's variables already, as its activation has changed them.

@@ -10,7 +10,7 @@ use gpun_init::ssh_files;
 const RESOLUTION_MS: u64 = 250;
 
 /// Sets the time of [`ssh_files::INPUT`].
-pub fn record() {
+pub(crate) fn record() {
     static RECORDED_MS: AtomicU64 = AtomicU64::new(0);
     let now = SystemTime::now();
     let now_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;

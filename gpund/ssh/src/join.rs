@@ -17,12 +17,12 @@ const CONNECT_TRIES: u32 = 10_000;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns the path at which the server listens.
-pub fn server_socket() -> PathBuf {
+pub(crate) fn server_socket() -> PathBuf {
     crate::private_file("socket")
 }
 
 /// The role `join`: hands standard input and output to the server, and waits until it closes the connection.
-pub fn join() -> io::Result<()> {
+pub(crate) fn join() -> io::Result<()> {
     let mut server = connect_to_server()?;
     let input = io::stdin();
     let output = io::stdout();
@@ -48,7 +48,7 @@ fn connect_to_server() -> io::Result<UnixStream> {
 }
 
 /// Receives the standard input and output that a step sends with [`join`].
-pub async fn receive_streams(step: &tokio::net::UnixStream) -> io::Result<[OwnedFd; 2]> {
+pub(crate) async fn receive_streams(step: &tokio::net::UnixStream) -> io::Result<[OwnedFd; 2]> {
     step.async_io(Interest::READABLE, || try_receive_streams(step)).await
 }
 

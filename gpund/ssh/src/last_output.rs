@@ -12,12 +12,12 @@ use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
 
 /// How long an output outlasts its channel. The client's node may get the signal before this one.
-pub const LINGER: Duration = Duration::from_secs(3);
+pub(crate) const LINGER: Duration = Duration::from_secs(3);
 
 static READERS: Mutex<Vec<Weak<OwnedFd>>> = Mutex::new(Vec::new());
 
 /// Returns a second reader of a pipe, which [`readers`] lists until it is dropped.
-pub fn keep(output: BorrowedFd<'_>) -> io::Result<Arc<OwnedFd>> {
+pub(crate) fn keep(output: BorrowedFd<'_>) -> io::Result<Arc<OwnedFd>> {
     let reader = Arc::new(output.try_clone_to_owned()?);
     let mut readers = READERS.lock().unwrap_or_else(PoisonError::into_inner);
     readers.retain(|other| other.strong_count() > 0);
@@ -25,12 +25,12 @@ pub fn keep(output: BorrowedFd<'_>) -> io::Result<Arc<OwnedFd>> {
     Ok(reader)
 }
 
-pub fn readers() -> Vec<Arc<OwnedFd>> {
+pub(crate) fn readers() -> Vec<Arc<OwnedFd>> {
     READERS.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade).collect()
 }
 
 /// Reads all pipes to their ends.
-pub async fn discard(readers: Vec<Arc<OwnedFd>>) -> io::Result<()> {
+pub(crate) async fn discard(readers: Vec<Arc<OwnedFd>>) -> io::Result<()> {
     let mut tasks = JoinSet::new();
     for reader in readers {
         let mut pipe = pipe::Receiver::from_owned_fd(reader.try_clone()?)?;

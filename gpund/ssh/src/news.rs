@@ -8,7 +8,7 @@ use gpun_init::ssh_files::{self, JobStay};
 use crate::{node_file, terminal};
 
 /// How often the node's files are read.
-pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The remaining times at which the terminals are warned, in seconds.
 const WARNINGS_S: [u64; 2] = [600, 120];
@@ -25,7 +25,7 @@ fn read_stay() -> Option<JobStay> {
 }
 
 /// Returns the text that a login shell begins with.
-pub fn greeting() -> String {
+pub(crate) fn greeting() -> String {
     let mut text = match read_stay() {
         Some(JobStay { job, node, end: Some((_, local_end)) }) => {
             format!("Job {job} runs on {node} until {local_end}. For more time: gpun extend {job} 1h\n")
@@ -38,7 +38,7 @@ pub fn greeting() -> String {
 }
 
 /// Remembers what the terminals have been told, so that each message is written once.
-pub struct Announcer {
+pub(crate) struct Announcer {
     /// The texts of [`NOTICE_FILES`] at the last poll.
     notices: [String; 2],
     /// The least of [`WARNINGS_S`] that had been reached at the last poll.
@@ -54,7 +54,7 @@ impl Default for Announcer {
 
 impl Announcer {
     /// Reads the node's files, and writes what is new to all terminals.
-    pub fn poll(&mut self) {
+    pub(crate) fn poll(&mut self) {
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let text = self.advance(NOTICE_FILES.map(read_node_file), read_stay(), now_s);
         if !text.is_empty() {

@@ -23,7 +23,7 @@ use crate::{forward, join, last_output, news, node_file};
 
 /// The role `start`: starts the server unless it is running. The server gets a process group of its own, because
 /// process 1 takes this process for a task and signals its group.
-pub fn start() -> io::Result<()> {
+pub(crate) fn start() -> io::Result<()> {
     let folder = File::open(node_file(ssh_files::FOLDER))?;
     // Two connections may arrive at once.
     folder.lock()?;
@@ -46,7 +46,7 @@ pub fn start() -> io::Result<()> {
 /// The role `serve`: accepts the steps of connections on the socket that is its standard input.
 ///
 /// Ends at SIGTERM, and returns the outputs to which commands may still write.
-pub async fn serve() -> io::Result<Vec<Arc<OwnedFd>>> {
+pub(crate) async fn serve() -> io::Result<Vec<Arc<OwnedFd>>> {
     let listener = std::os::unix::net::UnixListener::from(rustix::io::fcntl_dupfd_cloexec(io::stdin(), 0)?);
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;

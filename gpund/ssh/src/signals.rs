@@ -32,7 +32,7 @@ fn is_same_name(left: &Sig, right: &Sig) -> bool {
 
 /// Signals a program's process group, as OpenSSH does. Returns `false` if the name is unknown or the program has
 /// exited.
-pub fn send(program: Pid, name: &Sig) -> bool {
+pub(crate) fn send(program: Pid, name: &Sig) -> bool {
     let Some((_, signal)) = named_signals().into_iter().find(|(known, _)| is_same_name(known, name)) else {
         return false;
     };
@@ -41,7 +41,7 @@ pub fn send(program: Pid, name: &Sig) -> bool {
 }
 
 /// Returns the name of a signal. For those that the protocol does not name, OpenSSH has one name for all.
-pub fn name_of(number: i32) -> Sig {
+pub(crate) fn name_of(number: i32) -> Sig {
     match named_signals().into_iter().find(|(_, signal)| *signal as i32 == number) {
         Some((name, _)) => name,
         None => Sig::Custom("SIG@openssh.com".to_owned()),

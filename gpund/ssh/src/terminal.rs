@@ -17,7 +17,7 @@ use tokio::net::unix::pipe;
 const OPEN_FLAGS: OFlags = OFlags::NOCTTY.union(OFlags::CLOEXEC);
 
 /// The master side of a pseudo-terminal.
-pub struct Terminal {
+pub(crate) struct Terminal {
     master: pipe::Receiver,
     /// A duplicate of `master`, for writing.
     writer: pipe::Sender,
@@ -27,7 +27,7 @@ pub struct Terminal {
 
 impl Terminal {
     /// Opens a terminal with those of the client's `modes` that are supported.
-    pub fn open(modes: &[(Pty, u32)]) -> io::Result<Self> {
+    pub(crate) fn open(modes: &[(Pty, u32)]) -> io::Result<Self> {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
         unlockpt(&master)?;
         rustix::io::ioctl_fionbio(&master, true)?;
@@ -41,11 +41,11 @@ impl Terminal {
         Ok(Self { master: pipe::Receiver::from_owned_fd_unchecked(master)?, writer, path })
     }
 
-    pub fn open_slave(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn open_slave(&self) -> io::Result<OwnedFd> {
         Ok(rustix::fs::open(&self.path, OFlags::RDWR | OPEN_FLAGS, Mode::empty())?)
     }
 
-    pub fn resize(&self, columns: u32, rows: u32) {
+    pub(crate) fn resize(&self, columns: u32, rows: u32) {
         let ws_col = u16::try_from(columns).unwrap_or(u16::MAX);
         let ws_row = u16::try_from(rows).unwrap_or(u16::MAX);
         #[expect(clippy::let_underscore_must_use, reason = "the terminal may have closed")]
@@ -53,7 +53,7 @@ impl Terminal {
     }
 
     /// Waits for output of the programs, and reads it. Fails once no program has the terminal open.
-    pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    pub(crate) async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let ready = self.master.ready(Interest::READABLE).await?;
             match self.master.try_read(buffer) {
@@ -65,13 +65,13 @@ impl Terminal {
     }
 
     /// Reads output of the programs without waiting.
-    pub fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         // tokio's `try_read` would miss output of which its reactor has not been notified yet.
         Ok(rustix::io::read(&self.master, buffer)?)
     }
 
     /// Writes input for the programs, as if it were typed.
-    pub async fn write(&self, mut input: &[u8]) -> io::Result<()> {
+    pub(crate) async fn write(&self, mut input: &[u8]) -> io::Result<()> {
         while !input.is_empty() {
             let ready = self.writer.ready(Interest::WRITABLE).await?;
             match self.writer.try_write(input) {
@@ -102,12 +102,12 @@ fn apply_mode(settings: &mut Termios, mode: Pty, value: u32) {
 }
 
 /// Ends all lines with CR LF, so that they look right whatever mode a terminal is in.
-pub fn with_crlf(text: &str) -> String {
+pub(crate) fn with_crlf(text: &str) -> String {
     text.replace('\n', "\r\n")
 }
 
 /// Writes to every terminal of the job, including those of editors and notebooks. A terminal that is full is skipped.
-pub fn write_to_all(text: &str) {
+pub(crate) fn write_to_all(text: &str) {
     let Ok(entries) = fs::read_dir("/dev/pts") else { return };
     let text = with_crlf(text);
     for entry in entries.flatten().filter(|entry| entry.file_name() != "ptmx") {

@@ -82,7 +82,7 @@ pub mod pagemap {
     pub const ADDRESS: u64 = 1;
     pub const PAGES_BEFORE_4_2: u64 = 2;
     pub const FLAGS: u64 = 4;
-    pub const PAGES: u64 = 5;
+    pub(crate) const PAGES: u64 = 5;
     /// The bit of [`FLAGS`] that says that the run is in the file of pages.
     pub const PRESENT: u64 = 4;
 }

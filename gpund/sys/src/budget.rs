@@ -85,13 +85,6 @@ impl Budget {
         Self(Mutex::new(Account { limit: Limit::Fixed(left), left, charged_bytes: 0, is_exceeded: bytes == 0 }))
     }
 
-    /// Returns a budget of this percentage of the free bytes and inodes on the disk that holds `path`.
-    pub fn share_of(path: &Path, percent: u32) -> io::Result<Self> {
-        let files = free_files(path)?;
-        let entries = if files == u64::MAX { u64::MAX } else { percent_of(files, percent) };
-        Ok(Self::new(percent_of(gpun_disk::account_of(path)?.free, percent), entries))
-    }
-
     /// Returns a budget that lasts as long as the supply. It then fails as a full disk does.
     pub fn supplied_by(supply: impl Supply + 'static) -> Self {
         let limit = Limit::Supplied(Box::new(supply));

@@ -16,7 +16,7 @@ pub mod opcode {
     pub const SKIP_UNLESS_EQUAL: u8 = 0x56;
     pub const SKIP_IF_EQUAL: u8 = 0x15;
     pub const CALL: u8 = 0x85;
-    pub const EXIT: u8 = 0x95;
+    pub(crate) const EXIT: u8 = 0x95;
 }
 
 /// The register with the result of the program, or of a function that it called.

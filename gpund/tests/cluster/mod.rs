@@ -35,10 +35,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-pub use crate::wait::{HANG_TIMEOUT, wait_until};
+pub(crate) use crate::wait::{HANG_TIMEOUT, wait_until};
 
 /// The user and group id of the jobs' user.
-pub const UID: u32 = 61001;
+pub(crate) const UID: u32 = 61001;
 /// The time between SIGTERM and SIGKILL, unless a test sets another.
 const KILL_WAIT_S: u64 = 1;
 /// A failed test prints this many lines from the end of gpund's log.
@@ -46,7 +46,7 @@ const SHOWN_LOG_LINES: usize = 60;
 
 /// A job that the node should run: its entry in the desired document, and the launch that starts it.
 #[derive(Clone)]
-pub struct WantedJob {
+pub(crate) struct WantedJob {
     pub job: DesiredJob,
     pub launch: pb::Launch,
 }
@@ -126,7 +126,7 @@ impl ControllerState {
 }
 
 /// A controller on loopback that sends its node whatever the test asks for.
-pub struct FakeController {
+pub(crate) struct FakeController {
     runtime: Runtime,
     address: SocketAddr,
     tls: Tls,
@@ -151,14 +151,14 @@ impl FakeController {
     }
 
     /// Replaces the controller's certificate by one from another cluster, from the next [`Self::start`] on.
-    pub fn become_impostor(&mut self) {
+    pub(crate) fn become_impostor(&mut self) {
         let dir = tempfile::tempdir().unwrap();
         let other_authority = Authority::open(&dir.path().join("key")).unwrap();
         self.tls = issue_credential(&other_authority, Role::Controller, "1").tls().unwrap();
     }
 
     /// Starts serving. After a stop it uses the same port again.
-    pub fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         let listener = self.runtime.block_on(bind_when_free(self.address));
         self.address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -175,24 +175,24 @@ impl FakeController {
     }
 
     /// Stops serving, and closes the node's stream.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         drop(self.stop.take());
         self.state().to_node = None;
     }
 
     /// Edits the wanted jobs, and sends the node the new document.
-    pub fn change(&self, change: impl FnOnce(&mut BTreeMap<JobId, WantedJob>)) {
+    pub(crate) fn change(&self, change: impl FnOnce(&mut BTreeMap<JobId, WantedJob>)) {
         let mut state = self.state();
         change(&mut state.jobs);
         state.sync();
     }
 
-    pub fn want(&self, wanted: WantedJob) {
+    pub(crate) fn want(&self, wanted: WantedJob) {
         self.want_all(vec![wanted]);
     }
 
     /// Adds or replaces several jobs in one document.
-    pub fn want_all(&self, all: Vec<WantedJob>) {
+    pub(crate) fn want_all(&self, all: Vec<WantedJob>) {
         self.change(|jobs| {
             for wanted in all {
                 jobs.insert(wanted.job.job, wanted);
@@ -200,75 +200,75 @@ impl FakeController {
         });
     }
 
-    pub fn change_job(&self, job: u32, change: impl FnOnce(&mut DesiredJob)) {
+    pub(crate) fn change_job(&self, job: u32, change: impl FnOnce(&mut DesiredJob)) {
         self.change(|jobs| change(&mut jobs.get_mut(&JobId(job)).expect("the job is no longer wanted").job));
     }
 
-    pub fn cancel(&self, job: u32) {
+    pub(crate) fn cancel(&self, job: u32) {
         let order = EndOrder { cause: EndCause::Cancelled { uid: 0 }, since: TimeMs(0) };
         self.change_job(job, |job| job.end = Some(order));
     }
 
-    pub fn signal(&self, job: u32, order: SignalOrder) {
+    pub(crate) fn signal(&self, job: u32, order: SignalOrder) {
         self.change_job(job, |job| job.signals.push(order));
     }
 
-    pub fn set_kill_wait(&self, seconds: u64) {
+    pub(crate) fn set_kill_wait(&self, seconds: u64) {
         self.state().kill_wait_s = seconds;
     }
 
-    pub fn repeat_launches(&self) {
+    pub(crate) fn repeat_launches(&self) {
         self.state().repeats_launches = true;
     }
 
     /// Sends the document again, with the same jobs.
-    pub fn sync(&self) {
+    pub(crate) fn sync(&self) {
         self.state().sync();
     }
 
-    pub fn inventory(&self) -> Option<Inventory> {
+    pub(crate) fn inventory(&self) -> Option<Inventory> {
         self.state().inventory.clone()
     }
 
     /// Returns how often the node has reported its health.
-    pub fn health_count(&self) -> usize {
+    pub(crate) fn health_count(&self) -> usize {
         self.state().health_count
     }
 
     /// Returns how often the node has attached.
-    pub fn session_count(&self) -> usize {
+    pub(crate) fn session_count(&self) -> usize {
         self.state().session_count
     }
 
     /// Returns how many messages with reports have arrived.
-    pub fn report_message_count(&self) -> usize {
+    pub(crate) fn report_message_count(&self) -> usize {
         self.state().report_message_count
     }
 
-    pub fn wanted_count(&self) -> usize {
+    pub(crate) fn wanted_count(&self) -> usize {
         self.state().jobs.len()
     }
 
     /// Returns the events that the node has reported for an attempt, oldest first.
-    pub fn reports(&self, job: u32, attempt: u32) -> Vec<JobEvent> {
+    pub(crate) fn reports(&self, job: u32, attempt: u32) -> Vec<JobEvent> {
         let state = self.state();
         let of_attempt = state.reports.iter().filter(|report| report.job.0 == job && report.attempt.0 == attempt);
         of_attempt.map(|report| report.event.clone()).collect()
     }
 
     /// Waits until the job's first attempt is reported as launched.
-    pub fn wait_for_launch(&self, job: u32) {
+    pub(crate) fn wait_for_launch(&self, job: u32) {
         wait_until(&format!("job {job} is launched"), || {
             self.reports(job, 1).iter().any(|event| matches!(event, JobEvent::Launched { .. }))
         });
     }
 
     /// Waits until the job's first attempt is reported as ended, and returns that report.
-    pub fn wait_for_end(&self, job: u32) -> PartEndReport {
+    pub(crate) fn wait_for_end(&self, job: u32) -> PartEndReport {
         self.wait_for_attempt_end(job, 1)
     }
 
-    pub fn wait_for_attempt_end(&self, job: u32, attempt: u32) -> PartEndReport {
+    pub(crate) fn wait_for_attempt_end(&self, job: u32, attempt: u32) -> PartEndReport {
         let mut ended = None;
         wait_until(&format!("job {job}.{attempt} has ended"), || {
             ended = self.reports(job, attempt).into_iter().find_map(|event| match event {
@@ -374,7 +374,7 @@ fn cancel_notice(job: u32, cause: &str) -> String {
 }
 
 /// A real node, `n1`, with a fake controller. Dropping it ends the node and its jobs.
-pub struct TestNode {
+pub(crate) struct TestNode {
     pub root: tempfile::TempDir,
     pub controller: FakeController,
     daemon: Option<Child>,
@@ -384,14 +384,14 @@ pub struct TestNode {
 
 impl TestNode {
     /// Creates a cluster, and starts its `gpund`.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut cluster = Self::without_node();
         cluster.start();
         cluster
     }
 
     /// Creates a cluster whose `gpund` has a credential but is not started yet.
-    pub fn without_node() -> Self {
+    pub(crate) fn without_node() -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests make containers and need root");
         let root = tempfile::Builder::new().prefix("gpun-cluster").tempdir_in("/var/tmp").unwrap();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -406,7 +406,7 @@ impl TestNode {
     }
 
     /// Returns the command that starts `gpund`.
-    pub fn command(&self) -> Command {
+    pub(crate) fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_gpund"));
         command.arg("--dir").arg(self.root.path()).args(["--node", "n1", "--controller"]);
         command.arg(self.controller.address.to_string()).args(&self.arguments);
@@ -414,7 +414,7 @@ impl TestNode {
     }
 
     /// Starts gpund.
-    pub fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = self.command();
         command.env("GPUN_LOG", "debug,h2=info,hyper=info,tower=info").stdin(Stdio::null()).stderr(log);
@@ -422,7 +422,7 @@ impl TestNode {
     }
 
     /// Returns gpund's log, or an empty text if it cannot be read.
-    pub fn log_text(&self) -> String {
+    pub(crate) fn log_text(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
@@ -431,27 +431,27 @@ impl TestNode {
     }
 
     /// Ends gpund by a signal and waits for it.
-    pub fn stop(&mut self, signal: Signal) {
+    pub(crate) fn stop(&mut self, signal: Signal) {
         let mut daemon = self.daemon.take().expect("gpund is not running");
         kill(Pid::from_raw(daemon.id() as i32), signal).unwrap();
         daemon.wait().unwrap();
     }
 
-    pub fn kill_and_start(&mut self) {
+    pub(crate) fn kill_and_start(&mut self) {
         self.stop(Signal::SIGKILL);
         self.start();
     }
 
-    pub fn node_dir(&self) -> PathBuf {
+    pub(crate) fn node_dir(&self) -> PathBuf {
         self.root.path().join("nodes/n1")
     }
 
-    pub fn job_dir(&self, job: u32, attempt: u32) -> PathBuf {
+    pub(crate) fn job_dir(&self, job: u32, attempt: u32) -> PathBuf {
         self.node_dir().join(format!("jobs/{job}.{attempt}"))
     }
 
     /// Returns the user's home, which is also the work directory of all jobs. Creates it if it is missing.
-    pub fn work_dir(&self) -> PathBuf {
+    pub(crate) fn work_dir(&self) -> PathBuf {
         let work = self.root.path().join("work");
         fs::create_dir_all(&work).unwrap();
         chown(&work, Some(UID), Some(UID)).unwrap();
@@ -459,16 +459,16 @@ impl TestNode {
     }
 
     /// Returns a job's output so far.
-    pub fn output(&self, job: u32) -> String {
+    pub(crate) fn output(&self, job: u32) -> String {
         fs::read_to_string(self.work_dir().join(format!("{job}.out"))).unwrap_or_default()
     }
 
     /// Returns the first attempt of a job that runs `script`.
-    pub fn job(&self, id: u32, script: &str) -> WantedJob {
+    pub(crate) fn job(&self, id: u32, script: &str) -> WantedJob {
         self.attempt(id, 1, script)
     }
 
-    pub fn attempt(&self, id: u32, attempt: u32, script: &str) -> WantedJob {
+    pub(crate) fn attempt(&self, id: u32, attempt: u32, script: &str) -> WantedJob {
         let work = self.work_dir().to_str().unwrap().to_owned();
         let job = DesiredJob {
             job: JobId(id),
@@ -561,7 +561,7 @@ impl TestNode {
     }
 
     /// Returns the processes that have `path` among their arguments.
-    pub fn processes_with_argument(&self, path: &Path) -> Vec<i32> {
+    pub(crate) fn processes_with_argument(&self, path: &Path) -> Vec<i32> {
         let mut pids = Vec::new();
         for entry in fs::read_dir("/proc").unwrap().flatten() {
             let Ok(pid) = entry.file_name().to_string_lossy().parse::<i32>() else { continue };
@@ -575,7 +575,7 @@ impl TestNode {
 
     /// Waits until the node has removed the folders of all attempts. Then asserts that no container, cgroup or mount is
     /// left.
-    pub fn assert_nothing_is_left(&self) {
+    pub(crate) fn assert_nothing_is_left(&self) {
         let jobs = self.node_dir().join("jobs");
         wait_until("the folder of jobs is empty", || fs::read_dir(&jobs).is_ok_and(|mut left| left.next().is_none()));
         let places = self.places();

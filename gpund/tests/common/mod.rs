@@ -19,16 +19,16 @@ use gpund::sys::Linux;
 use gpund::sys::cgroup::Cgroups;
 use gpund::sys::identity::Identity;
 
-pub use crate::wait::{HANG_TIMEOUT, wait_until};
+pub(crate) use crate::wait::{HANG_TIMEOUT, wait_until};
 
-pub const SHIM: &str = env!("CARGO_BIN_EXE_gpund-shim");
+pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_gpund-shim");
 /// The user and group id of the test user.
-pub const UID: u32 = 61001;
+pub(crate) const UID: u32 = 61001;
 
 static NEXT_JOB_ID: AtomicU32 = AtomicU32::new(1);
 
 /// A node's folders and cgroup. Dropping it removes them, and fails the test if a job has left something behind.
-pub struct TestNode {
+pub(crate) struct TestNode {
     pub root: tempfile::TempDir,
     /// A random name for things outside of `root`. A process id would not be unique, because tests run in different PID
     /// namespaces.
@@ -38,7 +38,7 @@ pub struct TestNode {
 }
 
 impl TestNode {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests make containers and need root");
         let root = tempfile::Builder::new().prefix("gpun-node").tempdir_in("/var/tmp").unwrap();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -49,7 +49,7 @@ impl TestNode {
     }
 
     /// Creates a folder that belongs to the test user. It is not in `/tmp`, of which a job has a private one.
-    pub fn user_dir(&self, name: &str) -> PathBuf {
+    pub(crate) fn user_dir(&self, name: &str) -> PathBuf {
         let dir = self.root.path().join(name);
         fs::create_dir_all(&dir).unwrap();
         chown(&dir, Some(UID), Some(UID)).unwrap();
@@ -57,7 +57,7 @@ impl TestNode {
     }
 
     /// Returns the launch of a new job of the test user, whose output goes to a work directory of its own.
-    pub fn spec(&self) -> LaunchSpec {
+    pub(crate) fn spec(&self) -> LaunchSpec {
         let job_id = NEXT_JOB_ID.fetch_add(1, Ordering::Relaxed);
         let work = self.user_dir(&format!("work{job_id}"));
         LaunchSpec {
@@ -90,7 +90,7 @@ impl TestNode {
     }
 
     /// Returns the folder in which the supervisor of `spec` keeps its files.
-    pub fn job_folder(&self, spec: &LaunchSpec) -> PathBuf {
+    pub(crate) fn job_folder(&self, spec: &LaunchSpec) -> PathBuf {
         self.root.path().join("jobs").join(spec.container_id())
     }
 
@@ -103,7 +103,7 @@ impl TestNode {
 
     /// Starts a script. The client connects before the supervisor starts, because the socket is removed as soon as the
     /// script ends.
-    pub fn launch(&self, spec: &LaunchSpec, script: &str) -> LaunchedJob {
+    pub(crate) fn launch(&self, spec: &LaunchSpec, script: &str) -> LaunchedJob {
         let (dir, mut shim) = self.prepare(spec, script);
         let client = ShimClient::connect(dir.path()).unwrap();
         client.set_timeout(HANG_TIMEOUT).unwrap();
@@ -111,7 +111,7 @@ impl TestNode {
     }
 
     /// Runs a script to its end, and returns the exit record and the output.
-    pub fn run(&self, spec: &LaunchSpec, script: &str) -> (ExitRecord, String) {
+    pub(crate) fn run(&self, spec: &LaunchSpec, script: &str) -> (ExitRecord, String) {
         let (dir, mut command) = self.prepare(spec, script);
         let mut shim = command.spawn().unwrap();
         // The command holds the lock and the socket until it is dropped.
@@ -123,7 +123,7 @@ impl TestNode {
     }
 
     /// Asserts that the launch has left no cgroup, container or mount, and no files other than its records.
-    pub fn assert_clean(&self, spec: &LaunchSpec) {
+    pub(crate) fn assert_clean(&self, spec: &LaunchSpec) {
         let cgroups = Cgroups::detect(&Linux).unwrap();
         for folder in cgroups.folders(&spec.cgroup()) {
             assert!(!folder.exists(), "{} is left", folder.display());
@@ -153,14 +153,14 @@ impl Drop for TestNode {
 }
 
 /// A job whose supervisor has been started, and a connection to that supervisor.
-pub struct LaunchedJob {
+pub(crate) struct LaunchedJob {
     pub dir: JobDir,
     pub shim: Child,
     pub client: ShimClient,
 }
 
 impl LaunchedJob {
-    pub fn wait_until_running(&mut self) -> Running {
+    pub(crate) fn wait_until_running(&mut self) -> Running {
         loop {
             match self.client.next_event().unwrap() {
                 Some(Event::Phase(Phase::Running(running))) => return running,
@@ -171,17 +171,17 @@ impl LaunchedJob {
         }
     }
 
-    pub fn signal(&mut self, signal: i32, to: Target) {
+    pub(crate) fn signal(&mut self, signal: i32, to: Target) {
         self.client.send(ShimCommand::Signal { signal, to }).unwrap();
     }
 
     /// Orders the supervisor to kill the job, without waiting for its end.
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.client.send(ShimCommand::Kill).unwrap();
     }
 
     /// Waits until the supervisor exits, and returns the exit record. Panics if the supervisor refuses a command.
-    pub fn wait(mut self) -> ExitRecord {
+    pub(crate) fn wait(mut self) -> ExitRecord {
         let exit = loop {
             match self.client.next_event().unwrap() {
                 Some(Event::Phase(Phase::Ended(exit))) => break exit,
@@ -202,34 +202,34 @@ impl LaunchedJob {
 }
 
 /// Returns the job's standard output so far, which is empty if the file cannot be read.
-pub fn output_of(spec: &LaunchSpec) -> String {
+pub(crate) fn output_of(spec: &LaunchSpec) -> String {
     fs::read_to_string(spec.stdio.stdout.as_path()).unwrap_or_default()
 }
 
 /// Returns the names in a folder, in the order of the file system.
-pub fn file_names(folder: &Path) -> Vec<String> {
+pub(crate) fn file_names(folder: &Path) -> Vec<String> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-pub fn write_executable(path: &Path, script: &str) {
+pub(crate) fn write_executable(path: &Path, script: &str) {
     fs::write(path, script).unwrap();
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Returns a writable bind mount, as a user would request it.
-pub fn bind_mount(source: &str, target: &str) -> Mount {
+pub(crate) fn bind_mount(source: &str, target: &str) -> Mount {
     Mount { source: source.into(), target: target.into(), read_only: false, optional: false, by_user: true }
 }
 
 /// Returns the reason that an exit record states, or an empty text if it states none.
-pub fn reason_of(exit: &ExitRecord) -> &str {
+pub(crate) fn reason_of(exit: &ExitRecord) -> &str {
     exit.reason.as_deref().unwrap_or_default()
 }
 
 /// Leaves only cgroup v2 mounted in the test's own mount namespace.
 ///
 /// On a machine whose controllers are bound to cgroup v1, the remaining hierarchy has no controllers.
-pub fn mount_only_cgroup_v2() {
+pub(crate) fn mount_only_cgroup_v2() {
     const ONLY_V2: &str = r#"set -e
         v2=$(findmnt -n -f -t cgroup2 -o TARGET || true)
         [ "$v2" != /sys/fs/cgroup ] || exit 0

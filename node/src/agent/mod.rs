@@ -54,11 +54,11 @@ pub use training::{LeaveProgress, SavePurpose, TrainingInstructions, TrainingSen
 /// How long a SIGKILL may take before it is sent again, in milliseconds.
 ///
 /// It is recorded before it is sent, so a crash in between loses it.
-pub const KILL_AGAIN_MS: u64 = 5_000;
+pub(crate) const KILL_AGAIN_MS: u64 = 5_000;
 
 /// How long the desired document may list an attempt whose launch has not arrived, in milliseconds. After that the
 /// attempt counts as lost.
-pub const MISSING_MS: u64 = 15_000;
+pub(crate) const MISSING_MS: u64 = 15_000;
 
 /// The longest wait of an eviction for a container whose start was too far along to abort, in milliseconds.
 const START_WAIT_MS: u64 = 5_000;
@@ -510,7 +510,7 @@ impl View {
     }
 
     /// Records that this attempt and all older ones of its job must not be started.
-    pub fn mark_past(&mut self, key: Key) {
+    pub(crate) fn mark_past(&mut self, key: Key) {
         let newest = self.newest.entry(key.job).or_insert(key.attempt);
         *newest = (*newest).max(key.attempt);
     }
@@ -527,7 +527,7 @@ impl View {
     }
 
     /// Returns whether the command of the machine's owner evicts an attempt with these instructions.
-    pub fn is_ordered_to_leave(&self, wish: &Instructions) -> bool {
+    pub(crate) fn is_ordered_to_leave(&self, wish: &Instructions) -> bool {
         self.leave.is_some() && (self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus))
     }
 

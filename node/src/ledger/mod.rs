@@ -367,7 +367,7 @@ impl<L> Ledger<L> {
     }
 
     /// Takes the launch out of an attempt that is about to be started.
-    pub fn take_launch(&mut self, key: Key) -> Option<L> {
+    pub(crate) fn take_launch(&mut self, key: Key) -> Option<L> {
         self.entries.get_mut(&key)?.launch.take()
     }
 
@@ -465,7 +465,7 @@ impl<L> Ledger<L> {
     }
 
     /// Keeps an attempt's folder until its end has been reported and acknowledged again.
-    pub fn unsettle(&mut self, key: Key) {
+    pub(crate) fn unsettle(&mut self, key: Key) {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.exit_taken = false;
         }

@@ -1,4 +1,5 @@
 //! What a job's supervisor decides about saving, pausing and ending its job. `gpund-shim` and both simulators run it.
+//! See ADR 0068.
 //!
 //! # Method
 //!

@@ -196,7 +196,7 @@ impl TrainingStatus {
     }
 
     /// Returns true if a job that leaves loses no step of any fit on this node.
-    pub fn is_saved_for_leaving(&self) -> bool {
+    pub(crate) fn is_saved_for_leaving(&self) -> bool {
         self.have_ranks_saved_to_leave() && self.undelivered.is_none()
     }
 

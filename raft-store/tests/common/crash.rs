@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 /// The deadline of every wait. It is far above any expected time, and serves only to end a test that hangs.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Copies a store's files as they are at one moment.
 ///
 /// RocksDB flushes and deletes files in the background, so the copy is repeated if a file changed meanwhile.
-pub fn copy_as_after_crash(from: &Path, to: &Path) {
+pub(crate) fn copy_as_after_crash(from: &Path, to: &Path) {
     let start = Instant::now();
     loop {
         match try_copy(from, to) {

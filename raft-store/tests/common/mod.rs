@@ -2,7 +2,7 @@
 
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "shared by several tests")]
 
-pub mod crash;
+pub(crate) mod crash;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,12 +13,12 @@ use gpun_raft_store::{
     Apply, BoxError, Bytes, Config, DigestTask, MirrorBatch, MirrorRead, NoTransport, OpenError, Store, Transport,
 };
 
-pub use crash::HANG_TIMEOUT;
+pub(crate) use crash::HANG_TIMEOUT;
 
 /// The mirror's table that maps each key to its value.
-pub const VALUES: u8 = 1;
+pub(crate) const VALUES: u8 = 1;
 /// The mirror's table whose only record is the number of applied entries.
-pub const COUNTER: u8 = 2;
+pub(crate) const COUNTER: u8 = 2;
 
 /// A map of texts. The entry `key=value` sets a key, `-key` deletes one, and any other entry is refused.
 ///
@@ -26,7 +26,7 @@ pub const COUNTER: u8 = 2;
 ///
 /// The key `compare` asks for a digest. The entry `bug=N` is skipped by member N alone.
 #[derive(Debug, Clone, Default)]
-pub struct KeyValueApp {
+pub(crate) struct KeyValueApp {
     pub state: KeyValueView,
     node_id: u64,
     is_digest_due: bool,
@@ -34,7 +34,7 @@ pub struct KeyValueApp {
 
 /// The test application's state in memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeyValueView {
+pub(crate) struct KeyValueView {
     pub values: Arc<BTreeMap<String, String>>,
     /// The number of applied entries, including the refused ones.
     pub count: u64,
@@ -88,7 +88,7 @@ impl Apply for KeyValueApp {
 }
 
 /// Returns a configuration that works on a small disk and on a slow machine.
-pub fn test_config(dir: &Path, node_id: u64) -> Config {
+pub(crate) fn test_config(dir: &Path, node_id: u64) -> Config {
     Config {
         min_free_mib: 0,
         reserve_mib: 0,
@@ -99,7 +99,10 @@ pub fn test_config(dir: &Path, node_id: u64) -> Config {
 }
 
 /// Opens a store, and waits while it is in use. A stopped member holds it until the last call to it has returned.
-pub async fn open_when_free(config: Config, transport: Arc<dyn Transport>) -> Result<Store<KeyValueApp>, OpenError> {
+pub(crate) async fn open_when_free(
+    config: Config,
+    transport: Arc<dyn Transport>,
+) -> Result<Store<KeyValueApp>, OpenError> {
     let start = Instant::now();
     loop {
         let app = KeyValueApp { node_id: config.node_id, ..KeyValueApp::default() };
@@ -111,30 +114,30 @@ pub async fn open_when_free(config: Config, transport: Arc<dyn Transport>) -> Re
 }
 
 /// Opens the store of a member without peers, waiting while it is in use.
-pub async fn open_alone(config: Config) -> Result<Store<KeyValueApp>, OpenError> {
+pub(crate) async fn open_alone(config: Config) -> Result<Store<KeyValueApp>, OpenError> {
     open_when_free(config, Arc::new(NoTransport)).await
 }
 
 /// Opens a store, and makes it a cluster of one member if it is new.
-pub async fn open_single(dir: &Path) -> Result<Store<KeyValueApp>, OpenError> {
+pub(crate) async fn open_single(dir: &Path) -> Result<Store<KeyValueApp>, OpenError> {
     let store = open_alone(test_config(dir, 1)).await?;
     store.initialize_single("here").await.unwrap();
     Ok(store)
 }
 
 /// Proposes an entry, and asserts that both the store and the application accept it.
-pub async fn apply_entry(store: &Store<KeyValueApp>, entry: impl Into<Bytes>) {
+pub(crate) async fn apply_entry(store: &Store<KeyValueApp>, entry: impl Into<Bytes>) {
     let (_index, response) = store.propose(entry).await.unwrap();
     response.unwrap();
 }
 
 /// Returns true if this is the soak, in which tests run at their full size.
-pub fn is_soak() -> bool {
+pub(crate) fn is_soak() -> bool {
     std::env::var_os("GPUN_SOAK").is_some()
 }
 
 /// Polls `check` until it returns true. After [`HANG_TIMEOUT`] it panics with `what`, which describes the state.
-pub async fn wait_until(what: &str, mut check: impl FnMut() -> bool) {
+pub(crate) async fn wait_until(what: &str, mut check: impl FnMut() -> bool) {
     let start = Instant::now();
     while !check() {
         assert!(start.elapsed() < HANG_TIMEOUT, "timed out waiting until {what}");
@@ -143,7 +146,7 @@ pub async fn wait_until(what: &str, mut check: impl FnMut() -> bool) {
 }
 
 /// Repeats `attempt` until it returns a result. After [`HANG_TIMEOUT`] it panics with `what`, which describes success.
-pub async fn retry_until_some<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn retry_until_some<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let tries = async {
         loop {
             match attempt().await {
@@ -160,7 +163,7 @@ async fn sleep_between_polls() {
 }
 
 /// Returns the table, the key and the value of each of the application's records in the mirror.
-pub fn mirror_records(store: &Store<KeyValueApp>) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
+pub(crate) fn mirror_records(store: &Store<KeyValueApp>) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     let mut records = Vec::new();
     let mirror = store.mirror();
     for table in [VALUES, COUNTER] {

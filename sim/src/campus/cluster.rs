@@ -32,13 +32,13 @@ pub(super) struct CommandBuilder<'a> {
 }
 
 impl<'a> CommandBuilder<'a> {
-    pub fn new(campus: &'a Campus, arm: Arm, has_depot: bool) -> Self {
+    pub(super) fn new(campus: &'a Campus, arm: Arm, has_depot: bool) -> Self {
         let users: BTreeSet<&str> = campus.work.iter().map(|work| work.user.as_str()).collect();
         Self { campus, arm, has_depot, uids: users.into_iter().zip(1000..).collect() }
     }
 
     /// Returns the commands that create the settings, partitions, accounts and users.
-    pub fn set_up(&self, budgets: &Budgets) -> Vec<Command> {
+    pub(crate) fn set_up(&self, budgets: &Budgets) -> Vec<Command> {
         let Campus { machines, work, max_gpus, .. } = self.campus;
         let mut labs: BTreeSet<&str> = work.iter().map(|work| work.lab.as_str()).collect();
         labs.extend(machines.iter().filter_map(|machine| machine.lab.as_deref()));
@@ -72,7 +72,7 @@ impl<'a> CommandBuilder<'a> {
     }
 
     /// Returns the inventory with which a machine registers in this arm.
-    pub fn inventory(&self, machine: &Machine) -> Inventory {
+    pub(super) fn inventory(&self, machine: &Machine) -> Inventory {
         let mut inventory = machine.inventory();
         let count = machine.gpus * machine.gpu_memory.map_or(0, |memory| (memory.0 >> 10) as u32);
         if self.arm.has_slices() && count > 0 {
@@ -131,7 +131,7 @@ impl<'a> CommandBuilder<'a> {
         changes
     }
 
-    pub fn uid(&self, work: &CampusJob) -> u32 {
+    pub(super) fn uid(&self, work: &CampusJob) -> u32 {
         self.uids.get(work.user.as_str()).copied().unwrap_or_default()
     }
 
@@ -153,7 +153,7 @@ impl<'a> CommandBuilder<'a> {
     }
 
     /// Returns the command that submits `work`. `number` makes its request id unique.
-    pub fn submit(&self, number: usize, work: &CampusJob) -> Command {
+    pub(super) fn submit(&self, number: usize, work: &CampusJob) -> Command {
         let fits_one_node =
             self.campus.machines.iter().any(|machine| machine.cpus >= work.cpus && machine.gpus >= work.gpus);
         let is_session = !work.cells.is_empty();

@@ -22,7 +22,7 @@ pub(super) struct Departure {
 }
 
 impl Departure {
-    pub fn new(exit: ExitRecord, is_sealed: bool) -> Self {
+    pub(super) fn new(exit: ExitRecord, is_sealed: bool) -> Self {
         let mut unsent = BTreeSet::new();
         if is_sealed && matches!(exit.leaving, Some(Leaving::Saved { .. })) {
             unsent.insert(StateKind::Dump);
@@ -35,7 +35,7 @@ impl Departure {
     }
 
     /// Notes in the exit record that a state is stored or given up.
-    pub fn record(&mut self, key: Key, kind: StateKind, is_stored: bool, programs: &mut Programs) {
+    pub(super) fn record(&mut self, key: Key, kind: StateKind, is_stored: bool, programs: &mut Programs) {
         self.unsent.remove(&kind);
         match kind {
             StateKind::Dump if is_stored => {}

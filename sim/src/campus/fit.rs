@@ -38,27 +38,27 @@ pub(super) struct Fit {
 
 impl Fit {
     /// Creates a fit. `loaded` is the work that it has loaded from files, or `None` if it continues from memory.
-    pub fn new(step: Ms, save_takes: Ms, save_bytes: Option<u64>, loaded: Option<Ms>) -> Self {
+    pub(super) fn new(step: Ms, save_takes: Ms, save_bytes: Option<u64>, loaded: Option<Ms>) -> Self {
         let step = step.max(1);
         let resumed_step = loaded.map(|done| done / step);
         Self { step, save_takes, save_bytes, resumed_step, saved_step: None, ranks: BTreeMap::new() }
     }
 
-    pub fn request_on(&self, node: NodeId) -> Option<Request> {
+    pub(crate) fn request_on(&self, node: NodeId) -> Option<Request> {
         self.ranks.get(&node)?.request
     }
 
-    pub fn set_request(&mut self, node: NodeId, request: Option<Request>) {
+    pub(crate) fn set_request(&mut self, node: NodeId, request: Option<Request>) {
         self.ranks.entry(node).or_default().request = request;
     }
 
     /// Returns the work at which a fit whose progress is `done` stops for a save, if any rank has a new request.
-    pub fn next_save(&self, done: Ms) -> Option<Ms> {
+    pub(crate) fn next_save(&self, done: Ms) -> Option<Ms> {
         self.ranks.values().any(Rank::has_new_request).then(|| done.next_multiple_of(self.step))
     }
 
     /// Answers the requests on all nodes with a save of the work that is `done`.
-    pub fn answer(&mut self, done: Ms) {
+    pub(super) fn answer(&mut self, done: Ms) {
         self.saved_step = Some(done / self.step);
         for rank in self.ranks.values_mut() {
             if let Some(request) = rank.request {
@@ -68,12 +68,12 @@ impl Fit {
     }
 
     /// Returns true if any rank is asked to leave. After a save, all ranks then wait.
-    pub fn must_leave(&self) -> bool {
+    pub(crate) fn must_leave(&self) -> bool {
         self.ranks.values().filter_map(|rank| rank.request).any(|request| request.kind == RequestKind::Leave)
     }
 
     /// Returns the report of the rank on `node`.
-    pub fn report(&self, node: NodeId) -> FitReport {
+    pub(super) fn report(&self, node: NodeId) -> FitReport {
         let is_saved = self.saved_step.is_some();
         FitReport {
             request: self.ranks.get(&node).and_then(|rank| rank.answered),

@@ -164,7 +164,7 @@ fn wall(now: Ms) -> TimeMs {
 }
 
 impl Host {
-    pub fn new(id: NodeId, machine: &Machine, now: Ms) -> Self {
+    pub(super) fn new(id: NodeId, machine: &Machine, now: Ms) -> Self {
         Self {
             node: Node::new(usize::MAX, TimeMs(0), Vec::new(), now),
             id,
@@ -180,13 +180,13 @@ impl Host {
     }
 
     /// Passes an event to the node, and asks for a turn in which to carry out the resulting actions.
-    pub fn handle(&mut self, event: Event<Launch>, now: Ms) {
+    pub(super) fn handle(&mut self, event: Event<Launch>, now: Ms) {
         self.acts.extend(self.node.on(event, Now { boot_ms: now, wall: wall(now) }));
         self.wake = now;
     }
 
     /// Tells the node that a session's user has typed.
-    pub fn note_input(&mut self, key: Key, now: Ms) {
+    pub(crate) fn note_input(&mut self, key: Key, now: Ms) {
         self.node.note_input(key, Now { boot_ms: now, wall: wall(now) });
         self.wake = now;
     }
@@ -202,7 +202,7 @@ impl Host {
     }
 
     /// Handles the end of a transfer, and asks for a turn.
-    pub fn on_depot_reply(&mut self, key: Key, reply: DepotReply, programs: &mut Programs, now: Ms) {
+    pub(crate) fn on_depot_reply(&mut self, key: Key, reply: DepotReply, programs: &mut Programs, now: Ms) {
         self.wake = now;
         match reply {
             DepotReply::Stored(kind) => self.end_upload(key, kind, true, programs, now),
@@ -238,14 +238,14 @@ impl Host {
     }
 
     /// Ends all containers without any report.
-    pub fn lose_power(self, programs: &mut Programs, now: Ms) {
+    pub(crate) fn lose_power(self, programs: &mut Programs, now: Ms) {
         for (key, container) in self.containers {
             container.leave_program(key, programs, now);
         }
     }
 
     /// Does everything that is due at `now`, and sets [`Self::wake`].
-    pub fn turn(&mut self, programs: &mut Programs, now: Ms) {
+    pub(super) fn turn(&mut self, programs: &mut Programs, now: Ms) {
         // There are no heartbeats here. Without an answer from the controller, the node would freeze its jobs.
         self.handle(Event::Answered(now), now);
         if self.next_reading.is_some_and(|due| due <= now) {

@@ -205,7 +205,7 @@ pub(super) struct Programs {
 
 impl Programs {
     /// Starts a program from the checkpoint `memory`, or else from its job's files.
-    pub fn start(&mut self, key: Key, spec: ProgramSpec, memory: Option<Digest>, now: Ms) {
+    pub(super) fn start(&mut self, key: Key, spec: ProgramSpec, memory: Option<Digest>, now: Ms) {
         let done = self.resume_point(key.job, memory);
         if let Some(end) = self.ends.remove(&key.job) {
             self.record_restart(key.job, end, done);
@@ -234,7 +234,7 @@ impl Programs {
     }
 
     /// Notes that a save with this much work has reached the depot.
-    pub fn keep_training(&mut self, job: JobId, work: Ms) {
+    pub(crate) fn keep_training(&mut self, job: JobId, work: Ms) {
         self.saved.entry(job).or_default().training = Some(work);
     }
 
@@ -245,7 +245,7 @@ impl Programs {
     }
 
     /// Makes an idle session compute until its work is `goal`. Returns false if that changes nothing.
-    pub fn run_to(&mut self, key: Key, goal: Ms, now: Ms) -> bool {
+    pub(crate) fn run_to(&mut self, key: Key, goal: Ms, now: Ms) -> bool {
         let Some(program) = self.running.get_mut(&key) else { return false };
         if program.activity != Activity::Idle || program.done >= goal {
             return false;
@@ -258,14 +258,14 @@ impl Programs {
     }
 
     /// Returns how far a program has computed, unless it is frozen.
-    pub fn work(&self, key: Key, now: Ms) -> Option<Ms> {
+    pub(super) fn work(&self, key: Key, now: Ms) -> Option<Ms> {
         let program = self.running.get(&key).filter(|program| !program.is_frozen)?;
         let computing = if program.activity == Activity::Computing { now - program.since } else { 0 };
         Some(program.done + computing / program.sharers)
     }
 
     /// Divides the time of each shared GPU evenly among the programs that compute on it. `keys` are those of one node.
-    pub fn share_gpus(&mut self, keys: impl Iterator<Item = Key>, now: Ms) {
+    pub(crate) fn share_gpus(&mut self, keys: impl Iterator<Item = Key>, now: Ms) {
         let mut computing: BTreeMap<u32, Vec<Key>> = BTreeMap::new();
         for key in keys {
             if let Some(program) = self.running.get(&key)
@@ -303,17 +303,17 @@ impl Programs {
     }
 
     /// Returns the nodes whose hosts have yet to see a change of a program that they share with others.
-    pub fn take_affected(&mut self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_affected(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.affected)
     }
 
     /// Returns when [`Self::advance`] is due. A program that is frozen or waits has no such time.
-    pub fn next_change(&self, key: Key) -> Option<Ms> {
+    pub(crate) fn next_change(&self, key: Key) -> Option<Ms> {
         self.running.get(&key)?.next_change()
     }
 
     /// Makes the change that is due. A complete program stays until [`Self::end`].
-    pub fn advance(&mut self, key: Key, now: Ms) -> Advanced {
+    pub(super) fn advance(&mut self, key: Key, now: Ms) -> Advanced {
         self.update(key, now);
         match self.running.get_mut(&key) {
             Some(program) if !program.is_complete() => {
@@ -325,18 +325,18 @@ impl Programs {
     }
 
     /// Returns the work that a checkpoint of a frozen program's memory holds.
-    pub fn frozen_work(&self, key: Key) -> Ms {
+    pub(crate) fn frozen_work(&self, key: Key) -> Ms {
         self.running.get(&key).map_or(0, |program| program.done)
     }
 
-    pub fn set_frozen(&mut self, key: Key, is_frozen: bool, now: Ms) {
+    pub(crate) fn set_frozen(&mut self, key: Key, is_frozen: bool, now: Ms) {
         if let Some(program) = self.update(key, now) {
             program.is_frozen = is_frozen;
         }
     }
 
     /// Shows the rank on `node` the request that is in its control directory.
-    pub fn show_request(&mut self, key: Key, node: NodeId, request: Option<Request>, now: Ms) {
+    pub(crate) fn show_request(&mut self, key: Key, node: NodeId, request: Option<Request>, now: Ms) {
         let fit = self.running.get(&key).and_then(|program| program.fit.as_ref());
         if fit.is_none_or(|fit| fit.request_on(node) == request) {
             return;
@@ -351,7 +351,7 @@ impl Programs {
     }
 
     /// Returns the report of the rank on `node`. A script that is starting again has no rank yet.
-    pub fn report(&self, key: Key, node: NodeId) -> Option<FitReport> {
+    pub(super) fn report(&self, key: Key, node: NodeId) -> Option<FitReport> {
         let program = self.running.get(&key)?;
         if matches!(program.activity, Activity::Transferring { transfer: Transfer::Resume, .. }) {
             return None;
@@ -360,14 +360,14 @@ impl Programs {
     }
 
     /// Stops a program for good, because a part of its job without the script has ended.
-    pub fn stall(&mut self, key: Key, now: Ms) {
+    pub(super) fn stall(&mut self, key: Key, now: Ms) {
         if let Some(program) = self.update(key, now) {
             program.activity = Activity::Stalled;
         }
     }
 
     /// Ends a program. A file that it was writing is lost.
-    pub fn end(&mut self, key: Key, now: Ms) {
+    pub(super) fn end(&mut self, key: Key, now: Ms) {
         self.update(key, now);
         if let Some(program) = self.running.remove(&key) {
             // The user of a session has seen its results, so they are lost only if she has to compute them again.
@@ -379,7 +379,7 @@ impl Programs {
     }
 
     /// Ends the period. A job that has not started again counts with the point from which it would start now.
-    pub fn finish(mut self, state: &State, now: Ms) -> (ProgramTimes, Vec<Restart>) {
+    pub(super) fn finish(mut self, state: &State, now: Ms) -> (ProgramTimes, Vec<Restart>) {
         for program in self.running.values_mut() {
             program.pass_time(now, &mut self.times);
         }

@@ -118,7 +118,7 @@ pub(super) struct CampusRun<'a> {
 }
 
 impl<'a> CampusRun<'a> {
-    pub fn new(
+    pub(super) fn new(
         campus: &'a Campus,
         budgets: &'a Budgets,
         depot: Option<&'a Depot>,
@@ -164,7 +164,7 @@ impl<'a> CampusRun<'a> {
     }
 
     /// Runs to the end of the period.
-    pub fn finish(mut self, progress: &mut dyn FnMut(Ms)) -> Result<(CampusOutcome, Vec<Restart>), Violation> {
+    pub(super) fn finish(mut self, progress: &mut dyn FnMut(Ms)) -> Result<(CampusOutcome, Vec<Restart>), Violation> {
         for outcome in self.apply(self.commands.set_up(self.budgets)) {
             if let CommandOutcome::Refused(why) = outcome {
                 return Err(Violation::new("the campus can be set up", why.to_string()));

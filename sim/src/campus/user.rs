@@ -50,7 +50,7 @@ pub(super) struct WaitCounts {
 }
 
 impl WaitCounts {
-    pub fn finish(mut self) -> SessionOutcome {
+    pub(super) fn finish(mut self) -> SessionOutcome {
         self.wakes_took.sort_unstable();
         SessionOutcome {
             wakes: self.wakes_took.len() as u64,
@@ -71,22 +71,22 @@ pub(super) struct SessionUser<'a> {
 }
 
 impl<'a> SessionUser<'a> {
-    pub fn new(cells: &'a [Cell], patience: Ms, now: Ms) -> Self {
+    pub(super) fn new(cells: &'a [Cell], patience: Ms, now: Ms) -> Self {
         let occupation = Occupation::Waits { since: now, awaited: Awaited::Start };
         Self { cells: cells.iter(), patience, occupation, asked: 0 }
     }
 
     /// Returns the work up to which her session must compute, if she is watching a cell.
-    pub fn goal(&self) -> Option<Ms> {
+    pub(super) fn goal(&self) -> Option<Ms> {
         matches!(self.occupation, Occupation::Watches).then_some(self.asked)
     }
 
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         matches!(self.occupation, Occupation::Waits { .. })
     }
 
     /// Returns when she acts unless her session changes before.
-    pub fn next_action(&self) -> Option<Ms> {
+    pub(crate) fn next_action(&self) -> Option<Ms> {
         match self.occupation {
             Occupation::Waits { since, .. } => Some(since + self.patience),
             Occupation::Pauses { until, .. } => Some(until),
@@ -95,7 +95,7 @@ impl<'a> SessionUser<'a> {
     }
 
     /// Lets her look at her session. After an action she must look again.
-    pub fn look(&mut self, session: SessionState, counts: &mut WaitCounts, now: Ms) -> Option<UserAction> {
+    pub(super) fn look(&mut self, session: SessionState, counts: &mut WaitCounts, now: Ms) -> Option<UserAction> {
         let (since, awaited) = match self.occupation {
             Occupation::Pauses { until, .. } if now < until => return None,
             Occupation::Pauses { next_cell, .. } => {

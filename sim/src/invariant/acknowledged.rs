@@ -8,7 +8,7 @@ use super::Violation;
 use crate::world::World;
 
 /// Checks that no job id was assigned twice, and that no request got two ids.
-pub fn ids_are_unique(world: &World) -> Result<(), Violation> {
+pub(crate) fn ids_are_unique(world: &World) -> Result<(), Violation> {
     match &world.witness.reused {
         Some(how) => Err(Violation::new("ids are unique", how.clone())),
         None => Ok(()),
@@ -16,7 +16,7 @@ pub fn ids_are_unique(world: &World) -> Result<(), Violation> {
 }
 
 /// Checks that every acknowledged job is in the state or in the history, under the id that the log assigned.
-pub fn all_exist(world: &World) -> Result<(), Violation> {
+pub(crate) fn all_exist(world: &World) -> Result<(), Violation> {
     let name = "no acknowledged job is lost";
     let history = world.controller.mirror.history().map_err(|how| Violation::new(name, how))?;
     let state = world.controller.state.jobs().map(|job| job.id);

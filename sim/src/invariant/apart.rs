@@ -4,7 +4,7 @@ use super::Violation;
 use crate::world::World;
 
 /// Checks that every job with such a machine among its nodes is sealed.
-pub fn has_only_sealed_jobs(world: &World) -> Result<(), Violation> {
+pub(crate) fn has_only_sealed_jobs(world: &World) -> Result<(), Violation> {
     let state = &world.controller.state;
     for job in state.jobs().filter(|job| !job.spec.is_sealed()) {
         let mut nodes = job.run.iter().flat_map(|run| &run.allocs).filter_map(|alloc| state.node(alloc.node));

@@ -9,7 +9,7 @@ const END_TIMEOUT: Ms = 70_000;
 
 /// Checks that no allocation outlives its client by more than `END_TIMEOUT`. A restart of the controller resets the
 /// count.
-pub fn end_their_allocations(world: &World) -> Result<(), Violation> {
+pub(crate) fn end_their_allocations(world: &World) -> Result<(), Violation> {
     for (job, client) in &world.clients {
         let is_open = world.controller.state.job(*job).is_some_and(|job| job.needs_client());
         let Some(gone) = client.gone else { continue };
@@ -24,7 +24,7 @@ pub fn end_their_allocations(world: &World) -> Result<(), Violation> {
 }
 
 /// Checks that there are as many step records as steps were created.
-pub fn steps_are_remembered(world: &World) -> Result<(), Violation> {
+pub(crate) fn steps_are_remembered(world: &World) -> Result<(), Violation> {
     let made = world.steps_made.len();
     let kept = world.controller.mirror.step_records();
     if made == kept {

@@ -10,7 +10,7 @@ use crate::{message::Ms, world::World};
 const RUN_TIME_TOLERANCE: Ms = 2_000;
 
 /// Collects from the nodes how their scripts really ended.
-pub fn witness(world: &mut World) {
+pub(crate) fn witness(world: &mut World) {
     for node in &mut world.nodes {
         for (key, kind, exit, ran) in node.ended.drain(..) {
             world.witness.ended.insert(key, (kind, exit));
@@ -20,7 +20,7 @@ pub fn witness(world: &mut World) {
 }
 
 /// Checks the recorded end and run time of every job against what really happened.
-pub fn are_true(world: &World) -> Result<(), Violation> {
+pub(crate) fn are_true(world: &World) -> Result<(), Violation> {
     let name = "ends are true";
     let history = world.controller.mirror.history().map_err(|how| Violation::new(name, how))?;
     let state = world.controller.state.jobs().map(|job| (**job).clone());

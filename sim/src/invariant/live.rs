@@ -9,7 +9,7 @@ use crate::world::World;
 
 /// Checks that no two attempts of a job run at the same time. Nodes without a daemon are exempt, as they cannot freeze
 /// anything.
-pub fn only_one(world: &World) -> Result<(), Violation> {
+pub(crate) fn only_one(world: &World) -> Result<(), Violation> {
     let mut live: BTreeMap<JobId, (usize, u32)> = BTreeMap::new();
     for (at, node) in world.nodes.iter().enumerate().filter(|(_, node)| node.daemon) {
         for (key, _) in node.processes.iter().filter(|(_, process)| process.is_live(world.now)) {

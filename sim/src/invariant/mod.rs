@@ -13,16 +13,16 @@ pub mod ends;
 pub mod launches;
 pub mod limits;
 pub mod live;
-pub mod orphans;
+pub(crate) mod orphans;
 pub mod owner;
 pub mod parts;
-pub mod plans;
+pub(crate) mod plans;
 pub mod progress;
 pub mod promises;
 pub mod replicas;
 pub mod resources;
 mod rights;
-pub mod soundness;
+pub(crate) mod soundness;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,7 +122,7 @@ impl Witness {
 }
 
 /// Checks the invariants that must hold after every event, and returns the first violation.
-pub fn after_each_event(world: &mut World) -> Result<(), Violation> {
+pub(crate) fn after_each_event(world: &mut World) -> Result<(), Violation> {
     launches::once(world)?;
     live::only_one(world)?;
     owner::has_his_machine(world)?;
@@ -138,7 +138,7 @@ pub fn after_each_event(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Checks the invariants that must hold after every log entry, and returns the first violation.
-pub fn after_each_entry(world: &mut World) -> Result<(), Violation> {
+pub(crate) fn after_each_entry(world: &mut World) -> Result<(), Violation> {
     soundness::holds(world)?;
     resources::witness(world);
     apart::has_only_sealed_jobs(world)?;
@@ -151,7 +151,7 @@ pub fn after_each_entry(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Checks the invariants that must hold at the end of a run, and returns the first violation.
-pub fn at_the_end(world: &mut World) -> Result<(), Violation> {
+pub(crate) fn at_the_end(world: &mut World) -> Result<(), Violation> {
     replicas::mirror_holds_the_state(world)?;
     acknowledged::all_exist(world)?;
     ends::are_true(world)?;

@@ -12,7 +12,7 @@ use crate::{message::Ms, world::World};
 const END_TIMEOUT: Ms = 20_000;
 
 /// Checks that only nodes that were marked down have orphans, and that none keeps one for long while it is in contact.
-pub fn only_for_a_while(world: &mut World) -> Result<(), Violation> {
+pub(crate) fn only_for_a_while(world: &mut World) -> Result<(), Violation> {
     let orphans = find_orphans(world);
     world.witness.orphans.retain(|orphan, _| orphans.contains(orphan));
     for (at, key) in orphans {

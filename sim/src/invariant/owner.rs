@@ -9,7 +9,7 @@ use crate::{message::Ms, node::SimNode, world::World};
 const KILL_ALLOWANCE: Ms = 7_000;
 
 /// Checks that no container is left on a machine whose owner has evicted the jobs, once the grace time is over.
-pub fn has_his_machine(world: &World) -> Result<(), Violation> {
+pub(crate) fn has_his_machine(world: &World) -> Result<(), Violation> {
     let Some(node) = world.nodes.iter().find(|node| is_overdue(node, world.now)) else { return Ok(()) };
     let left: Vec<_> = node.processes.keys().collect();
     let how = format!("{left:?} are still on {}, {:?}", node.name, node.taken_back());

@@ -13,7 +13,7 @@ const END_TIMEOUT: Ms = 40_000;
 const TRAINING_WAIT_MAX: Ms = 50_000;
 
 /// Checks that every node that is in contact ends its part soon after the job was ordered to end.
-pub fn end_with_their_job(world: &mut World) -> Result<(), Violation> {
+pub(crate) fn end_with_their_job(world: &mut World) -> Result<(), Violation> {
     let state = &world.controller.state;
     let mut ending = Vec::new();
     for (at, node) in world.nodes.iter().enumerate() {

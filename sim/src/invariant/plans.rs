@@ -7,13 +7,8 @@ use gpun_sched::{Plan, PlanLimits};
 
 use super::Violation;
 
-/// Checks that planning again, without a previous plan, produces `plan`.
-pub fn same_again(state: &State, now: TimeMs, plan: &Plan) -> Result<(), Violation> {
-    same_after(&Plan::default(), state, now, plan)
-}
-
 /// Checks that planning again after `last` produces `plan`.
-pub fn same_after(last: &Plan, state: &State, now: TimeMs, plan: &Plan) -> Result<(), Violation> {
+pub(crate) fn same_after(last: &Plan, state: &State, now: TimeMs, plan: &Plan) -> Result<(), Violation> {
     let again =
         gpun_sched::plan_after(last, &state.clone(), now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
     if again == *plan {

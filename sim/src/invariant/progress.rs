@@ -6,7 +6,7 @@ use super::Violation;
 use crate::world::World;
 
 /// Returns a violation that lists the jobs, nodes and clients that have not come to rest.
-pub fn still_open(world: &World) -> Violation {
+pub(crate) fn still_open(world: &World) -> Violation {
     let state = &world.controller.state;
     let plan = gpun_sched::plan(state, world.controller.wall(world.now), &PlanLimits::default());
     let open: Vec<String> = state
@@ -35,7 +35,7 @@ pub fn still_open(world: &World) -> Violation {
 }
 
 /// Checks that every node is empty and that no job holds resources.
-pub fn nothing_is_left(world: &World) -> Result<(), Violation> {
+pub(crate) fn nothing_is_left(world: &World) -> Result<(), Violation> {
     let holds_resources = world.controller.state.jobs().any(|job| job.holds_resources());
     let has_leftovers = world.nodes.iter().any(|node| !node.is_empty());
     if holds_resources || has_leftovers { Err(still_open(world)) } else { Ok(()) }

@@ -24,14 +24,14 @@ pub struct Promises {
 
 impl Promises {
     /// Drops all open promises, because a machine has left, which the planner could not foresee.
-    pub fn excuse(&mut self) {
+    pub(crate) fn excuse(&mut self) {
         self.open.clear();
     }
 
     /// Checks that `plan` expects every job with an open promise in time, and records the plan's new promises.
     ///
     /// The plan's placements must already be applied to `state`.
-    pub fn are_kept(&mut self, state: &State, plan: &Plan) -> Result<(), Violation> {
+    pub(crate) fn are_kept(&mut self, state: &State, plan: &Plan) -> Result<(), Violation> {
         self.open.retain(|(job, attempt), _| is_binding(state, plan, *job, *attempt));
         for ((job, _), promised) in &self.open {
             let expected = plan.verdicts.get(job).and_then(|verdict| verdict.start_estimate);

@@ -20,7 +20,7 @@ pub fn agree(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Checks that the mirror and the second replica have the same fingerprint as the state in memory.
-pub fn mirror_holds_the_state(world: &World) -> Result<(), Violation> {
+pub(crate) fn mirror_holds_the_state(world: &World) -> Result<(), Violation> {
     let name = "the mirror holds the state";
     let loaded = world.controller.mirror.load().map_err(|how| Violation::new(name, how))?;
     for (what, other) in [("the mirror", &loaded), ("the second replica", &world.controller.replica)] {

@@ -7,7 +7,7 @@ use super::Violation;
 use crate::world::World;
 
 /// Checks that the containers of each node have disjoint CPUs, except those that a preemption has suspended.
-pub fn once_on_each_node(world: &World) -> Result<(), Violation> {
+pub(crate) fn once_on_each_node(world: &World) -> Result<(), Violation> {
     for node in &world.nodes {
         let mut taken = IndexSet::default();
         for (key, process) in node.processes.iter().filter(|(key, _)| !world.witness.lenders.contains(key)) {
@@ -24,7 +24,7 @@ pub fn once_on_each_node(world: &World) -> Result<(), Violation> {
 }
 
 /// Records which attempts a preemption has suspended. Other jobs may use their CPUs until they are resumed.
-pub fn witness(world: &mut World) {
+pub(crate) fn witness(world: &mut World) {
     for job in world.controller.state.jobs().filter(|job| job.holds_resources()) {
         let key = Key { job: job.id, attempt: job.attempt };
         if job.lends_cpus() {

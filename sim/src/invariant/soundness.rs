@@ -4,7 +4,7 @@ use super::Violation;
 use crate::world::World;
 
 /// Checks the state after a log entry.
-pub fn holds(world: &mut World) -> Result<(), Violation> {
+pub(crate) fn holds(world: &mut World) -> Result<(), Violation> {
     let state = &world.controller.state;
     state.check().map_err(|how| Violation::new("the state is sound", how.to_string()))?;
     // Unlike the state's wall time, this count is not affected when a wrong clock is set back.

@@ -145,7 +145,7 @@ impl World {
     }
 
     /// Returns true if the node with index `at` has a working stream to the controller.
-    pub fn is_attached(&self, at: usize) -> bool {
+    pub(crate) fn is_attached(&self, at: usize) -> bool {
         let Some(node) = self.nodes.get(at) else { return false };
         let session = node.session.filter(|session| !self.cut_streams.contains(session));
         node.plugged

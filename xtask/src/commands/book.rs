@@ -14,7 +14,7 @@ use crate::tool;
 const MDBOOK_VERSION: &str = "0.5.4";
 
 /// The book's entry in the package's licence notices.
-pub const NOTICE: &str = "\n==========\nmdBook: the manual's scripts and styles\n\nThey are under the Mozilla Public License 2.0 \
+pub(crate) const NOTICE: &str = "\n==========\nmdBook: the manual's scripts and styles\n\nThey are under the Mozilla Public License 2.0 \
                           (https://mozilla.org/MPL/2.0/), unless a file or the folder of fonts names another licence.\n";
 
 /// The book's folder beside the programs.
@@ -27,7 +27,7 @@ pub fn run(context: &Context) -> Result<()> {
     Ok(())
 }
 
-pub fn build_beside(context: &Context, programs: &Path) -> Result<()> {
+pub(crate) fn build_beside(context: &Context, programs: &Path) -> Result<()> {
     let mdbook = tool::install(context, "mdbook", MDBOOK_VERSION, &["--no-default-features", "--features=search"])?;
     let book = programs.join(FOLDER);
     shell::run(Command::new(mdbook).arg("build").arg(context.root.join("docs")).arg("--dest-dir").arg(&book))?;

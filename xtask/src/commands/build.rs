@@ -23,7 +23,7 @@ pub struct Options {
 
 /// The package selection that all cargo calls share. A different selection would resolve different features, and build
 /// the dependencies again.
-pub const EVERYTHING: &[&str] = &["--workspace", "--all-targets"];
+pub(crate) const EVERYTHING: &[&str] = &["--workspace", "--all-targets"];
 
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::of(options.release))?;
@@ -60,7 +60,7 @@ pub fn programs(context: &Context, profile: &str, others: &[&str]) -> Result<Pat
     Ok(context.binaries(profile))
 }
 
-pub fn command_for_programs(context: &Context, profile: &str, others: &[&str]) -> Command {
+pub(crate) fn command_for_programs(context: &Context, profile: &str, others: &[&str]) -> Command {
     let mut command = context.cargo();
     command.args(["build", "--workspace", "--profile", profile]).args(context.locked());
     command.args(PROGRAMS.iter().chain(others).flat_map(|name| ["--bin", name]));

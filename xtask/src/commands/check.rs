@@ -42,7 +42,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
 }
 
 /// Runs the formatter's check and the linters of all languages.
-pub fn lint_sources(context: &Context, parts: &mut Parts) {
+pub(crate) fn lint_sources(context: &Context, parts: &mut Parts) {
     parts.run("format", || shell::run(context.cargo().args(["fmt", "--all", "--check"])));
     parts.run("scripts", || lint::check(context));
     parts.run("clippy", || clippy(context, EVERYTHING));

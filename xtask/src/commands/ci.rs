@@ -17,7 +17,7 @@ pub fn run(context: &Context, _options: &Options) -> Result<()> {
 }
 
 /// Runs the checks that need not compile our code.
-pub fn run_static_checks(context: &Context, parts: &mut Parts) {
+pub(crate) fn run_static_checks(context: &Context, parts: &mut Parts) {
     parts.run("tidy", || tidy::check(context));
     parts.run("borders", || borders::check(context));
     parts.run("licences and sources", || deny::check(context));

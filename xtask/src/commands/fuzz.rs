@@ -44,7 +44,7 @@ pub fn run(context: &Context, options: &Options) -> Result<()> {
 }
 
 /// Builds the fuzzer and runs each target as a part of its own.
-pub fn run_targets(context: &Context, options: &Options, parts: &mut Parts) -> Result<()> {
+pub(crate) fn run_targets(context: &Context, options: &Options, parts: &mut Parts) -> Result<()> {
     let all = target_names(&context.root.join("fuzz/corpus"))?;
     let chosen: Vec<&String> =
         all.iter().filter(|name| options.target.as_ref().is_none_or(|want| want == *name)).collect();

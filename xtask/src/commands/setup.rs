@@ -42,7 +42,7 @@ pub const RUNC_FOLDER: &str = "/opt/gpunion/runc";
 
 const GARAGE: &str = "garage=2.2.0=he16cf4b_0[sha256=57da8bd12c48db813a0874949e30238f90bcf53194957f5cee1d37f8624e84c9]";
 
-pub const COPY_RUNC_SCRIPT: &str = "packaging/copy-runc";
+pub(crate) const COPY_RUNC_SCRIPT: &str = "packaging/copy-runc";
 
 const ROCKSDB_PACKAGES: &[Package] = &[
     Package { name: "libclang-dev", presence: Presence::Libclang, purpose: "bindgen reads RocksDB's header with it" },
@@ -195,7 +195,7 @@ pub fn install_packages() -> Result<()> {
 }
 
 /// Provides RocksDB for a debug build, and nothing else.
-pub fn only_rocksdb(context: &mut Context) -> Result<()> {
+pub(crate) fn only_rocksdb(context: &mut Context) -> Result<()> {
     install_missing(ROCKSDB_PACKAGES)?;
     rocksdb::prepare(context, Archive::Quick)
 }
@@ -211,7 +211,7 @@ pub fn install_real_programs() -> Result<()> {
 }
 
 /// Installs `rpmbuild` for `cargo xtask package`.
-pub fn install_rpmbuild() -> Result<()> {
+pub(crate) fn install_rpmbuild() -> Result<()> {
     install_missing(&[Package { name: "rpm", presence: Presence::Program("rpmbuild"), purpose: "packs the RPM" }])
 }
 

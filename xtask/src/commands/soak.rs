@@ -117,7 +117,7 @@ pub struct ReleaseTree {
 }
 
 /// Unpacks a release from the repository's history.
-pub fn unpack_release(context: &Context, commit: &str) -> Result<ReleaseTree> {
+pub(crate) fn unpack_release(context: &Context, commit: &str) -> Result<ReleaseTree> {
     let target = context.target.join(format!("released-{commit}"));
     let archive = target.join("source.tar");
     let source = target.join("source");

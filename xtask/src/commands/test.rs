@@ -15,7 +15,7 @@ use crate::runner::{self, Limits, Tally};
 use crate::{clients, lint};
 
 /// The time limit for all tests together, which only ends a hang.
-pub const TIME_LIMIT: Duration = Duration::from_hours(2);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_hours(2);
 
 /// In CI the tests end this long after the run has begun. CI itself ends it after 90 minutes, without the times.
 const CI_TIME_LIMIT: Duration = Duration::from_mins(85);

@@ -34,7 +34,8 @@ mod tests {
     fn both_figures_must_be_in_one_row_of_the_measurements() {
         let measurements = "| pause | 11.5 s | 12.1 s | 1.05 |\n| free | 0.4 s | 0.5 s | 1.27 |\n";
         for (row, findings) in [("12.1 s | 11.5 s bare", 0), ("8.7 s | 11.5 s bare", 1), ("12.1 s | 0.4 s bare", 1)] {
-            let readme = format!("| measurement | a | b |\n| --- | --- | --- |\n| pause | {row} |\n\n| other | 1 | 2 |\n");
+            let readme =
+                format!("| measurement | a | b |\n| --- | --- | --- |\n| pause | {row} |\n\n| other | 1 | 2 |\n");
             let files = [(README.to_owned(), readme), (MEASUREMENTS.to_owned(), measurements.to_owned())];
             assert_eq!(check(&files.into()).len(), findings, "{row}");
         }

@@ -17,7 +17,7 @@ struct Link<'a> {
 }
 
 /// `exists` also knows folders and images.
-pub fn check(files: &Files, exists: &dyn Fn(&str) -> bool) -> Vec<Finding> {
+pub(super) fn check(files: &Files, exists: &dyn Fn(&str) -> bool) -> Vec<Finding> {
     let summary = files.get(SUMMARY).map_or("", String::as_str);
     let book: BTreeSet<String> = links(SUMMARY, summary).map(|link| link.path).collect();
     let is_in_book = |path: &str| book.contains(path) || (path.starts_with("docs/") && !path.ends_with(".md"));

@@ -26,7 +26,7 @@ const TWO_VERSIONS: &[(&str, &str)] = &[
 ];
 
 /// Returns all findings about the workspace's manifests.
-pub fn check(files: &Files) -> Vec<Finding> {
+pub(super) fn check(files: &Files) -> Vec<Finding> {
     check_with_exceptions(files, TWO_VERSIONS)
 }
 

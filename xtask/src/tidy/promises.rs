@@ -10,7 +10,7 @@ use super::{Files, Finding};
 const PAGE: &str = "docs/dev/promises.md";
 
 /// Returns a finding for each name that is not a test's, and for each row that names no test.
-pub fn check(files: &Files) -> Vec<Finding> {
+pub(super) fn check(files: &Files) -> Vec<Finding> {
     let Some(page) = files.get(PAGE) else { return Vec::new() };
     let sources = files.iter().filter(|(path, _)| path.ends_with(".rs"));
     let tests: BTreeSet<&str> = sources.flat_map(|(_, text)| test_names(text)).collect();

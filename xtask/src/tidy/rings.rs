@@ -18,7 +18,7 @@ const EXEMPT: &[&str] = &["lib", "main", "bin"];
 type ImportGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
 
 /// Returns a finding for each import that is part of a cycle.
-pub fn check(files: &Files) -> Vec<Finding> {
+pub(super) fn check(files: &Files) -> Vec<Finding> {
     let mut found = Vec::new();
     for source_dir in CRATES {
         let imports = import_graph(files, source_dir);

@@ -156,7 +156,7 @@ const FORBIDDEN_TEXTS: &[(&str, &str)] = &[
 const FOREIGN_FILES: &[&str] = &["Cargo.lock", "LICENSE"];
 
 /// Returns all findings about one file.
-pub fn check(path: &str, source: &str) -> Vec<Finding> {
+pub(super) fn check(path: &str, source: &str) -> Vec<Finding> {
     let mut found = Vec::new();
     if !FOREIGN_FILES.contains(&path) {
         found.extend(forbidden_texts(path, source));

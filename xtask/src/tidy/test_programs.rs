@@ -6,7 +6,7 @@
 use super::{Files, Finding};
 
 /// Returns one finding for each file of tests that is never compiled.
-pub fn check(files: &Files) -> Vec<Finding> {
+pub(super) fn check(files: &Files) -> Vec<Finding> {
     let mut found = Vec::new();
     for path in files.keys() {
         let Some((krate, file)) = path.split_once("/tests/") else { continue };

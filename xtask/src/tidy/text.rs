@@ -7,7 +7,7 @@ use std::ops::Range;
 
 /// The parts of the source that [`mask`] keeps. Comments are never kept.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Keep {
+pub(super) enum Keep {
     /// Code alone.
     Code,
     /// Code and the contents of string literals.
@@ -15,7 +15,7 @@ pub enum Keep {
 }
 
 /// Replaces comments by spaces, and literals too unless they are kept. All offsets stay the same.
-pub fn mask(source: &str, keep: Keep) -> String {
+pub(crate) fn mask(source: &str, keep: Keep) -> String {
     let mut masker = Masker { rest: source, out: String::with_capacity(source.len()), last: ' ' };
     while !masker.rest.is_empty() {
         masker.step(keep);
@@ -152,7 +152,7 @@ fn to_spaces(text: &str) -> String {
 }
 
 /// Returns the range of each `#[cfg(test)]` in masked code, together with the item that follows it.
-pub fn test_items(code: &str) -> Vec<Range<usize>> {
+pub(crate) fn test_items(code: &str) -> Vec<Range<usize>> {
     const ATTRIBUTE: &str = "#[cfg(test)]";
     let mut items = Vec::new();
     let mut from = 0;
@@ -164,7 +164,7 @@ pub fn test_items(code: &str) -> Vec<Range<usize>> {
 }
 
 /// Returns the text with these ranges replaced by spaces.
-pub fn blank_ranges(text: &str, ranges: &[Range<usize>]) -> String {
+pub(crate) fn blank_ranges(text: &str, ranges: &[Range<usize>]) -> String {
     let mut out = text.to_owned();
     for range in ranges {
         out.replace_range(range.clone(), &to_spaces(&text[range.clone()]));
@@ -188,12 +188,12 @@ fn item_len(code: &str) -> usize {
 }
 
 /// Returns whether the character can be part of an identifier.
-pub fn is_identifier(c: char) -> bool {
+pub(crate) fn is_identifier(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
 /// Returns the offsets at which `word` occurs as a whole word.
-pub fn find_word<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
+pub(crate) fn find_word<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     code.match_indices(word).map(|(offset, _)| offset).filter(move |offset| {
         let before = code[..*offset].chars().next_back();
         let after = code[offset + word.len()..].chars().next();
@@ -202,7 +202,7 @@ pub fn find_word<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize
 }
 
 /// Returns the offsets at which `parent::child` is named, either as a path or in a group (`use parent::{child, …}`).
-pub fn find_module_paths(code: &str, parent: &str, child: &str) -> Vec<usize> {
+pub(crate) fn find_module_paths(code: &str, parent: &str, child: &str) -> Vec<usize> {
     let mut found = Vec::new();
     for offset in find_word(code, parent) {
         let Some(rest) = code[offset + parent.len()..].trim_start().strip_prefix("::") else { continue };
@@ -247,7 +247,7 @@ fn group_contains(group: &str, word: &str) -> bool {
 }
 
 /// Returns the number of the line that contains an offset, counted from 1.
-pub fn line_of(text: &str, offset: usize) -> usize {
+pub(crate) fn line_of(text: &str, offset: usize) -> usize {
     text[..offset].matches('\n').count() + 1
 }
 

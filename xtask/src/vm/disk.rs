@@ -9,8 +9,8 @@ use gpun_testkit::shell::{self, on_path};
 
 use crate::context::Context;
 
-pub const DEBIAN_12: &str = "bookworm";
-pub const DEBIAN_13: &str = "trixie";
+pub(crate) const DEBIAN_12: &str = "bookworm";
+pub(crate) const DEBIAN_13: &str = "trixie";
 
 /// Options of mmdebstrap that install what Debian's installer does: the standard system utilities, and all recommended
 /// packages. This includes AppArmor, which the kernel recommends.
@@ -44,7 +44,7 @@ const HOST_TOOLS: [(&str, &str); 5] = [
 ];
 
 /// The files that all machines of one suite start from.
-pub struct Disk {
+pub(crate) struct Disk {
     pub image: PathBuf,
     pub kernel: PathBuf,
     /// The private ssh key for logging in as root.
@@ -52,7 +52,7 @@ pub struct Disk {
 }
 
 /// Returns the cached disk. Builds it from this machine's Debian mirror if it is missing or its recipe has changed.
-pub fn prepare(context: &Context, suite: &str) -> Result<Disk> {
+pub(crate) fn prepare(context: &Context, suite: &str) -> Result<Disk> {
     ensure!(std::env::consts::ARCH == "x86_64", "the machines are x86-64, and get the programs that are built here");
     let missing: Vec<&str> =
         HOST_TOOLS.iter().filter(|(program, _)| !on_path(program)).map(|(_, package)| *package).collect();

@@ -17,7 +17,7 @@ const WAIT_LIMIT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running machine, which is switched off on drop.
-pub struct Machine {
+pub(crate) struct Machine {
     /// `n1` or `n2`.
     pub name: String,
     /// The common path of the machine's files on the host, which differ only in their extension.
@@ -30,7 +30,7 @@ pub struct Machine {
 
 impl Machine {
     /// Switches on machine 1 or 2, with the address 10.77.0.NUMBER and its files in `folder`.
-    pub fn start(disk: &Disk, folder: &Path, number: u8) -> Result<Self> {
+    pub(crate) fn start(disk: &Disk, folder: &Path, number: u8) -> Result<Self> {
         let name = format!("n{number}");
         let stem = folder.join(&name);
         let own = stem.display();
@@ -70,7 +70,7 @@ impl Machine {
 
     /// Waits until the machine has booted `count` times in total, and logs in. All later commands share that
     /// connection.
-    pub fn wait_for_boot(&self, count: usize) -> Result<()> {
+    pub(crate) fn wait_for_boot(&self, count: usize) -> Result<()> {
         let started = Instant::now();
         let console = self.stem.with_extension("console");
         loop {
@@ -104,7 +104,7 @@ impl Machine {
 
     /// Runs a script as root, prints the script and its output, and returns the output. Fails at the script's first
     /// failing command.
-    pub fn run(&self, script: &str) -> Result<String> {
+    pub(crate) fn run(&self, script: &str) -> Result<String> {
         println!("{}# {}", self.name, script.trim().replace('\n', "\n    "));
         let output = self.shell(script, Stdio::null())?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -114,7 +114,7 @@ impl Machine {
     }
 
     /// Repeats a script until it succeeds.
-    pub fn wait_until(&self, script: &str) -> Result<()> {
+    pub(crate) fn wait_until(&self, script: &str) -> Result<()> {
         let started = Instant::now();
         loop {
             let output = self.shell(script, Stdio::null())?;
@@ -129,7 +129,7 @@ impl Machine {
     }
 
     /// Copies a file of the host to the path `to` on the machine.
-    pub fn put(&self, file: &Path, to: &str) -> Result<()> {
+    pub(crate) fn put(&self, file: &Path, to: &str) -> Result<()> {
         let output = self.shell(&format!("cat > {to}"), File::open(file)?.into())?;
         ensure!(
             output.status.success(),
@@ -141,7 +141,7 @@ impl Machine {
     }
 
     /// Asks systemd to reboot the machine. Use [`Machine::wait_for_boot`] to wait until it is back.
-    pub fn reboot(&self) -> Result<()> {
+    pub(crate) fn reboot(&self) -> Result<()> {
         println!("{}# systemctl reboot", self.name);
         // The connection may end before the answer.
         self.shell("systemctl reboot", Stdio::null())?;

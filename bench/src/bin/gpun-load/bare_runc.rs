@@ -17,7 +17,7 @@ use crate::cluster::{MeasuredCluster, in_parallel, output, timed, until};
 use crate::rows::{CLIENTS, REQUEST};
 
 /// Returns the seconds in which `count` containers run, [`CLIENTS`] at a time. The cluster must be idle.
-pub fn time(cluster: &MeasuredCluster, user: &str, count: usize) -> Result<f64> {
+pub(crate) fn time(cluster: &MeasuredCluster, user: &str, count: usize) -> Result<f64> {
     with_model_job(cluster, user, |job| {
         let runc = runtime_of(job)?;
         let scratch = tempfile::tempdir_in(cluster.dir())?;
@@ -34,7 +34,7 @@ pub fn time(cluster: &MeasuredCluster, user: &str, count: usize) -> Result<f64> 
 }
 
 /// Returns the path and the version of the runc that the cluster has chosen.
-pub fn describe(cluster: &MeasuredCluster, user: &str) -> Result<String> {
+pub(crate) fn describe(cluster: &MeasuredCluster, user: &str) -> Result<String> {
     let runc = with_model_job(cluster, user, runtime_of)?;
     let version = output(Command::new(&runc).arg("--version"))?;
     Ok(format!("{} ({})", runc.display(), version.lines().next().unwrap_or_default()))

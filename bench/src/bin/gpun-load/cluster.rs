@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use gpun_proto::quick::BlockingClient;
 use gpun_testkit::Cluster;
 use gpun_testkit::garage::{BUCKET, Garage};
-pub use gpun_testkit::shell::output;
+pub(crate) use gpun_testkit::shell::output;
 use gpun_testkit::wait::wait_until;
 use tempfile::TempDir;
 
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 const TICK_MS: u64 = 10;
 
 /// A running cluster, which is stopped and removed when it is dropped.
-pub struct MeasuredCluster {
+pub(crate) struct MeasuredCluster {
     folder: TempDir,
     cluster: Cluster,
     store: Option<(Garage, TempDir)>,
@@ -26,12 +26,12 @@ pub struct MeasuredCluster {
 
 impl MeasuredCluster {
     /// Starts a cluster with the lines `settings` under `[cluster]`, and these options of `gpun up`.
-    pub fn up(settings: &str, options: &[&str]) -> Result<Self> {
+    pub(crate) fn up(settings: &str, options: &[&str]) -> Result<Self> {
         Self::up_with_machine(settings, "", options)
     }
 
     /// Works like [`Self::up`] for `settings` that end in `[depot]`, and puts the depot into Garage if that is wanted.
-    pub fn up_with_depot(settings: &str, in_bucket: bool, options: &[&str]) -> Result<Self> {
+    pub(crate) fn up_with_depot(settings: &str, in_bucket: bool, options: &[&str]) -> Result<Self> {
         if !in_bucket {
             return Self::up(settings, options);
         }
@@ -50,7 +50,7 @@ impl MeasuredCluster {
     }
 
     /// Starts a cluster as [`Self::up`] does, with `machine` as its `gpund.toml`.
-    pub fn up_with_machine(settings: &str, machine: &str, options: &[&str]) -> Result<Self> {
+    pub(crate) fn up_with_machine(settings: &str, machine: &str, options: &[&str]) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("gpun-load").tempdir_in("/var/tmp")?;
         let dir = folder.path().to_owned();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
@@ -65,16 +65,16 @@ impl MeasuredCluster {
         Ok(measured)
     }
 
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.folder.path()
     }
 
     /// Runs one of Slurm's commands as root, and returns its output.
-    pub fn ask(&self, program: &str, arguments: &[&str]) -> Result<String> {
+    pub(crate) fn ask(&self, program: &str, arguments: &[&str]) -> Result<String> {
         output(self.cluster.command(&[program])?.args(arguments))
     }
 
-    pub fn connect(&self) -> Result<BlockingClient> {
+    pub(crate) fn connect(&self) -> Result<BlockingClient> {
         Ok(BlockingClient::connect(&self.dir().join(gpun_proto::CONTROLLER_SOCKET))?)
     }
 
@@ -85,12 +85,12 @@ impl MeasuredCluster {
     }
 
     /// Returns the controller's resident memory, in MB.
-    pub fn memory(&self) -> Result<f64> {
+    pub(crate) fn memory(&self) -> Result<f64> {
         crate::memory::status_mb(&self.controller_proc_dir()?, "VmRSS:")
     }
 
     /// Returns the processor time that the controller has used.
-    pub fn processor_time(&self) -> Result<Duration> {
+    pub(crate) fn processor_time(&self) -> Result<Duration> {
         let stat = fs::read_to_string(self.controller_proc_dir()?.join("stat"))?;
         // The program's name ends with `) `. `utime` and `stime` are the 12th and 13th fields after it.
         let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
@@ -110,14 +110,14 @@ impl Drop for MeasuredCluster {
 }
 
 /// Runs `work` and returns how long it took, in seconds.
-pub fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub(crate) fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
     work()?;
     Ok(begun.elapsed().as_secs_f64())
 }
 
 /// Calls `work` with each number below `pieces`, on `threads` threads. A thread stops at its first error.
-pub fn in_parallel(threads: usize, pieces: usize, work: impl Fn(usize) -> Result<()> + Sync) -> Result<()> {
+pub(crate) fn in_parallel(threads: usize, pieces: usize, work: impl Fn(usize) -> Result<()> + Sync) -> Result<()> {
     std::thread::scope(|scope| {
         let work = &work;
         let mut handles = Vec::new();
@@ -133,7 +133,7 @@ pub fn in_parallel(threads: usize, pieces: usize, work: impl Fn(usize) -> Result
 }
 
 /// Calls `holds` every 50 ms until it returns true. Fails after 20 minutes, with `what` in the message.
-pub fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(crate) fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
     while !holds()? {
         ensure!(begun.elapsed() < Duration::from_secs(1200), "not true after 20 minutes: {what}");

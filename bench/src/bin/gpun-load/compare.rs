@@ -18,7 +18,7 @@ use crate::rows::{CLIENTS, Row, TASKS};
 
 /// Which Slurm, and how much load.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The folder of Slurm's commands. Use an idle cluster on this machine: the load submits and cancels thousands of jobs
     #[arg(long, default_value = "/usr/bin")]
     slurm_bin: PathBuf,
@@ -121,7 +121,7 @@ impl<'a> Side<'a> {
     }
 }
 
-pub fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     if options.filter {
         return compare_filter(options);
     }

@@ -29,7 +29,7 @@ const TASKS_AT_ONCE: usize = 8;
 
 /// The size of the project, and how often it is sent.
 #[derive(Args, Clone, Copy)]
-pub struct Options {
+pub(crate) struct Options {
     /// How often each side is measured
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -67,7 +67,7 @@ struct Round {
     peak_mb: f64,
 }
 
-pub fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     const INSTALL: &str = "the bench needs: apt-get install rsync squashfs-tools busybox-static";
     output(Command::new("rsync").arg("--version")).context(INSTALL)?;
     let shell = fs::read("/bin/busybox").context(INSTALL)?;

@@ -31,7 +31,7 @@ const FILES_PER_FOLDER: usize = 20;
 
 /// The size of the image, and how often it is fetched.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// How often each side is measured
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -53,7 +53,7 @@ struct ToolTimes {
     sync: f64,
 }
 
-pub fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     const INSTALL: &str = "the bench needs: apt-get install skopeo umoci docker-registry busybox-static";
     let skopeo = output(Command::new("skopeo").arg("--version")).context(INSTALL)?;
     let umoci = output(Command::new("umoci").arg("--version")).context(INSTALL)?;

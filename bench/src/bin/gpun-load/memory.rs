@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `work`, and also returns the largest resident memory that one of those processes has had, in MB.
-pub fn with_peak_memory<T>(work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
+pub(crate) fn with_peak_memory<T>(work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
     let (running, ended) = mpsc::channel::<()>();
     let sampler = std::thread::spawn(move || -> Result<f64> {
         let mut peak = 0.0_f64;
@@ -40,7 +40,7 @@ fn largest_peak() -> Result<f64> {
 }
 
 /// Returns a size from the file `status` in a process's folder of `/proc`, in MB.
-pub fn status_mb(process: &Path, label: &str) -> Result<f64> {
+pub(crate) fn status_mb(process: &Path, label: &str) -> Result<f64> {
     let status = fs::read_to_string(process.join("status"))?;
     let kib = status.lines().find_map(|line| line.strip_prefix(label)?.split_whitespace().next());
     Ok(kib.with_context(|| format!("no {label}"))?.parse::<f64>()? * 1024.0 / 1e6)

@@ -27,7 +27,7 @@ use crate::cluster::{MeasuredCluster, timed, until};
 
 /// The options of `gpun-load nodes`.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Simulated nodes, of 8 CPUs each
     #[arg(long, default_value_t = 1000)]
     nodes: usize,
@@ -56,7 +56,7 @@ impl SimulatedNodes<'_> {
     }
 }
 
-pub fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     let Options { nodes, jobs, idle_seconds } = *options;
     // Every node needs a socket, in this process and in the controller that inherits the limit.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;

@@ -9,7 +9,7 @@ use crate::rows::CLIENTS;
 
 /// The options of `gpun-load queue`.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Pending jobs. A tenth of them is measured too, on another controller
     #[arg(long, default_value_t = 100_000)]
     jobs: usize,
@@ -21,7 +21,7 @@ pub struct Options {
 /// The labels of the values that [`measure`] returns.
 const FIGURES: [&str; 4] = ["submitting them, s", "`squeue`, s", "`scancel -u`, s", "the controller's memory, MB"];
 
-pub fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     let few = measure(options.jobs / 10, options.distinct)?;
     let many = measure(options.jobs, options.distinct)?;
     let kind = if options.distinct { "distinct" } else { "equal" };

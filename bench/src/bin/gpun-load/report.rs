@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// A system under load, in one configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Contender {
+pub(crate) enum Contender {
     /// gpunion with its defaults, so that runc starts each job.
     Gpunion,
     /// Slurm without containers. All ratios are relative to it.
@@ -21,7 +21,7 @@ pub enum Contender {
 const RUNC_RATE_TARGET: f64 = 0.8;
 
 /// The results of one row.
-pub struct Measured {
+pub(crate) struct Measured {
     /// Markdown, with code as its only markup.
     pub name: String,
     /// If set, each time is that of this many jobs, and is shown as a rate.
@@ -38,7 +38,7 @@ struct Speedup {
 }
 
 /// Returns the middle value, or 0 if there is none.
-pub fn median(values: &[f64]) -> f64 {
+pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     if sorted.is_empty() {
@@ -48,7 +48,7 @@ pub fn median(values: &[f64]) -> f64 {
 }
 
 /// Returns the results of `compare --filter` as a Markdown table.
-pub fn filter_table(measured: &[Measured]) -> String {
+pub(crate) fn filter_table(measured: &[Measured]) -> String {
     let mut table = "| | without a filter | with the filter | rate kept |\n| --- | --- | --- | --- |\n".to_owned();
     for row in measured {
         let plain = row.figure(Contender::Gpunion);
@@ -69,7 +69,7 @@ impl Measured {
     }
 
     /// Returns the share of gpunion's rate that is left with a filter.
-    pub fn rate_kept(&self) -> f64 {
+    pub(crate) fn rate_kept(&self) -> f64 {
         median(&self.ratios(Contender::Gpunion, Contender::Filtered))
     }
 
@@ -104,7 +104,7 @@ impl Measured {
     }
 }
 
-pub fn table(rows: &[Measured]) -> String {
+pub(crate) fn table(rows: &[Measured]) -> String {
     let mut table = "| what | gpunion | Slurm | times as fast | range of the rounds | gpunion with `direct_start` \
                      | Slurm with containers |\n| --- | --- | --- | --- | --- | --- | --- |\n"
         .to_owned();
@@ -125,7 +125,7 @@ pub fn table(rows: &[Measured]) -> String {
 }
 
 /// Returns the rows that were also measured with bare runc as a Markdown table.
-pub fn runc_table(rows: &[Measured]) -> String {
+pub(crate) fn runc_table(rows: &[Measured]) -> String {
     let mut table = "| what | gpunion | bare `runc run` | times as fast | range of the rounds | target |\n\
                      | --- | --- | --- | --- | --- | --- |\n"
         .to_owned();
@@ -151,7 +151,7 @@ fn x_of(ratio: f64, axis_end: f64) -> f64 {
 }
 
 /// Draws gpunion's speedups as SVG: a bar for each median, and a line for the range of the rounds.
-pub fn plot(rows: &[Measured]) -> String {
+pub(crate) fn plot(rows: &[Measured]) -> String {
     let axis_end = rows.iter().map(|row| row.speedup(Contender::Gpunion).highest).fold(2.0, f64::max).ceil();
     let bottom = TOP_MARGIN + rows.len() * ROW_HEIGHT;
     let mut shapes = vec![r#"<rect width="100%" height="100%" fill="white"/>"#.to_owned()];

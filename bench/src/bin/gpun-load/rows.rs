@@ -15,7 +15,7 @@ use crate::report::median;
 
 /// What is measured or done. Each prints one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Row {
+pub(crate) enum Row {
     Jobs,
     Array,
     Srun,
@@ -38,7 +38,7 @@ pub enum Row {
 
 /// Where one side's commands are, and who runs them.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     row: Row,
     /// The folder that is `/` for them
     #[arg(long, default_value = "/")]
@@ -58,18 +58,18 @@ pub struct Options {
 }
 
 /// The number of clients that submit at the same time.
-pub const CLIENTS: usize = 8;
+pub(crate) const CLIENTS: usize = 8;
 /// The number of tasks in each array of [`Row::SubmitArray`].
-pub const TASKS: usize = 1000;
+pub(crate) const TASKS: usize = 1000;
 /// The resources that each job asks for. They are explicit because the defaults of gpunion and Slurm differ.
-pub const REQUEST: [&str; 2] = ["-n1", "--mem=100"];
+pub(crate) const REQUEST: [&str; 2] = ["-n1", "--mem=100"];
 
 /// While many jobs are left, `squeue` runs less often, because it takes processor time from them.
 const PAUSE_PER_JOB: Duration = Duration::from_millis(3);
 
 /// Runs a row and prints its time in seconds: the total for all its jobs, or the median of its calls.
 /// [`Row::Describe`] prints its description instead.
-pub fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     options.enter_root_as_user()?;
     let count = options.count;
     let seconds = match options.row {

@@ -4,17 +4,11 @@ use std::{fs, io::Write, time::Duration};
 
 use anyhow::{Context, bail};
 use gpun_depot::client::Depot;
-use gpun_proto::{
-    gate,
-    pb::{self, depot_ask::Ask},
-};
+use gpun_proto::pb::{self, depot_ask::Ask};
 
-use crate::{
-    cluster,
-    job::{
-        app::{self, AppStart, JobHome},
-        depot,
-    },
+use crate::job::{
+    app::{self, AppStart, JobHome},
+    depot,
 };
 
 /// How long an app may take to listen. The controller waits a little longer.

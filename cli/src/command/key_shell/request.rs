@@ -23,7 +23,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub fn parse(line: &str) -> anyhow::Result<Self> {
+    pub(super) fn parse(line: &str) -> anyhow::Result<Self> {
         let commands = words::split(line)?;
         let (folder, words) = match commands.as_slice() {
             [words] => (None, words),

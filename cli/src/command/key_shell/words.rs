@@ -24,12 +24,12 @@ impl Word {
         if is_home { text.replacen('~', home, 1) } else { text.to_owned() }
     }
 
-    pub fn with_home(&self, home: &str) -> String {
+    pub(crate) fn with_home(&self, home: &str) -> String {
         self.replace_tilde(&self.text, home)
     }
 
     /// Returns the paths that the word's wildcards match, or else the word itself.
-    pub fn expand(&self, home: &str) -> Vec<OsString> {
+    pub(super) fn expand(&self, home: &str) -> Vec<OsString> {
         let mut words = Vec::new();
         if self.pattern != Pattern::escape(&self.text) {
             let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::new() };

@@ -16,7 +16,7 @@ use crate::{catalog::examples, controller, out::Out};
     ("gpun announce 'New drivers on Friday'", "set or replace the message"),
     ("gpun announce --clear", "remove it"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The text; without it, the present message is printed
     message: Option<String>,
     /// Remove the message
@@ -25,7 +25,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().inspect_err(controller::hint)?;
     if args.message.is_none() && !args.clear {
         if let Some(text) = controller::show_cluster(&mut client)?.announcement() {

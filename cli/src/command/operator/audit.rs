@@ -33,7 +33,7 @@ use crate::{
     ("gpun audit --refused --start today --json", "today's refusals, for a program"),
     ("sudo gpun audit --guests", "who has run jobs on this machine; for its owner"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Only what these people did, or what concerns them; names or ids
     #[arg(short, long, value_name = "NAME,...")]
     user: Option<String>,
@@ -114,7 +114,7 @@ fn span_ms(text: &str, now: &ZonedDateTime) -> Option<RangeInclusive<u64>> {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let request = args.request()?;
     let mut client = controller::connect().inspect_err(controller::hint)?;
     let zone = crate::zone::local();

@@ -22,7 +22,7 @@ use crate::{catalog::examples, controller, out::Out};
     ("gpun bar alice && scancel -u alice", "also free the nodes of her jobs"),
     ("gpun bar --lift alice", "let her in again"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The user's name; without it, the barred users are listed
     user: Option<String>,
     /// Lift the user's bar
@@ -31,7 +31,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().inspect_err(controller::hint)?;
     let Some(name) = &args.user else {
         ensure!(!args.lift, "--lift needs a user's name: `gpun bar` lists the barred ones");

@@ -82,7 +82,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             return Ok(0);
         }
         if service::machine_shuts_down() {
-            eviction::for_shutdown_in(&dir, out);
+            eviction::for_shutdown(&dir, out);
         }
     }
 

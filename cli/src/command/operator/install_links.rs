@@ -18,7 +18,7 @@ use crate::{catalog::examples, machine::links::install, out::Out};
 #[command(after_help = examples(&[
     ("gpun install-links /usr/local/bin", "put the commands on every user's PATH"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The folder for the links
     dir: String,
     /// Print JSON; fields are added, never changed
@@ -27,7 +27,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = PathBuf::from(&args.dir);
     let created = install(&dir, &SLURM_NAMES)?;
     if args.json {

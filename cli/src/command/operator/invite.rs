@@ -54,7 +54,7 @@ use crate::{
     ("gpun invite --apart --machines 40 --json", "one invitation for a classroom, for a tool such as Ansible"),
     ("gpun invite --controller", "run it twice: three controllers survive the loss of a machine"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Invite a machine that shares no users or files with the cluster, and takes only sealed jobs
     #[arg(long, conflicts_with_all = ["submit", "controller"])]
     apart: bool,
@@ -118,7 +118,7 @@ const PROVIDER_NOTE: &str = "That machine needs the cluster's users and homes, a
     services. For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n";
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let valid_s = args.validity_s().context("--for: expected a number followed by s, m, h or d, such as 2h")?;
     let cluster_key = read_cluster_key(&cluster::dir())?;
     if let Some(text) = &args.revoke {

@@ -27,13 +27,13 @@ use crate::{
     ("gpun logs 17", "follow job 17 from its submission through its nodes"),
     ("gpun logs 17_3 | grep WARN", "show what went wrong for one task of an array"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// A number, or a task of an array such as 17_3
     job: String,
 }
 
 /// Runs the command. Its exit status is 1 if a daemon's lines are missing.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().inspect_err(controller::hint)?;
     let LoggedJob { job_id, nodes, since } = find_job(&mut client, &args.job)?;
     let members = client.show_members(&pb::ShowMembersRequest {})?.members;

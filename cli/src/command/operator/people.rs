@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
     ("sudo gpun people rename alice alicia", "after usermod --login"),
     ("gpun people revoke alice", "her laptop was stolen"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     #[command(subcommand)]
     verb: Option<Verb>,
 }
@@ -79,7 +79,7 @@ enum Verb {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
         None => print_list(&list("")?.people, out),
         Some(Verb::Remove { name, uid, yes }) => remove(&choose(named(name)?, name, *uid)?, *yes, out)?,

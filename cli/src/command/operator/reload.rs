@@ -32,7 +32,7 @@ use crate::{
     ("gpun reload --dry-run", "see what an edit would change"),
     ("gpun reload --pull", "before you edit on another machine than last time"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     #[command(flatten)]
     dir: Folder,
     /// Check the files and show the changes, but apply nothing
@@ -47,7 +47,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = args.dir.path()?;
     settings::require_root(&dir)?;
     if args.pull {

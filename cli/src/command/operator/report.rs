@@ -27,7 +27,7 @@ use crate::{
     ("gpun report --start 2026-01-01 --end 2026-04-01 --svg q1.svg", "one quarter, with a chart"),
     ("gpun report --baseline-start 2026-01-01 --baseline-end 2026-02-01", "compare with January"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The beginning of the period, such as 2026-01-31 or now-7days [default: 30 days before its end]
     #[arg(long, value_name = "TIME")]
     start: Option<String>,
@@ -49,7 +49,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut period = Period::new(args.start.as_deref(), args.end.as_deref())?;
     let measured = period.gpu_use(args.baseline_start.as_deref(), args.baseline_end.as_deref())?;
     let mut sum = FiguresBuilder::new(&period.machines, period.from, period.until);

@@ -58,7 +58,7 @@ const MS_PER_DAY: f64 = 86_400_000.0;
     ("gpun sim --column gpus=cards --column lab=team jobs.csv", "a table with other names"),
     ("gpun sim --history", "this cluster's last 30 days on its own machines"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The jobs, from sacct -P or as CSV or SWF; - for standard input
     trace: Option<PathBuf>,
     /// The machines and labs [default: the example; with --history, this cluster]
@@ -103,7 +103,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.example {
         out.text(EXAMPLE);
         return Ok(0);

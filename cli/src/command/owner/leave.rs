@@ -27,7 +27,7 @@ use crate::{
 #[command(after_help = examples(&[
     ("gpun leave", "return the machine to its lab"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Leave even if jobs were submitted here or cannot be saved, their results are not sent, or no controller answers
     #[arg(long)]
     force: bool,
@@ -55,7 +55,7 @@ const FORCED_TIMEOUT: Duration = Duration::from_secs(eviction::GRACE_S + 30);
 const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     if own_cluster::finish_move(&dir)? {
         return own_cluster::start_again(&dir, &crate::command::catalog(), out).map(|()| 0);
@@ -144,7 +144,7 @@ fn send_jobs_away(args: &Options, dir: &Path, nodes: &[Node], out: &mut Out) -> 
             _ if args.force => FORCED_TIMEOUT,
             _ => eviction::STORE_TIMEOUT,
         };
-        let result = eviction::send_all_away_within("the machine is leaving the cluster", timeout, out);
+        let result = eviction::send_all_away("the machine is leaving the cluster", timeout, out);
         args.unless_forced("cannot move the jobs to other nodes", result)?;
     }
     let failure = if args.force { "results of jobs are lost" } else { "results of jobs would be lost" };

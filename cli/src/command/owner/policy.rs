@@ -40,7 +40,7 @@ use crate::{
     ("gpun policy test nights.toml", "show what that file would do now"),
     ("gpun policy edit nights.toml", "apply that file"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     #[command(subcommand)]
     verb: Verb,
     #[command(flatten)]
@@ -67,7 +67,7 @@ enum Verb {
 const POLICY_MAX_BYTES: u64 = 1 << 20;
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
         Verb::Show => show(&args.node, out)?,
         Verb::Edit { file } => edit(&args.node, file.as_deref(), out)?,

@@ -26,7 +26,7 @@ use crate::{
     ("gpun resume", "let jobs start here again"),
     ("gpun resume --claim backup", "end `gpun drain --claim backup`, and nothing else"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// End only the claim with this name, which `gpun status` shows
     #[arg(long, value_name = "NAME")]
     claim: Option<String>,
@@ -35,7 +35,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let request = match args.claim.clone() {
         Some(name) => Ask::Release(OwnerRelease { name }),
         None => Ask::Resume(OwnerResume {}),

@@ -25,7 +25,7 @@ use crate::{
 #[command(after_help = examples(&[
     ("gpun slurm-prolog", "as the last line of your own prolog"),
 ]))]
-pub struct PrologOptions {
+pub(crate) struct PrologOptions {
     #[command(flatten)]
     node: WhichNode,
 }
@@ -37,12 +37,12 @@ pub struct PrologOptions {
 #[command(after_help = examples(&[
     ("gpun slurm-epilog", "as the last line of your own epilog"),
 ]))]
-pub struct EpilogOptions {
+pub(crate) struct EpilogOptions {
     #[command(flatten)]
     node: WhichNode,
 }
 
-pub fn run_prolog(args: &PrologOptions, _: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run_prolog(args: &PrologOptions, _: &mut Out) -> anyhow::Result<u8> {
     let job = job_id()?;
     if !args.node.exists() {
         return Ok(0);
@@ -60,7 +60,7 @@ pub fn run_prolog(args: &PrologOptions, _: &mut Out) -> anyhow::Result<u8> {
     clear(OwnerClaim { drain: Some(full_drain_request(&reason)), ..OwnerClaim::default() }).map(|_| 0)
 }
 
-pub fn run_epilog(args: &EpilogOptions, _: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run_epilog(args: &EpilogOptions, _: &mut Out) -> anyhow::Result<u8> {
     let name = claim_name(&job_id()?);
     if args.node.exists()
         && let Err(error) = claim::release(&args.node, &name)

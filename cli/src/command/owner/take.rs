@@ -32,7 +32,7 @@ use crate::{
     ("gpun take -- python train.py", "the whole machine for this program"),
     ("gpun take --gpu 0 -- python train.py", "only GPU 0; other jobs stay"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Take only these GPUs, such as 0,2-3; CUDA_VISIBLE_DEVICES names them for the command
     #[arg(long, value_name = "LIST")]
     gpu: Option<String>,
@@ -44,7 +44,7 @@ pub struct Options {
 }
 
 /// Runs the user's command and returns its exit status, which is 128 plus the signal's number if a signal ended it.
-pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     let (program, arguments) = args.command.split_first().context("no command given")?;
     let gpus = parse_gpu_list(args.gpu.as_deref())?;
     let has_left: fn(&Guest) -> bool =

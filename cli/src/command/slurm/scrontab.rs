@@ -30,7 +30,7 @@ use crate::{
 const STANDARD_INPUT: &str = "-";
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &[String]) -> u8 {
+pub(crate) fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();
     let options = match options::parse(args, &slurm::context(&zone)) {
         Ok(options) => options,

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &[String]) -> u8 {
+pub(crate) fn run(args: &[String]) -> u8 {
     let options = match parse(args, &slurm::context(&TimeZone::UTC)) {
         Ok(options) => options,
         Err(error) => return slurm::refuse(&error),

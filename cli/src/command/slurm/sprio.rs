@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &[String]) -> u8 {
+pub(crate) fn run(args: &[String]) -> u8 {
     let mut options = match parse(args, &slurm::variable, &slurm::context(&TimeZone::UTC)) {
         Ok(options) => options,
         Err(error) => return slurm::refuse(&error),

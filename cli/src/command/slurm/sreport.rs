@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &[String]) -> u8 {
+pub(crate) fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();
     let context = slurm::context(&zone);
     let options = match parse(args, &slurm::variable, &context) {

@@ -24,13 +24,13 @@ use crate::{
 #[command(after_help = examples(&[
     ("gpun checkpoints 7", "list the checkpoints of job 7"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The job's number
     job: String,
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (id, reference) = named::resolve(&args.job)?;
     let job = named::fetch_job(id, &reference)?;
     let mut checkpoints: Vec<_> = (0..).map_while(|back| job.checkpoint.as_ref()?.back(back)).collect();

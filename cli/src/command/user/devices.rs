@@ -23,7 +23,7 @@ use crate::{
     ("gpun devices", "the whole cluster"),
     ("gpun devices --json lab1", "one node, for scripts"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Show only these nodes
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
@@ -35,7 +35,7 @@ pub struct Options {
 const HEADER: [&str; 9] = ["NODE", "GPU", "TYPE", "STATE", "MEMORY", "LINK", "ADDRESS", "NAME", "UUID"];
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (nodes, _) = controller::list_nodes(&mut controller::connect()?, args.nodes.clone())?;
     for name in &args.nodes {
         let exists = nodes.iter().any(|view| view.node.name == *name);

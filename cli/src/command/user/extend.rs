@@ -19,7 +19,7 @@ use crate::{catalog::examples, controller, job::session, out::Out};
 #[command(after_help = examples(&[
     ("gpun extend 7 2h", "two more hours"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The job's number
     job: String,
     /// The time to add, such as 30m, 2h or 1d
@@ -27,7 +27,7 @@ pub struct Options {
 }
 
 /// Runs the command. The exit status is 1 if the job gets less time than was requested.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let requested_s = parse_time_with_unit(&args.time)
         .with_context(|| format!("`{}`: expected a number followed by s, m, h or d, such as 2h", args.time))?;
     let id = session::parse_job_name(&args.job)?;

@@ -24,7 +24,7 @@ use crate::{
     ("gpun login ghcr.io --user alice", "asks for the token"),
     ("gpun login docker.io --user alice", "for private images of Docker Hub"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The registry's host name, such as nvcr.io
     registry: String,
     /// Your user name at the registry (default: ask for it)
@@ -36,7 +36,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let file = credentials::enroot_file().context("cannot save the login, because HOME is not set")?;
     let user = match &args.user {
         Some(user) => user.clone(),

@@ -26,7 +26,7 @@ use crate::{
     ("gpun notebook --workspace=sync --env=.venv -- --gres=gpu:1", "in a new session, on any lab's machine"),
     ("gpun notebook --local=8899", "without the site's web proxy, for ssh -L 8899:localhost:8899"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The job's number (default: your only session)
     job: Option<String>,
     #[command(flatten)]
@@ -69,7 +69,7 @@ impl NewSessionOptions {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let options = args.new_session.to_sbatch_options();
     let job = match session_command::select_job(args.job.as_deref())? {
         Some(id) if !options.is_empty() => bail!(

@@ -25,7 +25,7 @@ use crate::{
     ("gpun publish 7 8000 --key --for=7d", "a key for programs that call the server in job 7"),
     ("gpun publish 7 8000 --revoke 3fa85f64", "end that key"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The job's number
     job: String,
     /// The app's port, or the absolute path of its socket
@@ -54,7 +54,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let job_id = session::parse_job_name(&args.job)?;
     let port = args.port.parse::<u16>().ok().filter(|port| *port > 0);
     ensure!(

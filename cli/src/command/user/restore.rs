@@ -22,7 +22,7 @@ use crate::{
 #[command(after_help = examples(&[
     ("gpun restore 7 --at 2", "go back to the older checkpoint"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The job's number
     job: String,
     /// Which checkpoint, as `gpun checkpoints` numbers them: 1 (the latest, default) or 2
@@ -31,7 +31,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (id, reference) = named::resolve(&args.job)?;
     let text = args.at.as_deref().unwrap_or("1");
     let Ok(number @ 1..) = text.parse::<u32>() else { bail!("`{text}` is not a checkpoint number") };

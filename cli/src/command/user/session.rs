@@ -25,7 +25,7 @@ use crate::{
     ("gpun session list", "your sessions, and when they end"),
     ("gpun session stop 7", "end it"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     #[command(subcommand)]
     verb: Verb,
 }
@@ -54,7 +54,7 @@ enum Verb {
 const NO_SESSION_MESSAGE: &str = "You have no session. `gpun session start` starts one.";
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
         Verb::Start { options } => match start(options)? {
             StartOutcome::Running(view) => print_instructions(&view, out),

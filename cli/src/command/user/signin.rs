@@ -30,7 +30,7 @@ use crate::{
     ("gpun signin --as anna", "in a lab's own cluster: be a new person, if `ubuntu` is somebody else"),
     ("gpun signin --list", "the accounts that act as you"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The code that `gpun signin` has printed on the other machine
     code: Option<String>,
     /// Without a code: the name of a new person. With one, for root: the person whose account that is
@@ -49,7 +49,7 @@ pub struct Options {
     ("gpun signout", "this account"),
     ("gpun signout ws2", "your accounts on another machine"),
 ]))]
-pub struct SignOutOptions {
+pub(crate) struct SignOutOptions {
     /// The machine (default: this one)
     machine: Option<String>,
 }
@@ -75,7 +75,7 @@ fn describe(signed_in: &pb::SignedIn) -> String {
 }
 
 /// Runs `gpun signin` and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().map_err(explain)?;
     let name = args.name.clone().unwrap_or_default();
     if args.list {
@@ -137,7 +137,7 @@ fn next_step(state: &pb::SignInState) -> String {
 }
 
 /// Runs `gpun signout` and returns its exit status.
-pub fn sign_out(args: &SignOutOptions, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn sign_out(args: &SignOutOptions, out: &mut Out) -> anyhow::Result<u8> {
     let mut client = controller::connect().map_err(explain)?;
     let ended = match &args.machine {
         Some(machine) => client.end_sign_ins(&pb::EndSignInsRequest { machine: machine.clone() }),

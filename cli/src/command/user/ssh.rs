@@ -26,7 +26,7 @@ use crate::{
     ("gpun ssh 7 nvidia-smi", "one command"),
     ("gpun ssh -t 7 htop", "one that needs a terminal"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Give the command a terminal
     #[arg(short, long)]
     tty: bool,
@@ -47,7 +47,7 @@ pub struct Options {
 }
 
 /// Runs the command. Without `--stdio` or `--wake`, this returns only on an error.
-pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     let id = session::parse_job_name(&args.job)?;
     if args.wake {
         session::wake(id)?;

@@ -18,7 +18,7 @@ use crate::{catalog::examples, cluster, controller, out::Out, people::People};
     ("gpun ssh-config --login login.example.edu", "for your own computer"),
     ("gpun ssh-config --here >> ~/.ssh/config", "for a machine of the cluster"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// The name by which your computer reaches this machine (default: the address to which you are connected)
     #[arg(long, value_name = "HOST")]
     login: Option<String>,
@@ -61,7 +61,7 @@ impl LoginNode {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let cluster = controller::show_cluster(&mut controller::connect().inspect_err(controller::hint)?)?;
     let user = People::default().name(nix::unistd::getuid().as_raw());
     let login = match &args.login {

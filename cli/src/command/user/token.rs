@@ -30,7 +30,7 @@ const INPUT_BYTES_MAX: u64 = 64 << 10;
     ("echo $SLURM_JWT | gpun token --revoke", "the token has leaked"),
     ("sudo gpun token --key > jwt.key", "the key, for a service that signs its own tokens"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// How long the token is valid, such as 30m, 8h or 90d
     #[arg(long = "for", value_name = "TIME", default_value = "30m")]
     span: String,
@@ -46,7 +46,7 @@ pub struct Options {
 }
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.revoke {
         return revoke(out);
     }
@@ -84,7 +84,7 @@ fn fetch_token(request: &pb::MakeTokenRequest) -> Result<String, CallError> {
 }
 
 /// Runs `scontrol token [username=USER] [lifespan=SECONDS]`, and returns its exit status.
-pub fn scontrol(words: &[String], out: &mut Out) -> u8 {
+pub(crate) fn scontrol(words: &[String], out: &mut Out) -> u8 {
     match fetch_token_for_scontrol(words) {
         Ok(token) => {
             out.line(&format!("SLURM_JWT={token}"));

@@ -42,7 +42,7 @@ use crate::{
     ("gpun top", "find GPUs that jobs leave idle"),
     ("gpun top --json", "print the figures once, for scripts"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Print JSON; fields are added, never changed
     #[arg(long)]
     json: bool,
@@ -72,7 +72,7 @@ const HEADINGS: [&str; 13] = [
     "NAME",
 ];
 
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.json {
         let (nodes, _) = controller::list_nodes(&mut controller::connect()?, Vec::new())?;
         out.line(&json!({ "gpus": gpus::all(&nodes).iter().map(Device::json).collect::<Vec<_>>() }).to_string());

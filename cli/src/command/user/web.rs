@@ -18,10 +18,10 @@ use crate::{catalog::examples, cluster, controller, machine::eviction::NodeSocke
     ("gpun web", "see the campus and your jobs"),
     ("sudo gpun web", "as the owner of this machine"),
 ]))]
-pub struct Options {}
+pub(crate) struct Options {}
 
 /// Runs the command and returns its exit status.
-pub fn run(_: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(_: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut tickets = HashMap::new();
     for node in cluster::local_nodes(&cluster::dir()).unwrap_or_default() {
         // A node daemon answers only its machine's owner, so its ticket proves that the caller owns the machine.

@@ -60,7 +60,7 @@ const JOBS_PER_USER_MAX: usize = 3;
     ("gpun workspace pull --all 17", "also fetch the files that do not come home automatically"),
     ("gpun workspace usage", "show which jobs hold your quota in the depot"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     #[command(subcommand)]
     verb: Verb,
 }
@@ -140,7 +140,7 @@ impl Whose {
 }
 
 /// Runs the command, and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
         Verb::Show { folder } => show(folder.as_deref().unwrap_or(".".as_ref()), out)?,
         Verb::Pull { all, job } => return pull(job, if *all { PullScope::All } else { PullScope::Results }, out),

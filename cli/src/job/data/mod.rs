@@ -1,4 +1,5 @@
 //! Turns `--data`, `--env` and what the script selects into the folders that a sealed job brings besides its workspace.
+//! See ADR 0034 and 0071.
 //!
 //! [`super::seal`] sends what this module has found.
 

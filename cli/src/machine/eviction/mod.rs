@@ -27,7 +27,7 @@ pub(crate) use self::{
     socket::{NodeSocket, Refusal, local_nodes, look},
     status::{claim_lines, drain_end_line, in_force, is_vacant, policy_lines, resume_lines, sending_lines},
 };
-pub use self::{socket::WhichNode, status::guests};
+pub(crate) use self::{socket::WhichNode, status::guests};
 use super::{
     handover, outbox,
     reach::{Reach, ReachProbe},
@@ -46,16 +46,12 @@ pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The user is told about a wait that lasts longer than this.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Saves the jobs of this machine's only node, and waits until other nodes have taken them over.
+/// Saves the jobs of this machine's only node, and waits until other nodes have taken them over. `timeout` bounds the
+/// wait for them to be saved and stored.
 ///
 /// # Errors
 /// After an error, a job's only checkpoint may still be on this machine, so the machine must not be removed.
-pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
-    send_all_away_within(reason, STORE_TIMEOUT, out)
-}
-
-/// Works like [`send_all_away`], but waits at most `timeout` for the jobs to be saved and stored.
-pub(crate) fn send_all_away_within(reason: &str, timeout: Duration, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) fn send_all_away(reason: &str, timeout: Duration, out: &mut Out) -> anyhow::Result<()> {
     let mut node = NodeSocket::find(None)?;
     let state = node.ask(Ask::Drain(full_drain_request(reason)))?;
     wait_until_vacated(node, state, |_| true, timeout, out)
@@ -64,12 +60,7 @@ pub(crate) fn send_all_away_within(reason: &str, timeout: Duration, out: &mut Ou
 /// Saves the jobs of all nodes on this machine before it shuts down, and prints any errors.
 ///
 /// The machine is lent again when it is back, unless its owner had taken it back.
-pub fn for_shutdown(out: &mut Out) {
-    for_shutdown_in(&cluster::dir(), out);
-}
-
-/// Works like [`for_shutdown`] for the cluster in `dir`.
-pub(crate) fn for_shutdown_in(dir: &Path, out: &mut Out) {
+pub(crate) fn for_shutdown(dir: &Path, out: &mut Out) {
     // All nodes are drained before any is awaited, so that no job moves to another node of this machine.
     let names = cluster::local_nodes(dir).unwrap_or_default();
     let drains: Vec<_> = names.iter().map(|name| start_shutdown_drain(dir, name)).collect();

@@ -38,7 +38,7 @@ const LATER_REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The option `--node`.
 #[derive(clap::Args)]
-pub struct WhichNode {
+pub(crate) struct WhichNode {
     /// The node, if the cluster has several on this machine
     #[arg(long, value_name = "NAME", global = true)]
     node: Option<String>,

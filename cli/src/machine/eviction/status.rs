@@ -28,7 +28,7 @@ const SHARED_MACHINE_NOTICE: &str = "This machine is shared: guests run under it
     --apart`.\n";
 
 /// Returns a table of the jobs on each node of this machine. The text is empty if the caller is not the owner.
-pub fn guests() -> String {
+pub(crate) fn guests() -> String {
     let dir = cluster::dir();
     let mut text = String::new();
     let answers = local_nodes();

@@ -25,13 +25,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node that did not accept the step.
-pub struct NodeFailure {
+pub(crate) struct NodeFailure {
     pub node: String,
     pub reason: String,
 }
 
 /// Returns an accepted link to each of `nodes`. `layout` has the tasks of each node, in the same order.
-pub fn connect_to_nodes(nodes: &[StepNode], layout: &[NodeTasks], hello: &StepHello) -> Result<Vec<Link>, NodeFailure> {
+pub(crate) fn connect_to_nodes(
+    nodes: &[StepNode],
+    layout: &[NodeTasks],
+    hello: &StepHello,
+) -> Result<Vec<Link>, NodeFailure> {
     let cluster_dir = cluster::dir();
     // All nodes are greeted before any answer is awaited, so that they work in parallel.
     let mut greeted = Vec::new();

@@ -26,7 +26,7 @@ use gpun_proto::{
 use nix::sys::signalfd::SignalFd;
 
 pub(super) use self::connect::{NodeFailure, connect_to_nodes};
-pub use self::parse::{Prepared, prepare};
+pub(crate) use self::parse::{Prepared, prepare};
 use self::{create::StepRequest, launch::LaunchContext, parse::ProgramPart};
 use super::{
     NodeTasks,
@@ -58,7 +58,7 @@ const PTY_NEEDS_ONE_TASK: &str = "--pty works with one task only: use -n1";
 ///
 /// `nodes` is a host list that limits the nodes. The tasks read this process's standard input. They must explain their
 /// own failures, because no line is printed for a task that fails.
-pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str]) -> u8 {
+pub(crate) fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str]) -> u8 {
     let job_option = format!("--jobid={job}");
     let mut words = Vec::new();
     if let Some(nodes) = nodes {
@@ -94,7 +94,7 @@ pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str])
 }
 
 /// The tasks that one `srun` starts together, in one component of a job or in several.
-pub struct Program {
+pub(crate) struct Program {
     /// There is always at least one part.
     parts: Vec<ProgramPart>,
     /// Whether the parts run on different nodes of one job that has no components.
@@ -155,7 +155,7 @@ impl Program {
     }
 
     /// Runs the prolog, the tasks and the epilog, and returns the exit status.
-    pub fn run(&self) -> u8 {
+    pub(crate) fn run(&self) -> u8 {
         let status = self.run_tasks();
         // A task whose program is missing exits with the number of that error.
         if i32::from(status) == nix::errno::Errno::ENOENT as i32
@@ -365,7 +365,7 @@ impl Program {
         if x11_nodes.is_some() && merged.sealed {
             return Err(format!("srun: error: {SEALED_HAS_NO_X11}").into());
         }
-        let x11 = x11_nodes.map(|nodes| X11Forwarding::start(nodes, job, &links, &mut launches)).transpose();
+        let x11 = x11_nodes.map(|nodes| X11Forwarding::start(nodes, job, &mut launches)).transpose();
         let x11 = x11.map_err(|error| format!("srun: error: {error}"))?;
         Ok(Some(ConnectedStep { session_options, links, launches, streams, inputs, x11 }))
     }
@@ -410,7 +410,7 @@ impl Program {
             let Some(reply) = part.create_step(&request, signals)? else { return Ok(None) };
             let task_counts: Vec<u32> = reply.nodes.iter().map(|node| node.tasks).collect();
             let mut layout = Vec::new();
-            for (node, ranks) in reply.nodes.iter().zip(part.ranks(&reply.nodes)?) {
+            for (node, ranks) in reply.nodes.iter().zip(part.ranks(&reply.nodes)) {
                 layout.push((node.name.clone(), ranks.into_iter().map(|rank| first_rank + rank).collect()));
             }
             let ranks = first_rank..first_rank + task_counts.iter().sum::<u32>();

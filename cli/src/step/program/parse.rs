@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The result of parsing a command line.
-pub enum Prepared {
+pub(crate) enum Prepared {
     /// Text such as `--help` has been printed, and this is the exit status.
     Show(u8),
     Step(Program),
@@ -51,7 +51,7 @@ enum ParsedPart {
 }
 
 /// Parses srun's arguments. `variable` supplies the environment variables that set options.
-pub fn prepare(args: &[String], variable: VariableLookup<'_>) -> Result<Prepared, OptionError> {
+pub(crate) fn prepare(args: &[String], variable: VariableLookup<'_>) -> Result<Prepared, OptionError> {
     let mut parts = Vec::new();
     let mut names_components = false;
     let args_by_part = parts::split(args)?;

@@ -82,7 +82,7 @@ const TIMEOUT_RECORD_WAIT: Duration = Duration::from_secs(5);
 
 /// The settings of a session. Most come from srun's options.
 #[derive(Debug, Clone, Default)]
-pub struct SessionOptions {
+pub(crate) struct SessionOptions {
     /// The step's name in messages, such as `StepId=7.0`.
     pub step: String,
     /// The number of tasks on all nodes together.
@@ -119,7 +119,7 @@ pub struct SessionOptions {
 
 /// When some tasks must exit, and the effect on the whole step. Each part of `srun A : B` has its own.
 #[derive(Debug, Clone)]
-pub struct ExitRule {
+pub(crate) struct ExitRule {
     pub ranks: Range<u32>,
     /// Whether the step is terminated as soon as one of these tasks fails.
     pub kill_on_bad_exit: bool,
@@ -130,20 +130,20 @@ pub struct ExitRule {
 }
 
 /// A source of standard input. No task has more than one.
-pub struct InputSource {
+pub(crate) struct InputSource {
     pub file: File,
     /// Each of these tasks receives a copy of what is read.
     pub tasks: Vec<u32>,
 }
 
 impl InputSource {
-    pub fn stdin(tasks: Vec<u32>) -> io::Result<Self> {
+    pub(crate) fn stdin(tasks: Vec<u32>) -> io::Result<Self> {
         Ok(Self { file: io::stdin().as_fd().try_clone_to_owned()?.into(), tasks })
     }
 }
 
 /// The conversation with all nodes of a step.
-pub struct Session {
+pub(crate) struct Session {
     links: Vec<Link>,
     options: SessionOptions,
     /// The allocation that was made for the step. It is `None` for a step in an existing job.
@@ -183,7 +183,7 @@ struct Readable {
 }
 
 impl Session {
-    pub fn new(links: Vec<Link>, options: SessionOptions, allocation: Option<Allocation>) -> Self {
+    pub(crate) fn new(links: Vec<Link>, options: SessionOptions, allocation: Option<Allocation>) -> Self {
         Self { links, options, allocation, raw_mode: None, x11: None }
     }
 
@@ -194,7 +194,7 @@ impl Session {
     /// Starts the tasks, waits until all have ended, and returns the exit status for this process.
     ///
     /// `launches` has one entry for each link, or is empty if the session attaches to tasks that already run.
-    pub fn run(
+    pub(crate) fn run(
         mut self,
         launches: Vec<StepLaunch>,
         signals: &SignalFd,

@@ -73,7 +73,7 @@ pub(super) struct SessionState {
 }
 
 impl SessionState {
-    pub fn new(inputs: Vec<InputSource>, link_count: usize) -> Self {
+    pub(super) fn new(inputs: Vec<InputSource>, link_count: usize) -> Self {
         Self {
             exits: TaskExits::default(),
             link_ends: vec![None; link_count],
@@ -101,7 +101,7 @@ impl SessionState {
         }
     }
 
-    pub fn record_exit(&mut self, task: u32, exit: TaskExit, rules: &[ExitRule]) {
+    pub(crate) fn record_exit(&mut self, task: u32, exit: TaskExit, rules: &[ExitRule]) {
         self.exits.add(task, exit);
         self.input_credit.remove(&task);
         self.unreported_exit_at.get_or_insert_with(Instant::now);
@@ -111,22 +111,22 @@ impl SessionState {
         self.wait = self.wait.into_iter().chain(wait).min();
     }
 
-    pub fn has_lost_node(&self) -> bool {
+    pub(crate) fn has_lost_node(&self) -> bool {
         self.link_ends.contains(&Some(LinkEnd::Lost))
     }
 
     /// Returns whether some task of `input` still runs, and all that do have room for another piece.
-    pub fn may_send(&self, input: &InputSource) -> bool {
+    pub(crate) fn may_send(&self, input: &InputSource) -> bool {
         input.tasks.iter().filter_map(|task| self.input_credit.get(task)).min().is_some_and(|credit| *credit > 0)
     }
 
     /// Returns when the tasks that have ended must be reported.
-    pub fn report_deadline(&self) -> Option<Instant> {
+    pub(crate) fn report_deadline(&self) -> Option<Instant> {
         Some(self.unreported_exit_at? + EXIT_REPORT_DELAY)
     }
 
     /// Returns when `--wait` terminates the step, unless it is being terminated already.
-    pub fn wait_deadline(&self) -> Option<Instant> {
+    pub(crate) fn wait_deadline(&self) -> Option<Instant> {
         if self.terminated_at.is_some() {
             return None;
         }
@@ -134,7 +134,7 @@ impl SessionState {
     }
 
     /// Returns when a part's time limit calls for its next signal: first SIGTERM, and then SIGKILL.
-    pub fn time_limit_deadline(&self, options: &SessionOptions, part: usize) -> Option<Instant> {
+    pub(crate) fn time_limit_deadline(&self, options: &SessionOptions, part: usize) -> Option<Instant> {
         let rule = &options.exit_rules[part];
         let limit = rule.time_limit?;
         if rule.ranks.clone().all(|task| self.exits.contains(task)) {
@@ -148,12 +148,12 @@ impl SessionState {
     }
 
     /// Returns when the tasks of a terminated step get SIGKILL.
-    pub fn kill_deadline(&self, options: &SessionOptions) -> Option<Instant> {
+    pub(crate) fn kill_deadline(&self, options: &SessionOptions) -> Option<Instant> {
         Some(self.terminated_at? + options.kill_wait)
     }
 
     /// Returns the earliest deadline that has not passed.
-    pub fn next_deadline(&self, options: &SessionOptions, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self, options: &SessionOptions, now: Instant) -> Option<Instant> {
         let deadlines =
             [self.report_deadline(), self.wait_deadline(), self.kill_deadline(options), self.job_end_notice_due];
         let time_limits = (0..options.exit_rules.len()).map(|part| self.time_limit_deadline(options, part));

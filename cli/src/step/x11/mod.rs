@@ -44,14 +44,15 @@ pub(crate) struct X11Forwarding {
 }
 
 impl X11Forwarding {
-    /// Adds a display to the launches of the chosen nodes. There is one launch for each link.
-    pub(super) fn start(chosen: X11Nodes, job: u32, links: &[Link], launches: &mut [StepLaunch]) -> io::Result<Self> {
+    /// Adds a display to the launches of the chosen nodes.
+    pub(super) fn start(chosen: X11Nodes, job: u32, launches: &mut [StepLaunch]) -> io::Result<Self> {
         let display = UserDisplay::find().map_err(io::Error::other)?;
         let step_cookie: Cookie = random::bytes()?;
         let mut nodes = BTreeMap::new();
-        for (index, (link, launch)) in links.iter().zip(launches).enumerate() {
+        let count = launches.len();
+        for (index, launch) in launches.iter_mut().enumerate() {
             let mut inherited = String::new();
-            if chosen.includes(index, links.len()) {
+            if chosen.includes(index, count) {
                 launch.x11_cookie = step_cookie.to_vec();
                 nodes.insert(index, NodeConnections { tunnel: Tunnel::new()?, unchecked: BTreeMap::new() });
                 inherited = chosen.for_steps_of(job);

@@ -34,7 +34,7 @@ pub const fn of(texts: Texts, long: &str) -> &'static str {
 }
 
 /// Returns the option's text from `first`, or else from `second`.
-pub const fn of_either(first: Texts, second: Texts, long: &str) -> &'static str {
+pub(crate) const fn of_either(first: Texts, second: Texts, long: &str) -> &'static str {
     let text = of(first, long);
     if text.is_empty() { of(second, long) } else { text }
 }

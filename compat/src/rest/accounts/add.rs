@@ -65,7 +65,7 @@ impl<'a> Condition<'a> {
 }
 
 /// Adds accounts. An existing account is changed instead, since it has had its association since it was added.
-pub fn accounts(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Problem> {
+pub(super) fn accounts(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Problem> {
     let mut condition = Condition::read(draft, body)?;
     let names = condition.required("accounts", None)?;
     let (description, organization) = match body.object("account")? {
@@ -91,7 +91,7 @@ pub fn accounts(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, 
 }
 
 /// Adds users to accounts. Existing associations are left unchanged.
-pub fn users(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Problem> {
+pub(super) fn users(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Problem> {
     let mut condition = Condition::read(draft, body)?;
     let mut change = UserChange::default();
     if let Some(mut fields) = body.object("user")? {

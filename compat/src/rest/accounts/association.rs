@@ -12,7 +12,7 @@ use crate::{
 const PARENT_SHARES: u32 = 0x7fff_ffff;
 
 /// Adds or changes each association.
-pub fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+pub(super) fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
     let paths = read::paths(ASSOCIATION, &["max.tres.minutes.total"]);
     for mut record in records {
         let place = read_place(draft, &mut record, None)?;
@@ -45,7 +45,7 @@ pub fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), 
 }
 
 /// Reads the account, user and partition that identify an association. `account` is the default for the first.
-pub fn read_place(
+pub(crate) fn read_place(
     draft: &Draft<'_>,
     record: &mut Fields<'_>,
     account: Option<&str>,
@@ -66,7 +66,7 @@ pub fn read_place(
 }
 
 /// Reads an association's settings from fields that are named as in `sacctmgr`.
-pub fn settings(record: &mut Fields<'_>) -> Result<AssociationChange, Problem> {
+pub(super) fn settings(record: &mut Fields<'_>) -> Result<AssociationChange, Problem> {
     let mut rules = read_common_rules(record, "fairshare", "qoslevel")?;
     rules.default_qos = read_default_qos(record, "defaultqos")?;
     for (name, rule, _) in limit::ASSOCIATION.iter().filter(|(_, _, tres)| tres.is_none()) {

@@ -19,12 +19,12 @@ pub const ITEMS_MAX: usize = 50_000;
 const TEXT_MAX: usize = 4_096;
 
 /// Refuses a request with more than `max` of something. `what` names it in the message.
-pub fn check_at_most(count: usize, max: usize, what: &str) -> Result<(), Problem> {
+pub(crate) fn check_at_most(count: usize, max: usize, what: &str) -> Result<(), Problem> {
     if count > max { Err(Problem::invalid(format!("The request has more than {max} {what}"))) } else { Ok(()) }
 }
 
 /// Refuses a body with too many items or too long a string. Commas count as items, since a string may be a list.
-pub fn check_size(body: &Value) -> Result<(), Problem> {
+pub(super) fn check_size(body: &Value) -> Result<(), Problem> {
     let mut unvisited = vec![body];
     let mut items = 0;
     while let Some(value) = unvisited.pop() {
@@ -46,7 +46,7 @@ pub fn check_size(body: &Value) -> Result<(), Problem> {
 }
 
 /// The changes of a request so far, each of which has been tried on a copy of the book.
-pub struct Draft<'a> {
+pub(super) struct Draft<'a> {
     /// The state before the request.
     pub world: &'a AccountingContext,
     /// The book after the changes so far.
@@ -58,7 +58,10 @@ pub struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     /// Runs `make` on a new draft and proposes its changes. If it fails or answers 304, no change is proposed.
-    pub fn propose(world: &'a AccountingContext, make: impl FnOnce(&mut Self) -> Result<Answer, Problem>) -> Proposal {
+    pub(super) fn propose(
+        world: &'a AccountingContext,
+        make: impl FnOnce(&mut Self) -> Result<Answer, Problem>,
+    ) -> Proposal {
         let mut draft = Self { world, book: world.book.clone(), changes: Vec::new(), records: 0 };
         let done = make(&mut draft).unwrap_or_else(Answer::from);
         let is_made = done.errors.is_empty() && !done.is_unchanged;
@@ -66,21 +69,21 @@ impl<'a> Draft<'a> {
     }
 
     /// Applies a change to the copy of the book and records it. Fails if the book refuses it.
-    pub fn push(&mut self, change: Change) -> Result<(), Problem> {
+    pub(super) fn push(&mut self, change: Change) -> Result<(), Problem> {
         self.book.change(&change).map_err(|refusal| problem(&refusal))?;
         self.changes.push(change);
         Ok(())
     }
 
     /// Counts records that are about to be written. The first one also initialises a book that has never been used.
-    pub fn count_records(&mut self, records: usize) -> Result<(), Problem> {
+    pub(crate) fn count_records(&mut self, records: usize) -> Result<(), Problem> {
         self.records = self.records.saturating_add(records);
         check_at_most(self.records, RECORDS_MAX, "records")?;
         if records > 0 && !self.book.is_founded() { self.push(Change::Found) } else { Ok(()) }
     }
 
     /// Refuses the name of another cluster.
-    pub fn check_cluster(&self, name: &str) -> Result<(), Problem> {
+    pub(crate) fn check_cluster(&self, name: &str) -> Result<(), Problem> {
         let own = &self.world.cluster;
         if name == own.to_lowercase() {
             return Ok(());
@@ -89,7 +92,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Adds an account with the defaults of `sacctmgr`, or changes the given fields of an existing one.
-    pub fn write_account(
+    pub(crate) fn write_account(
         &mut self,
         name: &str,
         description: Option<String>,
@@ -108,7 +111,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Adds a user, unless the user exists.
-    pub fn ensure_user(&mut self, name: &str) -> Result<(), Problem> {
+    pub(crate) fn ensure_user(&mut self, name: &str) -> Result<(), Problem> {
         if self.book.user(name).is_some() {
             return Ok(());
         }
@@ -117,7 +120,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Adds a user's association and the user, unless they exist. Does nothing for an account's association.
-    pub fn ensure_association(&mut self, place: &AssociationKey) -> Result<(), Problem> {
+    pub(crate) fn ensure_association(&mut self, place: &AssociationKey) -> Result<(), Problem> {
         let Some(user) = &place.user else { return Ok(()) };
         if self.book.at(place).is_some() {
             return Ok(());
@@ -127,7 +130,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Changes the settings of an association, unless `change` is empty.
-    pub fn change_association(&mut self, place: AssociationKey, change: &AssociationChange) -> Result<(), Problem> {
+    pub(crate) fn change_association(
+        &mut self,
+        place: AssociationKey,
+        change: &AssociationChange,
+    ) -> Result<(), Problem> {
         if *change == AssociationChange::default() {
             return Ok(());
         }

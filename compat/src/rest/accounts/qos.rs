@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Adds or changes each quality of service. All are added before any is changed, so one may preempt a later one.
-pub fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+pub(super) fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
     let paths = read::paths(limit::QOS, &["limits.grace_time", "limits.factor"]);
     let mut changes = Vec::new();
     for mut record in records {

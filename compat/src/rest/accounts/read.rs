@@ -17,18 +17,18 @@ use crate::{
 const NAME_MAX: usize = 255;
 
 /// Returns the error for a missing required field.
-pub fn missing(name: &str, source: String) -> Problem {
+pub(super) fn missing(name: &str, source: String) -> Problem {
     let problem = Problem::new(errno::PATH_NOT_FOUND, format!("Missing required field '{name}' in dictionary"));
     Problem { error: "Unable to resolve path".to_owned(), ..problem.at(source) }
 }
 
 /// Returns the error for an invalid value.
-pub fn invalid(fields: &Fields<'_>, name: &str, why: &str) -> Problem {
+pub(super) fn invalid(fields: &Fields<'_>, name: &str, why: &str) -> Problem {
     Problem::new(errno::CONVERSION_FAILED, format!("Invalid {name}: {why}")).at(fields.source(name))
 }
 
 /// Refuses a body whose list `name` is an object, or is missing although it is required.
-pub fn check_list(body: &Value, name: &str, is_required: bool) -> Result<(), Problem> {
+pub(super) fn check_list(body: &Value, name: &str, is_required: bool) -> Result<(), Problem> {
     let source = format!("#/{name}/");
     match body.get(name) {
         None if is_required && body.is_object() => Err(missing(name, source)),
@@ -41,14 +41,14 @@ pub fn check_list(body: &Value, name: &str, is_required: bool) -> Result<(), Pro
 }
 
 /// Discards fields that answers contain and that have no meaning in a request.
-pub fn skip(fields: &mut Fields<'_>, names: &[&str]) {
+pub(super) fn skip(fields: &mut Fields<'_>, names: &[&str]) {
     for name in names {
         fields.take(name);
     }
 }
 
 /// Discards fields that the book cannot store, with a warning for each that is set.
-pub fn skip_unsupported(fields: &mut Fields<'_>, names: &[&str]) {
+pub(crate) fn skip_unsupported(fields: &mut Fields<'_>, names: &[&str]) {
     for name in names {
         let is_set = match fields.take(name) {
             None => false,
@@ -74,39 +74,39 @@ fn validate_name(fields: &Fields<'_>, field: &str, name: &str) -> Result<String,
 }
 
 /// Reads a name without changing its case. It may be empty.
-pub fn exact_name(fields: &mut Fields<'_>, field: &str) -> Result<Option<String>, Problem> {
+pub(crate) fn exact_name(fields: &mut Fields<'_>, field: &str) -> Result<Option<String>, Problem> {
     fields.text(field)?.map(|name| validate_name(fields, field, &name)).transpose()
 }
 
 /// Reads a name in lower case. An empty name counts as missing.
-pub fn name(fields: &mut Fields<'_>, field: &str) -> Result<Option<String>, Problem> {
+pub(super) fn name(fields: &mut Fields<'_>, field: &str) -> Result<Option<String>, Problem> {
     Ok(exact_name(fields, field)?.filter(|name| !name.is_empty()).map(|name| name.to_lowercase()))
 }
 
 /// Reads a required name in lower case.
-pub fn required(fields: &mut Fields<'_>, field: &str) -> Result<String, Problem> {
+pub(super) fn required(fields: &mut Fields<'_>, field: &str) -> Result<String, Problem> {
     name(fields, field)?.ok_or_else(|| missing(field, fields.source(field)))
 }
 
 /// Reads a list of names without changing their case. Empty names are skipped.
-pub fn exact_names(fields: &mut Fields<'_>, field: &str) -> Result<Option<Vec<String>>, Problem> {
+pub(crate) fn exact_names(fields: &mut Fields<'_>, field: &str) -> Result<Option<Vec<String>>, Problem> {
     let Some(names) = fields.list(field)? else { return Ok(None) };
     let names = names.iter().filter(|name| !name.trim().is_empty());
     names.map(|name| validate_name(fields, field, name)).collect::<Result<_, _>>().map(Some)
 }
 
 /// Reads a list of names in lower case. Empty names are skipped.
-pub fn names(fields: &mut Fields<'_>, field: &str) -> Result<Option<Vec<String>>, Problem> {
+pub(super) fn names(fields: &mut Fields<'_>, field: &str) -> Result<Option<Vec<String>>, Problem> {
     Ok(exact_names(fields, field)?.map(|all| all.iter().map(|name| name.to_lowercase()).collect()))
 }
 
 /// Reads a list of qualities of service, which replaces the current one.
-pub fn qos_list(fields: &mut Fields<'_>, field: &str) -> Result<QosListChange, Problem> {
+pub(crate) fn qos_list(fields: &mut Fields<'_>, field: &str) -> Result<QosListChange, Problem> {
     Ok(names(fields, field)?.map_or(QosListChange::Keep, QosListChange::Exactly))
 }
 
 /// Reads a change to a numeric setting. Infinite and -1 clear the setting.
-pub fn edit<T: TryFrom<i64>>(fields: &mut Fields<'_>, field: &str) -> Result<Edit<T>, Problem> {
+pub(super) fn edit<T: TryFrom<i64>>(fields: &mut Fields<'_>, field: &str) -> Result<Edit<T>, Problem> {
     Ok(match fields.number(field)? {
         None => Edit::Keep,
         Some(Number::Infinite | Number::Is(-1)) => Edit::Clear,
@@ -115,7 +115,7 @@ pub fn edit<T: TryFrom<i64>>(fields: &mut Fields<'_>, field: &str) -> Result<Edi
 }
 
 /// Reads a numeric setting that falls back to `default` when it is cleared. Returns `None` if it is not changed.
-pub fn number_or(fields: &mut Fields<'_>, field: &str, default: u32) -> Result<Option<u32>, Problem> {
+pub(super) fn number_or(fields: &mut Fields<'_>, field: &str, default: u32) -> Result<Option<u32>, Problem> {
     Ok(match edit(fields, field)? {
         Edit::Keep => None,
         Edit::Clear => Some(default),
@@ -124,7 +124,7 @@ pub fn number_or(fields: &mut Fields<'_>, field: &str, default: u32) -> Result<O
 }
 
 /// Reads the changes to the limits of a rule. A list of resources replaces all limits that the rule has.
-pub fn limits(fields: &mut Fields<'_>, field: &str, rule: Rule) -> Result<Vec<LimitEdit>, Problem> {
+pub(super) fn limits(fields: &mut Fields<'_>, field: &str, rule: Rule) -> Result<Vec<LimitEdit>, Problem> {
     let limit = Limit { rule, tres: None };
     if !rule.of_tres() {
         return Ok(match edit(fields, field)? {
@@ -156,7 +156,7 @@ fn tres_limit(fields: &Fields<'_>, field: &str, rule: Rule, item: &Value) -> Res
 }
 
 /// Calls `visit` for each of the dotted `paths`, with the object that holds the field, its name and the path's tag.
-pub fn walk<T: Copy>(
+pub(super) fn walk<T: Copy>(
     fields: &mut Fields<'_>,
     paths: &[(&str, T)],
     visit: &mut impl FnMut(&mut Fields<'_>, &str, T) -> Result<(), Problem>,
@@ -177,7 +177,7 @@ pub fn walk<T: Copy>(
 }
 
 /// Returns the paths for [`walk`]: those of `limits` with their rules, and `others` in the same objects without one.
-pub fn paths<'a>(limits: &[(&'a str, Rule)], others: &[&'a str]) -> Vec<(&'a str, Option<Rule>)> {
+pub(super) fn paths<'a>(limits: &[(&'a str, Rule)], others: &[&'a str]) -> Vec<(&'a str, Option<Rule>)> {
     let limits = limits.iter().map(|(path, rule)| (*path, Some(*rule)));
     limits.chain(others.iter().map(|path| (*path, None))).collect()
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Accepts only records of this cluster, and changes nothing.
-pub fn check_clusters(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+pub(super) fn check_clusters(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
     for mut record in records {
         draft.check_cluster(&read::required(&mut record, "name")?)?;
         read::skip(
@@ -21,7 +21,7 @@ pub fn check_clusters(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result
 }
 
 /// Adds or changes each account. The coordinators and associations that it lists are added; none are removed.
-pub fn write_accounts(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+pub(crate) fn write_accounts(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
     for mut record in records {
         let name = read::required(&mut record, "name")?;
         draft.write_account(&name, record.text("description")?, record.text("organization")?, None)?;
@@ -36,7 +36,7 @@ pub fn write_accounts(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result
 }
 
 /// Adds or changes each user. The coordinated accounts and associations that it lists are added; none are removed.
-pub fn write_users(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+pub(super) fn write_users(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
     for mut record in records {
         let name = read::required(&mut record, "name")?;
         if read::name(&mut record, "old_name")?.is_some_and(|old| old != name) {
@@ -94,14 +94,14 @@ fn read_coordinators(draft: &mut Draft<'_>, record: &mut Fields<'_>) -> Result<V
 }
 
 /// Reads a user's administration level. Of several, the last wins.
-pub fn admin(record: &mut Fields<'_>, field: &str) -> Result<Option<AdminLevel>, Problem> {
+pub(super) fn admin(record: &mut Fields<'_>, field: &str) -> Result<Option<AdminLevel>, Problem> {
     const LEVELS: [&str; 4] = ["Not Set", "None", "Operator", "Administrator"];
     Ok(record.words(field, &LEVELS)?.last().and_then(|index| admin_level(LEVELS.get(*index)?)))
 }
 
 /// The settings that a request has for a user. `None` changes nothing.
 #[derive(Default)]
-pub struct UserChange {
+pub(super) struct UserChange {
     /// The default account.
     pub account: Option<String>,
     pub admin: Option<AdminLevel>,
@@ -111,7 +111,7 @@ pub struct UserChange {
 
 impl UserChange {
     /// Adds the change to a draft. Unchanged settings are left out, because each setting needs different rights.
-    pub fn apply(&self, draft: &mut Draft<'_>, name: &str) -> Result<(), Problem> {
+    pub(super) fn apply(&self, draft: &mut Draft<'_>, name: &str) -> Result<(), Problem> {
         let Some(old) = draft.book.user(name) else { return Ok(()) };
         let default_account = if self.account == old.default_account { None } else { self.account.clone() };
         let default_wckey = if self.wckey == old.default_wckey { None } else { self.wckey.clone() };

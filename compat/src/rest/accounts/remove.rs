@@ -24,7 +24,7 @@ use crate::rest::{
 const FILTERS: [&str; 7] = ["account", "user", "id", "partition", "parent_account", "qos", "default_qos"];
 
 /// Removes an account and the accounts below it.
-pub fn account(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
+pub(super) fn account(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
     if draft.book.account(&name).is_none() {
         return Ok(Answer::unchanged());
     }
@@ -34,7 +34,7 @@ pub fn account(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
 }
 
 /// Removes a user and all their associations.
-pub fn user(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
+pub(super) fn user(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
     if draft.book.user(&name).is_none() {
         return Ok(Answer::unchanged());
     }
@@ -44,7 +44,7 @@ pub fn user(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
 }
 
 /// Removes a quality of service.
-pub fn qos(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
+pub(super) fn qos(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
     if draft.book.qos_named(&name).is_none() {
         return Ok(Answer::of(json!({"removed_qos": []})).warned("slurmdb_qos_remove() found nothing"));
     }
@@ -56,7 +56,7 @@ pub fn qos(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
 /// Removes the selected associations, of which there may be at most `max`.
 ///
 /// Removing an account's own association removes the account, which must have no users or accounts left.
-pub fn associations(
+pub(super) fn associations(
     draft: &mut Draft<'_>,
     query: &Query,
     selected: &[&Association],

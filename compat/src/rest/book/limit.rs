@@ -7,7 +7,7 @@ use super::tres::Resources;
 use crate::format::json::{infinite, number};
 
 /// The paths of an association's limits, with dots between the levels.
-pub const ASSOCIATION: &[(&str, Rule)] = &[
+pub(crate) const ASSOCIATION: &[(&str, Rule)] = &[
     ("max.jobs.per.count", Rule::GrpJobs),
     ("max.jobs.per.accruing", Rule::GrpJobsAccrue),
     ("max.jobs.per.submitted", Rule::GrpSubmit),

@@ -22,7 +22,7 @@ const RESULTS_DIVISOR: u64 = 4;
 
 /// The disk at one moment, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Balance {
+pub(crate) struct Balance {
     pub size: u64,
     pub free: u64,
     /// Has been granted to writers, and is not written yet.
@@ -33,19 +33,19 @@ pub struct Balance {
 
 impl Balance {
     /// Returns how many bytes may still be granted.
-    pub fn room(self) -> u64 {
+    pub(crate) fn room(self) -> u64 {
         self.free.saturating_sub(self.promised).saturating_sub(self.reserve)
     }
 
     /// Returns how many bytes must be freed before `wanted` fit. That includes what others have taken of the reserve.
-    pub fn shortfall(self, wanted: u64) -> u64 {
+    pub(crate) fn shortfall(self, wanted: u64) -> u64 {
         wanted.saturating_add(self.promised).saturating_add(self.reserve).saturating_sub(self.free)
     }
 }
 
 /// The room of one user, by the quota and by the disk.
 #[derive(Clone, Copy)]
-pub struct UserRoom {
+pub(crate) struct UserRoom {
     pub quota: u64,
     pub in_quota: u64,
     pub on_disk: u64,
@@ -53,25 +53,25 @@ pub struct UserRoom {
 
 impl UserRoom {
     /// Returns the part of a quota that is left to results.
-    pub fn results_share(quota: u64) -> u64 {
+    pub(crate) fn results_share(quota: u64) -> u64 {
         quota / RESULTS_DIVISOR
     }
 
     /// Returns the room that the disk must have for `bytes` to fit beside the share of results.
-    pub fn with_results_share(bytes: u64) -> u64 {
+    pub(crate) fn with_results_share(bytes: u64) -> u64 {
         bytes.saturating_add(bytes.div_ceil(RESULTS_DIVISOR - 1))
     }
 
-    pub fn for_results(self) -> u64 {
+    pub(crate) fn for_results(self) -> u64 {
         self.in_quota.min(self.on_disk)
     }
 
-    pub fn for_others(self) -> u64 {
+    pub(crate) fn for_others(self) -> u64 {
         self.others_in_quota().min(self.others_on_disk())
     }
 
     /// Returns true if it is the disk that keeps `bytes` out, and false if it is the quota.
-    pub fn is_disk_short(self, bytes: u64) -> bool {
+    pub(crate) fn is_disk_short(self, bytes: u64) -> bool {
         bytes <= self.in_quota && self.others_on_disk() < bytes.max(self.others_in_quota())
     }
 
@@ -86,7 +86,7 @@ impl UserRoom {
 
 /// A request for room.
 #[derive(Debug, Clone, Copy)]
-pub enum Demand {
+pub(crate) enum Demand {
     /// Less than this is of no use, so nothing but garbage gives way unless it can all be had.
     Whole(u64),
     /// Each part of this is of use, as for files that are sent one by one.
@@ -94,7 +94,7 @@ pub enum Demand {
 }
 
 impl Demand {
-    pub fn bytes(self) -> u64 {
+    pub(crate) fn bytes(self) -> u64 {
         match self {
             Self::Whole(bytes) | Self::Parts(bytes) => bytes,
         }
@@ -103,7 +103,7 @@ impl Demand {
 
 /// What the loss of something would cost. The variants are in the order in which they give way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Worth {
+pub(crate) enum Worth {
     /// A data folder, workspace or image that no job needs. It can be sent or fetched again.
     Cache,
     /// A job's files or checkpoint, of which the depot has a later version.
@@ -113,7 +113,7 @@ pub enum Worth {
 }
 
 /// Something on the disk that is removed as a whole.
-pub struct Holding<Id> {
+pub(crate) struct Holding<Id> {
     pub id: Id,
     pub worth: Worth,
     pub unused_for: Duration,
@@ -122,7 +122,7 @@ pub struct Holding<Id> {
 }
 
 /// The contents of a disk. Tests implement this without one.
-pub trait Contents {
+pub(crate) trait Contents {
     type Id;
 
     fn balance(&self) -> Result<Balance, DepotError>;
@@ -137,7 +137,7 @@ pub trait Contents {
 }
 
 /// Removes what gives way to a demand. Returns true if the demand then fits.
-pub fn make_room<C: Contents>(contents: &mut C, demand: Demand) -> Result<bool, DepotError> {
+pub(crate) fn make_room<C: Contents>(contents: &mut C, demand: Demand) -> Result<bool, DepotError> {
     if fits(contents, demand)? {
         return Ok(true);
     }

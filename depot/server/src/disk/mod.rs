@@ -3,7 +3,7 @@
 //!
 //! [`account`] has the rules, and [`eviction`] applies them to the depot's files. [`usage`] says who holds the room.
 
-pub mod account;
+pub(crate) mod account;
 mod eviction;
 #[cfg(test)]
 mod tests;
@@ -22,13 +22,13 @@ use parking_lot::Mutex;
 
 use self::account::{Balance, Demand};
 
-pub const DISK_FULL: &str = "the depot's disk is full: tell the cluster's operators";
+pub(crate) const DISK_FULL: &str = "the depot's disk is full: tell the cluster's operators";
 
 /// For this long after a demand has found no room, the disk counts as full unless that room appears.
 const SHORTAGE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The file system of the depot's folder.
-pub struct Disk {
+pub(crate) struct Disk {
     /// `None` for a store, which has room until it refuses an object.
     folder: Option<PathBuf>,
     reserve: u64,
@@ -50,21 +50,21 @@ struct Shortage {
 }
 
 /// Room that a writer has been granted. What it has not written is given back when this is dropped.
-pub struct Reservation<'a> {
+pub(crate) struct Reservation<'a> {
     disk: &'a Disk,
     left: u64,
 }
 
 impl<'a> Reservation<'a> {
     /// Notes that bytes have been written, so that they do not count twice.
-    pub fn consume(&mut self, bytes: u64) {
+    pub(crate) fn consume(&mut self, bytes: u64) {
         let bytes = bytes.min(self.left);
         self.left -= bytes;
         self.disk.promised.fetch_sub(bytes, Ordering::SeqCst);
     }
 
     /// Returns a reader of the bytes that are to be written, which consumes the reservation as they pass.
-    pub fn reader<R: Read>(self, from: R) -> ReservedReader<'a, R> {
+    pub(crate) fn reader<R: Read>(self, from: R) -> ReservedReader<'a, R> {
         ReservedReader { from, reservation: self }
     }
 }
@@ -76,7 +76,7 @@ impl Drop for Reservation<'_> {
 }
 
 /// See [`Reservation::reader`].
-pub struct ReservedReader<'a, R> {
+pub(crate) struct ReservedReader<'a, R> {
     from: R,
     reservation: Reservation<'a>,
 }
@@ -106,7 +106,7 @@ fn measure(folder: &Path) -> io::Result<Balance> {
 
 impl Disk {
     /// `reserve` bytes are left to the cluster's state.
-    pub fn new(folder: Option<PathBuf>, reserve: u64) -> Self {
+    pub(crate) fn new(folder: Option<PathBuf>, reserve: u64) -> Self {
         Self {
             folder,
             reserve,
@@ -117,7 +117,7 @@ impl Disk {
         }
     }
 
-    pub fn balance(&self) -> io::Result<Balance> {
+    pub(crate) fn balance(&self) -> io::Result<Balance> {
         let promised = self.promised.load(Ordering::SeqCst);
         Ok(Balance { promised, reserve: self.reserve, ..self.measure()? })
     }
@@ -127,13 +127,13 @@ impl Disk {
     }
 
     /// Grants room that is free now, or fails with `StorageFull`. Nothing gives way, so the caller may hold any lock.
-    pub fn reserve(&self, bytes: u64) -> io::Result<Reservation<'_>> {
+    pub(crate) fn reserve(&self, bytes: u64) -> io::Result<Reservation<'_>> {
         self.reserve_beside(bytes, self.reserve)
     }
 
     /// Like [`Disk::reserve`], but lists and hashes may take half of the reserve. Without them, nobody would learn
     /// which files lack room.
-    pub fn reserve_for_list(&self, bytes: u64) -> io::Result<Reservation<'_>> {
+    pub(crate) fn reserve_for_list(&self, bytes: u64) -> io::Result<Reservation<'_>> {
         self.reserve_beside(bytes, self.reserve / 2)
     }
 
@@ -149,7 +149,7 @@ impl Disk {
 
     /// Returns what `gpun status` and the metrics show. Caches fill a disk in the normal course, so little room alone
     /// does not make it full.
-    pub fn describe(&self) -> io::Result<Option<DepotDisk>> {
+    pub(crate) fn describe(&self) -> io::Result<Option<DepotDisk>> {
         let balance = self.balance()?;
         let shortage = self.shortage.lock().filter(|shortage| shortage.since.elapsed() < SHORTAGE_LIFETIME);
         let is_full = shortage.is_some_and(|shortage| balance.shortfall(shortage.demand.bytes()) > 0);

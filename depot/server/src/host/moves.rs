@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use gpun_core::{State, depot::StoreClaim, version};
+use gpun_core::{State, depot::StoreClaim};
 use gpun_host::{file, log::Discard as _};
 use gpun_proto::pb::DepotStoreState;
 

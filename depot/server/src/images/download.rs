@@ -60,11 +60,11 @@ struct DownloadFailure {
 
 impl Download {
     /// Returns the text of the last failure, or an empty string.
-    pub fn problem(&self) -> String {
+    pub(super) fn problem(&self) -> String {
         self.last_failure.as_ref().map(|failure| failure.text.clone()).unwrap_or_default()
     }
 
-    pub fn is_given_up(&self) -> bool {
+    pub(crate) fn is_given_up(&self) -> bool {
         self.hard_failures >= HARD_FAILURES_MAX
     }
 

@@ -1,4 +1,5 @@
 //! The depot's cache of container images from registries. Each blob is fetched once, for all users and nodes.
+//! See ADR 0025.
 //!
 //! A submission *pins* its image ([`pin`]): the name is resolved to a digest ([`resolve`]), and the job refers to that
 //! digest from then on. The layers follow in the background ([`download`]), once the job has been admitted and
@@ -110,7 +111,7 @@ struct TransientState {
 }
 
 /// Returns the architectures for which images are fetched: those of the nodes, or this machine's if there is no node.
-pub fn architectures(state: &State) -> BTreeSet<String> {
+pub(crate) fn architectures(state: &State) -> BTreeSet<String> {
     let nodes = state.nodes().filter(|node| !node.is_gone());
     let mut architectures: BTreeSet<String> = nodes.map(|node| node.inventory.arch.clone()).collect();
     if architectures.is_empty() {
@@ -120,7 +121,7 @@ pub fn architectures(state: &State) -> BTreeSet<String> {
 }
 
 /// The images in the depot, and their downloads. The methods block.
-pub struct ImageStore {
+pub(crate) struct ImageStore {
     store: Arc<BlobStore>,
     files: Arc<dyn Files>,
     tags: TagStore,
@@ -137,7 +138,7 @@ pub struct ImageStore {
 }
 
 impl ImageStore {
-    pub fn new(store: Arc<BlobStore>, settings: Settings, runtime: Handle) -> Self {
+    pub(crate) fn new(store: Arc<BlobStore>, settings: Settings, runtime: Handle) -> Self {
         Self {
             tags: TagStore::new(store.files.clone(), store.images().join("tags")),
             files: store.files.clone(),
@@ -155,7 +156,7 @@ impl ImageStore {
         self.store.images().join("blobs")
     }
 
-    pub fn blob_path(&self, blob: Digest) -> PathBuf {
+    pub(crate) fn blob_path(&self, blob: Digest) -> PathBuf {
         self.blobs_folder().join(blob.to_string())
     }
 
@@ -245,7 +246,7 @@ impl ImageStore {
     ///
     /// Fails with `NotFound` if the depot does not have the image, and with another kind if the user has no grant or
     /// lacks blobs. A node may have those blobs unpacked already, so it must not even get the manifest before.
-    pub fn open(&self, uid: u32, image: Digest) -> io::Result<HashSet<Digest>> {
+    pub(crate) fn open(&self, uid: u32, image: Digest) -> io::Result<HashSet<Digest>> {
         let record = self.read_record(image)?;
         if !self.is_granted(uid, image) {
             return Err(io::Error::other("its registry has not given the job's user access to it"));
@@ -270,7 +271,7 @@ impl ImageStore {
 
     /// Checks a login, and gives it to the user's unfinished downloads from that registry. They need that after a
     /// restart of the controller, which loses all passwords.
-    pub fn log_in(self: &Arc<Self>, uid: u32, registry: &str, login: &Login) -> Result<(), ImageError> {
+    pub(crate) fn log_in(self: &Arc<Self>, uid: u32, registry: &str, login: &Login) -> Result<(), ImageError> {
         let endpoint = self.endpoint_of(registry)?;
         // A login can only be checked against a repository. This one need not exist.
         let probe = Repository::new(&HttpClient::new(self.runtime.clone())?, &endpoint, "gpunion/login", login.clone());
@@ -295,7 +296,7 @@ impl ImageStore {
     }
 
     /// Returns how much of an image has arrived for a user, and starts its download if that is due.
-    pub fn progress(self: &Arc<Self>, uid: u32, image: Digest) -> DepotProgress {
+    pub(crate) fn progress(self: &Arc<Self>, uid: u32, image: Digest) -> DepotProgress {
         self.read_progress(uid, image).unwrap_or_else(|error| DepotProgress {
             problem: error.to_string(),
             failed: error.kind() != OUTAGE,
@@ -326,7 +327,7 @@ impl ImageStore {
     }
 
     /// Like [`ImageStore::progress`], but first pins the job's image again if the depot has lost it.
-    pub fn progress_for(self: &Arc<Self>, state: &State, job: &Job, image: Digest) -> DepotProgress {
+    pub(crate) fn progress_for(self: &Arc<Self>, state: &State, job: &Job, image: Digest) -> DepotProgress {
         match self.pin_if_lost(state, job, image) {
             Ok(()) => self.progress(job.owner.uid, image),
             Err(error) => DepotProgress {
@@ -339,7 +340,7 @@ impl ImageStore {
 
     /// Returns the news for the jobs that wait for images: one item for each complete image, and one for each job whose
     /// image cannot be fetched.
-    pub fn news(self: &Arc<Self>, state: &State) -> Vec<DepotEvent> {
+    pub(crate) fn news(self: &Arc<Self>, state: &State) -> Vec<DepotEvent> {
         let mut news = Vec::new();
         let mut progress_by_user = BTreeMap::new();
         let mut complete = BTreeSet::new();
@@ -362,7 +363,7 @@ impl ImageStore {
     }
 
     /// Returns the room that downloads have lacked since the last call. They try again by themselves.
-    pub fn take_lacking_room(&self) -> u64 {
+    pub(crate) fn take_lacking_room(&self) -> u64 {
         std::mem::take(&mut self.transient.lock().lacking_room)
     }
 
@@ -370,7 +371,7 @@ impl ImageStore {
     ///
     /// Images are counted from the most recently used one on. Those that fit into `images_gib` stay for [`UNUSED`]
     /// after their last use, and the others only for [`YOUNG`].
-    pub fn sweep(&self, state: &State) -> io::Result<()> {
+    pub(crate) fn sweep(&self, state: &State) -> io::Result<()> {
         let swept = self.remove_expired(state).and_then(|()| self.remove_garbage(YOUNG, PARTIAL_LIFETIME));
         self.store.stoppages.note(Collector::Images, swept)
     }
@@ -403,7 +404,7 @@ impl ImageStore {
     }
 
     /// Returns the images, each with what its loss would cost.
-    pub fn holdings(&self, state: &State) -> io::Result<Vec<Holding<Digest>>> {
+    pub(crate) fn holdings(&self, state: &State) -> io::Result<Vec<Holding<Digest>>> {
         let jobs = state.jobs().filter(|job| may_read_data(job));
         let mut needed: BTreeSet<Digest> = jobs.filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
         for (source, download) in &self.transient.lock().downloads {
@@ -424,7 +425,7 @@ impl ImageStore {
     }
 
     /// Removes those of these images that are caches, and all garbage, because the disk is short of room.
-    pub fn remove_spare(&self, state: &State, images: &[Digest]) -> io::Result<()> {
+    pub(crate) fn remove_spare(&self, state: &State, images: &[Digest]) -> io::Result<()> {
         let removed = self.remove_caches(state, images);
         let swept = removed.and_then(|()| self.remove_garbage(SUBMISSION_WAIT, SUBMISSION_WAIT));
         self.store.stoppages.note(Collector::Images, swept)

@@ -21,7 +21,7 @@ pub(super) struct PartialBlob {
 
 impl PartialBlob {
     /// Opens or creates the file, and hashes the bytes that earlier tries have left in it.
-    pub fn open(files: &dyn Files, path: &Path) -> io::Result<Self> {
+    pub(super) fn open(files: &dyn Files, path: &Path) -> io::Result<Self> {
         let file = files.append(path, files.size(path).unwrap_or(0))?;
         let (mut hasher, mut length) = (Sha256::new(), 0);
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, files.open(path)?);
@@ -33,12 +33,12 @@ impl PartialBlob {
         Ok(Self { file: BufWriter::with_capacity(BUFFER_BYTES, file), hasher, length })
     }
 
-    pub fn length(&self) -> u64 {
+    pub(super) fn length(&self) -> u64 {
         self.length
     }
 
     /// Adds bytes at the end. They are buffered until [`PartialBlob::keep`] or until this is dropped.
-    pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
         self.hasher.update(bytes);
         self.length += bytes.len() as u64;
@@ -46,12 +46,12 @@ impl PartialBlob {
     }
 
     /// Returns the digest of the bytes so far.
-    pub fn digest(&self) -> Digest {
+    pub(super) fn digest(&self) -> Digest {
         Digest(self.hasher.clone().finalize().into())
     }
 
     /// Flushes the file to the disk, and moves it to `target`.
-    pub fn keep(self, target: &Path) -> io::Result<()> {
+    pub(super) fn keep(self, target: &Path) -> io::Result<()> {
         let mut file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync()?;
         file.keep(target)

@@ -19,7 +19,7 @@ const TAG_CACHE_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The result of [`ImageStore::pin`].
 #[derive(Debug)]
-pub struct PinOutcome {
+pub(crate) struct PinOutcome {
     pub image: PinnedImage,
     /// Tells the user that the registry could not be asked, so that the image may be outdated.
     pub warning: Option<String>,
@@ -34,7 +34,7 @@ struct ChosenImage {
 impl ImageStore {
     /// Resolves a name with the user's login, and grants the image to the user. No layer is fetched yet, because the job
     /// may be refused. The login is remembered for [`ImageStore::progress`], which starts the download.
-    pub fn pin(
+    pub(crate) fn pin(
         &self,
         uid: u32,
         name: &Name,

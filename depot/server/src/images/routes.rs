@@ -46,7 +46,7 @@ pub(super) struct Routes {
 
 impl Routes {
     /// Calls `attempt` for one route after the other, until one succeeds.
-    pub fn first_success<T>(&self, attempt: impl Fn(&Route) -> Result<T, ImageError>) -> Result<T, ImageError> {
+    pub(crate) fn first_success<T>(&self, attempt: impl Fn(&Route) -> Result<T, ImageError>) -> Result<T, ImageError> {
         let mut mirror_error = None;
         for route in &self.earlier {
             let error = match attempt(route) {
@@ -67,7 +67,7 @@ impl Routes {
     }
 
     /// Adds to a failure of the last route what it means for the user.
-    pub fn explain(&self, error: ImageError, registry: &str) -> ImageError {
+    pub(super) fn explain(&self, error: ImageError, registry: &str) -> ImageError {
         let advice = match (error.cause, self.last.access) {
             (Cause::Denied, Access::Anonymous) => {
                 format!("there is no such image, or it needs `gpun login {registry}`")

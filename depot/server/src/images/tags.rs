@@ -36,7 +36,7 @@ pub(super) struct TagStore {
 }
 
 impl TagStore {
-    pub fn new(files: Arc<dyn Files>, folder: PathBuf) -> Self {
+    pub(super) fn new(files: Arc<dyn Files>, folder: PathBuf) -> Self {
         Self { files, folder }
     }
 
@@ -52,25 +52,25 @@ impl TagStore {
         self.repository_folder(owner, name).join(blake3::hash(name.version.as_bytes()).to_string())
     }
 
-    pub fn get(&self, owner: TagOwner, name: &Name) -> Option<KnownTag> {
+    pub(super) fn get(&self, owner: TagOwner, name: &Name) -> Option<KnownTag> {
         read_tag(&*self.files, &self.path(owner, name))
     }
 
-    pub fn remember(&self, owner: TagOwner, name: &Name, image: Digest) -> io::Result<()> {
+    pub(super) fn remember(&self, owner: TagOwner, name: &Name, image: Digest) -> io::Result<()> {
         self.files.write(&self.path(owner, name), image.to_string().as_bytes())
     }
 
-    pub fn forget(&self, owner: TagOwner, name: &Name) -> io::Result<()> {
+    pub(super) fn forget(&self, owner: TagOwner, name: &Name) -> io::Result<()> {
         self.files.remove(&self.path(owner, name))
     }
 
     /// Forgets all tags and digests of the repository of `name`.
-    pub fn forget_repository(&self, owner: TagOwner, name: &Name) -> io::Result<()> {
+    pub(crate) fn forget_repository(&self, owner: TagOwner, name: &Name) -> io::Result<()> {
         self.files.remove(&self.repository_folder(owner, name))
     }
 
     /// Forgets the names of the images that the depot does not have any more.
-    pub fn sweep(&self, has_image: impl Fn(Digest) -> io::Result<bool>) -> io::Result<()> {
+    pub(super) fn sweep(&self, has_image: impl Fn(Digest) -> io::Result<bool>) -> io::Result<()> {
         let mut repositories = Vec::new();
         for owner in self.files.read_folder(&self.folder)? {
             repositories.extend(self.files.read_folder(&owner)?);

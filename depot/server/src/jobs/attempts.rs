@@ -34,7 +34,7 @@ impl JobFiles {
     ///
     /// # Errors
     /// [`DepotError::Unavailable`] while the files from which it starts are on their way. The node asks again.
-    pub fn begin(&mut self, context: JobContext<'_>, job: &Job, lengths: &[u64]) -> Result<(), DepotError> {
+    pub(crate) fn begin(&mut self, context: JobContext<'_>, job: &Job, lengths: &[u64]) -> Result<(), DepotError> {
         if self.record.attempt >= job.attempt.0 {
             return Ok(());
         }
@@ -154,7 +154,7 @@ impl JobFiles {
     }
 
     /// Asks the sync agent to send the job's image again, because the depot has lost it.
-    pub fn request_image(&mut self, image: Digest) {
+    pub(crate) fn request_image(&mut self, image: Digest) {
         self.activity.lost_copy =
             Some(DepotCopy { expected: image.0.to_vec(), is_image: true, ..DepotCopy::default() });
     }
@@ -217,11 +217,11 @@ impl JobFiles {
 
     /// Returns when the workspace was copied, if `list` is this job's copy. The tasks of an array ask the array's own
     /// record.
-    pub fn copy_time(&self, list: Digest) -> Option<u64> {
+    pub(crate) fn copy_time(&self, list: Digest) -> Option<u64> {
         (self.record.base == list.0).then_some(self.record.copied_ms)
     }
 
-    pub fn set_copy_time(&mut self, copied_ms: u64) {
+    pub(crate) fn set_copy_time(&mut self, copied_ms: u64) {
         self.record.copied_ms = self.record.copied_ms.max(copied_ms);
     }
 
@@ -242,7 +242,7 @@ impl JobFiles {
     }
 
     /// Returns the answer to Start: the lists from which the node builds the attempt's folders.
-    pub fn start_reply(&self) -> DepotStart {
+    pub(crate) fn start_reply(&self) -> DepotStart {
         DepotStart {
             submitted_ms: self.key.submitted.0,
             base: self.record.base.clone(),
@@ -252,7 +252,7 @@ impl JobFiles {
     }
 
     /// Returns the answer to Begin and Append.
-    pub fn running_answer(&self) -> DepotAnswer {
+    pub(crate) fn running_answer(&self) -> DepotAnswer {
         DepotAnswer {
             names: self.record.restart_list().to_vec(),
             lengths: self.node_lengths(),

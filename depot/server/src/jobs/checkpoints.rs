@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A checkpoint of which the depot has a later one.
-pub struct OlderCheckpoint {
+pub(crate) struct OlderCheckpoint {
     list: PathBuf,
     pub age: Duration,
     /// The chunks and the pin that nothing else needs.
@@ -47,7 +47,7 @@ impl JobFiles {
     }
 
     /// Returns an object's size and time, and keeps it for the checkpoint that is being written.
-    pub fn rely_on(&self, object: &Path) -> io::Result<Metadata> {
+    pub(crate) fn rely_on(&self, object: &Path) -> io::Result<Metadata> {
         let metadata = self.store.files.metadata(object)?;
         if !object.starts_with(self.objects_folder(LISTS)) {
             self.store.files.touch(object)?;
@@ -93,7 +93,7 @@ impl JobFiles {
         older.is_some_and(|older| !self.store.files.exists(&self.list_of(older)))
     }
 
-    pub fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
+    pub(crate) fn older_checkpoint(&self, job: &Job) -> io::Result<Option<OlderCheckpoint>> {
         let Some(newest) = &job.checkpoint else { return Ok(None) };
         let Some(older) = &newest.before else { return Ok(None) };
         let list = self.list_of(older);
@@ -118,13 +118,13 @@ impl JobFiles {
     }
 
     /// Returns the most that the removal of a checkpoint frees.
-    pub fn bytes_of(&self, older: &OlderCheckpoint) -> u64 {
+    pub(crate) fn bytes_of(&self, older: &OlderCheckpoint) -> u64 {
         let has_pin = older.files().any(|path| path.starts_with(self.objects_folder(PINS)));
         let held_bytes = if has_pin { self.store.files.bytes_below(&self.folder.join("files")) } else { 0 };
         older.files().map(|path| self.store.files.bytes_below(path)).fold(held_bytes, u64::saturating_add)
     }
 
-    pub fn remove_older_checkpoint(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+    pub(crate) fn remove_older_checkpoint(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         let Some(job) = context.job else { return Ok(()) };
         let Some(older) = self.older_checkpoint(job)? else { return Ok(()) };
         for path in older.files() {

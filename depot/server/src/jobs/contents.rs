@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The conclusions from a job's lists. The plan is kept in memory, because a sync agent asks every second.
-pub struct DeliveryPlan {
+pub(super) struct DeliveryPlan {
     /// A hash of all that the plan was computed from.
     inputs: blake3::Hash,
     /// A delivery would change nothing.
@@ -47,7 +47,7 @@ pub struct DeliveryPlan {
 
 /// Says which of the unneeded contents are removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Garbage {
+pub(super) enum Garbage {
     All,
     /// Only the contents that are at home. Others may be the first part of a snapshot that a node is still sending.
     Delivered,
@@ -56,7 +56,7 @@ pub enum Garbage {
 }
 
 /// A reader of a job's lists that reads each from disk only once.
-pub struct ListReader<'a> {
+pub(super) struct ListReader<'a> {
     files: &'a JobFiles,
     read: BTreeMap<Vec<u8>, Arc<FileList>>,
     /// The lists that the depot has derived and not stored yet.
@@ -65,7 +65,7 @@ pub struct ListReader<'a> {
 
 impl ListReader<'_> {
     /// Returns a list by its name, or an empty list for an empty name.
-    pub fn get(&mut self, list_name: &[u8]) -> Result<Arc<FileList>, DepotError> {
+    pub(super) fn get(&mut self, list_name: &[u8]) -> Result<Arc<FileList>, DepotError> {
         if list_name.is_empty() {
             return Ok(Arc::default());
         }
@@ -87,7 +87,7 @@ impl ListReader<'_> {
     }
 
     /// Makes a list readable, and returns its name. It is written only by [`ListReader::store_derived`].
-    pub fn add_derived(&mut self, list: FileList) -> Vec<u8> {
+    pub(crate) fn add_derived(&mut self, list: FileList) -> Vec<u8> {
         let list_name = blake3::hash(&list.encode_to_vec()).as_bytes().to_vec();
         let list = Arc::new(list);
         self.read.insert(list_name.clone(), list.clone());
@@ -95,7 +95,7 @@ impl ListReader<'_> {
         list_name
     }
 
-    pub fn store_derived(&self) -> Result<(), DepotError> {
+    pub(crate) fn store_derived(&self) -> Result<(), DepotError> {
         for list in &self.derived {
             self.files.store_list(list)?;
         }
@@ -103,7 +103,7 @@ impl ListReader<'_> {
     }
 
     /// Reads all lists that decide the targets of a record.
-    pub fn job_lists(&mut self, record: &JobRecord) -> Result<JobLists, DepotError> {
+    pub(crate) fn job_lists(&mut self, record: &JobRecord) -> Result<JobLists, DepotError> {
         let delivered = self.get(record.delivered_list())?;
         let mut lists = JobLists {
             base: self.get(&record.base)?,
@@ -131,19 +131,19 @@ impl ListReader<'_> {
     }
 
     /// Replaces the lists that come from a snapshot with those of `snapshot`.
-    pub fn put_snapshot(&mut self, lists: &mut JobLists, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
+    pub(crate) fn put_snapshot(&mut self, lists: &mut JobLists, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
         lists.results = self.get(&snapshot.results)?;
         lists.workspace = self.get(&snapshot.workspace)?;
         lists.home = self.get(&snapshot.home)?;
         Ok(())
     }
 
-    pub fn targets(&mut self, record: &JobRecord) -> Result<Targets, DepotError> {
+    pub(super) fn targets(&mut self, record: &JobRecord) -> Result<Targets, DepotError> {
         Ok(targets(&self.job_lists(record)?, target_rules(record)))
     }
 
     /// Returns the files that the job has written, that have come home, and that `target` has in the same version.
-    pub fn delivered_results(&mut self, record: &JobRecord, target: &FileList) -> Result<FileList, DepotError> {
+    pub(crate) fn delivered_results(&mut self, record: &JobRecord, target: &FileList) -> Result<FileList, DepotError> {
         let delivered = self.get(record.delivered_list())?;
         let mut results = only_in(&delivered, &[&*self.get(&record.base)?, &only_in(&delivered, &[target])]);
         for push in &record.pushes {
@@ -153,7 +153,7 @@ impl ListReader<'_> {
     }
 
     /// Returns the contents that a record needs, with the sizes that its lists claim for them.
-    pub fn needed_contents(
+    pub(crate) fn needed_contents(
         &mut self,
         record: &JobRecord,
         has_ended: bool,
@@ -194,7 +194,7 @@ fn add_contents<'a>(contents: &mut HashSet<(Digest, u64)>, entries: impl IntoIte
     contents.extend(entries.into_iter().flat_map(list::stored_parts));
 }
 
-pub fn target_rules(record: &JobRecord) -> TargetRules<'_> {
+pub(crate) fn target_rules(record: &JobRecord) -> TargetRules<'_> {
     let of_snapshot = record.find_attempt(record.snapshot_attempt);
     TargetRules {
         root: Path::new(record.workspace()),
@@ -235,7 +235,7 @@ fn is_same_folder(one: &FileList, other: &FileList) -> bool {
 }
 
 /// Returns the files and links of a target that are not at home.
-pub fn not_at_home<'a>(delivered: &FileList, target: &'a FileList) -> Vec<&'a FileEntry> {
+pub(crate) fn not_at_home<'a>(delivered: &FileList, target: &'a FileList) -> Vec<&'a FileEntry> {
     let mut entries = list::with_new_contents(delivered, target);
     entries.retain(|entry| entry.kind() != Kind::Folder);
     entries
@@ -251,12 +251,12 @@ impl JobFiles {
     }
 
     /// Returns the path of contents in the job's own folder.
-    pub fn own_path(&self, name: Digest) -> PathBuf {
+    pub(crate) fn own_path(&self, name: Digest) -> PathBuf {
         self.folder.join(format!("files/{name}"))
     }
 
     /// Returns the path of contents in the job's folder, or else among its user's files.
-    pub fn locate(&self, name: Digest) -> PathBuf {
+    pub(crate) fn locate(&self, name: Digest) -> PathBuf {
         let own = self.own_path(name);
         if self.store.files.exists(&own) { own } else { self.store.file(self.key.uid, name) }
     }
@@ -267,12 +267,12 @@ impl JobFiles {
     }
 
     /// Returns the list whose contents, which are among the user's files, the job still needs.
-    pub fn needed_base(&self) -> Option<Digest> {
+    pub(crate) fn needed_base(&self) -> Option<Digest> {
         if self.record.is_released { None } else { name(&self.record.base).ok() }
     }
 
     /// Returns the user's files that the job's nodes may read: the list that was sent, and its contents.
-    pub fn sent_contents(&self) -> io::Result<HashSet<Digest>> {
+    pub(crate) fn sent_contents(&self) -> io::Result<HashSet<Digest>> {
         let base = if_usable(self.lists().get(&self.record.base))?.unwrap_or_default();
         Ok(list::contents(&base).chain(name(&self.record.base)).collect())
     }
@@ -441,7 +441,7 @@ impl JobFiles {
     }
 
     /// Removes the job's checkpoints.
-    pub fn remove_vault(&self) -> io::Result<()> {
+    pub(crate) fn remove_vault(&self) -> io::Result<()> {
         let bytes = self.store.files.bytes_below(&self.folder.join("vault"));
         self.store.files.remove(&self.folder.join("vault"))?;
         self.store.quota.release(self.key.uid, bytes);

@@ -39,7 +39,7 @@ impl RecordProgress {
 
 impl JobFiles {
     /// Returns true if the job has no record of its own, or has come further in the `copied` one.
-    pub fn is_behind(&self, copied: &[u8]) -> bool {
+    pub(crate) fn is_behind(&self, copied: &[u8]) -> bool {
         let copied = JobRecord::decode(copied).unwrap_or_default();
         !self.store.files.exists(&self.folder.join(RECORD_FILE))
             || RecordProgress::of(&self.record) < RecordProgress::of(&copied)
@@ -47,7 +47,7 @@ impl JobFiles {
 
     /// Replaces the record and the streams. The job's files must have been fetched. `fetch_output` writes the output of
     /// that name to the stream, if the copy has it.
-    pub fn take_copied_record(
+    pub(crate) fn take_copied_record(
         &mut self,
         copied: &[u8],
         fetch_output: impl Fn(&str, &mut dyn Write) -> io::Result<()>,

@@ -47,7 +47,7 @@ const NOTE_MAX_CHARS: usize = 1000;
 
 /// The client that asks for a job's tasks.
 #[derive(Clone, Copy)]
-pub struct Claimant {
+pub(crate) struct Claimant {
     /// The user has asked, so neither size nor earlier failures hold anything back.
     pub is_pull: bool,
     /// Whether a pull has proven that it writes to the job's own folder. `None` means that it has not checked.
@@ -55,7 +55,7 @@ pub struct Claimant {
 }
 
 /// The next step for a job.
-pub enum Work {
+pub(crate) enum Work {
     /// The job is claimed until [`JobFiles::release_claim`].
     Tasks(Vec<DepotTask>),
     /// The leader must be told this news.
@@ -97,7 +97,7 @@ impl JobContext<'_> {
 impl JobFiles {
     /// Claims and returns the job's next tasks. If an ended job has none left, this writes its last lines, and once
     /// those are at home returns the news for the leader.
-    pub fn next_work(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Work, DepotError> {
+    pub(crate) fn next_work(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Work, DepotError> {
         if self.activity.is_claimed {
             return Ok(Work::Nothing);
         }
@@ -152,16 +152,16 @@ impl JobFiles {
         Ok(Work::Tasks(tasks))
     }
 
-    pub fn is_claimed(&self) -> bool {
+    pub(crate) fn is_claimed(&self) -> bool {
         self.activity.is_claimed
     }
 
     /// Returns true if a delivery is unfinished, or a new one would change the user's folder.
-    pub fn has_delivery_due(&mut self) -> Result<bool, DepotError> {
+    pub(crate) fn has_delivery_due(&mut self) -> Result<bool, DepotError> {
         Ok(self.record.delivery.is_some() || !self.plan()?.is_at_home)
     }
 
-    pub fn release_claim(&mut self) {
+    pub(crate) fn release_claim(&mut self) {
         self.activity.is_claimed = false;
     }
 
@@ -311,7 +311,7 @@ impl JobFiles {
     ///
     /// A node that has reported the end has the job's results, so the job waits for it. A node that was lost can only
     /// have files to rescue, so the job waits for it briefly, and only if it is back.
-    pub fn awaited_node(&self, context: JobContext<'_>) -> Option<String> {
+    pub(crate) fn awaited_node(&self, context: JobContext<'_>) -> Option<String> {
         let job = context.job?;
         let owing = self.record.attempts.last().filter(|attempt| attempt.owes_snapshot && !attempt.is_abandoned);
         let node = self.node_of_unrecorded_attempt(context).or(owing.map(|attempt| attempt.node.as_str()))?;
@@ -434,7 +434,7 @@ impl JobFiles {
     }
 
     /// Returns why a job is still completing after `deliver_within_s`.
-    pub fn why_overdue(&mut self, context: JobContext<'_>) -> Result<String, DepotError> {
+    pub(crate) fn why_overdue(&mut self, context: JobContext<'_>) -> Result<String, DepotError> {
         // If a list cannot be read, that error is the reason.
         self.plan()?;
         let workspace = context.job.and_then(|job| job.spec.workspace.as_ref());
@@ -479,7 +479,7 @@ impl JobFiles {
     }
 
     /// Records that a delivery is on disk at home. Its contents then stop counting against the quota.
-    pub fn merged(&mut self, context: JobContext<'_>, merged: DepotMerged) -> Result<(), DepotError> {
+    pub(crate) fn merged(&mut self, context: JobContext<'_>, merged: DepotMerged) -> Result<(), DepotError> {
         let Some(delivery) = &self.record.delivery else { return Ok(()) };
         if delivery.target != merged.after || delivery.is_merged {
             return Ok(());
@@ -503,7 +503,7 @@ impl JobFiles {
     }
 
     /// Records the end of a task, which the job's own user reports, and returns any news for the leader.
-    pub fn done(
+    pub(crate) fn done(
         &mut self,
         context: JobContext<'_>,
         what: What,
@@ -604,7 +604,7 @@ impl JobFiles {
     }
 
     /// Notes that the user wants all files from now on.
-    pub fn want_all(&mut self) -> Result<(), DepotError> {
+    pub(crate) fn want_all(&mut self) -> Result<(), DepotError> {
         if self.record.attempt > 0 && !self.record.wants_all {
             self.record.wants_all = true;
             self.save()?;
@@ -613,7 +613,7 @@ impl JobFiles {
     }
 
     /// Asks the job's node for a new snapshot, for a pull.
-    pub fn request_snapshot(&mut self, context: JobContext<'_>) {
+    pub(crate) fn request_snapshot(&mut self, context: JobContext<'_>) {
         self.activity.wants_restore = true;
         if self.node_with_files(context).is_some() {
             self.activity.requested.get_or_insert_with(Instant::now);
@@ -621,7 +621,7 @@ impl JobFiles {
     }
 
     /// Returns the node whose snapshot a pull is still waiting for.
-    pub fn answering_node(&self, context: JobContext<'_>) -> Option<String> {
+    pub(crate) fn answering_node(&self, context: JobContext<'_>) -> Option<String> {
         let node = self.node_with_files(context)?;
         let requested = self.activity.requested?;
         let is_answering = self.activity.open_uploads > 0 || requested.elapsed() < NODE_ANSWER_WAIT;
@@ -629,7 +629,7 @@ impl JobFiles {
     }
 
     /// Returns the status with which a pull ends.
-    pub fn pull_status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+    pub(crate) fn pull_status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
         let mut status = self.status(context)?;
         let wants_all = self.record.wants_all;
         status.is_incomplete = self.plan()?.lost.as_ref().is_some_and(|lost| wants_all || lost.results > 0);
@@ -648,7 +648,7 @@ impl JobFiles {
     }
 
     /// Discards all of an ended job's files that are not at home. Its nodes remove theirs when they next ask.
-    pub fn discard(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+    pub(crate) fn discard(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         if !context.has_ended() {
             return Err(DepotError::Denied(format!("job {} has not ended", self.label())));
         }

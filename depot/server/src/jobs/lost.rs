@@ -230,7 +230,7 @@ impl JobFiles {
 
     /// Asks the sync agent for the folder to which the missing file `wanted` belongs. Returns false if it belongs to
     /// none.
-    pub fn request_lost(&mut self, job: &Job, wanted: Digest) -> bool {
+    pub(crate) fn request_lost(&mut self, job: &Job, wanted: Digest) -> bool {
         let Some(copy) = self.copy_with(job, wanted) else { return false };
         self.activity.lost_copy.get_or_insert(copy);
         true

@@ -26,7 +26,7 @@ mod packs;
 mod pins;
 mod push;
 mod push_lists;
-mod record;
+pub(crate) mod record;
 mod refresh;
 mod restart;
 mod rounds;
@@ -57,29 +57,29 @@ use self::{
     record::{HomeRecord, JobRecord},
     refresh::RefreshRequest,
 };
-pub use self::{
+pub(crate) use self::{
     delivery::{Claimant, Work},
     output::is_stream,
     snapshots::{Admission, DepositTicket, WantedRoom},
 };
 use super::{settings::CurrentSettings, store::BlobStore};
 
-pub const RECORD_FILE: &str = "note";
+pub(crate) const RECORD_FILE: &str = "note";
 
 /// Identifies a job's folder. A job's number alone may be used again by a new cluster in the same place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct JobKey {
+pub(crate) struct JobKey {
     pub uid: u32,
     pub id: JobId,
     pub submitted: TimeMs,
 }
 
 impl JobKey {
-    pub fn of(job: &Job) -> Self {
+    pub(crate) fn of(job: &Job) -> Self {
         Self { uid: job.owner.uid, id: job.id, submitted: job.submitted }
     }
 
-    pub fn parse(uid: u32, folder: &Path) -> Option<Self> {
+    pub(crate) fn parse(uid: u32, folder: &Path) -> Option<Self> {
         let (id, submitted) = folder.file_name()?.to_str()?.split_once('-')?;
         Some(Self { uid, id: JobId(id.parse().ok()?), submitted: TimeMs(submitted.parse().ok()?) })
     }
@@ -89,7 +89,7 @@ impl JobKey {
     }
 
     /// Returns the job's folder, after fetching the files of it that only a released copy has.
-    pub fn folder(self, store: &BlobStore) -> PathBuf {
+    pub(crate) fn folder(self, store: &BlobStore) -> PathBuf {
         let folder = self.folder_below(store.root());
         store.recall_job_files(self, &folder);
         folder
@@ -98,7 +98,7 @@ impl JobKey {
 
 /// A job in the cluster's state at one moment, with the depot's settings.
 #[derive(Clone, Copy)]
-pub struct JobContext<'a> {
+pub(crate) struct JobContext<'a> {
     pub state: &'a State,
     /// `None` once the state has forgotten the job.
     pub job: Option<&'a Job>,
@@ -106,18 +106,18 @@ pub struct JobContext<'a> {
 }
 
 impl<'a> JobContext<'a> {
-    pub fn new(state: &'a State, key: JobKey, settings: &'a CurrentSettings) -> Self {
+    pub(crate) fn new(state: &'a State, key: JobKey, settings: &'a CurrentSettings) -> Self {
         let job = state.job(key.id).map(|job| &**job).filter(|job| JobKey::of(job) == key);
         Self { state, job, settings }
     }
 
     /// Returns true if no attempt runs or will run.
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.job.is_none_or(|job| job.state.is_final() && !job.holds_resources())
     }
 
     /// Returns the node of the job's present or last run.
-    pub fn node(&self) -> Option<&'a str> {
+    pub(crate) fn node(&self) -> Option<&'a str> {
         let id = self.job?.run.as_ref()?.script_node()?;
         Some(&self.state.node(id)?.name)
     }
@@ -164,7 +164,7 @@ struct JobActivity {
 }
 
 /// A job's folder in the depot, with its record. The methods are spread over this module's files.
-pub struct JobFiles {
+pub(crate) struct JobFiles {
     key: JobKey,
     pub folder: PathBuf,
     store: Arc<BlobStore>,
@@ -230,28 +230,28 @@ impl JobFiles {
     }
 
     /// Returns the job's id as `squeue` shows it. That is empty if the record knows nothing of the job.
-    pub fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         self.record.label()
     }
 
     /// See [`crate::desks::name`].
-    pub fn desk(&self) -> &str {
+    pub(crate) fn desk(&self) -> &str {
         self.record.desk()
     }
 
-    pub fn record_age(&self) -> Duration {
+    pub(crate) fn record_age(&self) -> Duration {
         self.store.files.age(&self.folder.join(RECORD_FILE))
     }
 
     /// Returns true if the folder holds files or lines that are nowhere else, or a node may still send some.
-    pub fn must_be_kept(&self) -> bool {
+    pub(crate) fn must_be_kept(&self) -> bool {
         // A job without an output file has no last lines, so only `gpun workspace` can show its notes.
         let has_untold_lines = !self.record.notes.is_empty() && self.errors_stream().is_none();
         let expects_files = self.record.attempts.iter().any(|attempt| attempt.is_open());
         self.record.holds_files || expects_files || has_untold_lines || self.has_undelivered_output()
     }
 
-    pub fn remove_all(&mut self) -> io::Result<()> {
+    pub(crate) fn remove_all(&mut self) -> io::Result<()> {
         self.record = JobRecord::default();
         self.store.files.remove(&self.folder)
     }
@@ -262,7 +262,7 @@ fn unix_ms() -> u64 {
 }
 
 /// The jobs' folders. Each has its own lock, so flushing one job's files does not hold up another's.
-pub struct JobTable {
+pub(crate) struct JobTable {
     store: Arc<BlobStore>,
     /// A slot holds `None` until the job's record is first needed.
     loaded: Mutex<BTreeMap<JobKey, Arc<Mutex<Option<JobFiles>>>>>,
@@ -270,12 +270,12 @@ pub struct JobTable {
 }
 
 impl JobTable {
-    pub fn new(store: Arc<BlobStore>) -> Self {
+    pub(crate) fn new(store: Arc<BlobStore>) -> Self {
         Self { store, loaded: Mutex::default(), changes: UserChanges::default() }
     }
 
     /// Calls `act` with a job's lock held.
-    pub fn with<T>(
+    pub(crate) fn with<T>(
         &self,
         key: JobKey,
         act: impl FnOnce(&mut JobFiles) -> Result<T, DepotError>,
@@ -296,7 +296,7 @@ impl JobTable {
     }
 
     /// Like [`JobTable::with`], for a job that is in the state.
-    pub fn with_job<T>(
+    pub(crate) fn with_job<T>(
         &self,
         job: &Job,
         act: impl FnOnce(&mut JobFiles) -> Result<T, DepotError>,
@@ -308,7 +308,7 @@ impl JobTable {
     }
 
     /// Returns the jobs of a user that have a folder, in the order of their numbers.
-    pub fn keys_of(&self, uid: u32) -> io::Result<Vec<JobKey>> {
+    pub(crate) fn keys_of(&self, uid: u32) -> io::Result<Vec<JobKey>> {
         let folders = self.store.files.read_folder(&self.store.user(uid).join("jobs"))?;
         let mut keys: Vec<JobKey> = folders.iter().filter_map(|folder| JobKey::parse(uid, folder)).collect();
         keys.sort_unstable();
@@ -316,17 +316,17 @@ impl JobTable {
     }
 
     /// Wakes a user's sync agents and pulls that wait.
-    pub fn notify(&self, uid: u32) {
+    pub(crate) fn notify(&self, uid: u32) {
         self.changes.notify(uid);
     }
 
     /// Waits until the number of a user's changes differs from `seen`, for at most `longest`, and returns that number.
-    pub fn wait(&self, uid: u32, seen: u64, longest: Duration) -> u64 {
+    pub(crate) fn wait(&self, uid: u32, seen: u64, longest: Duration) -> u64 {
         self.changes.wait(uid, seen, longest)
     }
 
     /// Drops from memory the jobs that have left the state and are not in use.
-    pub fn forget_all_but(&self, state: &State) {
+    pub(crate) fn forget_all_but(&self, state: &State) {
         self.loaded.lock().retain(|key, slot| {
             let is_busy = Arc::strong_count(slot) > 1 || slot.lock().as_ref().is_some_and(JobFiles::is_busy);
             is_busy || state.job(key.id).is_some()

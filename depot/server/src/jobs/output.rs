@@ -38,7 +38,7 @@ const FREED_FROM_BYTES: u64 = 256 << 10;
 const LAST_LINES_MAX_BYTES: usize = 256 << 10;
 
 /// Returns true if a path in a job's folder is the file of a stream.
-pub fn is_stream(path: &Path) -> bool {
+pub(crate) fn is_stream(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_bytes().starts_with(STREAM_PREFIX.as_bytes()))
 }
 
@@ -82,7 +82,7 @@ impl JobFiles {
     }
 
     /// Returns how much of each of the node's streams is in the depot.
-    pub fn node_lengths(&self) -> Vec<u64> {
+    pub(crate) fn node_lengths(&self) -> Vec<u64> {
         let streams = self.record.streams.iter().take(JOB_STREAMS).enumerate();
         streams.map(|(number, stream)| self.stream_length(number).saturating_sub(stream.base)).collect()
     }
@@ -167,7 +167,7 @@ impl JobFiles {
 
     /// Adds to a stream of an attempt. Bytes that the depot has are skipped, and so are those behind a gap: the node
     /// learns from [`JobFiles::node_lengths`] where to continue.
-    pub fn append_output(&mut self, attempt: u32, more: &DepotAppend) -> Result<(), DepotError> {
+    pub(crate) fn append_output(&mut self, attempt: u32, more: &DepotAppend) -> Result<(), DepotError> {
         if self.record.attempt != attempt {
             return Err(DepotError::Denied("this attempt of the job has not begun, or is over".to_owned()));
         }

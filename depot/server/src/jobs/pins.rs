@@ -35,7 +35,7 @@ impl JobFiles {
 
     /// Returns the contents of a pin that the job's node cannot fetch. The user's other files count as lacking, so the
     /// answer says nothing about them.
-    pub fn lacking_in_pin(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
+    pub(crate) fn lacking_in_pin(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
         // With the empty pin, a node asks whether it may name contents at all.
         if name == ContentPin::of([]).name() {
             return Ok(Vec::new());
@@ -120,7 +120,7 @@ impl JobFiles {
     }
 
     /// Removes the contents that only a deleted pin has kept.
-    pub fn collect_after_pin(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+    pub(crate) fn collect_after_pin(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         // A snapshot that is being sent has contents that no record names yet, and collects at its end.
         if self.activity.open_uploads > 0 {
             return Ok(());

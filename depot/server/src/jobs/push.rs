@@ -97,7 +97,7 @@ fn is_within(path: &[u8], tops: &HashSet<Vec<u8>>) -> bool {
 
 impl JobFiles {
     /// Handles one request of the user's client. A state without anything in it makes the client begin again.
-    pub fn push(&mut self, context: JobContext<'_>, request: DepotPush) -> Result<DepotPushState, DepotError> {
+    pub(crate) fn push(&mut self, context: JobContext<'_>, request: DepotPush) -> Result<DepotPushState, DepotError> {
         // A job may end because of what it was pushed, so the report comes before the check that it runs.
         if request.step() == Step::Wait
             && let Some(push) = self.activity.push.take_if(|push| matches!(push.stage, PushStage::Over(_)))
@@ -156,7 +156,7 @@ impl JobFiles {
         self.current_push().is_some()
     }
 
-    pub fn is_push_offered(&self) -> bool {
+    pub(crate) fn is_push_offered(&self) -> bool {
         matches!(self.current_push(), Some(PushStage::Offered))
     }
 
@@ -296,7 +296,7 @@ impl JobFiles {
     }
 
     /// Hands the offered push to the job's node. Without one, the order is empty.
-    pub fn take_push(&mut self) -> DepotPushOrder {
+    pub(crate) fn take_push(&mut self) -> DepotPushOrder {
         if self.is_push_offered()
             && let Some(request) = &mut self.activity.push
             && let Some(push) = self.record.pushes.last()
@@ -308,7 +308,7 @@ impl JobFiles {
     }
 
     /// Records the node's report. One that comes too late is dropped, and its push stays in doubt.
-    pub fn push_done(&mut self, mut outcome: DepotPushOutcome) -> Result<(), DepotError> {
+    pub(crate) fn push_done(&mut self, mut outcome: DepotPushOutcome) -> Result<(), DepotError> {
         let order = outcome.order.take().unwrap_or_default();
         let is_latest =
             self.record.pushes.last().is_some_and(|push| push.before == order.before && push.after == order.after);

@@ -5,7 +5,7 @@ use prost::Message;
 
 /// The file `note` in a job's folder.
 #[derive(Clone, Message)]
-pub struct JobRecord {
+pub(crate) struct JobRecord {
     /// The last attempt that has begun.
     #[prost(uint32, tag = "1")]
     pub attempt: u32,
@@ -129,7 +129,7 @@ pub struct JobRecord {
 
 /// The job's own files when it started again after a move.
 #[derive(Clone, Message)]
-pub struct FilesBeforeRestart {
+pub(crate) struct FilesBeforeRestart {
     /// The paths are those of `gpun workspace pull --all`.
     #[prost(bytes = "vec", tag = "1")]
     pub list: Vec<u8>,
@@ -143,7 +143,7 @@ pub struct FilesBeforeRestart {
 
 /// The last pull went into a folder that is not proven to be the job's own.
 #[derive(Clone, PartialEq, Message)]
-pub struct OtherFolder {
+pub(crate) struct OtherFolder {
     /// The lines that each such pull shows.
     #[prost(string, repeated, tag = "1")]
     pub lines: Vec<String>,
@@ -154,7 +154,7 @@ pub struct OtherFolder {
 
 /// The facts about a job that a delivery needs after the state has forgotten it.
 #[derive(Clone, Message)]
-pub struct HomeRecord {
+pub(crate) struct HomeRecord {
     #[prost(string, tag = "1")]
     pub workspace: String,
     #[prost(uint32, tag = "2")]
@@ -172,7 +172,7 @@ pub struct HomeRecord {
 
 /// The progress of one stream on its way home.
 #[derive(Clone, Message)]
-pub struct StreamRecord {
+pub(crate) struct StreamRecord {
     /// The file at home. An empty path means no file.
     #[prost(string, tag = "1")]
     pub path: String,
@@ -201,7 +201,7 @@ pub struct StreamRecord {
 
 /// Says what an attempt's node has deposited, and what it still has.
 #[derive(Clone, Message)]
-pub struct AttemptRecord {
+pub(crate) struct AttemptRecord {
     #[prost(uint32, tag = "1")]
     pub number: u32,
     /// The node that ran the attempt. Among lent machines, only this one may deposit for it.
@@ -230,7 +230,7 @@ pub struct AttemptRecord {
 
 /// Files of an attempt that the job did not continue from. They come home in a folder of their own.
 #[derive(Clone, Message)]
-pub struct EarlierFiles {
+pub(crate) struct EarlierFiles {
     #[prost(uint32, tag = "1")]
     pub attempt: u32,
     /// A list of only those files that were nowhere else.
@@ -243,7 +243,7 @@ pub struct EarlierFiles {
 
 /// A merge into the user's folder that has been handed out and is not finished.
 #[derive(Clone, Message)]
-pub struct DeliveryRecord {
+pub(crate) struct DeliveryRecord {
     /// The list that the folder is being merged to.
     #[prost(bytes = "vec", tag = "1")]
     pub target: Vec<u8>,
@@ -260,7 +260,7 @@ pub struct DeliveryRecord {
 
 /// Changes at home that were offered to the running job. The lists are those of a [`gpun_proto::pb::DepotPushOrder`].
 #[derive(Clone, Message)]
-pub struct PushRecord {
+pub(crate) struct PushRecord {
     #[prost(bytes = "vec", tag = "1")]
     pub before: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
@@ -270,8 +270,8 @@ pub struct PushRecord {
     pub is_in_doubt: bool,
 }
 
-/// Returns the snapshot of a node of version 20, which sends only its results.
-fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
+/// Returns a snapshot in which one list is the results, the workspace and what a new attempt starts from.
+pub(crate) fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
     DepotSnapshot {
         results: list.clone(),
         workspace: list.clone(),
@@ -282,18 +282,18 @@ fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
 }
 
 /// Returns true for the occasions after which an attempt's files no longer change.
-pub fn is_last(occasion: DepotOccasion) -> bool {
+pub(crate) fn is_last(occasion: DepotOccasion) -> bool {
     !matches!(occasion, DepotOccasion::Requested | DepotOccasion::Checkpoint | DepotOccasion::Periodic)
 }
 
 /// Returns true if the latest attempt's node has deposited for the last time, and so may have removed its files.
-pub fn has_last_snapshot(record: &JobRecord) -> bool {
+pub(crate) fn has_last_snapshot(record: &JobRecord) -> bool {
     record.find_attempt(record.attempt).is_some_and(|attempt| attempt.ended_as.is_some())
 }
 
 impl JobRecord {
     /// Converts a record of version 20, which was last written at `written_ms`.
-    pub fn migrate(&mut self, written_ms: u64) {
+    pub(crate) fn migrate(&mut self, written_ms: u64) {
         if !self.result.is_empty() {
             self.holds_files = self.result != self.delivered;
             self.snapshot = Some(snapshot_of_results(std::mem::take(&mut self.result), written_ms));
@@ -302,50 +302,50 @@ impl JobRecord {
     }
 
     /// Returns the list that was last at home.
-    pub fn delivered_list(&self) -> &[u8] {
+    pub(crate) fn delivered_list(&self) -> &[u8] {
         if self.delivered.is_empty() { &self.base } else { &self.delivered }
     }
 
     /// Returns true while a delivery has yet to find out whether files of earlier ones are missing at home.
-    pub fn is_restoring(&self) -> bool {
+    pub(crate) fn is_restoring(&self) -> bool {
         self.delivery.as_ref().is_some_and(|delivery| !delivery.restorable.is_empty())
     }
 
     /// Returns the list from which the job would start.
-    pub fn restart_list(&self) -> &[u8] {
+    pub(crate) fn restart_list(&self) -> &[u8] {
         self.snapshot.as_ref().map_or(&self.base, |snapshot| &snapshot.restart)
     }
 
-    pub fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         self.home.as_ref().map_or("", |home| &home.label)
     }
 
-    pub fn desk(&self) -> &str {
+    pub(crate) fn desk(&self) -> &str {
         self.home.as_ref().map_or("", |home| &home.desk)
     }
 
-    pub fn workspace(&self) -> &str {
+    pub(crate) fn workspace(&self) -> &str {
         self.home.as_ref().map_or("", |home| &home.workspace)
     }
 
-    pub fn find_attempt(&self, number: u32) -> Option<&AttemptRecord> {
+    pub(crate) fn find_attempt(&self, number: u32) -> Option<&AttemptRecord> {
         self.attempts.iter().find(|attempt| attempt.number == number)
     }
 
-    pub fn find_attempt_mut(&mut self, number: u32) -> Option<&mut AttemptRecord> {
+    pub(crate) fn find_attempt_mut(&mut self, number: u32) -> Option<&mut AttemptRecord> {
         self.attempts.iter_mut().find(|attempt| attempt.number == number)
     }
 
     /// Returns true if a snapshot of that attempt is the job's latest state. Otherwise it is kept as [`EarlierFiles`].
     ///
     /// Rescued files are never the latest state, because a power cut may have torn them.
-    pub fn is_latest_state(&self, attempt: u32, occasion: DepotOccasion) -> bool {
+    pub(crate) fn is_latest_state(&self, attempt: u32, occasion: DepotOccasion) -> bool {
         let is_continued = self.find_attempt(attempt).is_some_and(|attempt| attempt.is_continued);
         occasion != DepotOccasion::Rescued && (attempt == self.attempt || is_continued)
     }
 
     /// Returns the attempt whose results or output should come home by themselves and are still on its node.
-    pub fn attempt_with_unsent_results(&self) -> Option<&AttemptRecord> {
+    pub(crate) fn attempt_with_unsent_results(&self) -> Option<&AttemptRecord> {
         let attempt = self.find_attempt(self.attempt)?;
         let is_rescued = attempt.ended_as.is_some() && attempt.ended_as() == DepotOccasion::Rescued;
         let has_unsent = attempt.unsent_results.is_some() || attempt.unsent_output > 0;
@@ -354,21 +354,21 @@ impl JobRecord {
 }
 
 impl AttemptRecord {
-    pub fn unsent(&self) -> impl Iterator<Item = &DepotUnsent> {
+    pub(crate) fn unsent(&self) -> impl Iterator<Item = &DepotUnsent> {
         self.unsent_results.iter().chain(&self.unsent_others)
     }
 
-    pub fn has_unsent(&self) -> bool {
+    pub(crate) fn has_unsent(&self) -> bool {
         self.unsent().next().is_some() || self.unsent_output > 0
     }
 
     /// Returns true while the node has, or may have, files that the depot lacks.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         !self.is_abandoned && (self.owes_snapshot || self.has_unsent())
     }
 
     /// Stops expecting anything from the node.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.owes_snapshot = false;
         self.unsent_results = None;
         self.unsent_others = None;

@@ -50,7 +50,7 @@ impl JobFiles {
     }
 
     /// Removes the files of the runs that the present one has outlasted, to make room. Returns false if there are none.
-    pub fn drop_outlasted_files(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
+    pub(crate) fn drop_outlasted_files(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
         let ran_s = context.job.and_then(|job| job.run_time_since_start_s(context.state.now())).unwrap_or(0);
         let mut has_dropped = false;
         while let Some(index) = self.record.before_restarts.iter().position(|kept| kept.ran_s <= ran_s) {

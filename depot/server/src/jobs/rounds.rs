@@ -1,4 +1,4 @@
-//! Keeps the periodic snapshots of a running job, which are called *rounds*.
+//! Keeps the periodic snapshots of a running job, which are called *rounds*. See ADR 0035.
 //!
 //! The depot tells the node the interval, and the node keeps the time. A round has the job's files as they were at one
 //! instant, unless it is *incomplete*: it leaves out files that the job was saving, or that have no room. For the user's
@@ -42,7 +42,7 @@ const ROUND_BEFORE_PULL_MAX: Duration = Duration::from_secs(120);
 
 impl JobContext<'_> {
     /// Returns the interval of the job's rounds, if it runs and has any.
-    pub fn interval(&self) -> Option<WorkspaceInterval> {
+    pub(crate) fn interval(&self) -> Option<WorkspaceInterval> {
         let job = self.job.filter(|job| job.holds_resources())?;
         let node = self.state.node(job.run.as_ref()?.script_node()?)?;
         self.state.workspace_interval_on(job, node)
@@ -55,7 +55,7 @@ impl JobContext<'_> {
 
 impl JobFiles {
     /// Returns the news for the leader if the job had better start from its latest round than from its checkpoint.
-    pub fn outdated_checkpoint(&self, context: JobContext<'_>) -> Option<DepotEvent> {
+    pub(crate) fn outdated_checkpoint(&self, context: JobContext<'_>) -> Option<DepotEvent> {
         let job = context.job.filter(|job| job.holds_resources() && job.attempt.0 == self.record.attempt)?;
         let checkpoint = job.checkpoint.as_ref().filter(|checkpoint| !checkpoint.is_outdated)?;
         let node = context.state.node(job.run.as_ref()?.script_node()?)?;
@@ -64,7 +64,7 @@ impl JobFiles {
     }
 
     /// Tells a node that begins a round what the depot has from the rounds before.
-    pub fn describe_latest(&self, attempt: u32, admission: &mut DepotAdmission) {
+    pub(crate) fn describe_latest(&self, attempt: u32, admission: &mut DepotAdmission) {
         admission.restart = self.record.restart_list().to_vec();
         let Some(snapshot) = &self.record.snapshot else { return };
         admission.home.clone_from(&snapshot.home);
@@ -75,7 +75,7 @@ impl JobFiles {
     }
 
     /// Notes a round that has found nothing changed. Only times are affected, so the record is not written.
-    pub fn note_unchanged(&mut self, ticket: DepositTicket) {
+    pub(crate) fn note_unchanged(&mut self, ticket: DepositTicket) {
         if self.record.snapshot_attempt != ticket.attempt || !self.record.is_from_round() {
             return;
         }
@@ -95,7 +95,7 @@ impl JobFiles {
 
     /// Returns the list of the files that the latest round has replaced, if they may give way to other jobs' files.
     /// They may not once they are offered to the user, or while a snapshot that is being sent may count on them.
-    pub fn spare_round(&self) -> Option<Digest> {
+    pub(crate) fn spare_round(&self) -> Option<Digest> {
         if self.activity.open_uploads > 0 || !self.record.offered_previous_round().is_empty() {
             return None;
         }
@@ -103,7 +103,7 @@ impl JobFiles {
     }
 
     /// Removes the files that the latest round has replaced. Returns false if the depot has none.
-    pub fn drop_previous_round(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
+    pub(crate) fn drop_previous_round(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
         let Some(previous) = self.record.previous_round.take() else { return Ok(false) };
         let list: Digest = name(&previous.list)?;
         self.save_and_collect(context, Garbage::NamedIn(list))?;

@@ -18,10 +18,9 @@ use super::{
     JobContext, JobFiles,
     contents::{Garbage, ListReader, target_rules},
     output::output_files,
-    record::{AttemptRecord, EarlierFiles, JobRecord, is_last, snapshot_of_results},
+    record::{AttemptRecord, EarlierFiles, JobRecord, is_last},
     rounds::{add_round, keep_restart},
     target::{only_in, targets},
-    unix_ms,
 };
 use crate::files::if_usable;
 
@@ -31,14 +30,14 @@ const TEXT_MAX_BYTES: usize = 300;
 
 /// A snapshot that a node is allowed to send.
 #[derive(Clone, Copy)]
-pub struct DepositTicket {
+pub(crate) struct DepositTicket {
     pub attempt: u32,
     pub occasion: DepotOccasion,
     pub opened: Instant,
 }
 
 /// The depot's decision on whether a node should send a snapshot.
-pub enum Admission {
+pub(crate) enum Admission {
     Send,
     /// The depot has had an earlier round. Another is worthwhile only if one of these files fits.
     SendIfRoom(WantedRoom),
@@ -47,14 +46,14 @@ pub enum Admission {
 }
 
 /// Says which files of a snapshot may use the part of the quota that is reserved for results.
-pub struct ReserveAccess {
+pub(crate) struct ReserveAccess {
     pub for_results: bool,
     pub for_others: bool,
 }
 
 /// The sizes of the smallest files that are still on a node.
 #[derive(Clone, Copy)]
-pub struct WantedRoom {
+pub(crate) struct WantedRoom {
     pub for_result: Option<u64>,
     pub for_other: Option<u64>,
 }
@@ -68,16 +67,16 @@ struct FoundContents {
 
 impl JobFiles {
     /// Returns the node that has run an attempt.
-    pub fn node_of(&self, attempt: u32) -> Option<&str> {
+    pub(crate) fn node_of(&self, attempt: u32) -> Option<&str> {
         self.record.find_attempt(attempt).map(|attempt| attempt.node.as_str())
     }
 
-    pub fn is_latest_attempt(&self, attempt: u32) -> bool {
+    pub(crate) fn is_latest_attempt(&self, attempt: u32) -> bool {
         self.record.attempt == attempt
     }
 
     /// Records the job's present attempt, which has run, if the depot has lost its record or made it in version 20.
-    pub fn recover_attempt(&mut self, context: JobContext<'_>, job: &Job) -> Result<(), DepotError> {
+    pub(crate) fn recover_attempt(&mut self, context: JobContext<'_>, job: &Job) -> Result<(), DepotError> {
         if self.record.attempt < job.attempt.0 {
             self.record.attempt = job.attempt.0;
             self.note_repeated_output(job);
@@ -91,7 +90,7 @@ impl JobFiles {
     }
 
     /// Decides whether a node is to send a snapshot of a recorded attempt.
-    pub fn admit(&mut self, context: JobContext<'_>, ticket: DepositTicket) -> Result<Admission, DepotError> {
+    pub(crate) fn admit(&mut self, context: JobContext<'_>, ticket: DepositTicket) -> Result<Admission, DepotError> {
         let is_periodic = ticket.occasion == DepotOccasion::Periodic;
         if is_periodic && ticket.attempt != self.record.attempt {
             return Ok(Admission::Done);
@@ -138,7 +137,7 @@ impl JobFiles {
     }
 
     /// Returns the next round of each node that has files of an ended job, if room is all that these rounds wait for.
-    pub fn rounds_awaiting_room(&self, context: JobContext<'_>) -> Option<Vec<(DepositTicket, WantedRoom)>> {
+    pub(crate) fn rounds_awaiting_room(&self, context: JobContext<'_>) -> Option<Vec<(DepositTicket, WantedRoom)>> {
         if !context.has_ended() || self.node_of_unrecorded_attempt(context).is_some() {
             return None;
         }
@@ -159,7 +158,7 @@ impl JobFiles {
     ///
     /// Files that do not come home by themselves must leave room for the results of other jobs, unless the user has
     /// asked for them or the job restarts from them.
-    pub fn reserve_access(&self, context: JobContext<'_>, ticket: DepositTicket) -> ReserveAccess {
+    pub(crate) fn reserve_access(&self, context: JobContext<'_>, ticket: DepositTicket) -> ReserveAccess {
         let is_latest = self.record.is_latest_state(ticket.attempt, ticket.occasion);
         let restarts = !context.has_ended() && is_last(ticket.occasion) && ticket.occasion != DepotOccasion::Saved;
         let is_timed = matches!(ticket.occasion, DepotOccasion::Checkpoint | DepotOccasion::Periodic);
@@ -171,15 +170,15 @@ impl JobFiles {
     }
 
     /// Returns the lengths from which a node continues the output of an attempt, if that is still the job's output.
-    pub fn lengths_for(&self, attempt: u32) -> Vec<u64> {
+    pub(crate) fn lengths_for(&self, attempt: u32) -> Vec<u64> {
         if attempt == self.record.attempt { self.node_lengths() } else { Vec::new() }
     }
 
-    pub fn open_upload(&mut self) {
+    pub(crate) fn open_upload(&mut self) {
         self.activity.open_uploads += 1;
     }
 
-    pub fn close_upload(&mut self) {
+    pub(crate) fn close_upload(&mut self) {
         self.activity.open_uploads = self.activity.open_uploads.saturating_sub(1);
     }
 
@@ -194,7 +193,7 @@ impl JobFiles {
     }
 
     /// Returns the contents of a snapshot that the depot needs and lacks, with their sizes.
-    pub fn needs(
+    pub(crate) fn needs(
         &mut self,
         context: JobContext<'_>,
         ticket: DepositTicket,
@@ -244,7 +243,7 @@ impl JobFiles {
     }
 
     /// Records a snapshot, and returns when it and the attempt's output are on disk.
-    pub fn deposit(
+    pub(crate) fn deposit(
         &mut self,
         context: JobContext<'_>,
         ticket: DepositTicket,

@@ -26,7 +26,7 @@ const PATH_SHOWN_MAX_BYTES: usize = 300;
 
 /// The lines on what a delivery leaves out.
 #[derive(Default)]
-pub struct WithheldSummary {
+pub(super) struct WithheldSummary {
     lines: Vec<String>,
     /// The lines until the job has ended. It still uses its saved training and its settings, so those are not missing.
     lines_before_end: Vec<String>,
@@ -62,7 +62,7 @@ pub(super) fn first_and_more(first: &[u8], count: u64) -> String {
 }
 
 impl WithheldSummary {
-    pub fn of(targets: &Targets, record: &JobRecord) -> Self {
+    pub(super) fn of(targets: &Targets, record: &JobRecord) -> Self {
         let mut withheld: Vec<&WithheldFile> = targets.withheld.iter().collect();
         let lines = Self::lines_on(&withheld, targets, record);
         withheld.retain(|file| !file.is_programs_own());
@@ -347,7 +347,7 @@ impl JobFiles {
     }
 
     /// Returns what `gpun workspace list` and `pull` show of the job.
-    pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+    pub(crate) fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
         // Files may have been lost or put back since the plan was made. A running job's node sends them again.
         self.plan.take_if(|_| !context.job.is_some_and(Job::holds_resources));
         if let Some(why) = self.why_lists_are_lost() {
@@ -390,7 +390,7 @@ impl JobFiles {
     }
 
     /// Returns the files in the depot that are not at home, under the paths that they get there.
-    pub fn waiting_files(&mut self) -> Result<Vec<FileEntry>, DepotError> {
+    pub(crate) fn waiting_files(&mut self) -> Result<Vec<FileEntry>, DepotError> {
         if !self.record.holds_files || self.why_lists_are_lost().is_some() {
             return Ok(Vec::new());
         }

@@ -30,7 +30,7 @@ use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 
 /// The lists that decide about a job's files. Without a snapshot, `results` and `workspace` equal `delivered`.
 #[derive(Default)]
-pub struct JobLists {
+pub(super) struct JobLists {
     pub base: Arc<FileList>,
     pub delivered: Arc<FileList>,
     pub results: Arc<FileList>,
@@ -50,21 +50,21 @@ pub struct JobLists {
 
 impl JobLists {
     /// Returns the lists whose files can come home.
-    pub fn offered_mut(&mut self) -> impl Iterator<Item = &mut Arc<FileList>> {
+    pub(crate) fn offered_mut(&mut self) -> impl Iterator<Item = &mut Arc<FileList>> {
         [&mut self.results, &mut self.workspace, &mut self.home, &mut self.previous_round]
             .into_iter()
             .chain(self.earlier.iter_mut().map(|(_, list)| list))
             .chain(self.before_restarts.iter_mut().map(|(_, list)| list))
     }
 
-    pub fn without_earlier_versions(self) -> Self {
+    pub(crate) fn without_earlier_versions(self) -> Self {
         Self { earlier: Vec::new(), previous_round: Arc::default(), before_restarts: Vec::new(), ..self }
     }
 }
 
 /// The origin of files that a job did not continue from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EarlierRun {
+pub(super) struct EarlierRun {
     pub attempt: u32,
     /// See [`super::record::EarlierFiles::is_round`].
     pub is_round: bool,
@@ -72,19 +72,19 @@ pub struct EarlierRun {
 
 impl EarlierRun {
     /// Returns the name of the files' folder at home, after `job-7.`.
-    pub fn folder_name(self) -> String {
+    pub(crate) fn folder_name(self) -> String {
         format!("attempt-{}{}", self.attempt, if self.is_round { "-round" } else { "" })
     }
 }
 
 /// Returns the name of the folder at home for [`WithheldReason::Replaced`], after `job-7.`.
-pub fn replaced_folder(attempt: u32) -> String {
+pub(crate) fn replaced_folder(attempt: u32) -> String {
     format!("attempt-{attempt}-replaced")
 }
 
 /// The facts besides a job's lists that decide its targets.
 #[derive(Clone, Copy)]
-pub struct TargetRules<'a> {
+pub(super) struct TargetRules<'a> {
     /// The workspace's path at home.
     pub root: &'a Path,
     pub label: &'a str,
@@ -104,7 +104,7 @@ impl TargetRules<'_> {
 
 /// Why a file does not come home by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WithheldReason {
+pub(super) enum WithheldReason {
     Ignored,
     Protected,
     LongPath,
@@ -120,7 +120,7 @@ pub enum WithheldReason {
 }
 
 /// A file that waits for `gpun workspace pull --all`.
-pub struct WithheldFile {
+pub(super) struct WithheldFile {
     pub reason: WithheldReason,
     /// The path as the job knew it. A path in the job's home begins with `~/`, and one in its image with `/`.
     pub path: Vec<u8>,
@@ -131,13 +131,13 @@ pub struct WithheldFile {
 
 impl WithheldFile {
     /// Returns true if a program has written the file for itself, so that it is not the target of a user's move.
-    pub fn is_programs_own(&self) -> bool {
+    pub(crate) fn is_programs_own(&self) -> bool {
         self.reason == WithheldReason::Training || is_setting(&self.path)
     }
 }
 
 /// The two lists that a user's folder can be merged to.
-pub struct Targets {
+pub(super) struct Targets {
     /// The target of a delivery that happens by itself.
     pub automatic: FileList,
     /// The target of `gpun workspace pull --all`.
@@ -149,7 +149,7 @@ pub struct Targets {
 }
 
 /// Computes both targets by the table in this module's documentation.
-pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
+pub(super) fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     let delivered = list::by_path(&lists.delivered);
     let mut automatic = ListBuilder::default();
     for entry in &lists.results.entries {
@@ -207,12 +207,12 @@ fn is_journal_of_result(path: &[u8], results: &BTreeMap<&[u8], &FileEntry>) -> b
 }
 
 /// Returns true for a hidden path in a home. Nearly every program writes settings there, and nobody moves data there.
-pub fn is_setting(path: &[u8]) -> bool {
+pub(crate) fn is_setting(path: &[u8]) -> bool {
     path.starts_with(b"~/.") || path.starts_with(b"/root/.")
 }
 
 /// Returns a path in the list of a job's home as the job knew it.
-pub fn shown_home_path(path: &[u8]) -> Vec<u8> {
+pub(crate) fn shown_home_path(path: &[u8]) -> Vec<u8> {
     match path_in_image(path) {
         Some(inside) => [b"/", inside].concat(),
         None => list::join_path(b"~", path),
@@ -220,7 +220,7 @@ pub fn shown_home_path(path: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a list with the entries of `older` that it lacks, as far as their folders exist.
-pub fn with_older_entries(list: &FileList, older: &FileList) -> FileList {
+pub(crate) fn with_older_entries(list: &FileList, older: &FileList) -> FileList {
     let mut builder = ListBuilder::default();
     for entry in list.entries.iter().chain(&older.entries) {
         builder.insert(entry.clone());
@@ -229,7 +229,7 @@ pub fn with_older_entries(list: &FileList, older: &FileList) -> FileList {
 }
 
 /// Returns the files and links of a list that none of the others has at the same path, with the folders above them.
-pub fn only_in(list: &FileList, others: &[&FileList]) -> FileList {
+pub(crate) fn only_in(list: &FileList, others: &[&FileList]) -> FileList {
     let others: Vec<_> = others.iter().map(|other| list::by_path(other)).collect();
     let mut builder = ListBuilder::default();
     for entry in list.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {

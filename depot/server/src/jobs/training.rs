@@ -53,7 +53,7 @@ impl ListReader<'_> {
 
 impl JobFiles {
     /// Returns false also if the depot has lost the lists of the job's files.
-    pub fn has_saved_training(&self) -> io::Result<bool> {
+    pub(crate) fn has_saved_training(&self) -> io::Result<bool> {
         Ok(if_usable(self.lists().saved_training(&self.record))?.is_some_and(|saves| !saves.entries.is_empty()))
     }
 
@@ -139,7 +139,12 @@ impl JobTable {
     ///
     /// They are with the newest job that has any of that origin. That need not be the job which was named, because one
     /// that fails before its start takes nothing. The caller must not hold a job's lock.
-    pub fn hand_over_training(&self, state: &State, settings: &CurrentSettings, job: &Job) -> Result<(), DepotError> {
+    pub(crate) fn hand_over_training(
+        &self,
+        state: &State,
+        settings: &CurrentSettings,
+        job: &Job,
+    ) -> Result<(), DepotError> {
         let Some(resume) = &job.spec.resume else { return Ok(()) };
         let has_begun = self.with_job(job, |files| Ok(files.record.attempt > 0 || files.record.snapshot.is_some()))?;
         if has_begun {

@@ -9,7 +9,7 @@ const TOKEN_MAX_BYTES: u64 = 256 << 10;
 
 /// Credentials for a registry. The depot never writes them to disk.
 #[derive(Clone, Default)]
-pub struct Login {
+pub(crate) struct Login {
     /// An empty name means anonymous access.
     pub user: String,
     /// A password or an access token.
@@ -17,7 +17,7 @@ pub struct Login {
 }
 
 impl Login {
-    pub fn is_anonymous(&self) -> bool {
+    pub(crate) fn is_anonymous(&self) -> bool {
         self.user.is_empty()
     }
 }
@@ -129,7 +129,7 @@ impl Repository {
     }
 
     /// Checks that the registry accepts the login. The repository need not exist.
-    pub fn check_login(&self) -> Result<(), ImageError> {
+    pub(crate) fn check_login(&self) -> Result<(), ImageError> {
         // A registry whose root is open asks for a login only inside a repository.
         for query in [self.root_query(), self.manifest_query("latest")] {
             let mut response = self.http.send(&query, None)?;

@@ -8,11 +8,11 @@ const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
 
 /// A scheme and a host, and for a mirror perhaps the project below which it keeps another registry's repositories.
 #[derive(Debug, Clone)]
-pub struct Endpoint(Url);
+pub(crate) struct Endpoint(Url);
 
 impl Endpoint {
     /// Parses `[https://|http://]HOST[:PORT][/PROJECT]`. The error is a message for the operator.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let with_scheme = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
         let mut url = Url::parse(&with_scheme).map_err(|error| format!("{text} is not a valid address: {error}"))?;
         if !url.username().is_empty() || url.password().is_some() {
@@ -28,12 +28,12 @@ impl Endpoint {
     }
 
     /// Returns the host, with its port unless that is the scheme's default.
-    pub fn host(&self) -> String {
+    pub(crate) fn host(&self) -> String {
         host_of(&self.0)
     }
 
     /// Returns the name that a repository has here.
-    pub fn path_of(&self, repository: &str) -> String {
+    pub(crate) fn path_of(&self, repository: &str) -> String {
         match self.0.path().trim_matches('/') {
             "" => repository.to_owned(),
             project => format!("{project}/{repository}"),

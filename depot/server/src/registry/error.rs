@@ -16,7 +16,7 @@ const WORDS_CHARS_MAX: usize = 300;
 
 /// The cause decides whether the depot tries again, and whether it may use what it remembers instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// No answer came, or the connection broke.
     Unreachable,
     /// A server limits requests or is out of order.
@@ -38,7 +38,7 @@ pub enum Cause {
 /// A failure to resolve or fetch an image. The text is for users.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
-pub struct ImageError {
+pub(crate) struct ImageError {
     pub cause: Cause,
     pub text: String,
     /// How long a busy server has asked to be left alone.
@@ -55,7 +55,7 @@ pub(super) enum Responder {
 }
 
 impl ImageError {
-    pub fn new(cause: Cause, text: impl Into<String>) -> Self {
+    pub(crate) fn new(cause: Cause, text: impl Into<String>) -> Self {
         Self { cause, text: text.into(), retry_after: None }
     }
 
@@ -71,7 +71,7 @@ impl ImageError {
     }
 
     /// Returns whether the registry has said nothing about the image itself.
-    pub fn is_outage(&self) -> bool {
+    pub(crate) fn is_outage(&self) -> bool {
         matches!(self.cause, Cause::Unreachable | Cause::Busy)
     }
 
@@ -186,7 +186,7 @@ fn words_of_markup(markup: &str) -> String {
 }
 
 /// Shortens a stranger's text, and makes it safe for a terminal and a log.
-pub fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     let shortened: String = words.join(" ").chars().take(WORDS_CHARS_MAX).collect();
     printable(&shortened).into_owned()

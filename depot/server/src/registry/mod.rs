@@ -26,7 +26,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
 
 use self::{auth::Authorization, endpoint::host_of, error::Responder};
-pub use self::{
+pub(crate) use self::{
     auth::Login,
     endpoint::Endpoint,
     error::{Cause, ImageError, one_line},
@@ -40,7 +40,7 @@ const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const REDIRECTS_MAX: usize = 10;
 const MANIFEST_MAX_BYTES: u64 = 4 << 20;
-pub const CONFIG_MAX_BYTES: u64 = 8 << 20;
+pub(crate) const CONFIG_MAX_BYTES: u64 = 8 << 20;
 
 /// Only this much of an error's body is read.
 const ERROR_MAX_BYTES: u64 = 16 << 10;
@@ -52,14 +52,14 @@ const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 
 /// A pool of connections, and the runtime that drives them.
 #[derive(Clone)]
-pub struct HttpClient {
+pub(crate) struct HttpClient {
     client: Client,
     runtime: Handle,
 }
 
 impl HttpClient {
     /// Reads the trusted certificates and the proxy settings. Nothing is dialled.
-    pub fn new(runtime: Handle) -> Result<Self, ImageError> {
+    pub(crate) fn new(runtime: Handle) -> Result<Self, ImageError> {
         #[expect(deprecated, reason = "the other one needs cmake")]
         let provider = rustls::crypto::ring::default_provider();
         #[expect(clippy::let_underscore_must_use, reason = "this fails only if a provider is installed already")]
@@ -152,7 +152,7 @@ impl Query {
 }
 
 /// A repository, as one login may see it. Several threads may use it at once.
-pub struct Repository {
+pub(crate) struct Repository {
     http: HttpClient,
     endpoint: Endpoint,
     /// The repository's name at this endpoint.
@@ -163,7 +163,7 @@ pub struct Repository {
 }
 
 impl Repository {
-    pub fn new(http: &HttpClient, endpoint: &Endpoint, repository: &str, login: Login) -> Self {
+    pub(crate) fn new(http: &HttpClient, endpoint: &Endpoint, repository: &str, login: Login) -> Self {
         Self {
             http: http.clone(),
             endpoint: endpoint.clone(),
@@ -174,7 +174,7 @@ impl Repository {
     }
 
     /// Returns the same repository as it is seen without a login.
-    pub fn without_login(&self) -> Self {
+    pub(crate) fn without_login(&self) -> Self {
         Self {
             http: self.http.clone(),
             endpoint: self.endpoint.clone(),
@@ -186,14 +186,14 @@ impl Repository {
 
     /// Asks by HEAD which digest a tag or digest has. Docker Hub does not count that as a pull. Returns `None` if the
     /// registry does not say.
-    pub fn head_manifest(&self, version: &str) -> Result<Option<Digest>, ImageError> {
+    pub(crate) fn head_manifest(&self, version: &str) -> Result<Option<Digest>, ImageError> {
         let response = self.request(&Query { method: Method::HEAD, ..self.manifest_query(version) })?;
         let response = self.expect_success(response)?;
         Ok(header(&response, "docker-content-digest").and_then(sha256))
     }
 
     /// Returns the bytes and the verified digest of the manifest or index that a tag or digest names.
-    pub fn pull_manifest(&self, version: &str) -> Result<(Vec<u8>, Digest), ImageError> {
+    pub(crate) fn pull_manifest(&self, version: &str) -> Result<(Vec<u8>, Digest), ImageError> {
         let response = self.expect_success(self.request(&self.manifest_query(version))?)?;
         let bytes = self.http.read_document(response, "manifest", MANIFEST_MAX_BYTES)?;
         let digest = digest_of(&bytes);
@@ -204,7 +204,7 @@ impl Repository {
     }
 
     /// Returns the verified bytes of an image's configuration.
-    pub fn pull_config(&self, digest: Digest) -> Result<Vec<u8>, ImageError> {
+    pub(crate) fn pull_config(&self, digest: Digest) -> Result<Vec<u8>, ImageError> {
         let response = self.expect_success(self.request(&Query::document(self.blob_url(digest)))?)?;
         let bytes = self.http.read_document(response, "configuration", CONFIG_MAX_BYTES)?;
         if digest_of(&bytes) != digest {
@@ -214,7 +214,7 @@ impl Repository {
     }
 
     /// Checks by HEAD that the repository shows a blob. The size tells it from a page that asks for a login.
-    pub fn confirm_blob(&self, digest: Digest, size: u64) -> Result<(), ImageError> {
+    pub(crate) fn confirm_blob(&self, digest: Digest, size: u64) -> Result<(), ImageError> {
         let response = self.request(&Query { method: Method::HEAD, ..Query::document(self.blob_url(digest)) })?;
         let response = self.expect_success(response)?;
         let length = header(&response, "content-length").and_then(|length| length.parse::<u64>().ok());
@@ -224,7 +224,7 @@ impl Repository {
     /// Passes the bytes of a blob from `offset` on to `write`, and never more than a blob of `size` bytes has.
     ///
     /// The caller must verify the digest. The answer may end early, with or without an error.
-    pub fn pull_blob(
+    pub(crate) fn pull_blob(
         &self,
         digest: Digest,
         size: u64,
@@ -253,7 +253,7 @@ impl Repository {
     }
 
     /// Returns the error for a blob or manifest that does not match its digest or size.
-    pub fn damaged(&self, digest: Digest) -> ImageError {
+    pub(crate) fn damaged(&self, digest: Digest) -> ImageError {
         ImageError::new(Cause::Damaged, format!("its blob sha256:{digest} is damaged in {}", self.endpoint.host()))
     }
 
@@ -308,11 +308,11 @@ fn first_byte(response: &Response) -> Option<u64> {
     range.split_once('-')?.0.parse().ok()
 }
 
-pub fn digest_of(bytes: &[u8]) -> Digest {
+pub(crate) fn digest_of(bytes: &[u8]) -> Digest {
     Digest(Sha256::digest(bytes).into())
 }
 
 /// Parses a digest of the form `sha256:HEX`.
-pub fn parse_digest(text: &str) -> Result<Digest, ImageError> {
+pub(crate) fn parse_digest(text: &str) -> Result<Digest, ImageError> {
     sha256(text).ok_or_else(|| ImageError::new(Cause::Other, "it has a digest that is not SHA-256"))
 }

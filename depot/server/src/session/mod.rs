@@ -184,7 +184,7 @@ impl Drop for Session<'_> {
 }
 
 /// Answers requests until the connection ends.
-pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<Infallible> {
+pub(crate) fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<Infallible> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;

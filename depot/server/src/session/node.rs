@@ -12,7 +12,7 @@ use gpun_core::{
 use gpun_depot::{error::DepotError, list};
 use gpun_proto::pb::{
     DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotJob, DepotNeeds, DepotOccasion, DepotSnapshot,
-    depot_admission::Verdict,
+    DepotStart, depot_admission::Verdict,
 };
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied};

@@ -6,7 +6,7 @@
 
 use std::{io, path::PathBuf, time::SystemTime};
 
-use gpun_core::{Digest, State, job::Job};
+use gpun_core::Digest;
 use gpun_depot::{attempt::PINS, client::name, error::DepotError};
 use gpun_proto::{
     pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},

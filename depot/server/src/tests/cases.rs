@@ -18,20 +18,19 @@ use gpun_core::{
 use gpun_depot::{
     KEPT_FOR,
     attempt::{DepositOutcome, SealedAttempt},
-    client::{Depot as Client, Source},
+    client::Depot as Client,
     error::DepotError,
-    list,
-    merge::Home,
     send,
     sync_agent::PullScope,
 };
-use gpun_proto::pb::{DepotBegin, DepotDone, DepotDue, DepotOccasion, depot_ask::Ask, depot_task::What};
+use gpun_proto::pb::{DepotOccasion, depot_ask::Ask};
+use prost::Message as _;
 
 use super::world::{World, own_ids, write};
 use crate::{
     ClusterLink,
     files::bytes_below,
-    jobs::JobKey,
+    jobs::{JobKey, record::JobRecord},
     store::{UNUSED, YOUNG, entries},
 };
 

@@ -33,7 +33,7 @@ const THREAD_PREFIX: &str = "thread ";
 
 /// A step that a client of the depot takes.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub enum ClientStep {
+pub(super) enum ClientStep {
     /// The value is a [`DepotOccasion`].
     Deposit(i32),
     /// The sync agent does all its tasks.
@@ -66,7 +66,7 @@ impl ClientStep {
 
 /// Does a victim's work and exits, if this process is one. Every test that starts victims must call this first,
 /// because a victim runs the same test as its parent.
-pub fn become_victim_if_ordered() {
+pub(crate) fn become_victim_if_ordered() {
     let Ok(order) = std::env::var(VICTIM_VARIABLE) else { return };
     let order: VictimOrder = serde_json::from_str(&order).unwrap();
     let world = World { folder: order.folder };
@@ -155,12 +155,12 @@ impl Victim {
 }
 
 /// Takes a step whose client is killed. Returns false if the client had finished before the kill.
-pub fn kill_client(world: &World, attempt: &SealedAttempt, step: ClientStep, system_calls: u32) -> bool {
+pub(crate) fn kill_client(world: &World, attempt: &SealedAttempt, step: ClientStep, system_calls: u32) -> bool {
     world.with_depot(|| Victim::start(world, attempt, Some(step)).kill_after(system_calls))
 }
 
 /// Takes a step during which the depot is killed. Returns false if its first connection had ended before.
-pub fn kill_depot(world: &World, attempt: &SealedAttempt, step: ClientStep, system_calls: u32) -> bool {
+pub(crate) fn kill_depot(world: &World, attempt: &SealedAttempt, step: ClientStep, system_calls: u32) -> bool {
     let victim = Victim::start(world, attempt, None);
     thread::scope(|scope| {
         scope.spawn(|| step.take(world, attempt));

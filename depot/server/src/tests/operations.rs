@@ -18,7 +18,7 @@ const NAMES: [&str; 5] = ["a", "b", "last.pt", "log.csv", "last.pt"];
 
 /// A change to a folder. Its paths are relative to that folder.
 #[derive(Debug, Clone)]
-pub enum Operation {
+pub(super) enum Operation {
     /// Creates the file and its folders, or overwrites it.
     Write(PathBuf, String),
     Append(PathBuf, String),
@@ -31,26 +31,26 @@ pub enum Operation {
 }
 
 /// Draws operations on paths below a prefix.
-pub struct OperationSource {
+pub(super) struct OperationSource {
     pub random: StdRng,
     /// The number of lines drawn so far, which makes each line unique.
     lines: u32,
 }
 
 impl OperationSource {
-    pub fn new(random: StdRng) -> Self {
+    pub(super) fn new(random: StdRng) -> Self {
         Self { random, lines: 0 }
     }
 
     /// Returns a new line. Most lines are short and of equal length, so that many files differ only in their contents.
-    pub fn line(&mut self) -> String {
+    pub(super) fn line(&mut self) -> String {
         self.lines += 1;
         let padding = if self.random.random_bool(0.25) { self.random.random_range(0..30_000) } else { 0 };
         format!("line-{:04} {}\n", self.lines, "x".repeat(padding))
     }
 
     /// Draws the path of a file below `prefix`, which may or may not exist.
-    pub fn file(&mut self, prefix: &str) -> PathBuf {
+    pub(super) fn file(&mut self, prefix: &str) -> PathBuf {
         let folder = FOLDERS.choose(&mut self.random).unwrap();
         let name = NAMES.choose(&mut self.random).unwrap();
         Path::new(prefix).join(folder).join(name)
@@ -66,7 +66,7 @@ impl OperationSource {
     }
 
     /// Draws an operation that suits the current contents of `root`. It may fail nevertheless.
-    pub fn draw(&mut self, root: &Path, prefix: &str) -> Operation {
+    pub(super) fn draw(&mut self, root: &Path, prefix: &str) -> Operation {
         let existing = self.likely_existing(root, prefix);
         let other = self.file(prefix);
         match self.random.random_range(0..20) {
@@ -104,7 +104,7 @@ fn resolve_existing(root: &Path, path: &Path) -> io::Result<PathBuf> {
 
 impl Operation {
     /// Applies the operation in `root`. Fails if it is not possible there.
-    pub fn apply(&self, root: &Path) -> io::Result<()> {
+    pub(super) fn apply(&self, root: &Path) -> io::Result<()> {
         match self {
             Self::Write(path, line) => fs::write(resolve_and_create_parents(root, path)?, line),
             Self::Append(path, line) => File::options()
@@ -128,7 +128,7 @@ impl Operation {
 
 /// A file or link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FoundFile {
+pub(super) enum FoundFile {
     Plain {
         /// The first word of each line, which identifies the line without its padding.
         lines: Vec<String>,
@@ -138,7 +138,7 @@ pub enum FoundFile {
 }
 
 /// Returns the files and links below a folder.
-pub fn files_in(root: &Path) -> BTreeMap<PathBuf, FoundFile> {
+pub(crate) fn files_in(root: &Path) -> BTreeMap<PathBuf, FoundFile> {
     let mut found = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(path) = pending.pop() {
@@ -160,7 +160,7 @@ pub fn files_in(root: &Path) -> BTreeMap<PathBuf, FoundFile> {
 }
 
 impl FoundFile {
-    pub fn lines(&self) -> &[String] {
+    pub(super) fn lines(&self) -> &[String] {
         match self {
             Self::Plain { lines, .. } => lines,
             Self::Link(_) => &[],
@@ -169,6 +169,6 @@ impl FoundFile {
 }
 
 /// Returns the first word of each line of an [`OperationSource`] that occurs in a file below `root`.
-pub fn lines_in(root: &Path) -> BTreeSet<String> {
+pub(crate) fn lines_in(root: &Path) -> BTreeSet<String> {
     files_in(root).values().flat_map(FoundFile::lines).filter(|line| line.starts_with("line-")).cloned().collect()
 }

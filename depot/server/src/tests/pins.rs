@@ -1,10 +1,9 @@
 //! Tests how the depot keeps the contents that checkpoints name.
 
 use gpun_core::{
-    Command, Digest,
+    Digest,
     command::{Act as JobAct, EndKind, JobRef},
     depot::DepotEvent,
-    node::Inventory,
     spec::JobSpec,
 };
 use gpun_depot::{

@@ -13,7 +13,7 @@ type Files = BTreeMap<PathBuf, FoundFile>;
 
 /// The paths that git tracks or deliveries have written.
 #[derive(Default)]
-pub struct ExemptPaths {
+pub(super) struct ExemptPaths {
     tracked: BTreeSet<PathBuf>,
     surely_returned: BTreeSet<PathBuf>,
     /// A delivery that finds the job's version at home changes nothing, so it cannot be told whether it has returned that.
@@ -50,14 +50,14 @@ fn has_same_contents(one: Option<&FoundFile>, other: &FoundFile) -> bool {
 
 impl ExemptPaths {
     /// Makes a repository that tracks these files of the workspace.
-    pub fn track(world: &World, tracked: BTreeSet<PathBuf>) -> Self {
+    pub(crate) fn track(world: &World, tracked: BTreeSet<PathBuf>) -> Self {
         printed_paths(git(world).args(["--work-tree=..", "init", "-q", "--template="]));
         printed_paths(git(world).args(["--work-tree=..", "update-index", "--add", "--"]).args(&tracked));
         Self { tracked, ..Self::default() }
     }
 
     /// Follows a delivery, given the user's folder before and after it, and the job's workspace.
-    pub fn note_delivery(&mut self, before: &Files, after: &Files, of_job: &Files) {
+    pub(crate) fn note_delivery(&mut self, before: &Files, after: &Files, of_job: &Files) {
         let leads_out = FoundFile::Link("/outside".into());
         self.surely_returned.retain(|path| of_job.get(path).is_some_and(|file| *file != leads_out));
         self.possibly_returned.extend(of_job.keys().cloned());
@@ -71,7 +71,7 @@ impl ExemptPaths {
     }
 
     /// Checks the files that a job has got of the user's folder. Returns those that it has only by an exemption.
-    pub fn check_sent<'a>(&self, world: &World, at_home: &Files, sent: &'a Files) -> Vec<&'a Path> {
+    pub(crate) fn check_sent<'a>(&self, world: &World, at_home: &Files, sent: &'a Files) -> Vec<&'a Path> {
         let not_ignored = not_ignored_by(world, &[".gitignore", ".gpunignore"]);
         let allowed = not_ignored_by(world, &[".gpunignore"]);
         for (path, file) in at_home {
@@ -90,7 +90,7 @@ impl ExemptPaths {
         sent.keys().filter(|path| !not_ignored.contains(*path)).map(PathBuf::as_path).collect()
     }
 
-    pub fn is_tracked(&self, path: &Path) -> bool {
+    pub(crate) fn is_tracked(&self, path: &Path) -> bool {
         self.tracked.contains(path)
     }
 }

@@ -53,13 +53,13 @@ use gpun_testkit::garage::Garage;
 use crate::{ClusterLink, Depot, DepotHost, catalog::tests::start_garage, clock_now, session, settings::Settings};
 
 /// If this variable names a `store.toml`, each world has its depot in a part of that store.
-pub const STORE_VARIABLE: &str = "GPUN_TEST_STORE";
+pub(crate) const STORE_VARIABLE: &str = "GPUN_TEST_STORE";
 
 const ROOT: Identity = Identity { uid: 0, gid: 0 };
 
 /// A handle to the cluster in `folder`. It has no state of its own.
 #[derive(Clone)]
-pub struct World {
+pub(super) struct World {
     pub folder: PathBuf,
 }
 
@@ -123,7 +123,7 @@ impl ClusterLink for World {
 
 impl World {
     /// Creates a cluster, which exists until the returned folder is dropped.
-    pub fn create() -> (tempfile::TempDir, Self) {
+    pub(super) fn create() -> (tempfile::TempDir, Self) {
         // The folder is in memory if possible, where syncing a file takes no time.
         let temp = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let world = Self { folder: temp.path().to_owned() };
@@ -151,26 +151,26 @@ impl World {
         (temp, world)
     }
 
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }
 
     /// Returns the user's folder from which all jobs are submitted.
-    pub fn workspace(&self) -> PathBuf {
+    pub(super) fn workspace(&self) -> PathBuf {
         self.path("home/w")
     }
 
     /// Returns the contents of the file at home that receives the output and the errors of all jobs.
-    pub fn output(&self) -> String {
+    pub(super) fn output(&self) -> String {
         fs::read_to_string(self.path("home/out")).unwrap_or_default()
     }
 
-    pub fn set_quota(&self, bytes: u64) {
+    pub(crate) fn set_quota(&self, bytes: u64) {
         fs::write(self.path("quota"), bytes.to_string()).unwrap();
     }
 
     /// Appends a command to the log, and returns its outcome. Panics if it is refused.
-    pub fn apply(&self, command: Command) -> Outcome {
+    pub(super) fn apply(&self, command: Command) -> Outcome {
         // The stamp must be later than the time of any existing file. Those times lag behind the clock.
         let entry = Entry { version: ENTRY_VERSION, stamp: TimeMs(clock_now().0 + 1), commands: vec![command] };
         let bytes = encode(&entry);
@@ -181,7 +181,7 @@ impl World {
         outcome
     }
 
-    pub fn job(&self, id: JobId) -> Job {
+    pub(super) fn job(&self, id: JobId) -> Job {
         Job::clone(self.state().job(id).unwrap())
     }
 
@@ -196,7 +196,7 @@ impl World {
     }
 
     /// Has the next depot move into a shared folder.
-    pub fn use_shared_folder(&self) {
+    pub(crate) fn use_shared_folder(&self) {
         self.use_store(&Settings {
             store: Some(self.path("share").to_string_lossy().into_owned()),
             ..Settings::default()
@@ -204,33 +204,33 @@ impl World {
     }
 
     /// Has the next depot move into a bucket, unless Garage is not installed.
-    pub fn use_garage(&self) -> Option<Garage> {
+    pub(crate) fn use_garage(&self) -> Option<Garage> {
         let (garage, settings) = start_garage(&self.folder)?;
         self.use_store(&settings);
         Some(garage)
     }
 
-    pub fn settings(&self) -> Settings {
+    pub(super) fn settings(&self) -> Settings {
         let quota: u64 = fs::read_to_string(self.path("quota")).unwrap().parse().unwrap();
         let of_store = toml::from_str(&fs::read_to_string(self.path("store.toml")).unwrap_or_default()).unwrap();
         Settings { user_gib: Some(quota as f64 / f64::from(1 << 30)), deliver_within_s: 0, ..of_store }
     }
 
     /// Returns the depot of a controller that has just started.
-    pub fn host(&self) -> Arc<DepotHost> {
+    pub(super) fn host(&self) -> Arc<DepotHost> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let _entered = runtime.enter();
         DepotHost::new(Arc::new(self.clone()), &self.folder, self.settings(), 0)
     }
 
     /// Returns the room that all files in the depot count for.
-    pub fn depot_bytes(&self) -> u64 {
+    pub(super) fn depot_bytes(&self) -> u64 {
         let store = &self.open_depot().store;
         store.files.bytes_below(store.root())
     }
 
     /// Starts a depot on the stored files, with the current quota. It does not listen yet.
-    pub fn open_depot(&self) -> Arc<Depot> {
+    pub(crate) fn open_depot(&self) -> Arc<Depot> {
         let host = self.host();
         while self.path("store.toml").exists() && host.depot().is_none_or(|depot| depot.store.catalogs.is_none()) {
             host.step().unwrap();
@@ -238,27 +238,27 @@ impl World {
         host.depot().unwrap()
     }
 
-    pub fn socket(&self) -> PathBuf {
+    pub(super) fn socket(&self) -> PathBuf {
         self.path("socket")
     }
 
-    pub fn listen(&self) -> UnixListener {
+    pub(super) fn listen(&self) -> UnixListener {
         let _ = fs::remove_file(self.socket());
         UnixListener::bind(self.socket()).unwrap()
     }
 
     /// Runs `act` while a new depot serves callers of the home machine.
-    pub fn with_depot<T>(&self, act: impl FnOnce() -> T) -> T {
+    pub(crate) fn with_depot<T>(&self, act: impl FnOnce() -> T) -> T {
         self.with_depot_for(None, act)
     }
 
     /// Runs `act` while a new depot serves callers of the machine `lent`, or of the home machine if that is `None`.
-    pub fn with_depot_for<T>(&self, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
+    pub(crate) fn with_depot_for<T>(&self, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
         self.while_serving(&self.open_depot(), lent, act)
     }
 
     /// Like [`World::with_depot_for`], with a depot that the caller has opened.
-    pub fn while_serving<T>(&self, depot: &Depot, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
+    pub(crate) fn while_serving<T>(&self, depot: &Depot, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
         let listener = self.listen();
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -284,12 +284,12 @@ impl World {
     }
 
     /// Submits the workspace as `sbatch` does. The files of a job with a dependency are sent later, by the sync agent.
-    pub fn submit(&self, spec: JobSpec) -> JobId {
+    pub(super) fn submit(&self, spec: JobSpec) -> JobId {
         self.submit_with_image(spec, Digest([1; 32]), 1)
     }
 
     /// Like [`World::submit`], for an image that its user has sent and that has this digest and size.
-    pub fn submit_with_image(&self, mut spec: JobSpec, image: Digest, bytes: u64) -> JobId {
+    pub(crate) fn submit_with_image(&self, mut spec: JobSpec, image: Digest, bytes: u64) -> JobId {
         let mut list = None;
         if spec.dependency.is_none() {
             let sent = self.with_depot(|| {
@@ -343,7 +343,7 @@ impl World {
     }
 
     /// Places the jobs that can start, and returns them.
-    pub fn place(&self) -> Vec<JobId> {
+    pub(super) fn place(&self) -> Vec<JobId> {
         let before = self.state();
         let mut plan = gpun_sched::plan(&before, TimeMs(clock_now().0 + 1), &gpun_sched::PlanLimits::default());
         for command in plan.take_commands() {
@@ -361,7 +361,7 @@ impl World {
     }
 
     /// Places the one job that can start, and has its node fetch its files.
-    pub fn start(&self) -> SealedAttempt {
+    pub(super) fn start(&self) -> SealedAttempt {
         let [id] = self.place()[..] else { panic!("exactly one job must be able to start") };
         let attempt = self.attempt(id, self.job(id).attempt.0);
         self.with_depot(|| attempt.start(own_ids())).unwrap();
@@ -370,13 +370,13 @@ impl World {
     }
 
     /// Creates the job's own home on its node, and reports that the attempt has started.
-    pub fn report_launch(&self, attempt: &SealedAttempt) {
+    pub(crate) fn report_launch(&self, attempt: &SealedAttempt) {
         fs::create_dir_all(&attempt.files.home).unwrap();
         self.report(attempt, JobEvent::Launched { at: clock_now() });
     }
 
     /// Returns the node's handle to an attempt. It creates no file.
-    pub fn attempt(&self, id: JobId, number: u32) -> SealedAttempt {
+    pub(super) fn attempt(&self, id: JobId, number: u32) -> SealedAttempt {
         let folder = self.path(&format!("lab/{id}.{number}"));
         let files = AttemptFiles {
             workspace: folder.join("workspace"),
@@ -387,14 +387,14 @@ impl World {
         SealedAttempt { socket: self.socket(), job_id: id.0, number, uid: 0, files }
     }
 
-    pub fn report(&self, attempt: &SealedAttempt, event: JobEvent) {
+    pub(super) fn report(&self, attempt: &SealedAttempt, event: JobEvent) {
         let job = self.job(JobId(attempt.job_id));
         let node = job.run.as_ref().unwrap().allocs[0].node;
         self.apply(Command::Report { node, reports: vec![JobReport { job: job.id, attempt: job.attempt, event }] });
     }
 
     /// Reports the end of the job's current attempt. Its files stay on the node.
-    pub fn end(&self, attempt: &SealedAttempt, how: EndKind) {
+    pub(super) fn end(&self, attempt: &SealedAttempt, how: EndKind) {
         let ended = PartEndReport {
             at: clock_now(),
             how,
@@ -415,22 +415,22 @@ impl World {
         self.report(attempt, JobEvent::Ended(ended));
     }
 
-    pub fn act(&self, act: Act) {
+    pub(super) fn act(&self, act: Act) {
         self.apply(Command::Act { who: ROOT, act });
     }
 
-    pub fn sync_agent(&self) -> Result<SyncAgent, DepotError> {
+    pub(crate) fn sync_agent(&self) -> Result<SyncAgent, DepotError> {
         Ok(SyncAgent::connect(&self.socket(), Some(&self.path("home")))?.with_store_access())
     }
 
     /// Does all that the sync agent has to do now. It needs a running depot.
-    pub fn run_sync_agent(&self) -> Result<(), DepotError> {
+    pub(crate) fn run_sync_agent(&self) -> Result<(), DepotError> {
         self.sync_agent()?.serve("home")
     }
 
     /// Lets the node deposit an ended attempt's files and the sync agent bring them home, in turn, until neither has
     /// anything more to do.
-    pub fn deliver(&self, attempt: &SealedAttempt) {
+    pub(super) fn deliver(&self, attempt: &SealedAttempt) {
         let mut idle_rounds = 0;
         while idle_rounds < 2 {
             let outcome = self.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
@@ -440,7 +440,7 @@ impl World {
     }
 
     /// Pulls a job's files as its user does, while another thread acts as the job's node. It needs a running depot.
-    pub fn pull(&self, attempt: &SealedAttempt, scope: PullScope) -> Result<PullReport, DepotError> {
+    pub(super) fn pull(&self, attempt: &SealedAttempt, scope: PullScope) -> Result<PullReport, DepotError> {
         let is_over = AtomicBool::new(false);
         let is_running = self.state().job(JobId(attempt.job_id)).is_some_and(|job| job.holds_resources());
         thread::scope(|threads| {
@@ -472,7 +472,7 @@ fn deposit_if_requested(attempt: &SealedAttempt) -> Result<(), DepotError> {
 }
 
 /// Serves one connection until it ends. The caller is root on the machine `lent`, or at home if that is `None`.
-pub fn serve(depot: &Depot, stream: &UnixStream, lent: Option<&str>) {
+pub(super) fn serve(depot: &Depot, stream: &UnixStream, lent: Option<&str>) {
     let caller = match lent {
         Some(machine) => Caller::LentMachine { user: ROOT, machine: machine.to_owned() },
         None => Caller::User(ROOT),
@@ -486,13 +486,13 @@ fn modified_ms(path: &Path) -> u64 {
 }
 
 /// Writes a file, and the folders above it.
-pub fn write(folder: &Path, path: &str, contents: impl AsRef<[u8]>) {
+pub(super) fn write(folder: &Path, path: &str, contents: impl AsRef<[u8]>) {
     let path = folder.join(path);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, contents).unwrap();
 }
 
 /// Returns the user and group that unpacked files get, so that the tests also run without root.
-pub fn own_ids() -> (u32, u32) {
+pub(crate) fn own_ids() -> (u32, u32) {
     (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
 }

@@ -15,12 +15,12 @@ use crate::{
     start_provider, start_web_proxy, stop_notebook, write_first_cell,
 };
 
-pub const PROXY_ADDRESS: &str = "127.0.0.1:4180";
+pub(crate) const PROXY_ADDRESS: &str = "127.0.0.1:4180";
 const PROXY_UID: u32 = 2000;
 /// Holds the socket, the image, the proxy's files and the new home. The sandbox has a `/var/tmp` of its own.
 const FOLDER: &str = "/var/tmp/login";
 /// Starts a cluster on the first machine, and joins the next two as apart.
-pub fn start_campus() -> Campus {
+pub(crate) fn start_campus() -> Campus {
     fs::create_dir(FOLDER).unwrap();
     fs::write("/etc/default/useradd", format!("HOME={FOLDER}\n")).unwrap();
     let campus = Campus::empty();
@@ -61,7 +61,7 @@ fn proxy_config() -> String {
         .replace("/var/lib/gpunion", FOLDER)
 }
 
-pub fn start_login_proxy(home: &Site, programs: &Path) -> Server {
+pub(crate) fn start_login_proxy(home: &Site, programs: &Path) -> Server {
     let folder = Path::new(FOLDER);
     // The proxy's user runs a copy, because the target folder may be closed to it.
     fs::copy(programs.join("proxy/bin/oauth2-proxy"), folder.join("oauth2-proxy")).unwrap();
@@ -139,7 +139,7 @@ fn submit_job_to_a_lab(home: &Site, browser: &Browser) {
     assert_ne!(home.shown(2, "BatchHost"), home.name);
 }
 
-pub fn run(programs: &Path) {
+pub(crate) fn run(programs: &Path) {
     let campus = start_campus();
     fs::copy(programs.join("jupyterlab.tar"), format!("{FOLDER}/jupyterlab.tar")).unwrap();
     let home = &campus.0[0];

@@ -119,7 +119,7 @@ fn submit_with_the_forms_defaults(browser: &Browser) {
     browser.until(&["COMPLETED", "42042", "lab1"]);
 }
 
-pub fn run(programs: &Path) {
+pub(crate) fn run(programs: &Path) {
     let guide = guide().replace("registry.example.edu/notebook:1", "/srv/gpunion/jupyterlab.tar");
     let (setup, rest) = guide.split_once("## 5. Check it").unwrap();
     let (check, removal) = rest.split_once("## When a machine fails").unwrap();

@@ -78,7 +78,7 @@ fn assert_states_last(cluster: &Cluster, expected: [&str; 2], time: Duration) {
     println!("for {time:?}, one notebook {} and the other {}", expected[0], expected[1]);
 }
 
-pub fn run(programs: &Path) {
+pub(crate) fn run(programs: &Path) {
     let world = start_cluster(programs);
     let cluster = &world.cluster;
     let alice = Account::new(cluster, "alice", 61001);

@@ -10,7 +10,7 @@ use crate::{
     sign_in, start_provider,
 };
 
-pub fn run(programs: &Path) {
+pub(crate) fn run(programs: &Path) {
     let campus = start_campus();
     let [home, lab, ..] = &campus.0;
     let _servers = [start_provider(programs), start_login_proxy(home, programs)];

@@ -14,14 +14,14 @@ const KEY: &str = "gpunion";
 const SECRET: &str = "not-to-be-known-by-anybody";
 
 /// The service, which stops on drop.
-pub struct SeaweedFs {
+pub(crate) struct SeaweedFs {
     host: IpAddr,
     server: Child,
 }
 
 impl SeaweedFs {
     /// Starts the service on its usual ports, so the calling thread needs a network of its own.
-    pub fn start(program: &Path, folder: &Path, host: IpAddr) -> Self {
+    pub(crate) fn start(program: &Path, folder: &Path, host: IpAddr) -> Self {
         fs::create_dir_all(folder).unwrap();
         let identity = serde_json::json!({ "identities": [{
             "name": KEY,
@@ -52,7 +52,7 @@ impl SeaweedFs {
     }
 
     /// Returns the text of a file with the endpoint and the keys.
-    pub fn options(&self) -> String {
+    pub(crate) fn options(&self) -> String {
         let endpoint = format!("http://{}:8333", self.host);
         format!("endpoint = '{endpoint}'\nallow_http = true\naccess_key_id = '{KEY}'\nsecret_access_key = '{SECRET}'\n")
     }

@@ -1,4 +1,4 @@
-//! Serves HTTP on the leader: Slurm's REST interface (`rest`) and the dashboard (`web`).
+//! Serves HTTP on the leader: Slurm's REST interface (`rest`) and the dashboard (`web`). See ADR 0018.
 //!
 //! Both only translate to and from the service. This module has what they share: the connections, and the limits on
 //! requests. A connection from the network is anonymous until its first request is authenticated; from then on it
@@ -54,7 +54,7 @@ use crate::{
 };
 
 /// How long a client may take to send the head of a request, and then again for its body.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const HEAD_MAX_BYTES: usize = 16 << 10;
 const BODY_MAX_BYTES: usize = 16 << 20;
 /// At most [`LARGE_BODIES_MAX`] bodies above this size are in memory at a time.
@@ -75,7 +75,7 @@ const RESPONSE_HEADERS: [(header::HeaderName, &str); 4] = [
 ];
 
 /// A new connection, and the socket or address at which it has arrived.
-pub type HttpConnection = (Connection<UnixStream>, Destination);
+pub(crate) type HttpConnection = (Connection<UnixStream>, Destination);
 
 /// The state that all requests share.
 struct HttpState {
@@ -102,7 +102,11 @@ struct ClientConnection {
 }
 
 /// Serves the connections from `visitors` until the future is dropped.
-pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<HttpConnection>, limits: ConnectionLimits) {
+pub(crate) async fn serve(
+    service: GuardedService,
+    mut visitors: mpsc::Receiver<HttpConnection>,
+    limits: ConnectionLimits,
+) {
     let http = HttpState {
         service,
         zone: TimeZone::system(),
@@ -168,7 +172,7 @@ fn ending_of(response: &Response) -> Option<Ending> {
 
 /// Shuts a connection down, and waits for the client to do so too. Closing it with unread input would reset it, and the
 /// client could lose the response.
-pub async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain = async { stream.shutdown().await.and(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await) };
     timeout(REQUEST_TIMEOUT, drain).await.log_err();
 }

@@ -46,7 +46,7 @@ struct Sampled {
 }
 
 /// Serves metrics at `address` until the future is dropped.
-pub async fn serve(address: SocketAddr, service: Arc<Service>, depot_socket: PathBuf) {
+pub(crate) async fn serve(address: SocketAddr, service: Arc<Service>, depot_socket: PathBuf) {
     let listener = crate::network::http::listen(address, "metrics").await;
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let sampled = watch::Sender::new(Sampled::default());

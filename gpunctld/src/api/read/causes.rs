@@ -34,7 +34,7 @@ use crate::log::propose::clock_now;
 pub(super) const NAMED_MAX: usize = 5;
 
 /// Returns all causes for a job, the most important first. `why` is the scheduler's account of a waiting job.
-pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
+pub(crate) fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
     if !job.state.is_final() && state.is_barred(job.owner.uid) {
         return vec![text_cause(format!("its user is barred until `gpun bar --lift {}`", job.owner.user))];
     }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Returns the named nodes, or all if `names` is empty, sorted by name.
-pub fn nodes(
+pub(crate) fn nodes(
     state: &State,
     volatile: &VolatileState,
     caller: &Caller,
@@ -42,7 +42,7 @@ pub fn nodes(
 }
 
 /// Returns the named partitions, or all if `names` is empty, in the order of the configuration.
-pub fn partitions(state: &State, caller: &Caller, names: &[String]) -> Result<Vec<PartitionView>, Error> {
+pub(crate) fn partitions(state: &State, caller: &Caller, names: &[String]) -> Result<Vec<PartitionView>, Error> {
     if Viewer::new(state, caller).is_barred_from(PrivateData::Partitions) {
         return Err(private(PrivateData::Partitions));
     }
@@ -56,7 +56,7 @@ fn private(kind: PrivateData) -> Error {
     Error::Denied(format!("Access/permission denied: only operators may see the {} of this cluster", kind.name()))
 }
 
-pub fn reservations(state: &State, caller: &Caller) -> Vec<ReservationView> {
+pub(crate) fn reservations(state: &State, caller: &Caller) -> Vec<ReservationView> {
     let viewer = Viewer::new(state, caller);
     let mut all = views::reservation_views(state);
     all.retain(|view| viewer.sees_reservation(&view.reservation));
@@ -64,7 +64,7 @@ pub fn reservations(state: &State, caller: &Caller) -> Vec<ReservationView> {
 }
 
 /// Removes the text of the configuration if the caller may not see the nodes or partitions that it describes.
-pub fn redact_settings(state: &State, caller: &Caller, view: &mut ClusterView) {
+pub(crate) fn redact_settings(state: &State, caller: &Caller, view: &mut ClusterView) {
     let viewer = Viewer::new(state, caller);
     if viewer.is_barred_from(PrivateData::Nodes) || viewer.is_barred_from(PrivateData::Partitions) {
         view.settings.source = None;
@@ -72,14 +72,14 @@ pub fn redact_settings(state: &State, caller: &Caller, view: &mut ClusterView) {
 }
 
 /// Removes the calls of other users if users are private.
-pub fn redact_stats(state: &State, caller: &Caller, view: &mut StatsView) {
+pub(crate) fn redact_stats(state: &State, caller: &Caller, view: &mut StatsView) {
     if Viewer::new(state, caller).is_barred_from(PrivateData::Users) {
         view.by_user.retain(|(uid, _)| *uid == caller.uid());
     }
 }
 
 /// Removes the explanations of jobs that the caller may not see, and such jobs from the other explanations.
-pub fn redact_explanations(state: &State, caller: &Caller, answers: &mut Vec<WhyView>) {
+pub(crate) fn redact_explanations(state: &State, caller: &Caller, answers: &mut Vec<WhyView>) {
     let viewer = Viewer::new(state, caller);
     answers.retain(|answer| may_see(state, caller, &answer.job.job));
     for answer in answers {

@@ -26,7 +26,7 @@ const MUCH_SOONER_S: u64 = 15 * 60;
 
 /// A job's request together with its owner.
 #[derive(Debug, Clone)]
-pub struct JobRequest {
+pub(crate) struct JobRequest {
     pub owner: Owner,
     /// The submitter's uid, if that is not the owner.
     pub submitter: Option<u32>,
@@ -38,7 +38,7 @@ pub struct JobRequest {
 
 /// The time and place at which a job would start.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Estimate {
+pub(crate) struct Estimate {
     /// The id that the job would get.
     pub job: JobId,
     pub start: TimeMs,
@@ -52,7 +52,7 @@ pub struct Estimate {
 /// Tries a submission on a copy of the state. Returns `None` if the job would wait for something whose time is unknown.
 ///
 /// Fails with the submission's refusal, or if the nodes in service could never run the job.
-pub fn estimate(
+pub(crate) fn estimate(
     state: &State,
     last_plan: &Plan,
     mut wanted: JobRequest,

@@ -9,7 +9,7 @@ use super::selection::Selection;
 use crate::{api::Error, users::UserDirectory};
 
 /// The conditions of a request for jobs, with names resolved to numbers.
-pub struct JobFilter {
+pub(crate) struct JobFilter {
     selection: Selection,
     partitions: Vec<String>,
     states: Vec<u32>,
@@ -24,7 +24,7 @@ pub struct JobFilter {
 
 impl JobFilter {
     /// Builds the filter. Also returns the names of users that are unknown.
-    pub fn new(
+    pub(crate) fn new(
         request: &pb::ListJobsRequest,
         caller: &Identity,
         users: &UserDirectory,
@@ -53,11 +53,11 @@ impl JobFilter {
     }
 
     /// Returns the jobs that may match: the named ones, or all if the request names none.
-    pub fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Shared<Job>> + 'a> {
+    pub(crate) fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Shared<Job>> + 'a> {
         self.selection.candidates(state)
     }
 
-    pub fn matches(&self, job: &Job) -> bool {
+    pub(crate) fn matches(&self, job: &Job) -> bool {
         self.state_matches(job)
             && self.selection.matches(job)
             && self.partition_matches(job)

@@ -22,7 +22,7 @@ const ALTERNATIVES_MAX: usize = 4;
 const COUNT_LIMIT: u32 = 1024;
 
 /// Returns options of `sbatch`, each of which alone would let the job start now.
-pub fn find(state: &State, plan: &Plan, job: &Job) -> Vec<String> {
+pub(crate) fn find(state: &State, plan: &Plan, job: &Job) -> Vec<String> {
     let search = HintSearch { state, plan, job };
     // If the job would start unchanged, any change would look like a remedy.
     if job.het.is_some() || search.starts_with(JobChange::default()) {

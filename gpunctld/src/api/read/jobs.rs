@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// A listing of jobs in progress. All chunks are made from the same state and plan.
-pub struct JobListing {
+pub(crate) struct JobListing {
     pub request: pb::ListJobsRequest,
     pub caller: Caller,
     pub state: Arc<State>,
@@ -41,7 +41,7 @@ pub struct JobListing {
 
 impl JobListing {
     /// Returns the next chunk. This blocks on the user directory and on the disk.
-    pub fn next_chunk(&mut self) -> Result<Chunk<pb::ListJobsReply>, Error> {
+    pub(crate) fn next_chunk(&mut self) -> Result<Chunk<pb::ListJobsReply>, Error> {
         let mut chunk = pb::ListJobsReply::default();
         if self.remaining.is_none() {
             self.remaining = Some(self.select_jobs(&mut chunk)?.into_iter());

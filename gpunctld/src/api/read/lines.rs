@@ -17,7 +17,7 @@ use jiff::tz::TimeZone;
 use super::listing::CHUNK_BYTES;
 
 /// Formats as many jobs as fit into a chunk. The others stay in the iterator.
-pub fn format_chunk(views: impl Iterator<Item = JobView>, now: TimeMs) -> pb::JobLines {
+pub(crate) fn format_chunk(views: impl Iterator<Item = JobView>, now: TimeMs) -> pb::JobLines {
     // Of all these fields, the default columns use only the time.
     let shown = FormatContext {
         now_s: i64::try_from(now.0 / 1000).unwrap_or(i64::MAX),

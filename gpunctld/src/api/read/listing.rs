@@ -20,7 +20,7 @@ use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use crate::api::Error;
 
 /// Chunks are closed at about this size, in bytes.
-pub const CHUNK_BYTES: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Most listings that one user may have in progress.
 const SLOTS_PER_USER: usize = 16;
@@ -35,7 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A part of an answer.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Chunk<T> {
+pub(crate) enum Chunk<T> {
     Part(T),
     Last(T),
 }
@@ -49,7 +49,7 @@ impl<T> Chunk<T> {
 }
 
 /// Limits the listings in progress, and sends them.
-pub struct Listings {
+pub(crate) struct Listings {
     users: Mutex<BTreeMap<u32, Arc<Semaphore>>>,
     slots_per_user: usize,
     all: Arc<Semaphore>,
@@ -58,14 +58,14 @@ pub struct Listings {
 
 /// The right to have one listing in progress.
 #[derive(Debug)]
-pub struct Slot {
+pub(crate) struct Slot {
     _user: OwnedSemaphorePermit,
     /// Root needs no share of the total, so other users cannot lock it out.
     _all: Option<OwnedSemaphorePermit>,
 }
 
 /// An answer that is made while it is read.
-pub struct Listing<T> {
+pub(crate) struct Listing<T> {
     slot: Slot,
     next: ChunkMaker<T>,
 }
@@ -74,7 +74,7 @@ type ChunkMaker<T> = Box<dyn FnMut() -> Result<Chunk<T>, Error> + Send>;
 
 impl<T> Listing<T> {
     /// Creates a listing. `next` is called for each chunk on a thread for blocking work.
-    pub fn new(slot: Slot, next: impl FnMut() -> Result<Chunk<T>, Error> + Send + 'static) -> Self {
+    pub(crate) fn new(slot: Slot, next: impl FnMut() -> Result<Chunk<T>, Error> + Send + 'static) -> Self {
         Self { slot, next: Box::new(next) }
     }
 }
@@ -83,7 +83,7 @@ impl<T: 'static> Listing<T> {
     /// Returns the decoded entries, for use inside the controller. `split` takes the entries out of a chunk.
     ///
     /// The iterator blocks. Keep the slot for as long as it is used.
-    pub fn entries<E: for<'a> Decode<'a, ()>>(
+    pub(crate) fn entries<E: for<'a> Decode<'a, ()>>(
         self,
         split: fn(T) -> Result<Vec<Vec<u8>>, Error>,
     ) -> (Slot, impl Iterator<Item = Result<E, Error>> + Send + use<T, E>) {
@@ -114,14 +114,14 @@ fn require_known(unknown: &[String]) -> Result<(), Error> {
 
 impl Listing<pb::ListJobsReply> {
     /// Returns the jobs, as [`Listing::entries`] does. An unknown user is an error.
-    pub fn views(self) -> (Slot, impl Iterator<Item = Result<JobView, Error>> + Send) {
+    pub(crate) fn views(self) -> (Slot, impl Iterator<Item = Result<JobView, Error>> + Send) {
         self.entries(|chunk| require_known(&chunk.unknown_users).map(|()| chunk.jobs))
     }
 }
 
 impl Listing<pb::ListRecordsReply> {
     /// Returns the records, as [`Listing::entries`] does. An unknown user or group is an error.
-    pub fn records(self) -> (Slot, impl Iterator<Item = Result<AttemptRecord, Error>> + Send) {
+    pub(crate) fn records(self) -> (Slot, impl Iterator<Item = Result<AttemptRecord, Error>> + Send) {
         self.entries(|chunk| {
             require_known(&[chunk.unknown_users, chunk.unknown_groups].concat()).map(|()| chunk.records)
         })
@@ -129,7 +129,7 @@ impl Listing<pb::ListRecordsReply> {
 }
 
 /// The chunks of a listing as they are sent.
-pub type ChunkStream<T> = Pin<Box<dyn Stream<Item = Result<T, Error>> + Send>>;
+pub(crate) type ChunkStream<T> = Pin<Box<dyn Stream<Item = Result<T, Error>> + Send>>;
 
 impl Default for Listings {
     fn default() -> Self {
@@ -148,7 +148,7 @@ impl Listings {
     }
 
     /// Waits until the user may begin one more listing.
-    pub async fn slot(&self, uid: u32) -> Result<Slot, Error> {
+    pub(crate) async fn slot(&self, uid: u32) -> Result<Slot, Error> {
         self.slot_within(uid, SLOT_TIMEOUT).await
     }
 
@@ -174,7 +174,7 @@ impl Listings {
     }
 
     /// Sends a listing up to its last chunk or error. A client that does not read loses its connection.
-    pub fn send<T: Send + 'static>(&self, listing: Listing<T>, connection: ConnectionHandle) -> ChunkStream<T> {
+    pub(crate) fn send<T: Send + 'static>(&self, listing: Listing<T>, connection: ConnectionHandle) -> ChunkStream<T> {
         let Listing { slot, next } = listing;
         let (chunks, answer) = mpsc::channel(1);
         tokio::spawn(send_chunks(self.threads.clone(), chunks, next, connection, READ_TIMEOUT));

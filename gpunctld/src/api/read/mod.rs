@@ -1,15 +1,15 @@
 //! Builds the answers to queries. Nothing here changes the state.
 
-pub mod causes;
+pub(crate) mod causes;
 mod closed_nodes;
-pub mod cluster;
-pub mod estimate;
-pub mod filter;
+pub(crate) mod cluster;
+pub(crate) mod estimate;
+pub(crate) mod filter;
 pub(super) mod hints;
-pub mod jobs;
-pub mod lines;
-pub mod listing;
-pub mod records;
+pub(crate) mod jobs;
+pub(crate) mod lines;
+pub(crate) mod listing;
+pub(crate) mod records;
 mod selection;
 pub(crate) mod trail;
-pub mod views;
+pub(crate) mod views;

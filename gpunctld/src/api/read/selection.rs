@@ -8,7 +8,7 @@ use gpun_proto::decode;
 use crate::{api::Error, users::UserDirectory};
 
 /// Conditions that a job has to meet, all of them. An empty list sets no condition.
-pub struct Selection {
+pub(super) struct Selection {
     pub jobs: Vec<JobRef>,
     /// `None` means any user. The map is empty if only unknown users were named. An id that has a name now selects
     /// only that person's jobs.
@@ -21,7 +21,7 @@ pub struct Selection {
 
 impl Selection {
     /// Builds the selection from the fields of a request. `jobs` holds encoded [`JobRef`]s.
-    pub fn new(
+    pub(super) fn new(
         jobs: &[Vec<u8>],
         user_names: &[String],
         names: &[String],
@@ -44,7 +44,7 @@ impl Selection {
     }
 
     /// Returns the jobs in the state that [`Selection::jobs`] names, or all if it is empty.
-    pub fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Shared<Job>> + 'a> {
+    pub(super) fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Shared<Job>> + 'a> {
         if self.jobs.is_empty() { Box::new(state.jobs()) } else { Box::new(state.jobs_meant(&self.jobs).into_iter()) }
     }
 
@@ -55,7 +55,7 @@ impl Selection {
     }
 
     /// Returns whether the job's user, name and account match.
-    pub fn matches(&self, job: &Job) -> bool {
+    pub(super) fn matches(&self, job: &Job) -> bool {
         if !self.user_matches(job) {
             return false;
         }
@@ -69,6 +69,6 @@ impl Selection {
 }
 
 /// Returns whether the list contains the value or is empty.
-pub fn is_listed(list: &[String], value: &str) -> bool {
+pub(super) fn is_listed(list: &[String], value: &str) -> bool {
     list.is_empty() || list.iter().any(|listed| listed == value)
 }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Returns a job's view. A waiting job gets its priority, reason and expected start from the plan.
-pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
+pub(crate) fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
     let verdict = plan.verdict(state, job);
     let run = job.run.as_ref();
     let partitions = match run {
@@ -69,12 +69,12 @@ pub(super) fn node_names(state: &State, ids: impl Iterator<Item = NodeId>) -> Ve
 }
 
 /// Returns the nodes that the plan reserves for waiting jobs.
-pub fn planned_nodes(plan: &Plan) -> BTreeSet<NodeId> {
+pub(crate) fn planned_nodes(plan: &Plan) -> BTreeSet<NodeId> {
     plan.verdicts.values().flat_map(|verdict| &verdict.planned_nodes).copied().collect()
 }
 
 /// Returns the active reservation of each reserved node, by the node's name. Maintenance wins where they overlap.
-pub fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reservation> {
+pub(crate) fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reservation> {
     let mut active: Vec<&Reservation> = state.reservations().filter(|reservation| reservation.is_active(now)).collect();
     // Maintenance is sorted last, so that it overwrites the others.
     active.sort_by_key(|reservation| reservation.has(ReservationFlag::Maint));
@@ -88,7 +88,7 @@ pub fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reserv
 }
 
 /// Returns a node's view. `planned` and `reservation` come from [`planned_nodes`] and [`active_reservations`].
-pub fn node_view(
+pub(crate) fn node_view(
     state: &State,
     volatile: &VolatileState,
     node: &Node,
@@ -140,7 +140,7 @@ fn gres_taken(node: &Node) -> Vec<GresAlloc> {
         .collect()
 }
 
-pub fn partition_view(state: &State, partition: &Partition) -> PartitionView {
+pub(crate) fn partition_view(state: &State, partition: &Partition) -> PartitionView {
     let nodes: Vec<&Shared<Node>> = state.nodes_of(partition).collect();
     let preempt_mode = partition.preempt_mode.or(state.settings().preempt.map(|rules| rules.mode));
     PartitionView {
@@ -152,7 +152,7 @@ pub fn partition_view(state: &State, partition: &Partition) -> PartitionView {
 }
 
 /// Returns the views of all reservations, oldest first.
-pub fn reservation_views(state: &State) -> Vec<ReservationView> {
+pub(crate) fn reservation_views(state: &State) -> Vec<ReservationView> {
     let mut all: Vec<&Reservation> = state.reservations().collect();
     all.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
     all.into_iter().map(|reservation| reservation_view(state, reservation)).collect()
@@ -168,7 +168,7 @@ fn reservation_view(state: &State, reservation: &Reservation) -> ReservationView
 }
 
 /// Returns the cluster's view, without the size of the history.
-pub fn cluster_view(state: &State, about: &ControllerInfo, now: TimeMs) -> ClusterView {
+pub(crate) fn cluster_view(state: &State, about: &ControllerInfo, now: TimeMs) -> ClusterView {
     let mut more = about.more.to_vec();
     more.extend(state.machines().announcement().map(|text| (ClusterView::ANNOUNCEMENT.to_owned(), text.to_owned())));
     ClusterView {
@@ -194,7 +194,7 @@ fn license_view(state: &State, license: &License) -> LicenseView {
 }
 
 /// Explains why each of the referenced jobs waits.
-pub fn why(state: &State, plan: &Plan, viewer: Viewer<'_>, wanted: &JobRef) -> Vec<WhyView> {
+pub(crate) fn why(state: &State, plan: &Plan, viewer: Viewer<'_>, wanted: &JobRef) -> Vec<WhyView> {
     let referenced = state.jobs_meant(std::slice::from_ref(wanted));
     // Each hint costs several plans, so only the first waiting record of an array gets hints.
     let first = referenced.iter().find(|job| job.is_ready()).map(|job| job.id);
@@ -253,14 +253,14 @@ fn why_job(state: &State, plan: &Plan, viewer: Viewer<'_>, job: &Shared<Job>) ->
 }
 
 /// Returns the names of the generic resources that nodes have, sorted.
-pub fn gres_names(state: &State) -> Vec<String> {
+pub(crate) fn gres_names(state: &State) -> Vec<String> {
     let all = state.nodes().flat_map(|node| &node.inventory.gres);
     let names: BTreeSet<&String> = all.map(|gres| &gres.name).collect();
     names.into_iter().cloned().collect()
 }
 
 /// Returns the accounts for one caller, whose user name is `caller`.
-pub fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
+pub(crate) fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
     let book = state.book();
     let active = book
         .associations_all()

@@ -2,4 +2,4 @@
 
 mod raft;
 
-pub use raft::{RaftTransport, read_message, serve_messages, serve_snapshot, write_message};
+pub(crate) use raft::{RaftTransport, read_message, serve_messages, serve_snapshot, write_message};

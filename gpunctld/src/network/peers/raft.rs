@@ -40,14 +40,14 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first byte of an answer. After an error's status, the rest is its text.
 mod status {
-    pub const OK: u8 = 0;
-    pub const FAILED: u8 = 1;
+    pub(super) const OK: u8 = 0;
+    pub(super) const FAILED: u8 = 1;
     /// The member no longer takes part in the group.
-    pub const STOPPED: u8 = 2;
+    pub(super) const STOPPED: u8 = 2;
 }
 
 /// The store's transport to the other controllers.
-pub struct RaftTransport {
+pub(crate) struct RaftTransport {
     tls: Tls,
     pool: ConnectionPool,
     /// The numbers of the controllers that did not answer their last message.
@@ -107,7 +107,7 @@ impl ConnectionPool {
 }
 
 impl RaftTransport {
-    pub fn new(tls: Tls) -> Self {
+    pub(crate) fn new(tls: Tls) -> Self {
         Self { tls, pool: ConnectionPool::default(), silent_peers: Mutex::default() }
     }
 
@@ -212,7 +212,7 @@ fn decode_answer(mut message: Bytes) -> Result<Bytes, TransportError> {
 }
 
 /// Answers another controller's messages until the connection breaks or stays idle.
-pub async fn serve_messages(store: &Store<StateMachine>, mut stream: RemoteStream) -> io::Result<()> {
+pub(crate) async fn serve_messages(store: &Store<StateMachine>, mut stream: RemoteStream) -> io::Result<()> {
     while let Ok(request) = timeout(SERVER_IDLE_TIMEOUT, read_message(&mut stream)).await {
         let answer = store.serve(request?).await;
         write_answer(&mut stream, answer).await?;
@@ -221,7 +221,7 @@ pub async fn serve_messages(store: &Store<StateMachine>, mut stream: RemoteStrea
 }
 
 /// Receives a snapshot from another controller, and hands it to the store while it arrives.
-pub async fn serve_snapshot(store: &Store<StateMachine>, mut stream: RemoteStream) -> io::Result<()> {
+pub(crate) async fn serve_snapshot(store: &Store<StateMachine>, mut stream: RemoteStream) -> io::Result<()> {
     let (to_store, snapshot) = SnapshotStream::channel();
     let receive = async {
         while let Some(chunk) = read_chunk(&mut stream).await.transpose() {
@@ -254,7 +254,7 @@ async fn write_answer(stream: &mut RemoteStream, answer: Result<Bytes, ServeErro
 }
 
 /// Writes a message, preceded by its length.
-pub async fn write_message(stream: &mut RemoteStream, message: &[u8]) -> io::Result<()> {
+pub(crate) async fn write_message(stream: &mut RemoteStream, message: &[u8]) -> io::Result<()> {
     let length = match u32::try_from(message.len()) {
         Ok(length) if length <= MESSAGE_MAX_BYTES => length,
         _ => return Err(message_too_large()),
@@ -265,7 +265,7 @@ pub async fn write_message(stream: &mut RemoteStream, message: &[u8]) -> io::Res
 }
 
 /// Reads a message that [`write_message`] has written.
-pub async fn read_message(stream: &mut RemoteStream) -> io::Result<Bytes> {
+pub(crate) async fn read_message(stream: &mut RemoteStream) -> io::Result<Bytes> {
     let length = stream.read_u32().await?;
     if length > MESSAGE_MAX_BYTES {
         return Err(message_too_large());

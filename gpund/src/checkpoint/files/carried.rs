@@ -36,7 +36,7 @@ const TOTAL_MAX: u64 = 8 << 30;
 
 /// A shared file that the job reads, or a deleted one that it holds.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct CarriedFile {
+pub(crate) struct CarriedFile {
     name: RawText,
     size: u64,
     /// `None` for code and system files: only their content counts, even if it was changed in place.
@@ -94,7 +94,7 @@ fn name_of(file: &Message) -> RawText {
 
 /// Notes the files that the job reads, and copies those worth carrying into `images`. Fails if a deleted file is
 /// neither in CRIU's images nor can be copied.
-pub fn record(open: &OpenFiles, view: &ContainerView, images: &Path) -> io::Result<Vec<CarriedFile>> {
+pub(crate) fn record(open: &OpenFiles, view: &ContainerView, images: &Path) -> io::Result<Vec<CarriedFile>> {
     let linked_names = deleted_but_linked(images)?;
     let written_files = open.files.values().filter(|file| file.usage.is_written());
     let written_inodes: BTreeSet<_> = written_files.map(|file| (file.metadata.dev(), file.metadata.ino())).collect();
@@ -182,7 +182,7 @@ enum RestoreSource {
 }
 
 /// Edits CRIU's lists so that the restore finds each file, and moves the copies that it needs into the run folder.
-pub fn restore(
+pub(crate) fn restore(
     carried: &[CarriedFile],
     files: &mut Image,
     remaps: &mut Image,

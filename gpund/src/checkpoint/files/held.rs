@@ -12,7 +12,7 @@ use crate::sys::text::RawText;
 
 /// The regular files and the sockets of a job, each listed once.
 #[derive(Default)]
-pub struct OpenFiles {
+pub(crate) struct OpenFiles {
     /// The key is the file's name and inode number.
     pub files: BTreeMap<(RawText, u64), HeldFile>,
     /// The key is the socket's inode number.
@@ -20,13 +20,13 @@ pub struct OpenFiles {
 }
 
 /// A descriptor through which the job holds a socket.
-pub struct HeldSocket {
+pub(crate) struct HeldSocket {
     pub pid: i32,
     pub descriptor: i32,
 }
 
 /// A regular file, and all the ways in which the job uses it.
-pub struct HeldFile {
+pub(crate) struct HeldFile {
     /// The file's path in the container, or the one that it had before it was deleted.
     pub name: RawText,
     pub is_deleted: bool,
@@ -38,7 +38,7 @@ pub struct HeldFile {
 
 /// How a file is used, summed over all descriptors and mappings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FileUsage {
+pub(crate) struct FileUsage {
     /// The file is open or mapped for both reading and writing.
     pub is_read_write: bool,
     /// The file is open for writing only, without `O_APPEND`.
@@ -53,7 +53,7 @@ pub struct FileUsage {
 }
 
 impl FileUsage {
-    pub fn is_written(&self) -> bool {
+    pub(crate) fn is_written(&self) -> bool {
         self.is_read_write || self.is_write_only || !self.append_positions.is_empty()
     }
 
@@ -76,7 +76,7 @@ impl FileUsage {
 
 impl HeldFile {
     /// Opens the file for reading, with the rights of the job's user.
-    pub fn open(&self, view: &ContainerView) -> io::Result<File> {
+    pub(crate) fn open(&self, view: &ContainerView) -> io::Result<File> {
         view.open_pinned(&pin(&self.link)?, File::options().read(true))
     }
 
@@ -93,7 +93,7 @@ impl HeldFile {
 
 impl OpenFiles {
     /// Lists what these processes hold. The files that `init_pid` has open are the job's standard streams.
-    pub fn scan(pids: &[i32], init_pid: i32, view: &ContainerView) -> io::Result<Self> {
+    pub(crate) fn scan(pids: &[i32], init_pid: i32, view: &ContainerView) -> io::Result<Self> {
         let mut open = Self::default();
         for &pid in pids {
             open.add_descriptors(pid, init_pid, view)?;
@@ -165,7 +165,7 @@ impl OpenFiles {
 }
 
 /// Returns whether this is the name under which an NFS client keeps a deleted file while it is open.
-pub fn is_nfs_placeholder(path: &Path) -> bool {
+pub(crate) fn is_nfs_placeholder(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".nfs"))
 }
 

@@ -49,14 +49,14 @@ pub(crate) struct KeptEnds<'a> {
 }
 
 impl<'a> KeptEnds<'a> {
-    pub fn new(view: &'a ContainerView, folder: &'a Path, job_id: u32, manifest: &str) -> Self {
+    pub(crate) fn new(view: &'a ContainerView, folder: &'a Path, job_id: u32, manifest: &str) -> Self {
         let checkpoint: String = manifest.chars().take(16).collect();
         Self { view, folder, name: format!("gpun-{job_id}.{checkpoint}.ends") }
     }
 
     /// Saves the ends, and returns a notice for the user. The ends that an earlier try has saved stay as they are,
     /// because the files no longer have them.
-    pub fn keep(&self, cuts: &[PlannedCut<'_>]) -> io::Result<String> {
+    pub(crate) fn keep(&self, cuts: &[PlannedCut<'_>]) -> io::Result<String> {
         let path = self.folder.join(&self.name).display().to_string();
         self.write_once(cuts).map_err(|error| {
             io::Error::other(format!("cannot save what it wrote after this checkpoint in {path}: {error}"))
@@ -114,7 +114,7 @@ impl<'a> KeptEnds<'a> {
 
     /// Puts the ends back, if any were saved. This can be repeated after an interruption. If a file is gone or has been
     /// changed, the file with the ends is renamed, and the returned notice tells the user its name.
-    pub fn put_back(&self) -> io::Result<Option<String>> {
+    pub(crate) fn put_back(&self) -> io::Result<Option<String>> {
         let path = self.folder.join(&self.name).display().to_string();
         let explain = |error: io::Error| io::Error::other(format!("cannot put back the data in {path}: {error}"));
         let Some(file) = self.open().map_err(explain)? else { return Ok(None) };

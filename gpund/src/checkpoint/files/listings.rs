@@ -1,4 +1,4 @@
-//! Carries the job's place in the folders that it is listing.
+//! Carries the job's place in the folders that it is listing. See ADR 0062.
 //!
 //! CRIU restores a descriptor's position, which in a folder is a number that only its file system understands. In a copy
 //! on another disk it would make the program skip and repeat files. So a checkpoint notes which names are still to

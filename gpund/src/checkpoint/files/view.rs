@@ -23,7 +23,7 @@ use crate::sys::{as_user, raw};
 pub(crate) const SHARED_MEMORY: &str = "/dev/shm";
 
 /// The file system as a job sees it. The sources of its mounts exist only in the supervisor's mount namespace.
-pub struct ContainerView {
+pub(crate) struct ContainerView {
     /// In the order of mounting, so a later one covers an earlier one.
     mounts: Vec<Mount>,
     root: PathBuf,
@@ -57,11 +57,11 @@ pub(crate) struct Mount {
 
 impl Mount {
     /// Returns true for the bind of an automounter's folder. No other bind brings the mounts below it.
-    pub fn is_recursive(&self) -> bool {
+    pub(crate) fn is_recursive(&self) -> bool {
         self.options.iter().any(|option| option == "rbind")
     }
 
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.options.iter().any(|option| option == "ro")
     }
 }
@@ -73,7 +73,7 @@ pub(crate) fn is_of_kernel(path: &Path) -> bool {
 
 impl ContainerView {
     /// Reads the mounts of the container that is prepared in `dir`.
-    pub fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
+    pub(crate) fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
         let BundleConfig { mounts, root } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
         let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.private_folder(name)).collect();
         let has_editors = dir.entry(JobEntry::Editors).exists();
@@ -88,7 +88,7 @@ impl ContainerView {
     }
 
     /// Returns whether something is mounted at `path`. The container's root does not count as a mount.
-    pub fn has_mount(&self, path: &Path) -> bool {
+    pub(crate) fn has_mount(&self, path: &Path) -> bool {
         self.mounts.iter().any(|mount| mount.destination == path)
     }
 
@@ -106,7 +106,7 @@ impl ContainerView {
     }
 
     /// Translates the path of a private file on the machine into its path in the container.
-    pub fn container_path(&self, dir: &JobDir, host_path: &Path) -> Option<PathBuf> {
+    pub(crate) fn container_path(&self, dir: &JobDir, host_path: &Path) -> Option<PathBuf> {
         // The job sees the cluster's folder under the controller's path, which need not be this machine's.
         let attempt = dir.path().strip_prefix(dir.path().ancestors().nth(2)?).ok()?;
         let job_folder = host_path.ancestors().filter(|folder| folder.ends_with(attempt)).last()?;
@@ -133,7 +133,7 @@ impl ContainerView {
     }
 
     /// Returns whether the file is shared with the machine, and so is not part of a checkpoint.
-    pub fn is_shared(&self, path: &Path) -> bool {
+    pub(crate) fn is_shared(&self, path: &Path) -> bool {
         self.locate_shared(path).is_some()
     }
 
@@ -177,12 +177,12 @@ impl ContainerView {
     }
 
     /// Opens a shared regular file.
-    pub fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
+    pub(crate) fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
         self.open_pinned(&self.pin_shared(path)?, options)
     }
 
     /// Opens a regular file that was found with [`pin`].
-    pub fn open_pinned(&self, pinned: &File, options: &OpenOptions) -> io::Result<File> {
+    pub(crate) fn open_pinned(&self, pinned: &File, options: &OpenOptions) -> io::Result<File> {
         self.as_user(|| {
             // The type is checked before the file is opened, because opening a pipe or a device could block.
             if !pinned.metadata()?.is_file() {
@@ -193,7 +193,7 @@ impl ContainerView {
     }
 
     /// Creates a file in a shared folder. Only the job's user can read it.
-    pub fn create(&self, folder: &Path, name: &str) -> io::Result<File> {
+    pub(crate) fn create(&self, folder: &Path, name: &str) -> io::Result<File> {
         let folder = self.pin_shared(folder)?;
         self.as_user(|| File::options().write(true).create_new(true).mode(0o600).open(proc_link(&folder).join(name)))
     }
@@ -237,13 +237,13 @@ impl ContainerView {
         }
     }
 
-    pub fn as_user<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub(crate) fn as_user<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         as_user(self.user.uid, self.user.gid, &self.user.groups, action)
     }
 }
 
 /// Returns an `O_PATH` descriptor, which holds on to a file without opening it.
-pub fn pin(path: &Path) -> io::Result<File> {
+pub(crate) fn pin(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_PATH).open(path)
 }
 
@@ -253,18 +253,18 @@ fn proc_link(pinned: &File) -> PathBuf {
 
 /// Distinguishes a file from another of the same name, also on another client of its file server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileIdentity {
+pub(crate) struct FileIdentity {
     inode: u64,
     /// The time of creation, if known. A new file often gets the inode number of the one that it replaces.
     born: Option<SystemTime>,
 }
 
 impl FileIdentity {
-    pub fn of(metadata: &Metadata) -> Self {
+    pub(crate) fn of(metadata: &Metadata) -> Self {
         Self { inode: metadata.ino(), born: metadata.created().ok() }
     }
 
-    pub fn is_same_file(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_file(&self, other: &Self) -> bool {
         match (self.born, other.born) {
             (Some(born), Some(other_born)) => self.inode == other.inode && born == other_born,
             _ => self.inode == other.inode,

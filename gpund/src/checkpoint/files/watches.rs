@@ -22,7 +22,7 @@ pub(crate) const HANDLE: u64 = 7;
 const PATH: u64 = 4;
 
 /// Replaces the paths of watched private files in the job's images by their paths in the container.
-pub fn use_container_paths(dir: &JobDir, view: &ContainerView) -> io::Result<()> {
+pub(crate) fn use_container_paths(dir: &JobDir, view: &ContainerView) -> io::Result<()> {
     let image_path = dir.images().join(FILES_IMAGE);
     let mut files = Image::read(&image_path)?;
     let mut is_changed = false;

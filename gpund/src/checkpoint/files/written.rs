@@ -27,7 +27,7 @@ const NAMES_MAX: usize = 5;
 
 /// A written file as it was at a checkpoint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct WrittenFile {
+pub(crate) struct WrittenFile {
     name: RawText,
     size: u64,
     #[serde(rename = "origin")]
@@ -96,7 +96,7 @@ enum FileAction {
 impl WrittenFile {
     /// Notes the state of a file. A periodic checkpoint also flushes the file, which has to survive a power cut just as
     /// the checkpoint does.
-    pub fn record(held: &HeldFile, view: &ContainerView, purpose: DumpPurpose) -> io::Result<Self> {
+    pub(crate) fn record(held: &HeldFile, view: &ContainerView, purpose: DumpPurpose) -> io::Result<Self> {
         let size = held.metadata.len();
         let mut digest = None;
         if let Ok(mut file) = held.open(view) {
@@ -118,7 +118,7 @@ impl WrittenFile {
     }
 
     /// Describes a standard stream in a checkpoint of an earlier version, which noted only its size.
-    pub fn stream(name: RawText, size: u64) -> Self {
+    pub(crate) fn stream(name: RawText, size: u64) -> Self {
         let mode = WriteMode::Forward;
         Self { name, size, identity: None, modified: None, digest: None, mode, is_locked: false, is_stream: true }
     }
@@ -181,14 +181,14 @@ pub(crate) fn digest_of(file: &mut File, size: u64) -> io::Result<String> {
 /// The job cannot use its checkpoint on any node, because the named files have changed.
 #[derive(Debug, thiserror::Error)]
 #[error("files that it had open for writing have changed since its checkpoint: {0}")]
-pub struct FilesChanged(String);
+pub(crate) struct FilesChanged(String);
 
 /// Brings the files back to their state at the checkpoint. Changes none if any of them rules out the checkpoint.
 /// Returns notices for the job's user about data that was moved.
 ///
 /// # Errors
 /// An error that wraps [`FilesChanged`] holds on every node. After any other, the job may continue elsewhere.
-pub fn roll_back(files: &[WrittenFile], view: &ContainerView, spec: &LaunchSpec) -> io::Result<Vec<String>> {
+pub(crate) fn roll_back(files: &[WrittenFile], view: &ContainerView, spec: &LaunchSpec) -> io::Result<Vec<String>> {
     let ends_for = |manifest: &str| KeptEnds::new(view, spec.work_dir.as_path(), spec.job_id, manifest);
     let mut notices = Vec::new();
     if let Some(manifest) = spec.resume.as_deref() {

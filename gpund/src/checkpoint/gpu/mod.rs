@@ -1,4 +1,5 @@
 //! Takes a job's CUDA programs off their GPUs, into their own memory where CRIU can dump them, and puts them on again.
+//! See ADR 0012.
 //!
 //! # Method
 //!

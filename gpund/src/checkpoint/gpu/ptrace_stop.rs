@@ -107,7 +107,7 @@ mod injection {
     const RED_ZONE_BYTES: u64 = 128;
 
     /// Makes a stopped process execute system calls, with its own rights.
-    pub struct SyscallInjector {
+    pub(super) struct SyscallInjector {
         pid: Pid,
         memory: File,
         saved_registers: libc::user_regs_struct,
@@ -134,7 +134,7 @@ mod injection {
     }
 
     impl SyscallInjector {
-        pub fn begin(pid: i32) -> io::Result<Self> {
+        pub(super) fn begin(pid: i32) -> io::Result<Self> {
             let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
             let maps = fs::read(format!("/proc/{pid}/maps"))?;
             let instruction = find_syscall_instruction(&String::from_utf8_lossy(&maps), &memory)
@@ -144,14 +144,14 @@ mod injection {
         }
 
         /// Writes bytes below the process's stack, and returns their address.
-        pub fn push_bytes(&self, bytes: &[u8]) -> io::Result<u64> {
+        pub(crate) fn push_bytes(&self, bytes: &[u8]) -> io::Result<u64> {
             let address = self.saved_registers.rsp.wrapping_sub(RED_ZONE_BYTES + bytes.len() as u64);
             self.memory.write_all_at(bytes, address)?;
             Ok(address)
         }
 
         /// Executes a system call, and returns its result.
-        pub fn syscall(&mut self, number: i64, [rdi, rsi, rdx, r10, r8, r9]: [u64; 6]) -> io::Result<u64> {
+        pub(super) fn syscall(&mut self, number: i64, [rdi, rsi, rdx, r10, r8, r9]: [u64; 6]) -> io::Result<u64> {
             let registers = libc::user_regs_struct {
                 rip: self.instruction,
                 rax: number as u64,
@@ -180,7 +180,7 @@ mod injection {
 
         /// Restores the registers, and leaves the process stopped as it was: at a stop after which the kernel restarts
         /// the system call that it was in.
-        pub fn finish(mut self) -> io::Result<()> {
+        pub(super) fn finish(mut self) -> io::Result<()> {
             ptrace::setregs(self.pid, self.saved_registers)?;
             self.resume_until(interrupt_and_continue, |status| matches!(status, WaitStatus::PtraceEvent(..)))?;
             for signal in &self.signals {

@@ -1,4 +1,4 @@
-//! Receives a job's memory from CRIU, in place of the files of pages that CRIU would write.
+//! Receives a job's memory from CRIU, in place of the files of pages that CRIU would write. See ADR 0059.
 //!
 //! The memory is hashed on all cores while CRIU sends it, and only what has changed since the last checkpoint reaches
 //! the disk (`vault::received`). If the job has to leave, those chunks also go into the vault at once,
@@ -49,7 +49,7 @@ const SOCKET_NUMBER_MIN: i32 = 200;
 const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 
 /// Returns whether a page server can take the dump of a job with this much memory, and would gain anything.
-pub(crate) fn is_suitable(dir: &JobDir, spec: &LaunchSpec, criu: &Path, memory_bytes: u64) -> bool {
+pub(crate) fn is_suitable(dir: &JobDir, criu: &Path, memory_bytes: u64) -> bool {
     if !KNOWS_PROCESSOR || memory_bytes < MEMORY_BYTES_MIN || has_failed(dir) {
         return false;
     }

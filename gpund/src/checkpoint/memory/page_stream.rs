@@ -15,10 +15,10 @@ use crate::checkpoint::vault::draft::ImageId;
 
 /// The values of the low half of a header's command. The high half has the flags of a run.
 mod command {
-    pub const OPEN: u32 = 4;
-    pub const ADD: u32 = 6;
-    pub const CLOSE: u32 = 0x1023;
-    pub const CLOSE_AND_EXIT: u32 = 0x1024;
+    pub(crate) const OPEN: u32 = 4;
+    pub(crate) const ADD: u32 = 6;
+    pub(crate) const CLOSE: u32 = 0x1023;
+    pub(crate) const CLOSE_AND_EXIT: u32 = 0x1024;
 }
 
 // The kinds of areas, which fill the low byte of an area's id.

@@ -28,7 +28,7 @@ const PARENT: u64 = 2;
 pub(crate) const MOUNT_POINT: u64 = 7;
 
 /// Checks that the images are those of a sealed job, and maps the job's users and groups to `slot`.
-pub fn check_and_remap(images: &Path, slot: &Slot, view: &ContainerView) -> io::Result<()> {
+pub(crate) fn check_and_remap(images: &Path, slot: &Slot, view: &ContainerView) -> io::Result<()> {
     let user_namespace =
         own_user_namespace(images)?.ok_or_else(|| refusal("it shares a namespace with its machine"))?;
     check_mounts(images, view)?;

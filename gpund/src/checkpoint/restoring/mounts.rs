@@ -28,20 +28,20 @@ use crate::sys::{Linux, Sys};
 
 /// Further fields of a record of `mountpoints-N.img`.
 mod entry {
-    pub const FILE_SYSTEM: u64 = 1;
-    pub const ID: u64 = 2;
-    pub const DEVICE: u64 = 3;
-    pub const PARENT: u64 = 4;
-    pub const FLAGS: u64 = 5;
-    pub const ROOT: u64 = 6;
-    pub const SOURCE: u64 = 8;
-    pub const OPTIONS: u64 = 9;
-    pub const PEER_GROUP: u64 = 10;
-    pub const MASTER: u64 = 11;
-    pub const IS_DELETED: u64 = 16;
-    pub const SUPERBLOCK_FLAGS: u64 = 17;
+    pub(crate) const FILE_SYSTEM: u64 = 1;
+    pub(crate) const ID: u64 = 2;
+    pub(crate) const DEVICE: u64 = 3;
+    pub(crate) const PARENT: u64 = 4;
+    pub(crate) const FLAGS: u64 = 5;
+    pub(crate) const ROOT: u64 = 6;
+    pub(crate) const SOURCE: u64 = 8;
+    pub(crate) const OPTIONS: u64 = 9;
+    pub(crate) const PEER_GROUP: u64 = 10;
+    pub(crate) const MASTER: u64 = 11;
+    pub(crate) const IS_DELETED: u64 = 16;
+    pub(crate) const SUPERBLOCK_FLAGS: u64 = 17;
     /// The name under which the restore supplies a mount from outside the container.
-    pub const KEY: u64 = 18;
+    pub(crate) const KEY: u64 = 18;
 }
 
 /// The field of [`file::UNIX`] with the id of the socket's mount.

@@ -29,16 +29,6 @@ pub(crate) fn remove_absent_mounts(images: &Path, view: &ContainerView, shared_d
     Ok(())
 }
 
-/// Returns the mount points of the dump in the folder `images`.
-pub(crate) fn saved_mount_points(images: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut points = Vec::new();
-    for file in files_with_prefix(images, "mountpoints-")? {
-        let image = Image::read(&file)?;
-        points.extend(image.records.iter().map(mount_point));
-    }
-    Ok(points)
-}
-
 fn mount_point(mount: &Message) -> PathBuf {
     OsStr::from_bytes(mount.bytes(MOUNT_POINT)).into()
 }

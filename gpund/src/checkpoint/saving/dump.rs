@@ -272,16 +272,17 @@ impl Dumper<'_> {
                 }
                 Try::Failed { error, has_left_gpus } => (error, has_left_gpus),
             };
-            let mut failed = FailedTry::default();
-            failed.has_left_gpus = has_left_gpus;
-            failed.are_gpus_released = gpu::is_released(self.dir);
-            failed.has_page_server_failed = page_server::has_failed(self.dir) && !had_page_server_failed;
-            failed.is_asked_to_leave = handover::leaving_deadline(self.dir).is_some();
-            failed.is_late = Instant::now() + RETRY_INTERVAL >= self.deadline;
+            let failed = FailedTry {
+                has_left_gpus,
+                are_gpus_released: gpu::is_released(self.dir),
+                has_page_server_failed: page_server::has_failed(self.dir) && !had_page_server_failed,
+                is_asked_to_leave: handover::leaving_deadline(self.dir).is_some(),
+                is_late: Instant::now() + RETRY_INTERVAL >= self.deadline,
+            };
             match tries.after(failed) {
                 NextTry::AfterThawing => gpu::thaw_briefly(self.dir, self.deadline).map_err(cannot_save)?,
                 NextTry::AfterResuming => self.resume_briefly()?,
-                _ => return Err(cannot_save(error)),
+                NextTry::None => return Err(cannot_save(error)),
             }
             if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
                 tries.restart();
@@ -400,7 +401,7 @@ impl Dumper<'_> {
     /// Runs CRIU, with a page server if one suits the job.
     fn dump_processes(&self) -> io::Result<()> {
         let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
-        if !page_server::is_suitable(self.dir, self.spec, self.criu, memory_bytes) {
+        if !page_server::is_suitable(self.dir, self.criu, memory_bytes) {
             return self.run_criu();
         }
         page_server::receive_during(self.dir, self.spec, self.purpose, memory_bytes, || self.run_criu())

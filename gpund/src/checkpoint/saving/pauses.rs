@@ -13,11 +13,11 @@ use crate::launch::folder::{JobDir, read_json, write_json};
 pub(crate) struct Pauses(Vec<(u64, Option<u64>)>);
 
 impl Pauses {
-    pub fn read(dir: &JobDir) -> Self {
+    pub(crate) fn read(dir: &JobDir) -> Self {
         read_json(&dir.entry(JobEntry::Pauses)).unwrap_or_default()
     }
 
-    pub fn record(&mut self, dir: &JobDir, is_paused: bool, now_ms: u64) {
+    pub(crate) fn record(&mut self, dir: &JobDir, is_paused: bool, now_ms: u64) {
         match (self.0.last_mut(), is_paused) {
             (Some((_, end_ms @ None)), false) => *end_ms = Some(now_ms),
             (None | Some((_, Some(_))), true) => self.0.push((now_ms, None)),
@@ -26,7 +26,7 @@ impl Pauses {
         write_json(&dir.entry(JobEntry::Pauses), self, false).warn_err("cannot record the job's pause");
     }
 
-    pub fn total_ms_before(&self, at_ms: u64) -> u64 {
+    pub(crate) fn total_ms_before(&self, at_ms: u64) -> u64 {
         self.0.iter().map(|(start_ms, end_ms)| end_ms.unwrap_or(at_ms).min(at_ms).saturating_sub(*start_ms)).sum()
     }
 }

@@ -24,29 +24,29 @@ use crate::sys::device::Device;
 
 /// Fields of `criu_opts`.
 mod option {
-    pub const IMAGES: u64 = 1;
-    pub const PID: u64 = 2;
-    pub const LEAVE_RUNNING: u64 = 3;
-    pub const TCP_ESTABLISHED: u64 = 5;
-    pub const FILE_LOCKS: u64 = 8;
-    pub const LOG_LEVEL: u64 = 9;
-    pub const LOG_FILE: u64 = 10;
-    pub const ROOT: u64 = 13;
-    pub const WORK: u64 = 17;
-    pub const EXTERNAL_MOUNT: u64 = 23;
-    pub const MANAGE_CGROUPS: u64 = 24;
-    pub const EMPTY_NAMESPACES: u64 = 38;
-    pub const FREEZE_CGROUP: u64 = 44;
-    pub const ORPHAN_PTS_MASTER: u64 = 50;
-    pub const CONFIG_FILE: u64 = 51;
+    pub(crate) const IMAGES: u64 = 1;
+    pub(crate) const PID: u64 = 2;
+    pub(crate) const LEAVE_RUNNING: u64 = 3;
+    pub(crate) const TCP_ESTABLISHED: u64 = 5;
+    pub(crate) const FILE_LOCKS: u64 = 8;
+    pub(crate) const LOG_LEVEL: u64 = 9;
+    pub(crate) const LOG_FILE: u64 = 10;
+    pub(crate) const ROOT: u64 = 13;
+    pub(crate) const WORK: u64 = 17;
+    pub(crate) const EXTERNAL_MOUNT: u64 = 23;
+    pub(crate) const MANAGE_CGROUPS: u64 = 24;
+    pub(crate) const EMPTY_NAMESPACES: u64 = 38;
+    pub(crate) const FREEZE_CGROUP: u64 = 44;
+    pub(crate) const ORPHAN_PTS_MASTER: u64 = 50;
+    pub(crate) const CONFIG_FILE: u64 = 51;
 }
 
 /// Fields of `criu_req`.
 mod request {
-    pub const KIND: u64 = 1;
-    pub const OPTIONS: u64 = 2;
+    pub(crate) const KIND: u64 = 1;
+    pub(crate) const OPTIONS: u64 = 2;
     /// The value of [`KIND`] that asks for a dump.
-    pub const KIND_DUMP: u64 = 1;
+    pub(crate) const KIND_DUMP: u64 = 1;
 }
 
 /// The boolean options that are switched on.
@@ -59,7 +59,7 @@ const ENABLED_OPTIONS: [u64; 5] = [
 ];
 
 /// Returns the command that dumps a frozen job and exits with 0 on success, and files that must stay open until then.
-pub fn dump_command(dir: &JobDir, spec: &LaunchSpec) -> io::Result<(Command, [File; 3])> {
+pub(crate) fn dump_command(dir: &JobDir, spec: &LaunchSpec) -> io::Result<(Command, [File; 3])> {
     let init_pid = dir.read_running()?.ok_or_else(|| io::Error::other("it is not running"))?.init_pid;
     let config = direct::read(dir)?;
     let images = File::open(dir.images())?;

@@ -54,7 +54,7 @@ enum TcpQueue {
 
 /// A connected socket of the job. The bytes that the job has not read yet are stored in a file beside the images.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SavedSocket {
+pub(crate) struct SavedSocket {
     inode: u64,
     address: SocketAddr,
     /// The inode of the socket at the other end, if the job holds that too.
@@ -261,7 +261,7 @@ impl JobSockets {
 ///
 /// # Errors
 /// Some bytes that are under way cannot be read just now. Another try may succeed after the job has run for a moment.
-pub fn record(open: &OpenFiles, images: &Path) -> io::Result<Vec<SavedSocket>> {
+pub(crate) fn record(open: &OpenFiles, images: &Path) -> io::Result<Vec<SavedSocket>> {
     let sockets = JobSockets::duplicate(open)?;
     let orphans = sockets.find_orphans()?;
     let mut saved = Vec::new();
@@ -288,7 +288,7 @@ pub fn record(open: &OpenFiles, images: &Path) -> io::Result<Vec<SavedSocket>> {
 
 /// Recreates the connections, and edits the images so that CRIU inherits them. Returns each socket with the name by
 /// which CRIU asks for it.
-pub fn restore(
+pub(crate) fn restore(
     saved: &[SavedSocket],
     files: &mut Image,
     images: &Path,

@@ -26,10 +26,10 @@ const PORTS_MAX: usize = 1024;
 
 /// The offsets of fields in the kernel's `bpf_sock_addr`.
 mod field {
-    pub const IPV4: u16 = 4;
-    pub const IPV6: u16 = 8;
-    pub const PORT: u16 = 24;
-    pub const SOCKET_TYPE: u16 = 32;
+    pub(crate) const IPV4: u16 = 4;
+    pub(crate) const IPV6: u16 = 8;
+    pub(crate) const PORT: u16 = 24;
+    pub(crate) const SOCKET_TYPE: u16 = 32;
 }
 
 /// The result with which a program lets the call go on.

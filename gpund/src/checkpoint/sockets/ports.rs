@@ -8,15 +8,15 @@ use crate::checkpoint::images::{Image, Message, file, inet, unix};
 use crate::launch::spec::LaunchSpec;
 
 /// The kernel's numbers for the states of a TCP socket.
-pub mod state {
-    pub const ESTABLISHED: u8 = 1;
-    pub const FIN_WAIT1: u8 = 4;
-    pub const FIN_WAIT2: u8 = 5;
-    pub const CLOSE: u8 = 7;
-    pub const CLOSE_WAIT: u8 = 8;
-    pub const LAST_ACK: u8 = 9;
-    pub const LISTEN: u8 = 10;
-    pub const CLOSING: u8 = 11;
+pub(crate) mod state {
+    pub(crate) const ESTABLISHED: u8 = 1;
+    pub(crate) const FIN_WAIT1: u8 = 4;
+    pub(crate) const FIN_WAIT2: u8 = 5;
+    pub(crate) const CLOSE: u8 = 7;
+    pub(crate) const CLOSE_WAIT: u8 = 8;
+    pub(crate) const LAST_ACK: u8 = 9;
+    pub(crate) const LISTEN: u8 = 10;
+    pub(crate) const CLOSING: u8 = 11;
 }
 
 /// How long a restore waits for the job's ports. A connection that was closed keeps its port for a minute.
@@ -27,7 +27,7 @@ const CUDA_SOCKET_PREFIX: &str = "\0cuda-uvmfd-";
 
 /// A TCP socket of this machine, as listed in `/proc/net`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct TcpTableEntry {
+pub(crate) struct TcpTableEntry {
     pub local: SocketAddr,
     pub peer: SocketAddr,
     pub state: u8,
@@ -36,7 +36,7 @@ pub struct TcpTableEntry {
 }
 
 /// Returns all TCP sockets of this machine.
-pub fn read_tcp_table() -> Vec<TcpTableEntry> {
+pub(crate) fn read_tcp_table() -> Vec<TcpTableEntry> {
     let mut entries = Vec::new();
     for path in ["/proc/net/tcp", "/proc/net/tcp6"] {
         let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -81,7 +81,7 @@ pub(crate) fn address_words(address: IpAddr) -> Vec<u32> {
 }
 
 /// Returns the loopback address of the same form as `address`: IPv4, IPv4 mapped into IPv6, or IPv6.
-pub fn loopback_like(address: IpAddr) -> IpAddr {
+pub(crate) fn loopback_like(address: IpAddr) -> IpAddr {
     match (address, address.to_canonical()) {
         (IpAddr::V4(_), _) => Ipv4Addr::LOCALHOST.into(),
         (_, IpAddr::V4(_)) => Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(),
@@ -129,7 +129,7 @@ pub(crate) fn bound_address(socket: &Message) -> Option<BoundAddress> {
 
 /// Assigns addresses of this machine to the sockets in `files`, and waits for ports that will be free soon. Fails if
 /// another program has a port on which the job listens.
-pub fn adapt(files: &mut Image, spec: &LaunchSpec) -> io::Result<()> {
+pub(crate) fn adapt(files: &mut Image, spec: &LaunchSpec) -> io::Result<()> {
     let deadline = Instant::now() + PORT_TIMEOUT;
     files.edit(file::UNIX, |socket| {
         rename_cuda_socket(socket);

@@ -22,7 +22,7 @@ macro_rules! strict {
 
 strict! {
     /// A bundle's `config.json`.
-    pub struct Config {
+    pub(crate) struct Config {
         #[serde(rename = "ociVersion")]
         _version: IgnoredAny,
         #[serde(rename = "annotations")]
@@ -37,7 +37,7 @@ strict! {
         pub linux: Linux,
     }
 
-    pub struct Process {
+    pub(crate) struct Process {
         pub user: User,
         pub args: Vec<String>,
         pub env: Vec<String>,
@@ -49,13 +49,13 @@ strict! {
         pub rlimits: Vec<Rlimit>,
     }
 
-    pub struct User {
+    pub(crate) struct User {
         pub uid: u32,
         pub gid: u32,
         pub additional_gids: Vec<u32>,
     }
 
-    pub struct Capabilities {
+    pub(crate) struct Capabilities {
         pub bounding: Vec<Capability>,
         pub effective: Vec<Capability>,
         pub permitted: Vec<Capability>,
@@ -66,17 +66,17 @@ strict! {
     }
 
     #[serde(tag = "type")]
-    pub enum Rlimit {
+    pub(crate) enum Rlimit {
         #[serde(rename = "RLIMIT_NPROC")]
         Processes { soft: u64, hard: u64 },
     }
 
-    pub struct Root {
+    pub(crate) struct Root {
         pub path: PathBuf,
         pub readonly: bool,
     }
 
-    pub struct Mount {
+    pub(crate) struct Mount {
         pub destination: PathBuf,
         #[serde(rename = "type")]
         pub kind: String,
@@ -84,7 +84,7 @@ strict! {
         pub options: Vec<String>,
     }
 
-    pub struct Linux {
+    pub(crate) struct Linux {
         pub cgroups_path: String,
         pub resources: Resources,
         namespaces: Vec<Namespace>,
@@ -110,7 +110,7 @@ strict! {
         User,
     }
 
-    pub struct Extent {
+    pub(crate) struct Extent {
         #[serde(rename = "containerID")]
         pub inside: u32,
         #[serde(rename = "hostID")]
@@ -118,7 +118,7 @@ strict! {
         pub size: u32,
     }
 
-    pub struct Resources {
+    pub(crate) struct Resources {
         /// The devices that may be opened besides those that every container has.
         #[serde(deserialize_with = "read_device_rules")]
         pub devices: Vec<AllowedDevice>,
@@ -129,7 +129,7 @@ strict! {
     }
 
     /// Values that are written to the files of cgroup v2 as they are.
-    pub struct Unified {
+    pub(crate) struct Unified {
         #[serde(rename = "cpu.weight")]
         pub cpu_weight: String,
     }
@@ -145,7 +145,7 @@ strict! {
         Rwm,
     }
 
-    pub struct AllowedDevice {
+    pub(crate) struct AllowedDevice {
         #[serde(rename = "allow", deserialize_with = "require_true")]
         _allow: (),
         #[serde(rename = "type")]
@@ -156,7 +156,7 @@ strict! {
         _access: ReadAndWrite,
     }
 
-    pub enum DeviceKind {
+    pub(crate) enum DeviceKind {
         #[serde(rename = "b")]
         Block,
         #[serde(rename = "c")]
@@ -167,25 +167,25 @@ strict! {
         Rw,
     }
 
-    pub struct Memory {
+    pub(crate) struct Memory {
         pub limit: u64,
         /// The limit for memory and swap together.
         pub swap: Option<u64>,
     }
 
-    pub struct Cpu {
+    pub(crate) struct Cpu {
         pub shares: u64,
         pub period: Option<u64>,
         pub quota: Option<u64>,
         pub cpus: Option<String>,
     }
 
-    pub struct Pids {
+    pub(crate) struct Pids {
         pub limit: u64,
     }
 
     /// A filter that allows all system calls except those in `syscalls`.
-    pub struct Seccomp {
+    pub(crate) struct Seccomp {
         #[serde(rename = "defaultAction")]
         _default: Allow,
         pub architectures: Vec<String>,
@@ -197,7 +197,7 @@ strict! {
         Allow,
     }
 
-    pub struct Refusal {
+    pub(crate) struct Refusal {
         pub names: Vec<String>,
         #[serde(rename = "action")]
         _action: WithError,
@@ -247,7 +247,7 @@ fn read_hooks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, 
 
 /// The capabilities that a container may keep. The values are the kernel's numbers.
 #[derive(Clone, Copy, Debug, Deserialize)]
-pub enum Capability {
+pub(crate) enum Capability {
     #[serde(rename = "CAP_CHOWN")]
     Chown = 0,
     #[serde(rename = "CAP_DAC_OVERRIDE")]
@@ -270,14 +270,14 @@ pub enum Capability {
 
 impl Capability {
     /// Returns the set as a bit mask.
-    pub fn bits(set: &[Self]) -> u32 {
+    pub(crate) fn bits(set: &[Self]) -> u32 {
         set.iter().fold(0, |bits, capability| bits | 1 << *capability as u32)
     }
 }
 
 impl Linux {
     /// Returns the `clone` flags for the container's namespaces.
-    pub fn spaces(&self) -> CloneFlags {
+    pub(crate) fn spaces(&self) -> CloneFlags {
         let mut flags = CloneFlags::empty();
         for namespace in &self.namespaces {
             flags |= match namespace.kind {

@@ -46,7 +46,7 @@ const KNOWN_CALLS: [SystemCall; 14] = [
 ///
 /// The program has one block for x86-64 and x32, and one for i386. A block compares the call's number with each refused
 /// one, and allows the call if none matches. A call of any other architecture kills the thread.
-pub fn seccomp_program(seccomp: &Seccomp) -> Result<Vec<sock_filter>, String> {
+pub(crate) fn seccomp_program(seccomp: &Seccomp) -> Result<Vec<sock_filter>, String> {
     if seccomp.architectures != ARCHITECTURES {
         return Err(format!("no filter for {:?}", seccomp.architectures));
     }
@@ -101,7 +101,7 @@ fn usual_devices() -> impl Iterator<Item = (u32, Option<u32>)> {
 
 /// Returns the lines for `devices.allow` of cgroup v1. Any device file may be created, because CRIU needs that, but
 /// only the usual and the `allowed` ones may be opened.
-pub fn device_rules(allowed: &[AllowedDevice]) -> Vec<String> {
+pub(crate) fn device_rules(allowed: &[AllowedDevice]) -> Vec<String> {
     // runc allows 10:200 (`/dev/net/tun`) in a step's own container, and fails unless the parent group allows it too.
     // A container has a file for it only if it is among the allowed ones.
     let mut rules = ["c *:* m", "b *:* m", "c 10:200 rwm"].map(str::to_owned).to_vec();
@@ -122,14 +122,14 @@ pub fn device_rules(allowed: &[AllowedDevice]) -> Vec<String> {
 
 /// The registers of the device program, named for their contents.
 mod register {
-    pub const KIND: u8 = 2;
-    pub const ACCESS: u8 = 3;
-    pub const MAJOR: u8 = 4;
-    pub const MINOR: u8 = 5;
+    pub(crate) const KIND: u8 = 2;
+    pub(crate) const ACCESS: u8 = 3;
+    pub(crate) const MAJOR: u8 = 4;
+    pub(crate) const MINOR: u8 = 5;
 }
 
 /// Returns the eBPF program for cgroup v2. It has the rules of [`device_rules`], except the one for 10:200.
-pub fn device_program(allowed: &[AllowedDevice]) -> Vec<Instruction> {
+pub(crate) fn device_program(allowed: &[AllowedDevice]) -> Vec<Instruction> {
     const ACCESS_MKNOD: u32 = 1;
     const KIND_BLOCK: u32 = 1;
     const KIND_CHARACTER: u32 = 2;

@@ -106,7 +106,7 @@ fn add_cpu_settings(settings: &mut Vec<CgroupSetting>, cpu: &Cpu, version: Cgrou
 /// Creates the cgroups named `group` and sets their limits. Returns their folders.
 ///
 /// Fails if one of the cgroups exists already.
-pub fn create(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resources) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn create(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resources) -> io::Result<Vec<PathBuf>> {
     let version = if cgroups.is_v2() { CgroupVersion::V2 } else { CgroupVersion::V1 };
     let settings = settings(resources, version);
     let mut folders = Vec::new();

@@ -32,7 +32,7 @@ use config::{Capability, Config, Extent, Process, Rlimit};
 
 /// Returns whether the supervisor tries a direct start for this launch. Images, the devices of generic resources,
 /// restores and steps' own containers are left to the runtime.
-pub fn suits(spec: &LaunchSpec) -> bool {
+pub(crate) fn suits(spec: &LaunchSpec) -> bool {
     let is_plain = matches!(spec.root, Root::Host { .. }) && spec.sealed.is_none() && spec.part.is_none();
     let has_devices = spec.gpus.is_some() || !spec.limits.devices.is_empty();
     // runc refuses higher numbers, and could not restore the job.
@@ -47,7 +47,7 @@ pub fn suits(spec: &LaunchSpec) -> bool {
 }
 
 /// Returns whether a running container was started directly, in which case the runtime has no record of it.
-pub fn was_used(spec: &LaunchSpec) -> bool {
+pub(crate) fn was_used(spec: &LaunchSpec) -> bool {
     suits(spec) && !spec.runc_root.join(spec.container_id()).exists()
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn read(dir: &JobDir) -> io::Result<Config> {
 ///
 /// # Errors
 /// After an error nothing of the job has run, so the caller can still have the runtime start it.
-pub fn start(dir: &JobDir, cgroups: &Cgroups) -> io::Result<i32> {
+pub(crate) fn start(dir: &JobDir, cgroups: &Cgroups) -> io::Result<i32> {
     let config = read(dir)?;
     let filter = filters::seccomp_program(&config.linux.seccomp).map_err(io::Error::other)?;
     let namespaces = config.linux.spaces();
@@ -195,7 +195,7 @@ mod tests {
     use crate::container::bundle::tests::made;
     use crate::container::tests::spec;
 
-    pub fn config(spec: &LaunchSpec) -> Config {
+    pub(super) fn config(spec: &LaunchSpec) -> Config {
         serde_json::from_value(made(spec, &[], true, true)).unwrap()
     }
 

@@ -27,7 +27,7 @@ enum MountPointKind {
 }
 
 /// Mounts the container's file systems and makes them this process's root. No other mount of the machine stays visible.
-pub fn enter(config: &Config) -> io::Result<()> {
+pub(super) fn enter(config: &Config) -> io::Result<()> {
     let rootfs = &config.root.path;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     // `pivot_root` needs the new root to be a mount point.

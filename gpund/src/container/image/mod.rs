@@ -51,7 +51,7 @@ pub struct MountedImage {
 }
 
 /// Returns true if the image can be mounted now. Otherwise [`unpack_for`] has to run first.
-pub fn is_unpacked(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) -> bool {
+pub(crate) fn is_unpacked(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) -> bool {
     let found = LayerStore::new(sys, spec).find_unpacked(&job_record(dir), wanted);
     matches!(found, Ok(Some(image)) if ImageOrder::of(&spec.share, &image).hold(sys))
 }
@@ -79,7 +79,7 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
 }
 
 /// Removes the unfinished layer that an interrupted [`unpack_for`] has left.
-pub fn remove_remains(sys: &dyn Sys, spec: &LaunchSpec) -> io::Result<()> {
+pub(crate) fn remove_remains(sys: &dyn Sys, spec: &LaunchSpec) -> io::Result<()> {
     let store = LayerStore::new(sys, spec);
     sys.remove_tree(&store.unfinished_layer())?;
     ignore_not_found(sys.remove_file(&store.unfinished_use_file()))

@@ -16,7 +16,7 @@ use crate::sys::process::hold_init;
 
 impl Supervisor<'_> {
     /// Carries out a command. Only [`ShimCommand::Usage`] returns a value.
-    pub fn act(&mut self, command: ShimCommand) -> Result<Option<Usage>, String> {
+    pub(crate) fn act(&mut self, command: ShimCommand) -> Result<Option<Usage>, String> {
         if !matches!(command, ShimCommand::Usage | ShimCommand::AskTraining(_)) {
             self.end_round_pause();
         }

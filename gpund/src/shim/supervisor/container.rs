@@ -73,14 +73,14 @@ impl Container for Supervisor<'_> {
     }
 
     fn facts(&self) -> Facts {
-        let mut facts = Facts::default();
-        facts.is_dump_under_way = handover::is_under_way(&self.dir);
-        facts.has_whole_dump = handover::has_whole_dump(&self.dir);
-        facts.is_off_gpus = gpu::is_off(&self.dir);
-        facts.are_gpus_released = gpu::is_released(&self.dir);
-        facts.is_starved = self.is_starved();
-        facts.last_saved = checkpoint::last_saved(self.sys, &self.dir);
-        facts
+        Facts {
+            is_dump_under_way: handover::is_under_way(&self.dir),
+            has_whole_dump: handover::has_whole_dump(&self.dir),
+            is_off_gpus: gpu::is_off(&self.dir),
+            are_gpus_released: gpu::is_released(&self.dir),
+            is_starved: self.is_starved(),
+            last_saved: checkpoint::last_saved(self.sys, &self.dir),
+        }
     }
 
     fn perform(&mut self, action: &Action) -> Result<(), String> {
@@ -108,7 +108,6 @@ impl Container for Supervisor<'_> {
             Action::KeepCheckpoint(ref saved) => self.keep_checkpoint(saved.clone()),
             Action::DiscardFallback => fallback::discard(&self.dir),
             Action::Report(ref event) => self.pending_events.push(event.clone()),
-            _ => return Err(format!("the supervisor cannot carry out {action:?}")),
         }
         Ok(())
     }

@@ -168,7 +168,7 @@ impl Supervisor<'_> {
     }
 
     /// Removes the job's private files. That can take minutes, so the job's end is reported first.
-    pub fn remove_files(&self) {
+    pub(crate) fn remove_files(&self) {
         if let Err(error) = container::remove_files(self.sys, &self.dir, &self.spec) {
             // gpund moves the folder to its trash, and reports what it cannot remove from there.
             log(&format!("cannot remove all files of {}: {error}", self.dir.path().display()));

@@ -256,7 +256,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Handles the exit of any child. Returns true if the job's state may have changed.
-    pub fn child_ended(&mut self, child: ReapedChild) -> bool {
+    pub(crate) fn child_ended(&mut self, child: ReapedChild) -> bool {
         if let Some(working) = self.child.take_if(|working| working.process.pid == child.pid) {
             let exit = working.process.into_exit(&child);
             match working.task {

@@ -29,11 +29,11 @@ pub(super) struct FileWatches {
 
 impl FileWatches {
     pub(super) fn finish(self) -> FileFindings {
-        let mut found = FileFindings::default();
-        found.has_resumed = self.has_resumed || self.reads.is_some_and(FileWatch::finish);
-        found.has_written = self.writes.is_some_and(FileWatch::finish);
-        found.has_saved_on_signal = self.writes_after_signal.is_some_and(FileWatch::finish);
-        found
+        FileFindings {
+            has_resumed: self.has_resumed || self.reads.is_some_and(FileWatch::finish),
+            has_written: self.writes.is_some_and(FileWatch::finish),
+            has_saved_on_signal: self.writes_after_signal.is_some_and(FileWatch::finish),
+        }
     }
 }
 

@@ -34,14 +34,14 @@ const HEADER_BYTES: usize = 9;
 
 /// The kinds of frames. `JOINED` goes to the helper, and all others come from it.
 mod kind {
-    pub const VARIABLES: u8 = b'v';
-    pub const READY: u8 = b'r';
-    pub const FAILED: u8 = b'e';
-    pub const CONNECTED: u8 = b'c';
-    pub const FINALIZED: u8 = b'f';
-    pub const ABORTED: u8 = b'a';
-    pub const FENCE: u8 = b'F';
-    pub const JOINED: u8 = b'J';
+    pub(crate) const VARIABLES: u8 = b'v';
+    pub(crate) const READY: u8 = b'r';
+    pub(crate) const FAILED: u8 = b'e';
+    pub(crate) const CONNECTED: u8 = b'c';
+    pub(crate) const FINALIZED: u8 = b'f';
+    pub(crate) const ABORTED: u8 = b'a';
+    pub(crate) const FENCE: u8 = b'F';
+    pub(crate) const JOINED: u8 = b'J';
 }
 
 /// The fields of a [`pmix::MpiProgram`], as they are sent to the helper.

@@ -73,7 +73,7 @@ impl Pmi {
     }
 
     /// Tells the server that the tasks of all nodes have reached the fence, and what they have contributed.
-    pub fn fenced(&self, joined: Vec<u8>) {
+    pub(crate) fn fenced(&self, joined: Vec<u8>) {
         self.commands.send(ServerCommand::Fenced(joined)).ignore_closed();
     }
 

@@ -85,7 +85,7 @@ impl Server {
     }
 
     /// Handles bytes from a task.
-    pub fn hear(&mut self, task: u32, bytes: &[u8]) -> Vec<ServerAction> {
+    pub(crate) fn hear(&mut self, task: u32, bytes: &[u8]) -> Vec<ServerAction> {
         let mut actions = Vec::new();
         // After an abort no request is read any more, so the bytes would pile up.
         if self.is_aborted {
@@ -107,7 +107,7 @@ impl Server {
     }
 
     /// Takes in what the tasks of all nodes have put, and releases this node's tasks from the fence.
-    pub fn fenced(&mut self, joined: &[u8]) -> Vec<ServerAction> {
+    pub(crate) fn fenced(&mut self, joined: &[u8]) -> Vec<ServerAction> {
         let mut actions = Vec::new();
         self.known_bytes += joined.len();
         if self.known_bytes > KNOWN_MAX {

@@ -85,7 +85,7 @@ impl Reader {
 
     /// Returns the next request, or `None` until it is complete. After an error, the caller must stop reading from this
     /// task.
-    pub fn next_request(&mut self) -> Result<Option<Request>, NotPmi> {
+    pub(crate) fn next_request(&mut self) -> Result<Option<Request>, NotPmi> {
         let bounds = match self.version {
             Version::One => self.find_line()?,
             Version::Two => self.find_sized_message()?,

@@ -1,4 +1,5 @@
 //! The node's cache of users' files, from which a sealed job gets its workspace, data folders and environment.
+//! See ADR 0064.
 //!
 //! The cache keeps each user's *contents* apart, under the BLAKE3 of their bytes. A data folder is a *tree* of hard
 //! links to them, which is made once for each list of files. A content to which no tree links is *loose*.

@@ -50,7 +50,7 @@ pub(super) fn in_blocks(bytes: u64) -> u64 {
 impl<'a> Room<'a> {
     /// `present_bytes` is the part of the files that the cache has. It counts against a data folder's share of the
     /// disk, as an image's earlier tries do.
-    pub fn new(cache: &'a Cache, purpose: Purpose, present_bytes: u64, expected_bytes: u64) -> io::Result<Self> {
+    pub(super) fn new(cache: &'a Cache, purpose: Purpose, present_bytes: u64, expected_bytes: u64) -> io::Result<Self> {
         let percent = match purpose {
             Purpose::DataFolder => cache.percent,
             Purpose::Copying => 100,
@@ -61,14 +61,14 @@ impl<'a> Room<'a> {
 
     /// Takes the room for one file or folder of this size. Fails with a [`Shortage`] at the cap, and as a full disk
     /// does at the end of the disk's share.
-    pub fn take(&mut self, bytes: u64) -> io::Result<()> {
+    pub(super) fn take(&mut self, bytes: u64) -> io::Result<()> {
         self.take_below_cap(bytes)?;
         self.take_on_disk(bytes)
     }
 
     /// Does the first half of [`Self::take`]. Another fetch that measures the store does not see room that is taken and
     /// not written yet, so a large file takes it in steps.
-    pub fn take_below_cap(&mut self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn take_below_cap(&mut self, bytes: u64) -> io::Result<()> {
         let on_disk = in_blocks(bytes);
         if let Some(cap) = self.cache.cap {
             if self.reserved_bytes < on_disk {
@@ -81,13 +81,13 @@ impl<'a> Room<'a> {
     }
 
     /// Does the second half of [`Self::take`].
-    pub fn take_on_disk(&mut self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn take_on_disk(&mut self, bytes: u64) -> io::Result<()> {
         self.disk.entry()?;
         self.disk.bytes(bytes)
     }
 
     /// Notes that an expected file of this size needs no more room.
-    pub fn forgo(&mut self, bytes: u64) {
+    pub(crate) fn forgo(&mut self, bytes: u64) {
         self.expected_bytes = self.expected_bytes.saturating_sub(in_blocks(bytes));
     }
 

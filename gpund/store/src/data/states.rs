@@ -1,5 +1,5 @@
 //! Brings a job's *state* into the cache before the job starts here: the packs of a training's save, or the chunks of a
-//! checkpoint.
+//! checkpoint. See ADR 0076.
 //!
 //! The job's next node fetches each as soon as the depot has it. The node that the job leaves keeps those that it sends.
 //! Nothing holds them, so the launch fetches those that have given way meanwhile.
@@ -11,7 +11,6 @@ use std::io;
 use blake3::Hash;
 use gpun_core::Digest;
 use gpun_depot::client::{Each, Source, names, patiently_since_progress};
-use gpun_depot::error::DepotError;
 use gpun_depot::turn::{Turn, TurnRequest};
 use gpun_disk::Need;
 use gpun_proto::pb::{DepotSavePacks, depot_ask::Ask};

@@ -46,11 +46,11 @@ impl UserFolder {
     }
 
     /// Returns the folder with the contents of the tree that has this name.
-    pub fn of_tree(store: &Path, tree: &str) -> Self {
+    pub(crate) fn of_tree(store: &Path, tree: &str) -> Self {
         Self(users_folder(store).join(tree.split_once('-').map_or(tree, |(uid, _)| uid)))
     }
 
-    pub fn all(store: &Path) -> Vec<Self> {
+    pub(crate) fn all(store: &Path) -> Vec<Self> {
         candidates_in(&users_folder(store)).into_iter().map(Self).collect()
     }
 
@@ -99,7 +99,7 @@ impl UserFolder {
     }
 
     /// Returns when contents were last held.
-    pub fn last_used(&self) -> io::Result<SystemTime> {
+    pub(crate) fn last_used(&self) -> io::Result<SystemTime> {
         fs::metadata(self.0.join(PINS))?.modified()
     }
 
@@ -119,7 +119,7 @@ impl UserFolder {
 
     /// Removes the loose contents that are not held, and for whose last use `is_due` returns true. Returns the space
     /// that has become free. Nothing is removed unless all pins can be read.
-    pub fn remove_loose(&self, is_due: impl Fn(SystemTime) -> bool) -> io::Result<u64> {
+    pub(crate) fn remove_loose(&self, is_due: impl Fn(SystemTime) -> bool) -> io::Result<u64> {
         let against_new_pins = match File::open(self.0.join(PINS)) {
             // The folder is just being made.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),

@@ -26,7 +26,7 @@ use crate::listing::{or_kept, read_folder, unreadable};
 const FILE_TIME_SLACK: Duration = Duration::from_secs(2);
 
 /// Returns the path of a layer's use file.
-pub fn use_file(layers: &Path, name: &str) -> PathBuf {
+pub(crate) fn use_file(layers: &Path, name: &str) -> PathBuf {
     layers.join(format!(".{name}.used"))
 }
 
@@ -142,7 +142,7 @@ pub(crate) struct StoreUsage {
 }
 
 impl StoreUsage {
-    pub fn total_bytes(self) -> u64 {
+    pub(crate) fn total_bytes(self) -> u64 {
         self.layer_bytes.saturating_add(self.data_bytes)
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct Download<'a> {
 
 impl<'a> Download<'a> {
     /// Returns the reader. It connects at its first read.
-    pub fn new(access: DepotAccess<'a>, name: Digest) -> Self {
+    pub(super) fn new(access: DepotAccess<'a>, name: Digest) -> Self {
         Self { access, name, offset: 0, rest: None, given_up: None }
     }
 

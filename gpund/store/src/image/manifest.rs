@@ -112,7 +112,7 @@ impl Descriptor {
     }
 
     /// Returns true if the blob is another index rather than a manifest.
-    pub fn is_index(&self) -> bool {
+    pub(crate) fn is_index(&self) -> bool {
         self.media_type.ends_with("image.index.v1+json") || self.media_type.ends_with("manifest.list.v2+json")
     }
 
@@ -157,7 +157,7 @@ pub fn choose(index: &[u8], tag: Option<&str>) -> Result<Descriptor, BadImage> {
 
 /// Returns the digest of this machine's manifest in a registry's index, or `None` if the text is not an index. Of
 /// several variants it chooses the first, as earlier depots did.
-pub fn for_this_machine(text: &[u8]) -> Result<Option<String>, BadImage> {
+pub(crate) fn for_this_machine(text: &[u8]) -> Result<Option<String>, BadImage> {
     let Ok(index) = parse::<Index>("index", text) else { return Ok(None) };
     for entry in index.manifests {
         if entry.platform.as_ref().is_some_and(Platform::is_this_machine) {

@@ -1,4 +1,4 @@
-//! The node's cache of images: the depot's, local OCI layouts, and tar, SquashFS and SIF files.
+//! The node's cache of images: the depot's, local OCI layouts, and tar, SquashFS and SIF files. See ADR 0027.
 //!
 //! [`fetch`] verifies an image by its digests and unpacks each layer once, into a store that all jobs of the node share.
 //! [`collect`] removes layers that are no longer used.

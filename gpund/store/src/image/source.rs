@@ -115,14 +115,14 @@ impl ImageFile {
     }
 
     /// Returns an empty part that begins at `start`.
-    pub fn consumed_from(&self, start: u64) -> Consumed<'_> {
+    pub(crate) fn consumed_from(&self, start: u64) -> Consumed<'_> {
         Consumed { copy: self.is_copy.then_some(&self.file), released_to: start }
     }
 }
 
 impl Consumed<'_> {
     /// Extends the part up to `position`.
-    pub fn advance_to(&mut self, position: u64) {
+    pub(crate) fn advance_to(&mut self, position: u64) {
         let length = position.saturating_sub(self.released_to);
         if let Some(copy) = self.copy
             && length >= RELEASE_MIN_BYTES
@@ -191,7 +191,7 @@ impl<R: Read> Read for VerifyingReader<R> {
 
 impl<'a> Origin<'a> {
     /// Asks the depot which files a sent image has.
-    pub fn locate(self) -> io::Result<Located<'a>> {
+    pub(super) fn locate(self) -> io::Result<Located<'a>> {
         let access = match self {
             Self::File(file) => return Ok(Located::LocalFile(file)),
             Self::Folder { user, path } => return Ok(Located::Blobs(BlobSource::Folder { user, path })),
@@ -213,7 +213,7 @@ impl<'a> Origin<'a> {
 
 impl<'a> Located<'a> {
     /// Returns the size of an image that is one file, and otherwise 0.
-    pub fn file_bytes(&self) -> u64 {
+    pub(super) fn file_bytes(&self) -> u64 {
         match self {
             Self::Blobs(_) => 0,
             Self::LocalFile(file) => file.metadata().map_or(0, |meta| meta.len()),
@@ -223,7 +223,7 @@ impl<'a> Located<'a> {
 
     /// Finds out a file's format. The parts of an image are not read in their order, so a file that is only a stream
     /// is first copied into `scratch`.
-    pub fn open(self, scratch: &Path, budget: &Budget) -> io::Result<Opened<'a>> {
+    pub(super) fn open(self, scratch: &Path, budget: &Budget) -> io::Result<Opened<'a>> {
         let mut file = match self {
             Self::Blobs(source) => return Ok(Opened::Blobs(source)),
             Self::SentFile(access, file) => {
@@ -268,7 +268,7 @@ impl BlobSource<'_> {
     }
 
     /// Opens a blob that is read only once.
-    pub fn open_layer(&self, name: &str) -> io::Result<Box<dyn Read + '_>> {
+    pub(crate) fn open_layer(&self, name: &str) -> io::Result<Box<dyn Read + '_>> {
         if let Self::Archive { file, members } = self
             && let Some(member) = members.get(name)
         {
@@ -279,7 +279,7 @@ impl BlobSource<'_> {
     }
 
     /// Returns the size of a layer's blob. Where only the manifest states it, it may be wrong or 0.
-    pub fn stored_bytes(&self, layer: &Layer) -> u64 {
+    pub(super) fn stored_bytes(&self, layer: &Layer) -> u64 {
         let found = match self {
             Self::Folder { user, path } => {
                 let file = Linux.open_as(&path.join(&layer.name), user);
@@ -293,7 +293,7 @@ impl BlobSource<'_> {
     }
 
     /// Reads the description of the wanted image. Every file that is named by a digest is verified.
-    pub fn read_image(&self, wanted: Wanted<'_>) -> io::Result<Image> {
+    pub(crate) fn read_image(&self, wanted: Wanted<'_>) -> io::Result<Image> {
         let image = if let Self::Registry(access) = self {
             self.read_registry_image(&format!("sha256:{}", to_hex(&access.image.digest)))?
         } else if self.has_blob("index.json") {

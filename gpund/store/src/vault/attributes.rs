@@ -24,7 +24,7 @@ pub(super) struct UserAttributes(Vec<(RawText, RawText)>);
 
 impl UserAttributes {
     /// Reads those of a file, without following a link, and adds their size to `total_bytes`.
-    pub fn read(path: &Path, total_bytes: &mut usize) -> io::Result<Self> {
+    pub(super) fn read(path: &Path, total_bytes: &mut usize) -> io::Result<Self> {
         let names = match xattr::list(path) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => return Ok(Self::default()),
             listed => listed?,
@@ -43,16 +43,16 @@ impl UserAttributes {
         Ok(Self(attributes))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns false if a fetched list has added one of another kind, such as a program's capabilities.
-    pub fn are_the_users(&self) -> bool {
+    pub(crate) fn are_the_users(&self) -> bool {
         self.0.iter().all(|(name, _)| name.0.starts_with(USER_PREFIX))
     }
 
-    pub fn write(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         for (name, value) in &self.0 {
             xattr::set(path, name.as_path(), &value.0).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot set an extended attribute of {}: {error}", path.display()))

@@ -26,7 +26,7 @@ const BULK_PAUSE: Duration = Duration::from_secs(60);
 
 /// A client for the objects of one job in the depot. Its clones share a pool of connections.
 #[derive(Clone, Debug)]
-pub struct DepotObjects {
+pub(super) struct DepotObjects {
     socket: PathBuf,
     job: u32,
     attempt: u32,
@@ -47,14 +47,14 @@ struct Connection {
 }
 
 /// The depot's answer, and the bytes that followed it.
-pub struct DepotReply {
+pub(super) struct DepotReply {
     pub answer: DepotAnswer,
     pub body: Vec<u8>,
 }
 
 impl DepotObjects {
     /// Creates a client without connecting yet.
-    pub fn new(socket: PathBuf, job: u32, attempt: u32, class: TrafficClass) -> Self {
+    pub(super) fn new(socket: PathBuf, job: u32, attempt: u32, class: TrafficClass) -> Self {
         Self {
             socket,
             job,
@@ -68,7 +68,7 @@ impl DepotObjects {
     }
 
     /// Sends a request followed by `bytes`, and returns a reply whose body has at most `limit` bytes.
-    pub fn call_blocking(
+    pub(crate) fn call_blocking(
         &self,
         action: Act,
         kind: &str,
@@ -92,7 +92,7 @@ impl DepotObjects {
     }
 
     /// Runs [`DepotObjects::call_blocking`] on a thread of its own.
-    pub async fn call(
+    pub(super) async fn call(
         &self,
         action: Act,
         kind: &str,

@@ -48,7 +48,7 @@ pub struct ChunkPlace {
 
 impl ChunkPlace {
     /// The size in a journal and on the wire.
-    pub const BYTES: usize = gpun_proto::vault::PLACE_BYTES;
+    pub(crate) const BYTES: usize = gpun_proto::vault::PLACE_BYTES;
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
         [self.secret.as_bytes().as_slice(), &self.image.0.to_le_bytes(), &self.offset.to_le_bytes()].concat()

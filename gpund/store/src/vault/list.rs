@@ -18,7 +18,7 @@ use super::tree::{self, Entry, EntryKind};
 
 /// A checkpoint: its files, and the names of the chunks that hold their contents. A chunk of zeros has an empty name.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ContentList {
+pub(super) struct ContentList {
     /// The salt of the chunks' names. All checkpoints of one job share it, and no others.
     pub salt: [u8; 32],
     pub entries: Vec<Entry>,
@@ -33,7 +33,7 @@ pub struct ContentList {
 
 impl ContentList {
     /// Appends a chunk to the file with the index `entry`, or to the packs.
-    pub fn add_chunk(&mut self, entry: Option<usize>, name: String) {
+    pub(crate) fn add_chunk(&mut self, entry: Option<usize>, name: String) {
         match entry.and_then(|index| self.entries.get_mut(index)).map(|entry| &mut entry.kind) {
             Some(
                 EntryKind::File { chunks, .. } | EntryKind::Sparse { chunks, .. } | EntryKind::Memory { chunks, .. },
@@ -43,7 +43,7 @@ impl ContentList {
     }
 
     /// Adds the trees of another list with the same salt.
-    pub fn extend(&mut self, other: &Self) {
+    pub(super) fn extend(&mut self, other: &Self) {
         for mut entry in other.entries.iter().cloned() {
             if let EntryKind::Packed { pack, .. } = &mut entry.kind {
                 *pack += self.packs.len();
@@ -54,24 +54,24 @@ impl ContentList {
     }
 
     /// Returns the size of all files together, without the holes that the list leaves out.
-    pub fn content_bytes(&self) -> u64 {
+    pub(crate) fn content_bytes(&self) -> u64 {
         self.entries.iter().map(|entry| entry.kind.content_bytes()).fold(0, u64::saturating_add)
     }
 
     /// Returns the names of all chunks that are stored.
-    pub fn chunk_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn chunk_names(&self) -> impl Iterator<Item = &str> {
         let names = self.entries.iter().flat_map(Entry::chunk_names).chain(&self.packs);
         names.map(String::as_str).filter(|name| !name.is_empty())
     }
 
     /// Returns the name of each stored chunk, with the size that it must have in the vault if the list records that.
-    pub fn chunk_sizes(&self) -> HashMap<&str, Option<u64>> {
+    pub(crate) fn chunk_sizes(&self) -> HashMap<&str, Option<u64>> {
         let size_at = |index: usize| self.stored_sizes.get(index).copied().filter(|size| *size > 0);
         self.chunk_names().enumerate().map(|(index, name)| (name, size_at(index))).collect()
     }
 
     /// Returns the pin of the contents that the list only names, or `None` if there are none.
-    pub fn pin(&self) -> io::Result<Option<ContentPin>> {
+    pub(super) fn pin(&self) -> io::Result<Option<ContentPin>> {
         let mut contents = Vec::new();
         for entry in &self.entries {
             contents.extend(entry.named_content()?);
@@ -80,7 +80,7 @@ impl ContentList {
     }
 
     /// Returns the files whose contents the list only names. `files` is as for [`ContentList::chunk_targets`].
-    pub fn named_targets<'a>(&self, files: &'a [Option<PathBuf>]) -> io::Result<NamedTargets<'a>> {
+    pub(crate) fn named_targets<'a>(&self, files: &'a [Option<PathBuf>]) -> io::Result<NamedTargets<'a>> {
         let mut targets = NamedTargets::default();
         for (entry, file) in self.entries.iter().zip(files) {
             if let (Some(content), Some(file)) = (entry.named_content()?, file) {
@@ -150,7 +150,7 @@ pub struct NamedTargets<'a> {
 }
 
 /// A part of a file that is filled from a chunk.
-pub struct ChunkTarget {
+pub(super) struct ChunkTarget {
     /// Writers of one file take turns. They would have to in the kernel too, where they spin while they wait.
     file: Arc<Mutex<PathBuf>>,
     offset: u64,
@@ -180,7 +180,7 @@ impl ChunkTarget {
         self.draft.as_ref().is_some_and(|draft| draft.0 == *self.file.lock())
     }
 
-    pub fn write(&self, chunk: &[u8], claim: Option<&Claim>) -> io::Result<()> {
+    pub(super) fn write(&self, chunk: &[u8], claim: Option<&Claim>) -> io::Result<()> {
         let bytes = match &self.part {
             ChunkPart::Whole { length } => (chunk.len() == *length).then_some(chunk),
             ChunkPart::Packed(range) => chunk.get(range.clone()),

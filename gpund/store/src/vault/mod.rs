@@ -160,7 +160,7 @@ impl Vault {
     }
 
     /// Makes this client a job's writer, which notes each object in `index` and takes its room from `claim`.
-    pub fn for_job(self, index: Option<JobIndex>, claim: Option<Claim>) -> Self {
+    pub(crate) fn for_job(self, index: Option<JobIndex>, claim: Option<Claim>) -> Self {
         Self { backend: self.backend.for_job(index, claim), ..self }
     }
 

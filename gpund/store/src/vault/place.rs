@@ -56,7 +56,7 @@ impl FoundObject {
 
 /// A store of objects, each addressed by its kind and its public name.
 #[derive(Debug)]
-pub struct VaultBackend {
+pub(super) struct VaultBackend {
     store: Storage,
     /// The vault's folder, or `None` for a bucket or the depot.
     folder: Option<PathBuf>,
@@ -73,12 +73,12 @@ enum Storage {
 
 impl VaultBackend {
     /// Creates the folder or checks the address. An S3 service or the depot is not contacted yet.
-    pub fn open(place: &VaultLocation) -> io::Result<Self> {
+    pub(super) fn open(place: &VaultLocation) -> io::Result<Self> {
         Self::open_as(place, TrafficClass::Normal)
     }
 
     /// Works like [`VaultBackend::open`], with connections to the depot of this class.
-    pub fn open_as(place: &VaultLocation, class: TrafficClass) -> io::Result<Self> {
+    pub(super) fn open_as(place: &VaultLocation, class: TrafficClass) -> io::Result<Self> {
         let backend = |store, folder| Self { store, folder, pace: place.pace.clone(), index: None, claim: None };
         if let Some((job, attempt)) = place.job {
             let depot = DepotObjects::new(place.at.clone().into(), job, attempt, class);
@@ -128,7 +128,7 @@ impl VaultBackend {
     }
 
     /// Returns whether the vault is a folder, which other nodes may not share.
-    pub fn is_folder(&self) -> bool {
+    pub(super) fn is_folder(&self) -> bool {
         self.folder.is_some()
     }
 
@@ -146,7 +146,7 @@ impl VaultBackend {
     }
 
     /// Returns how many objects are worth working on at once: enough for all cores, and to hide the store's latency.
-    pub fn concurrency(&self) -> usize {
+    pub(crate) fn concurrency(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         match (&self.folder, &self.store) {
             (Some(_), _) => (2 * cores).clamp(8, OBJECTS_AT_ONCE_MAX),
@@ -157,7 +157,7 @@ impl VaultBackend {
     }
 
     /// Returns when an object was written, or `None` if it does not exist.
-    pub async fn written_at(&self, kind: &str, name: &Hash) -> io::Result<Option<SystemTime>> {
+    pub(crate) async fn written_at(&self, kind: &str, name: &Hash) -> io::Result<Option<SystemTime>> {
         Ok(self.look_up(kind, name).await?.map(|found| found.written))
     }
 
@@ -184,13 +184,13 @@ impl VaultBackend {
     }
 
     /// Writes an object, or replaces it. It is durable only after [`VaultBackend::flush`].
-    pub async fn put(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
+    pub(super) async fn put(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
         self.throttle(bytes.len()).await?;
         self.put_unpaced(kind, name, bytes).await
     }
 
     /// Works like [`VaultBackend::put`], for an object that the rate limit has already counted when it arrived.
-    pub async fn put_unpaced(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
+    pub(crate) async fn put_unpaced(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
         super::take_room(self.claim.as_ref(), bytes.len() as u64).await?;
         self.note(kind, name);
         match &self.store {
@@ -229,7 +229,7 @@ impl VaultBackend {
 
     /// Tells the kernel that an object in a folder need not stay in the page cache. One that was just written is sent
     /// to the disk now, while the next ones are prepared, and leaves the cache only at a later call.
-    pub async fn drop_from_cache(&self, kind: &str, name: &Hash) {
+    pub(crate) async fn drop_from_cache(&self, kind: &str, name: &Hash) {
         let Some(folder) = &self.folder else { return };
         let file = folder.join(object_path(kind, name).as_ref());
         super::run_blocking(move || {
@@ -240,7 +240,7 @@ impl VaultBackend {
     }
 
     /// Reads an object. Fails if it is missing, or longer than `limit` bytes.
-    pub async fn get(&self, kind: &str, name: &Hash, limit: u64) -> io::Result<Vec<u8>> {
+    pub(super) async fn get(&self, kind: &str, name: &Hash, limit: u64) -> io::Result<Vec<u8>> {
         if let Some(folder) = &self.folder {
             let file = folder.join(object_path(kind, name).as_ref());
             let object = super::run_blocking(move || read_uncached(&file, limit)).await?;
@@ -263,7 +263,7 @@ impl VaultBackend {
     }
 
     /// Removes an object, if it exists.
-    pub async fn delete(&self, kind: &str, name: &Hash) -> io::Result<()> {
+    pub(super) async fn delete(&self, kind: &str, name: &Hash) -> io::Result<()> {
         ignore_not_found(match &self.store {
             Storage::Objects(store) => store.delete(&object_path(kind, name)).await.map_err(to_io_error),
             Storage::Depot(depot) => depot.call(Act::Delete, kind, Some(name), Vec::new(), 0).await.map(drop),
@@ -272,7 +272,7 @@ impl VaultBackend {
 
     /// Returns all objects of a kind, and when each was written. The depot does not say when, so its objects count as
     /// new.
-    pub async fn list(&self, kind: &str) -> io::Result<Vec<(Hash, SystemTime)>> {
+    pub(super) async fn list(&self, kind: &str) -> io::Result<Vec<(Hash, SystemTime)>> {
         // `object_store` leaves out the files of a folder that it cannot examine.
         if let Some(folder) = &self.folder {
             let kind_folder = folder.join(kind);
@@ -294,7 +294,7 @@ impl VaultBackend {
 
     /// Waits until all that was written would survive a power cut. An S3 service guarantees that for each object by
     /// itself.
-    pub fn flush(&self) -> io::Result<()> {
+    pub(super) fn flush(&self) -> io::Result<()> {
         match (&self.folder, &self.store) {
             (Some(folder), _) => Ok(nix::unistd::syncfs(File::open(folder)?)?),
             (_, Storage::Depot(depot)) => depot.call_blocking(Act::Settle, "all", None, &[], 0).map(drop),
@@ -323,7 +323,7 @@ impl VaultBackend {
 
     /// Removes the temporary files that killed writers have left in a folder, if `is_old` accepts their time of
     /// writing.
-    pub fn remove_partial_files(&self, is_old: impl Fn(SystemTime) -> bool) -> io::Result<()> {
+    pub(crate) fn remove_partial_files(&self, is_old: impl Fn(SystemTime) -> bool) -> io::Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
         for kind in [CHUNKS, LISTS, TRIALS, SWEEP_MARKS] {
             for (file, written) in stored_files(&folder.join(kind))? {
@@ -338,7 +338,7 @@ impl VaultBackend {
     }
 
     /// Waits until the node's rate limit allows a transfer of `bytes`.
-    pub async fn throttle(&self, bytes: usize) -> io::Result<()> {
+    pub(crate) async fn throttle(&self, bytes: usize) -> io::Result<()> {
         if let Some(pace) = &self.pace {
             tokio::time::sleep(pace.take(bytes as u64)?).await;
         }

@@ -70,13 +70,6 @@ pub struct PendingCheckpoint {
     pub bytes: u64,
 }
 
-impl PendingCheckpoint {
-    /// Returns whether only nodes with [`gpun_core::checkpoint::CUT_MEMORY`] can read it.
-    pub fn has_cut_memory(&self) -> bool {
-        self.list.entries.iter().any(|entry| matches!(entry.kind, tree::EntryKind::Memory { .. }))
-    }
-}
-
 /// The facts that the chunks of one checkpoint share.
 pub(super) struct ChunkWriter<'a> {
     vault: &'a Vault,

@@ -29,10 +29,10 @@ use super::received::{ReceivedFile, ReceivedMemory};
 use crate::data::CHANGES_FOLDER;
 
 /// The size of the longest chunk. Files are cut at multiples of it, and so are the addresses of memory.
-pub use gpun_depot::pack::CHUNK_BYTES;
+pub(super) use gpun_depot::pack::CHUNK_BYTES;
 
 /// Files below this size share a chunk, because each object in the vault costs as much as many kilobytes.
-pub const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
+pub(crate) const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
 
 /// A list names at most this many chunks in holes. Up to here it stays readable for earlier versions.
 const LISTED_HOLES_MAX: u64 = 4096;
@@ -48,7 +48,7 @@ pub type NamedFiles = HashMap<PathBuf, (Digest, u64)>;
 
 /// An entry in a checkpoint's list, which describes one name in the saved tree.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Entry {
+pub(super) struct Entry {
     /// The path relative to the job's folder.
     path: RawText,
     mode: u32,
@@ -69,7 +69,7 @@ pub struct Entry {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EntryKind {
+pub(super) enum EntryKind {
     /// A folder. It is listed before its contents.
     Folder,
     /// A symbolic link, with its target.
@@ -144,7 +144,7 @@ impl EntryKind {
     }
 
     /// Returns the size of the contents that the checkpoint has or names.
-    pub fn content_bytes(&self) -> u64 {
+    pub(crate) fn content_bytes(&self) -> u64 {
         match self {
             Self::File { size, .. } | Self::Memory { size, .. } | Self::Named { size, .. } => *size,
             Self::Sparse { .. } => self.chunk_places().iter().map(|(_, length)| *length as u64).sum(),
@@ -168,7 +168,7 @@ impl EntryKind {
     }
 
     /// Returns the offset and length of each of a file's own chunks. A fetched entry must have passed [`sanitize`].
-    pub fn chunk_places(&self) -> Vec<(u64, usize)> {
+    pub(crate) fn chunk_places(&self) -> Vec<(u64, usize)> {
         let place = |size: u64, offset: u64| (offset, (size - offset).min(CHUNK_BYTES as u64) as usize);
         match self {
             Self::File { size, .. } => (0..*size).step_by(CHUNK_BYTES).map(|offset| place(*size, offset)).collect(),
@@ -197,7 +197,7 @@ fn is_cut_of(lengths: &[u32], size: u64) -> bool {
 /// Each entry must lie in a folder that the list itself creates, so that no link is followed. For a sealed job, which
 /// has a `slot`, owners are mapped into that slot. In the node's own folders, except that of the SSH server, the
 /// folders and the node's files go to root, and no links are allowed.
-pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
+pub(crate) fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
     let mut is_folder_by_path: BTreeMap<PathBuf, bool> = BTreeMap::new();
     let mut link_targets = BTreeSet::new();
     for entry in entries {
@@ -256,7 +256,7 @@ fn leads_outside(path: &RawText) -> io::Error {
 
 /// The places on disk from which one chunk is read: a part of a large file, or several small files.
 #[derive(Clone, Debug)]
-pub struct ChunkSource {
+pub(super) struct ChunkSource {
     /// The index of the large file in the list, or `None` for a pack.
     pub entry: Option<usize>,
     ranges: Vec<FileRange>,
@@ -270,22 +270,22 @@ struct FileRange {
 }
 
 impl ChunkSource {
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.ranges.iter().map(|range| range.length as u64).sum()
     }
 
     /// Returns whether the chunk is no pack, and its file is among `files`.
-    pub fn is_part_of_any(&self, files: &HashSet<PathBuf>) -> bool {
+    pub(crate) fn is_part_of_any(&self, files: &HashSet<PathBuf>) -> bool {
         self.entry.is_some() && self.ranges.iter().all(|range| files.contains(&range.path))
     }
 
     /// Removes the chunk from its file, with all that follows it.
-    pub fn cut_off(&self) -> io::Result<()> {
+    pub(crate) fn cut_off(&self) -> io::Result<()> {
         self.ranges.iter().try_for_each(|range| open_created(&range.path)?.set_len(range.offset))
     }
 
     /// Reads the chunk. Fails if a file has become shorter since it was scanned.
-    pub fn read(&self) -> io::Result<Vec<u8>> {
+    pub(super) fn read(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(self.bytes() as usize);
         for FileRange { path, offset, length } in &self.ranges {
             let mut file = open_to_read(path)?;
@@ -410,7 +410,7 @@ fn open_to_read(path: &Path) -> io::Result<fs::File> {
 }
 
 /// Returns whether a chunk holds only zeros. Such a chunk is not stored, and becomes a hole in the restored file.
-pub fn is_all_zeros(bytes: &[u8]) -> bool {
+pub(crate) fn is_all_zeros(bytes: &[u8]) -> bool {
     // Slices are compared many bytes at a time, which a loop over bytes is not.
     static ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|part| part == &ZEROS[..part.len()])
@@ -424,7 +424,7 @@ pub fn open_created(path: &Path) -> io::Result<fs::File> {
 /// Lists the trees with these names in `base`. Returns their entries, which name no chunks yet, and the chunks to read,
 /// in the order in which their names belong into the list. The files in `named` get no chunks. In place of the folder
 /// of `received`, its files of pages are listed, with their chunks. `check` may end the work with an error.
-pub fn scan(
+pub(super) fn scan(
     base: &Path,
     names: &[&str],
     slot: Option<Slot>,
@@ -508,12 +508,12 @@ fn listed_time(metadata: &Metadata) -> Option<SystemTime> {
 }
 
 impl Entry {
-    pub fn path(&self) -> &Path {
+    pub(super) fn path(&self) -> &Path {
         self.path.as_path()
     }
 
     /// Returns the names of the chunks that hold only this file.
-    pub fn chunk_names(&self) -> &[String] {
+    pub(crate) fn chunk_names(&self) -> &[String] {
         match &self.kind {
             EntryKind::File { chunks, .. } | EntryKind::Sparse { chunks, .. } | EntryKind::Memory { chunks, .. } => {
                 chunks
@@ -523,7 +523,7 @@ impl Entry {
     }
 
     /// Returns the name and size of the contents, if the entry only names them.
-    pub fn named_content(&self) -> io::Result<Option<(Digest, u64)>> {
+    pub(crate) fn named_content(&self) -> io::Result<Option<(Digest, u64)>> {
         let EntryKind::Named { size, content } = &self.kind else { return Ok(None) };
         Ok(Some((Digest::from_hex(content).ok_or_else(super::damaged)?, *size)))
     }
@@ -546,7 +546,7 @@ impl Entry {
 
     /// Sets the time of modification of the entry below `base`. Call it when the whole tree has been written, because a
     /// new name changes the time of its folder.
-    pub fn restore_modified_time(&self, base: &Path) -> io::Result<()> {
+    pub(crate) fn restore_modified_time(&self, base: &Path) -> io::Result<()> {
         let Some(modified) = self.modified else { return Ok(()) };
         let time = TimeSpec::from_duration(modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         let path = join_inside(base, &self.path)?;
@@ -555,7 +555,7 @@ impl Entry {
 
     /// Creates the entry below `base`. For a regular file, returns its path: it has its full size, but holds only
     /// zeros.
-    pub fn create(&self, base: &Path) -> io::Result<Option<PathBuf>> {
+    pub(super) fn create(&self, base: &Path) -> io::Result<Option<PathBuf>> {
         let path = join_inside(base, &self.path)?;
         match &self.kind {
             EntryKind::Folder => create_folder(&path)?,

@@ -13,7 +13,7 @@ use super::{c_path, check};
 
 /// Sets the machine-wide options of cgroup v2. `mount` is one of its mount points. Without one, the options apply to
 /// future mounts.
-pub fn configure_cgroup2(mount: Option<&Path>, options: &[String]) -> io::Result<()> {
+pub(crate) fn configure_cgroup2(mount: Option<&Path>, options: &[String]) -> io::Result<()> {
     const CLOSE_ON_EXEC: libc::c_int = 1;
     const FSCONFIG_SET_FLAG: libc::c_int = 0;
     const FSCONFIG_CMD_CREATE: libc::c_int = 6;
@@ -52,7 +52,7 @@ struct MountAttributes {
 }
 
 /// Returns a bind mount of `source` that is attached nowhere yet.
-pub fn clone_mount(source: &Path) -> io::Result<OwnedFd> {
+pub(crate) fn clone_mount(source: &Path) -> io::Result<OwnedFd> {
     const OPEN_TREE_CLONE: libc::c_uint = 1;
     let source = c_path(source)?;
     let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as u32;
@@ -92,7 +92,7 @@ pub fn mount_from(mounts: &File, folder: &Path) -> io::Result<()> {
 }
 
 /// Binds `source` to `target`, with the owners of its files mapped by the user namespace.
-pub fn mount_mapped(source: &Path, target: &Path, user_namespace: &OwnedFd) -> io::Result<()> {
+pub(crate) fn mount_mapped(source: &Path, target: &Path, user_namespace: &OwnedFd) -> io::Result<()> {
     const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
     let attributes = MountAttributes {
         set: MOUNT_ATTR_IDMAP,

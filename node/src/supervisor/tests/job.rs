@@ -55,12 +55,12 @@ fn failure(kind: FailureKind) -> ChildExit {
 }
 
 impl Job {
-    pub fn with(gpus: Gpus) -> Self {
+    pub(super) fn with(gpus: Gpus) -> Self {
         Self { gpus, ..Self::default() }
     }
 
     /// Lets the child complete its stage. Returns its exit if that was the last.
-    pub fn advance_child(&mut self, is_drained: bool) -> Option<ChildExit> {
+    pub(crate) fn advance_child(&mut self, is_drained: bool) -> Option<ChildExit> {
         let (next, exit) = match self.child? {
             Child::Preparing(purpose) => {
                 (self.facts.is_dump_under_way, self.is_frozen) = (true, true);
@@ -100,7 +100,7 @@ impl Job {
         exit
     }
 
-    pub fn fail_child(&mut self) -> Option<ChildExit> {
+    pub(crate) fn fail_child(&mut self) -> Option<ChildExit> {
         Some(failure(match self.child.take()? {
             Child::PuttingBack if self.facts.is_off_gpus => FailureKind::NotBackOnGpus,
             Child::Mover => FailureKind::Shortage,

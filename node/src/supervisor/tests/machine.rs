@@ -77,7 +77,7 @@ fn key() -> Key {
 
 impl Machine {
     /// Returns a node whose OCI runtime is starting the job, so that the script may have begun.
-    pub fn new(gpus: Gpus, saves_itself: bool) -> Self {
+    pub(super) fn new(gpus: Gpus, saves_itself: bool) -> Self {
         let mut desired = DesiredJob { time_limit: TimeLimit::Infinite, ..job(key()) };
         desired.checkpoint.by_itself = saves_itself;
         let mut machine = Self {
@@ -98,19 +98,19 @@ impl Machine {
         machine
     }
 
-    pub fn has_to_leave(&self) -> bool {
+    pub(super) fn has_to_leave(&self) -> bool {
         self.is_drained || self.record.done.disk_eviction.is_some()
     }
 
-    pub fn is_ordered_to_end(&self) -> bool {
+    pub(super) fn is_ordered_to_end(&self) -> bool {
         self.desired.end.is_some() || self.desired.time_limit != TimeLimit::Infinite
     }
 
-    pub fn departure(&self) -> Option<Departure> {
+    pub(super) fn departure(&self) -> Option<Departure> {
         self.supervision.departure(&self.job.facts, EndFacts::default())
     }
 
-    pub fn allows(&self, input: Input) -> bool {
+    pub(super) fn allows(&self, input: Input) -> bool {
         !self.has_exited
             && match input {
                 Input::Start => !self.has_started,
@@ -127,7 +127,7 @@ impl Machine {
             }
     }
 
-    pub fn apply(&mut self, input: Input) {
+    pub(super) fn apply(&mut self, input: Input) {
         match input {
             Input::Start => {
                 self.has_started = true;
@@ -174,7 +174,7 @@ impl Machine {
     }
 
     /// Ends all delays, and lets the children succeed and the time pass, until nothing is left to happen.
-    pub fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         let pending = [
             (self.daemon.is_none(), Input::Daemon),
             (self.is_delayed, Input::Delay),

@@ -71,7 +71,7 @@ pub(super) struct Links<T> {
 }
 
 impl<T: Copy + Ord> Links<T> {
-    pub fn new(depot: DepotRates) -> Self {
+    pub(super) fn new(depot: DepotRates) -> Self {
         Self {
             depot,
             link_of: BTreeMap::new(),
@@ -85,18 +85,18 @@ impl<T: Copy + Ord> Links<T> {
     }
 
     /// Opens a transfer that is not open yet.
-    pub fn open(&mut self, transfer: T, link: NodeLink, bytes: u64, now: Ms) {
+    pub(super) fn open(&mut self, transfer: T, link: NodeLink, bytes: u64, now: Ms) {
         self.run(transfer, link, Amount::from(bytes) * 1000, now);
     }
 
     /// Closes a transfer, if it is open.
-    pub fn close(&mut self, transfer: T, now: Ms) {
+    pub(super) fn close(&mut self, transfer: T, now: Ms) {
         self.pause(transfer, now);
         self.paused.remove(&transfer);
     }
 
     /// Pauses a transfer, if it runs.
-    pub fn pause(&mut self, transfer: T, now: Ms) {
+    pub(super) fn pause(&mut self, transfer: T, now: Ms) {
         let Some(link) = self.link_of.remove(&transfer) else { return };
         self.pass_time(now);
         let mut left = self.take_from_lane(link);
@@ -106,18 +106,18 @@ impl<T: Copy + Ord> Links<T> {
     }
 
     /// Continues a transfer, if it is paused.
-    pub fn resume(&mut self, transfer: T, now: Ms) {
+    pub(super) fn resume(&mut self, transfer: T, now: Ms) {
         if let Some((link, amount)) = self.paused.remove(&transfer) {
             self.run(transfer, link, amount, now);
         }
     }
 
-    pub fn is_paused(&self, transfer: T) -> bool {
+    pub(crate) fn is_paused(&self, transfer: T) -> bool {
         self.paused.contains_key(&transfer)
     }
 
     /// Returns the bytes that an open transfer has left to move.
-    pub fn left_bytes(&mut self, transfer: T, now: Ms) -> Option<u64> {
+    pub(super) fn left_bytes(&mut self, transfer: T, now: Ms) -> Option<u64> {
         if let Some((_, amount)) = self.paused.get(&transfer) {
             return Some((amount / 1000) as u64);
         }
@@ -129,24 +129,24 @@ impl<T: Copy + Ord> Links<T> {
     }
 
     /// Returns the sum of all that the depot has received.
-    pub fn uploaded_bytes(&mut self, now: Ms) -> u64 {
+    pub(crate) fn uploaded_bytes(&mut self, now: Ms) -> u64 {
         self.pass_time(now);
         (self.used.uploaded / 1000) as u64
     }
 
     /// Returns when the first transfer ends, unless the rates change before.
-    pub fn next_end(&self) -> Option<Ms> {
+    pub(crate) fn next_end(&self) -> Option<Ms> {
         self.first_end().map(|(when, _)| when)
     }
 
     /// Closes and returns a transfer that has ended.
-    pub fn take_ended(&mut self, now: Ms) -> Option<T> {
+    pub(crate) fn take_ended(&mut self, now: Ms) -> Option<T> {
         let (_, transfer) = self.first_end().filter(|(when, _)| *when <= now)?;
         self.close(transfer, now);
         Some(transfer)
     }
 
-    pub fn finish(mut self, now: Ms) -> LinkUse {
+    pub(super) fn finish(mut self, now: Ms) -> LinkUse {
         self.pass_time(now);
         self.used
     }

@@ -133,7 +133,7 @@ pub(super) struct SimDepot<'a> {
 }
 
 impl<'a> SimDepot<'a> {
-    pub fn new(spec: &'a Depot) -> Self {
+    pub(super) fn new(spec: &'a Depot) -> Self {
         Self {
             spec,
             links: Links::new(DepotRates { link: spec.link_rate, disk: spec.disk_rate }),
@@ -149,7 +149,7 @@ impl<'a> SimDepot<'a> {
     }
 
     /// Adds the job that has this index in the load.
-    pub fn add_job(&mut self, id: JobId, index: usize, uid: u32) {
+    pub(crate) fn add_job(&mut self, id: JobId, index: usize, uid: u32) {
         let sizes = self.spec.state_sizes[index];
         self.jobs.insert(
             id,
@@ -158,7 +158,7 @@ impl<'a> SimDepot<'a> {
     }
 
     /// Removes a job that is over, with its states.
-    pub fn remove_job(&mut self, id: JobId, now: Ms) {
+    pub(crate) fn remove_job(&mut self, id: JobId, now: Ms) {
         self.stop_upload(id, StateKind::Dump, now);
         self.stop_upload(id, StateKind::Save, now);
         self.stop_downloads(id, now, |_, _| true);
@@ -166,11 +166,11 @@ impl<'a> SimDepot<'a> {
         self.jobs.remove(&id);
     }
 
-    pub fn sizes(&self, id: JobId) -> Option<StateSizes> {
+    pub(super) fn sizes(&self, id: JobId) -> Option<StateSizes> {
         self.jobs.get(&id).map(|job| job.sizes)
     }
 
-    pub fn handle(&mut self, node: NodeId, key: Key, request: DepotRequest, now: Ms) {
+    pub(super) fn handle(&mut self, node: NodeId, key: Key, request: DepotRequest, now: Ms) {
         match request {
             DepotRequest::Upload(kind, occasion) => self.upload(node, key, kind, occasion, now),
             DepotRequest::StopUpload(kind) => self.stop_upload(key.job, kind, now),
@@ -184,14 +184,14 @@ impl<'a> SimDepot<'a> {
     }
 
     /// Lets the one node that expects a job download the dump with which that is leaving. Repeating it changes nothing.
-    pub fn fetch_dump(&mut self, id: JobId, node: NodeId, now: Ms) {
+    pub(crate) fn fetch_dump(&mut self, id: JobId, node: NodeId, now: Ms) {
         let Some(state) = self.jobs.get(&id).and_then(|job| job.leaving_state(StateKind::Dump)) else { return };
         self.stop_downloads(id, now, |(kind, to), _| kind == StateKind::Dump && to != node);
         self.ensure_download(id, node, StateKind::Dump, state, now);
     }
 
     /// Carries out the planner's order to fetch the state from which a job starts next. The order may be repeated.
-    pub fn fetch_state(&mut self, id: JobId, node: NodeId, is_dump: bool, now: Ms) {
+    pub(crate) fn fetch_state(&mut self, id: JobId, node: NodeId, is_dump: bool, now: Ms) {
         let kind = if is_dump { StateKind::Dump } else { StateKind::Save };
         let state = self.jobs.get(&id).and_then(|job| job.leaving_state(kind).or(job.stored.get(&kind).copied()));
         match state.and_then(|state| self.ensure_download(id, node, kind, state, now)) {
@@ -201,7 +201,7 @@ impl<'a> SimDepot<'a> {
     }
 
     /// Notes that the owner of a machine has returned, who now waits for the jobs that were leaving it already.
-    pub fn take_back(&mut self, node: NodeId, now: Ms) {
+    pub(super) fn take_back(&mut self, node: NodeId, now: Ms) {
         self.taken_back.insert(node, now);
         self.turns.note_change(now);
         for upload in self.jobs.values_mut().flat_map(|job| job.uploads.values_mut()) {
@@ -212,12 +212,12 @@ impl<'a> SimDepot<'a> {
         self.stop_downloads_to(node, now);
     }
 
-    pub fn lend(&mut self, node: NodeId) {
+    pub(super) fn lend(&mut self, node: NodeId) {
         self.taken_back.remove(&node);
     }
 
     /// Ends the transfers of a machine that has lost its power. Its jobs keep the states that they had before.
-    pub fn power_off(&mut self, node: NodeId, now: Ms) {
+    pub(crate) fn power_off(&mut self, node: NodeId, now: Ms) {
         let mut lost = Vec::new();
         for (id, job) in &self.jobs {
             let on_node = job.uploads.iter().filter(|(_, upload)| upload.node == node);
@@ -233,12 +233,12 @@ impl<'a> SimDepot<'a> {
     }
 
     /// Returns when a transfer ends next, or [`Self::grant_turns`] is due.
-    pub fn wake(&self) -> Option<Ms> {
+    pub(super) fn wake(&self) -> Option<Ms> {
         self.links.next_end().into_iter().chain(self.turns.due).min()
     }
 
     /// Returns the next reply that is due.
-    pub fn next_reply(&mut self, now: Ms) -> Option<(NodeId, Key, DepotReply)> {
+    pub(crate) fn next_reply(&mut self, now: Ms) -> Option<(NodeId, Key, DepotReply)> {
         while let Some(transfer) = self.links.take_ended(now) {
             match transfer {
                 Transfer::Upload(id, kind) => self.complete_upload(id, kind, now),
@@ -248,7 +248,7 @@ impl<'a> SimDepot<'a> {
         self.replies.pop_front()
     }
 
-    pub fn finish(mut self, now: Ms) -> DepotOutcome {
+    pub(super) fn finish(mut self, now: Ms) -> DepotOutcome {
         for job in self.jobs.values() {
             let awaited_since = job.uploads.values().find_map(|upload| upload.awaited_since);
             self.until_safe.extend(awaited_since.map(|since| now - since));

@@ -20,12 +20,12 @@ pub(super) struct Quotas {
 }
 
 impl Quotas {
-    pub fn new(limit: u64) -> Self {
+    pub(super) fn new(limit: u64) -> Self {
         Self { limit, used: BTreeMap::new(), rooms: BTreeMap::new() }
     }
 
     /// Takes room for a job's next state, or returns false. Only a job that leaves may use the share of results.
-    pub fn reserve(&mut self, job: JobId, uid: u32, bytes: u64, occasion: Occasion) -> bool {
+    pub(super) fn reserve(&mut self, job: JobId, uid: u32, bytes: u64, occasion: Occasion) -> bool {
         let limit = match occasion {
             Occasion::Periodic => self.limit - self.limit / RESULTS_DIVISOR,
             Occasion::Leaving => self.limit,
@@ -41,7 +41,7 @@ impl Quotas {
         true
     }
 
-    pub fn release(&mut self, job: JobId) {
+    pub(super) fn release(&mut self, job: JobId) {
         if let Some((uid, bytes)) = self.rooms.remove(&job) {
             self.used.entry(uid).and_modify(|used| *used -= bytes);
         }

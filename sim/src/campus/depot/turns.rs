@@ -26,14 +26,14 @@ pub(super) struct Turns {
 
 impl Turns {
     /// Adds an upload, unless it is too small for the queue.
-    pub fn enter(&mut self, kind: StateKind, upload: Upload, bytes: u64, now: Ms) {
+    pub(super) fn enter(&mut self, kind: StateKind, upload: Upload, bytes: u64, now: Ms) {
         if bytes >= QUEUED_BYTES_MIN {
             self.senders.insert((upload.key.job, kind), upload);
             self.note_change(now);
         }
     }
 
-    pub fn leave(&mut self, job: JobId, kind: StateKind, now: Ms) {
+    pub(super) fn leave(&mut self, job: JobId, kind: StateKind, now: Ms) {
         if self.senders.remove(&(job, kind)).is_none() {
             return;
         }
@@ -45,14 +45,14 @@ impl Turns {
     }
 
     /// Has the senders report now, because their order may have changed.
-    pub fn note_change(&mut self, now: Ms) {
+    pub(crate) fn note_change(&mut self, now: Ms) {
         self.due = (!self.senders.is_empty()).then_some(now);
     }
 }
 
 impl SimDepot<'_> {
     /// Lets the queue decide which uploads run, if that is due. The downloads of a state pause with its upload.
-    pub fn grant_turns(&mut self, state: &State, now: Ms) {
+    pub(crate) fn grant_turns(&mut self, state: &State, now: Ms) {
         if self.turns.due.is_none_or(|due| due > now) {
             return;
         }

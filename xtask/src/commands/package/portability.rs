@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use gpun_testkit::shell;
 
-pub const GLIBC_MAX: &str = "2.34";
+pub(crate) const GLIBC_MAX: &str = "2.34";
 
 /// The newest symbol versions that a program may need, each after the prefix of its library.
 const VERSIONS_MAX: [(&str, &str); 2] = [("GLIBC_", GLIBC_MAX), ("GCC_", "7.0.0")];
@@ -32,7 +32,7 @@ const SYSTEM_LIBRARIES: [&str; 10] = [
 const RUNC_FOLDER: &str = "/usr/lib/gpunion/runc";
 
 /// Checks every program and library below `folder`, and the library `embedded`, which is inside one of the programs.
-pub fn check(folder: &Path, embedded: &Path) -> Result<()> {
+pub(super) fn check(folder: &Path, embedded: &Path) -> Result<()> {
     let mut files = elf_files(folder)?;
     files.push(embedded.to_owned());
     let mut report = Vec::new();

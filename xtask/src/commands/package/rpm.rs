@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use gpun_testkit::shell;
 
 /// Packs the tree `root`, which has its `DEBIAN` folder, and returns the package, which is beside that tree.
-pub fn pack(clone: &Path, root: &Path, version: &str, is_compressed: bool) -> Result<PathBuf> {
+pub(crate) fn pack(clone: &Path, root: &Path, version: &str, is_compressed: bool) -> Result<PathBuf> {
     let folder = root.parent().context("no folder")?;
     let work = tempfile::tempdir_in(folder)?;
     let spec = work.path().join("gpunion.spec");

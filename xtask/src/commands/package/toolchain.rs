@@ -24,7 +24,7 @@ const TRIPLE: &str = "x86_64-conda-linux-gnu";
 const COMPILERS: [(&str, &str); 3] = [("cc", "gcc"), ("c++", "g++"), ("ar", "ar")];
 
 /// Installs the toolchain if it is missing or its pins have changed. Returns a context whose cargo calls use it.
-pub fn prepare(context: &Context) -> Result<Context> {
+pub(super) fn prepare(context: &Context) -> Result<Context> {
     let folder = context.cache.join("package");
     let specs = conda::read_pins(context)?;
     // Cargo does not notice another compiler, so its target folder is removed together with the old one.
@@ -41,7 +41,7 @@ pub fn prepare(context: &Context) -> Result<Context> {
 
 /// Makes CRIU, runc and pasta if they are missing or their recipe has changed. Returns the folder that has their `usr`.
 /// `portable` is the context that [`prepare`] returned.
-pub fn prepare_tools(context: &Context, portable: &Context) -> Result<PathBuf> {
+pub(crate) fn prepare_tools(context: &Context, portable: &Context) -> Result<PathBuf> {
     let folder = portable.cache.join("tools");
     let mut recipe = String::new();
     for file in [TOOLS_SCRIPT, COPY_RUNC_SCRIPT, TOOLS_README] {

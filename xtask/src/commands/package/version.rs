@@ -11,10 +11,10 @@ use anyhow::Result;
 use gpun_testkit::shell;
 
 /// The variable from which `gpun_host::VERSION` is compiled.
-pub const VARIABLE: &str = "GPUN_PACKAGE_VERSION";
+pub(crate) const VARIABLE: &str = "GPUN_PACKAGE_VERSION";
 
 /// Returns the version of the clone at `root`, in the notation of Semantic Versioning. `number` is the workspace's.
-pub fn of_clone(root: &Path, number: &str) -> Result<String> {
+pub(crate) fn of_clone(root: &Path, number: &str) -> Result<String> {
     let git = |args: &[&str]| -> Result<String> {
         Ok(shell::output(Command::new("git").current_dir(root).args(args))?.trim().to_owned())
     };
@@ -38,7 +38,7 @@ fn is_dated(changelog: &str, number: &str) -> bool {
 }
 
 /// Returns a version in the notation of dpkg and rpm, in which only a tilde sorts before the release.
-pub fn for_packages(version: &str) -> String {
+pub(crate) fn for_packages(version: &str) -> String {
     version.replace('-', "~")
 }
 

@@ -13,7 +13,7 @@ use crate::vm::machine::Machine;
 const SEALED: &str = "--workspace=sync --container-image=/opt/sh.tar";
 const CAMPUS: &str = "export GPUN_DIR=/var/lib/campus";
 
-pub fn run(n1: &Machine, n2: &Machine, package: &Path) -> Result<()> {
+pub(super) fn run(n1: &Machine, n2: &Machine, package: &Path) -> Result<()> {
     run_stages(
         [n1, n2],
         &[

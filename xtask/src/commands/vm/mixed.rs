@@ -11,7 +11,7 @@ use crate::vm::machine::Machine;
 /// Prints the AppArmor label of process 1 of the machine's only job.
 const PRINT_LABEL: &str = "cat /proc/$(pgrep -f '^/.gpun/init')/attr/current";
 
-pub fn run(n1: &Machine, n2: &Machine, packages: &Packages) -> Result<()> {
+pub(super) fn run(n1: &Machine, n2: &Machine, packages: &Packages) -> Result<()> {
     run_stages(
         [n1, n2],
         &[

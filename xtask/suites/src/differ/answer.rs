@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::request::{Kind, Request};
 
 /// The name of the fact that says whether a request was accepted, and whether its job ran.
-pub const OUTCOME: &str = "outcome";
+pub(super) const OUTCOME: &str = "outcome";
 /// The value of a fact that one side does not have.
 const UNSET: &str = "unset";
 
@@ -33,7 +33,7 @@ const NODE_COUNT_FACTS: &str = "SLURM_NNODES SLURM_JOB_NUM_NODES SLURM_STEP_NUM_
 const TASK_COUNT_FACTS: &str = "tasks SLURM_PROCID SLURM_NTASKS SLURM_NPROCS SLURM_STEP_NUM_TASKS";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub(super) struct Answer {
     pub facts: BTreeMap<String, String>,
     /// The nodes that the job ran on.
     pub nodes: String,
@@ -44,11 +44,11 @@ pub struct Answer {
 }
 
 /// The answers of Slurm and of gpunion.
-pub type Answers = (Answer, Answer);
+pub(super) type Answers = (Answer, Answer);
 
 /// A fact on which the two sides disagree.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
+pub(super) struct Difference {
     pub fact: String,
     pub slurm: String,
     pub gpunion: String,
@@ -56,7 +56,7 @@ pub struct Difference {
 
 impl Difference {
     /// Returns whether two differences are alike enough to stand for each other while a request is shrunk.
-    pub fn resembles(&self, other: &Self) -> bool {
+    pub(super) fn resembles(&self, other: &Self) -> bool {
         if self.fact == OUTCOME {
             let refusers = |difference: &Self| (difference.slurm == "refused", difference.gpunion == "refused");
             return other.fact == OUTCOME && refusers(self) == refusers(other);
@@ -67,12 +67,12 @@ impl Difference {
 }
 
 impl Answer {
-    pub fn set(&mut self, fact: &str, value: impl ToString) {
+    pub(super) fn set(&mut self, fact: &str, value: impl ToString) {
         self.facts.insert(fact.to_owned(), value.to_string());
     }
 
     /// Takes the facts of a held job from its line of `scontrol -o show job`.
-    pub fn read_held_record(&mut self, record: &str) {
+    pub(super) fn read_held_record(&mut self, record: &str) {
         for name in HELD_FIELDS.split_whitespace() {
             let Some(value) = field(record, name) else { continue };
             match (name, value.split_once('-')) {
@@ -85,7 +85,7 @@ impl Answer {
     }
 
     /// Takes the facts of a job that has ended from its line of `scontrol -o show job`.
-    pub fn read_ended_record(&mut self, record: &str, request: &Request) {
+    pub(super) fn read_ended_record(&mut self, record: &str, request: &Request) {
         for name in ENDED_FIELDS.split_whitespace() {
             // A limit that is cut to fit a deadline depends on the second in which the job starts.
             if name != "TimeLimit" || !request.has("deadline") {
@@ -106,7 +106,7 @@ impl Answer {
     }
 
     /// Takes facts from what all tasks printed. A variable's fact is the set of its values, so lines may interleave.
-    pub fn read_output(&mut self, output: &str) {
+    pub(super) fn read_output(&mut self, output: &str) {
         let mut values: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
         let mut tasks = 0;
         for line in output.lines() {
@@ -134,7 +134,7 @@ impl Answer {
 }
 
 /// Returns the facts on which the answers disagree. If the outcomes differ, that is the only one.
-pub fn compare(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<Difference> {
+pub(super) fn compare(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<Difference> {
     let difference = |fact: &str| Difference {
         fact: fact.to_owned(),
         slurm: slurm.get(fact).to_owned(),
@@ -191,12 +191,12 @@ fn free_facts(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<&'stat
 }
 
 /// Returns the value of `NAME=VALUE` in a line of `scontrol -o`.
-pub fn field<'a>(record: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn field<'a>(record: &'a str, name: &str) -> Option<&'a str> {
     record.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
 }
 
 /// Replaces each number by `N`, for texts that contain job ids.
-pub fn mask_numbers(text: &str) -> String {
+pub(super) fn mask_numbers(text: &str) -> String {
     let mut masked = String::new();
     let mut in_number = false;
     for c in text.chars() {

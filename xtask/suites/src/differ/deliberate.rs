@@ -15,7 +15,7 @@ const SOURCE: &str = include_str!("deliberate.toml");
 const DOCUMENT: &str = "docs/users/compatibility.md";
 const HEADING: &str = "## Deliberate differences\n";
 
-pub struct Row {
+pub(super) struct Row {
     pub case: String,
     slurm: String,
     gpunion: String,
@@ -38,7 +38,7 @@ struct Matcher {
 }
 
 impl Row {
-    pub fn excuses(&self, request: &Request, difference: &Difference, (slurm, gpunion): &Answers) -> bool {
+    pub(super) fn excuses(&self, request: &Request, difference: &Difference, (slurm, gpunion): &Answers) -> bool {
         self.matchers.iter().any(|matcher| {
             fits(&matcher.kinds, &format!("{:?}", request.kind))
                 && has_option(request, &matcher.options)
@@ -71,7 +71,7 @@ fn descriptions(item: &Item) -> Vec<String> {
     texts
 }
 
-pub fn rows() -> Result<Vec<Row>> {
+pub(super) fn rows() -> Result<Vec<Row>> {
     let table: Table = SOURCE.parse().context("cannot read deliberate.toml")?;
     array(table.get("row")).iter().map(read_row).collect()
 }
@@ -134,7 +134,7 @@ fn read_document(context: &Context) -> Result<String> {
     fs::read_to_string(context.root.join(DOCUMENT)).with_context(|| format!("cannot read {DOCUMENT}"))
 }
 
-pub fn write_table(context: &Context) -> Result<()> {
+pub(super) fn write_table(context: &Context) -> Result<()> {
     let document = with_table(&read_document(context)?, &rows()?)?;
     fs::write(context.root.join(DOCUMENT), document).with_context(|| format!("cannot write {DOCUMENT}"))
 }

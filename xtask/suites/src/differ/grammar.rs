@@ -10,7 +10,7 @@ use super::request::{Entity, Fate, Item, Kind, Place, Request, Role, Spelling, S
 use super::vocabulary::{self, Scope, Term};
 
 /// The site's names for each placeholder of the vocabulary, such as `{partition}`. The usual name comes first.
-pub type Names = BTreeMap<&'static str, Vec<String>>;
+pub(super) type Names = BTreeMap<&'static str, Vec<String>>;
 
 /// The share of values that are mistakes. About one request in six has one.
 const MISTAKE_SHARE: f64 = 0.05;
@@ -22,7 +22,7 @@ const ALTERNATIVES: &[&[&str]] =
     &[&["mem", "mem-per-cpu", "mem-per-gpu"], &["gres", "gpus", "gpus-per-node", "gpus-per-task"]];
 
 /// An endless series of requests.
-pub struct Grammar<'a> {
+pub(super) struct Grammar<'a> {
     random: StdRng,
     names: &'a Names,
 }
@@ -40,7 +40,7 @@ impl Iterator for Grammar<'_> {
 }
 
 impl<'a> Grammar<'a> {
-    pub fn new(seed: u64, names: &'a Names) -> Self {
+    pub(super) fn new(seed: u64, names: &'a Names) -> Self {
         Self { random: StdRng::seed_from_u64(seed), names }
     }
 
@@ -190,7 +190,7 @@ impl<'a> Grammar<'a> {
 }
 
 /// Returns whether the command has the option.
-pub fn offers(term: &Term, role: Role, submitter: Submitter) -> bool {
+pub(super) fn offers(term: &Term, role: Role, submitter: Submitter) -> bool {
     match term.scope {
         Scope::Jobs => role == Role::Job,
         Scope::JobsAndSteps => true,

@@ -36,7 +36,7 @@ use self::site::Settings;
 use self::trial::Trial;
 
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The same seed gives the same requests on the same Slurm
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -75,7 +75,7 @@ pub struct Options {
     write_table: bool,
 }
 
-pub fn run(context: &mut Context, options: &Options) -> Result<()> {
+pub(crate) fn run(context: &mut Context, options: &Options) -> Result<()> {
     if options.write_table {
         return deliberate::write_table(context);
     }

@@ -8,10 +8,10 @@ use super::request::Request;
 use super::trial::{Finding, Verdict};
 
 /// The share of requests that must agree or differ on purpose.
-pub const PASS_PERCENT: usize = 98;
+pub(super) const PASS_PERCENT: usize = 98;
 
 #[derive(Default)]
-pub struct Report<'a> {
+pub(super) struct Report<'a> {
     agreeing: usize,
     on_purpose: usize,
     differing: usize,
@@ -22,7 +22,7 @@ pub struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub fn new(requests: &[Request], verdicts: &'a [Verdict]) -> Self {
+    pub(super) fn new(requests: &[Request], verdicts: &'a [Verdict]) -> Self {
         let mut report = Self::default();
         for (request, verdict) in requests.iter().zip(verdicts) {
             match verdict {
@@ -51,7 +51,7 @@ impl<'a> Report<'a> {
         self.agreeing + self.on_purpose + self.differing
     }
 
-    pub fn passes(&self) -> bool {
+    pub(super) fn passes(&self) -> bool {
         (self.agreeing + self.on_purpose) * 100 >= self.total() * PASS_PERCENT
     }
 }

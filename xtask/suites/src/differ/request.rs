@@ -5,30 +5,30 @@ use std::fmt::Write as _;
 use super::vocabulary;
 
 /// The name of the account or QOS that a `sacctmgr` request works on. It is removed after each request.
-pub const SCRATCH_NAME: &str = "gpundiffer";
+pub(super) const SCRATCH_NAME: &str = "gpundiffer";
 /// The user that a `sacctmgr` request adds to [`SCRATCH_NAME`]. Every Linux system has it.
-pub const SCRATCH_USER: &str = "daemon";
+pub(super) const SCRATCH_USER: &str = "daemon";
 /// Submits the job that dependencies name as `$FIRST`.
-pub const SUBMIT_FIRST: &str = "sbatch --parsable --hold -J first --wrap true";
+pub(super) const SUBMIT_FIRST: &str = "sbatch --parsable --hold -J first --wrap true";
 /// The file that tells the job of a signal request to end.
-pub const SENT_FILE: &str = "sent";
+pub(super) const SENT_FILE: &str = "sent";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Submitter {
+pub(super) enum Submitter {
     Sbatch,
     Salloc,
     Srun,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Entity {
+pub(super) enum Entity {
     Account,
     Qos,
     User,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verb {
+pub(super) enum Verb {
     Add,
     Modify,
     Show,
@@ -37,7 +37,7 @@ pub enum Verb {
 
 /// How the job that a request depends on ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
+pub(super) enum Fate {
     Succeeds,
     Fails,
     IsCancelled,
@@ -45,7 +45,7 @@ pub enum Fate {
 
 /// The commands that a request runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub(super) enum Kind {
     /// Submits a held job, and reads its record.
     Hold,
     /// Submits a held job, changes it with `scontrol update`, and reads its record.
@@ -63,7 +63,7 @@ pub enum Kind {
 
 /// The command that an [`Item`] is given to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub(super) enum Role {
     Job,
     Step,
     Update,
@@ -75,7 +75,7 @@ pub enum Role {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Spelling {
+pub(super) enum Spelling {
     /// `--nodes=2`, or `NumNodes=2`.
     Plain,
     /// `--nodes 2`.
@@ -91,7 +91,7 @@ pub enum Spelling {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub(super) enum Place {
     CommandLine,
     /// An `#SBATCH` line.
     Directive,
@@ -102,7 +102,7 @@ pub enum Place {
 
 /// One option or setting, as it is typed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Item {
+pub(super) struct Item {
     pub role: Role,
     pub name: &'static str,
     /// Empty for an option without a value.
@@ -112,7 +112,7 @@ pub struct Item {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Request {
+pub(super) struct Request {
     pub kind: Kind,
     pub items: Vec<Item>,
     /// The status with which the job's program exits.
@@ -139,7 +139,7 @@ impl Submitter {
 
 impl Fate {
     /// Returns the line that submits the held job and prints its id.
-    pub fn submit_line(self) -> &'static str {
+    pub(super) fn submit_line(self) -> &'static str {
         match self {
             Self::Succeeds | Self::IsCancelled => SUBMIT_FIRST,
             Self::Fails => "sbatch --parsable --hold -J first --wrap false",
@@ -147,7 +147,7 @@ impl Fate {
     }
 
     /// Returns the line that lets the job `$FIRST` end.
-    pub fn end_line(self) -> &'static str {
+    pub(super) fn end_line(self) -> &'static str {
         match self {
             Self::Succeeds | Self::Fails => "scontrol release $FIRST",
             Self::IsCancelled => "scancel $FIRST",
@@ -156,7 +156,7 @@ impl Fate {
 }
 
 impl Kind {
-    pub fn submitter(self) -> Submitter {
+    pub(super) fn submitter(self) -> Submitter {
         match self {
             Self::Run(submitter) | Self::Step(submitter) => submitter,
             _ => Submitter::Sbatch,
@@ -165,7 +165,7 @@ impl Kind {
 }
 
 impl Item {
-    pub fn plain(role: Role, name: &'static str, value: &str) -> Self {
+    pub(super) fn plain(role: Role, name: &'static str, value: &str) -> Self {
         Self { role, name, value: value.to_owned(), spelling: Spelling::Plain, place: Place::CommandLine }
     }
 
@@ -201,16 +201,16 @@ impl Item {
 
 impl Request {
     /// Returns whether the job or its step is given this option.
-    pub fn has(&self, name: &str) -> bool {
+    pub(super) fn has(&self, name: &str) -> bool {
         self.items.iter().any(|item| item.name == name)
     }
 
-    pub fn job_has(&self, name: &str) -> bool {
+    pub(super) fn job_has(&self, name: &str) -> bool {
         self.items.iter().any(|item| item.name == name && item.role == Role::Job)
     }
 
     /// Returns the line that submits the job, or calls `sacctmgr`.
-    pub fn main_line(&self) -> String {
+    pub(super) fn main_line(&self) -> String {
         let program = match self.exit_code {
             0 => "env".to_owned(),
             code => format!("sh -c \"env; exit {code}\""),
@@ -231,7 +231,7 @@ impl Request {
     }
 
     /// Returns the line that acts on the submitted job, whose id is `$JOB`.
-    pub fn follow_up(&self) -> Option<String> {
+    pub(super) fn follow_up(&self) -> Option<String> {
         match self.kind {
             Kind::Update => Some(format!("scontrol update JobId=$JOB{}", self.words(Role::Update, Place::CommandLine))),
             Kind::Signal => Some(format!("scancel{} $JOB", self.words(Role::Scancel, Place::CommandLine))),
@@ -240,7 +240,7 @@ impl Request {
     }
 
     /// Returns the line that creates what a `sacctmgr` request needs.
-    pub fn preparation(&self) -> Option<String> {
+    pub(super) fn preparation(&self) -> Option<String> {
         let Kind::Sacctmgr(verb, entity) = self.kind else { return None };
         let add = |entity| format!("sacctmgr -i add {}", subject(entity));
         match (verb, entity) {
@@ -252,7 +252,7 @@ impl Request {
     }
 
     /// Returns the whole request as one line that a person can paste into a shell.
-    pub fn pasteable(&self) -> String {
+    pub(super) fn pasteable(&self) -> String {
         let mut line = String::new();
         if let Kind::Depend(fate) = self.kind {
             let _ = write!(line, "export FIRST=$({}); ", fate.submit_line());

@@ -6,7 +6,7 @@ use super::request::{Item, Kind, Request, Role, Submitter};
 use super::{grammar, vocabulary};
 
 /// Returns a request for which `still_differs` holds, and holds for none of its simplifications.
-pub fn shrink(request: &Request, mut still_differs: impl FnMut(&Request) -> Result<bool>) -> Result<Request> {
+pub(super) fn shrink(request: &Request, mut still_differs: impl FnMut(&Request) -> Result<bool>) -> Result<Request> {
     let mut smallest = request.clone();
     // Most differences need one item or none. Such requests recur, so their answers are usually known already.
     for candidate in with_at_most_one_item(request) {

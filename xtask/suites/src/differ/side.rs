@@ -29,7 +29,7 @@ const PASSING_REASONS: &[&str] = &["None", "Resources", "Priority", "Prolog", "J
 const ACTIVE_STATES: &[&str] = &["PENDING", "RUNNING", "CONFIGURING", "COMPLETING"];
 
 /// The location of a cluster's commands, and the user who runs them.
-pub struct Access {
+pub(super) struct Access {
     /// The folder that is `/` for the commands.
     pub root: PathBuf,
     pub bin: PathBuf,
@@ -39,7 +39,7 @@ pub struct Access {
 }
 
 /// A cluster that takes requests.
-pub struct Side {
+pub(super) struct Side {
     pub access: Access,
     /// `UID:GID` of the user.
     identity: String,
@@ -87,7 +87,7 @@ impl Access {
     }
 
     /// Runs a shell line that must succeed as root, and returns its output.
-    pub fn as_root(&self, line: &str) -> Result<String> {
+    pub(super) fn as_root(&self, line: &str) -> Result<String> {
         let output = self.try_as_root(line)?;
         ensure!(output.status.success(), "`{line}` failed: {}{}", text(&output.stdout), text(&output.stderr));
         Ok(text(&output.stdout))
@@ -95,7 +95,7 @@ impl Access {
 }
 
 impl Side {
-    pub fn open(access: Access, patience: Duration) -> Result<Self> {
+    pub(super) fn open(access: Access, patience: Duration) -> Result<Self> {
         let identity = access.as_root(&format!("echo $(id -u {0}):$(id -g {0})", access.user))?.trim().to_owned();
         ensure!(identity != ":", "there is no user {} in {}", access.user, access.root.display());
         let scratch = user_folder(&access.root.join("var/tmp"), &identity)?;
@@ -111,7 +111,7 @@ impl Side {
         Ok(text(&output.stdout).trim().to_owned())
     }
 
-    pub fn ask(&self, request: &Request) -> Result<Answer> {
+    pub(super) fn ask(&self, request: &Request) -> Result<Answer> {
         if let Kind::Sacctmgr(_, entity) = request.kind {
             return self.ask_sacctmgr(request, entity);
         }

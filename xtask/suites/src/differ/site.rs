@@ -14,10 +14,10 @@ use super::request::{SCRATCH_NAME, SCRATCH_USER};
 use super::side::Access;
 
 /// The settings of a Slurm, as `scontrol show config` prints them.
-pub struct Settings(String);
+pub(super) struct Settings(String);
 
 impl Settings {
-    pub fn read(slurm: &Access) -> Result<Self> {
+    pub(super) fn read(slurm: &Access) -> Result<Self> {
         slurm.as_root("scontrol show config").map(Self).context("no Slurm answers; see --slurm-root and --slurm-bin")
     }
 
@@ -26,18 +26,18 @@ impl Settings {
         pairs.find(|(name, _)| name.trim() == key).map_or("", |(_, value)| value.trim())
     }
 
-    pub fn has_accounts(&self) -> bool {
+    pub(super) fn has_accounts(&self) -> bool {
         self.get("AccountingStorageType").ends_with("slurmdbd")
     }
 
     /// Returns whether Slurm finds a job's processes by cgroups, as gpunion does. Otherwise it signals other ones.
-    pub fn tracks_by_cgroup(&self) -> bool {
+    pub(super) fn tracks_by_cgroup(&self) -> bool {
         self.get("ProctrackType") == "proctrack/cgroup"
     }
 }
 
 /// Returns the names that requests may use.
-pub fn read_names(slurm: &Access, settings: &Settings) -> Result<Names> {
+pub(super) fn read_names(slurm: &Access, settings: &Settings) -> Result<Names> {
     let list = |line: &str| -> Result<Vec<String>> {
         let output = slurm.as_root(line)?;
         let words = output.split([',', '\n']).filter(|word| !word.is_empty() && *word != "(null)");
@@ -70,7 +70,7 @@ pub fn read_names(slurm: &Access, settings: &Settings) -> Result<Names> {
 }
 
 /// Starts the cluster with the nodes and partitions of the Slurm.
-pub fn start_like(cluster: &Cluster, slurm: &Access, settings: &Settings) -> Result<()> {
+pub(super) fn start_like(cluster: &Cluster, slurm: &Access, settings: &Settings) -> Result<()> {
     let conf = slurm.root.join(settings.get("SLURM_CONF").trim_start_matches('/'));
     println!("==> gpun up --dir {} --import {}", cluster.dir.display(), conf.display());
     let mut command = Command::new(&cluster.gpun);
@@ -81,7 +81,7 @@ pub fn start_like(cluster: &Cluster, slurm: &Access, settings: &Settings) -> Res
 }
 
 /// Takes down the nodes that are down in Slurm, and copies its QOS and accounts. `folder` takes the files for that.
-pub fn copy_state(slurm: &Access, settings: &Settings, gpunion: &Access, folder: &Path) -> Result<()> {
+pub(super) fn copy_state(slurm: &Access, settings: &Settings, gpunion: &Access, folder: &Path) -> Result<()> {
     let down = slurm.as_root("sinfo -h -N -t down -o %N")?;
     for node in down.lines().collect::<BTreeSet<_>>() {
         gpunion.as_root(&format!("scontrol update nodename={node} state=down reason='down in Slurm'"))?;

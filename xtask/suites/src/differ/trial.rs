@@ -19,13 +19,13 @@ const CAUSES_MAX: usize = 3;
 
 /// A request with the differences that no row excuses.
 #[derive(Clone)]
-pub struct Finding {
+pub(super) struct Finding {
     pub request: Request,
     pub differences: Vec<Difference>,
     pub answers: Answers,
 }
 
-pub enum Verdict {
+pub(super) enum Verdict {
     Agrees,
     /// Every difference is excused. This is the case of the first one's row.
     OnPurpose(String),
@@ -36,7 +36,7 @@ pub enum Verdict {
 #[derive(Default)]
 struct Cache(Mutex<BTreeMap<Request, Arc<Mutex<Option<Answers>>>>>);
 
-pub struct Trial<'a> {
+pub(super) struct Trial<'a> {
     ask: &'a (dyn Fn(&Request) -> Result<Answers> + Sync),
     rows: &'a [Row],
     in_company: Cache,
@@ -44,12 +44,12 @@ pub struct Trial<'a> {
 }
 
 impl<'a> Trial<'a> {
-    pub fn new(ask: &'a (dyn Fn(&Request) -> Result<Answers> + Sync), rows: &'a [Row]) -> Self {
+    pub(super) fn new(ask: &'a (dyn Fn(&Request) -> Result<Answers> + Sync), rows: &'a [Row]) -> Self {
         Self { ask, rows, in_company: Cache::default(), alone: Cache::default() }
     }
 
     /// Returns a verdict for each request. `shrinks` is the number of differing requests that are shrunk.
-    pub fn run(&self, requests: &[Request], in_flight: usize, shrinks: usize) -> Result<Vec<Verdict>> {
+    pub(super) fn run(&self, requests: &[Request], in_flight: usize, shrinks: usize) -> Result<Vec<Verdict>> {
         let shrunk = AtomicUsize::new(0);
         let verdicts = in_parallel(requests, in_flight, |request| {
             let verdict = self.judge(request, &self.in_company)?;

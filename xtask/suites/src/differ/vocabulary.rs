@@ -6,7 +6,7 @@
 use super::request::{Entity, Role};
 
 /// An option or a setting.
-pub struct Term {
+pub(super) struct Term {
     pub name: &'static str,
     pub short: Option<char>,
     /// The option's variable without `SBATCH_`, `SALLOC_` or `SLURM_`. Empty if it has none.
@@ -21,7 +21,7 @@ pub struct Term {
 
 /// The commands that have an option of jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub(super) enum Scope {
     Jobs,
     JobsAndSteps,
     Sbatch,
@@ -29,11 +29,11 @@ pub enum Scope {
 }
 
 impl Term {
-    pub fn values(&self) -> Vec<&'static str> {
+    pub(super) fn values(&self) -> Vec<&'static str> {
         self.values.split(' ').collect()
     }
 
-    pub fn mistakes(&self) -> Vec<&'static str> {
+    pub(super) fn mistakes(&self) -> Vec<&'static str> {
         self.mistakes.split_whitespace().collect()
     }
 
@@ -70,9 +70,9 @@ const DEPENDENCIES: &str = "afterok:$FIRST afterany:$FIRST afternotok:$FIRST aft
 const WRONG_DEPENDENCIES: &str = "afterok afterok: afterok:9999999 afterok:abc after_ok:$FIRST afterok=$FIRST";
 const GRES: &str = "gpu:1 gpu:1 gpu:2 gpu:4 gpu gpu:{gpu}:1 gpu:{gpu}:2 gpu:{gpu} gpu:0 none";
 
-pub const DEPENDENCY: Term = term("dependency", 6, DEPENDENCIES, WRONG_DEPENDENCIES).short('d');
+pub(super) const DEPENDENCY: Term = term("dependency", 6, DEPENDENCIES, WRONG_DEPENDENCIES).short('d');
 
-pub const OPTIONS: &[Term] = &[
+pub(super) const OPTIONS: &[Term] = &[
     term("time", 55, TIMES, WRONG_TIMES).short('t').variable("TIMELIMIT").steps(),
     term("job-name", 40, "train test_1 a.b my-job", "").short('J').variable("JOB_NAME").steps(),
     term("nodes", 40, "1 2 1 1 2 3 4 1-2 2-4 1-1", "0 64 2-1 two 1.5 1,2").short('N').steps(),
@@ -131,7 +131,7 @@ pub const OPTIONS: &[Term] = &[
     term("ntasks_per_node", 1, "1", ""),
 ];
 
-pub const UPDATES: &[Term] = &[
+pub(super) const UPDATES: &[Term] = &[
     term("TimeLimit", 30, "5 2:00 00:08:00 30 1-00:00:00 +5 -2", "1h UNLIMITED"),
     term("Partition", 14, "{partition}", "nosuch"),
     term("JobName", 8, "renamed", ""),
@@ -156,11 +156,11 @@ pub const UPDATES: &[Term] = &[
     term("Walltime", 1, "5", ""),
 ];
 
-pub const SIGNAL: Term = term("signal", 1, "USR1 USR2 SIGUSR1 TERM HUP 10 usr1", "USR3").short('s');
-pub const SIGNAL_TARGETS: &[Term] = &[term("batch", 2, "", "").short('b'), term("full", 1, "", "").short('f')];
+pub(super) const SIGNAL: Term = term("signal", 1, "USR1 USR2 SIGUSR1 TERM HUP 10 usr1", "USR3").short('s');
+pub(super) const SIGNAL_TARGETS: &[Term] = &[term("batch", 2, "", "").short('b'), term("full", 1, "", "").short('f')];
 
-pub const IMMEDIATE: Term = term("immediate", 1, "", "").short('i');
-pub const LISTING_FLAGS: &[Term] = &[
+pub(super) const IMMEDIATE: Term = term("immediate", 1, "", "").short('i');
+pub(super) const LISTING_FLAGS: &[Term] = &[
     term("noheader", 3, "", "").short('n'),
     term("parsable2", 3, "", "").short('P'),
     term("parsable", 2, "", "").short('p'),
@@ -189,11 +189,11 @@ const QOS_SETTINGS: &[Term] = &[
     term("Flags", 3, "DenyOnLimit denyonlimit NoDecay", "nosuch"),
 ];
 
-pub fn settings(entity: Entity) -> &'static [Term] {
+pub(super) fn settings(entity: Entity) -> &'static [Term] {
     if entity == Entity::Qos { QOS_SETTINGS } else { ASSOCIATION_SETTINGS }
 }
 
-pub fn find(role: Role, name: &str) -> Option<&'static Term> {
+pub(super) fn find(role: Role, name: &str) -> Option<&'static Term> {
     let tables: [&'static [Term]; 2] = match role {
         Role::Job | Role::Step => [OPTIONS, &[]],
         Role::Update => [UPDATES, &[]],

@@ -75,22 +75,22 @@ pub(super) struct LabMachine {
 impl GpuCluster {
     /// Returns a cluster of two labs with equal GPUs, whose doubles are built in `dir` from their sources in `doubles`. No
     /// daemon runs yet.
-    pub fn prepare(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
+    pub(super) fn prepare(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
         Self::without_gpus(gpun, dir).with_world(dir, doubles)
     }
 
     /// Works like [`Self::prepare`] for labs with two GPUs each.
-    pub fn with_two_gpus(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
+    pub(super) fn with_two_gpus(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
         Self::of_labs(gpun, dir, &[Hardware { gpus: 2, ..ONE_A100 }; 2]).with_world(dir, doubles)
     }
 
     /// Works like [`Self::prepare`] for three labs that differ in processor, GPU model and driver.
-    pub fn unlike(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
+    pub(super) fn unlike(gpun: &Path, dir: &Path, doubles: &Path) -> Result<Self> {
         Self::of_labs(gpun, dir, &UNLIKE_HARDWARE).with_world(dir, doubles)
     }
 
     /// Returns a cluster whose labs have room for several jobs that need only CPUs. No daemon runs yet.
-    pub fn without_gpus(gpun: &Path, dir: &Path) -> Self {
+    pub(super) fn without_gpus(gpun: &Path, dir: &Path) -> Self {
         Self::of_labs(gpun, dir, &[ONE_A100; 2])
     }
 
@@ -112,7 +112,7 @@ impl GpuCluster {
     }
 
     /// Has a lab offer folders under these names, and waits until the controller knows.
-    pub fn offer(&self, lab: &LabMachine, folders: &[(&str, &Path)]) -> Result<()> {
+    pub(super) fn offer(&self, lab: &LabMachine, folders: &[(&str, &Path)]) -> Result<()> {
         let policy = lab.cluster.dir.with_extension("policy");
         let offers: Vec<String> = folders.iter().map(|(name, folder)| format!("{name} = {folder:?}")).collect();
         fs::write(&policy, format!("offer = {{ {} }}\n", offers.join(", ")))?;
@@ -123,13 +123,13 @@ impl GpuCluster {
         })
     }
 
-    pub fn world(&self) -> Result<&Path> {
+    pub(super) fn world(&self) -> Result<&Path> {
         self.world.as_deref().context("the labs have no GPUs")
     }
 
     /// Copies the hardware's description into an image's root, because a sealed job cannot see the world itself. The
     /// job's GPU memory is then a file of its container, and the node's NVML does not list it.
-    pub fn copy_world_into(&self, image_root: &Path) -> Result<()> {
+    pub(super) fn copy_world_into(&self, image_root: &Path) -> Result<()> {
         let copy = image_root.join(self.world()?.strip_prefix("/")?);
         for &LabMachine { name, .. } in &self.labs {
             fs::create_dir_all(driver_root(&copy, name))?;
@@ -144,7 +144,7 @@ impl GpuCluster {
 
     /// Gives each machine a disk, starts the daemons, and calls `scenario`. Afterwards only the logs are left, in
     /// `MACHINE.logs`.
-    pub fn run(&self, scenario: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(super) fn run(&self, scenario: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut disks = vec![OwnDisk::mount(&self.home.dir, FileSystem::Ext4)?];
         for (lab, file_system) in self.labs.iter().zip(LAB_FILE_SYSTEMS.into_iter().cycle()) {
             disks.push(OwnDisk::mount(&lab.cluster.dir, file_system)?);
@@ -182,14 +182,14 @@ impl GpuCluster {
     }
 
     /// Returns the lab on which a job runs.
-    pub fn lab_of(&self, job_id: &str) -> Result<&LabMachine> {
+    pub(super) fn lab_of(&self, job_id: &str) -> Result<&LabMachine> {
         let node = self.home.run_gpun(&["squeue", "--noheader", "--format=%N", "--jobs", job_id])?;
         let lab = self.labs.iter().find(|lab| lab.name == node.trim());
         lab.with_context(|| format!("job {job_id} runs on no lab's machine: squeue printed {node:?}"))
     }
 
     /// Fails if the doubles have noticed a wrong use of the driver.
-    pub fn check_driver_calls(&self) -> Result<()> {
+    pub(super) fn check_driver_calls(&self) -> Result<()> {
         let violations = fs::read_to_string(self.world()?.join("violations")).unwrap_or_default();
         ensure!(violations.is_empty(), "the GPU driver was called wrongly:\n{violations}");
         Ok(())
@@ -230,33 +230,33 @@ impl LabMachine {
     }
 
     /// Takes the machine back, and lends it again once its job has left.
-    pub fn drain(&self) -> Result<()> {
+    pub(super) fn drain(&self) -> Result<()> {
         self.take_back()?;
         self.lend()
     }
 
     /// Drains the machine as its owner does, and waits until its jobs have left.
-    pub fn take_back(&self) -> Result<()> {
+    pub(super) fn take_back(&self) -> Result<()> {
         print!("{}", self.cluster.run_gpun(&["drain", "--now"])?);
         Ok(())
     }
 
     /// Works like [`Self::take_back`], without the owner's messages.
-    pub fn take_back_quietly(&self) -> Result<()> {
+    pub(super) fn take_back_quietly(&self) -> Result<()> {
         self.cluster.run_gpun(&["drain", "--now"]).map(drop)
     }
 
-    pub fn lend(&self) -> Result<()> {
+    pub(super) fn lend(&self) -> Result<()> {
         self.cluster.run_gpun(&["resume"])?;
         Ok(())
     }
 
-    pub fn daemon_pid(&self) -> Result<u32> {
+    pub(super) fn daemon_pid(&self) -> Result<u32> {
         Ok(fs::read_to_string(self.cluster.dir.join(format!("run/gpund-{}.pid", self.name)))?.trim().parse()?)
     }
 
     /// Kills the daemon, the supervisors and the jobs at once.
-    pub fn power_off(&self) -> Result<()> {
+    pub(super) fn power_off(&self) -> Result<()> {
         let daemon = self.daemon_pid()?;
         // The daemon is killed first, so that it cannot report the end of its jobs.
         let mut pids = vec![daemon];
@@ -265,7 +265,7 @@ impl LabMachine {
         Ok(())
     }
 
-    pub fn power_on(&self) -> Result<()> {
+    pub(super) fn power_on(&self) -> Result<()> {
         let Some(flags) = self.hardware.processor else { return self.cluster.run_gpun(&["up"]).map(drop) };
         let cpuinfo = self.cluster.dir.with_extension("cpuinfo");
         fs::write(&cpuinfo, format!("model name : processor of {}\nflags : {flags}\n", self.name))?;

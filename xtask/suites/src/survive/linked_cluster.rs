@@ -34,7 +34,7 @@ pub(super) enum JobKind {
 }
 
 impl JobKind {
-    pub fn label(self) -> &'static str {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::Plain => "plain",
             Self::Sealed => "sealed",
@@ -75,7 +75,7 @@ pub(super) struct MoveSite {
 
 impl MoveSite {
     /// Empties `dir`, and builds the job and its image there from `sources`.
-    pub fn prepare(gpun: &Path, sources: &Path, dir: &Path) -> Result<Self> {
+    pub(super) fn prepare(gpun: &Path, sources: &Path, dir: &Path) -> Result<Self> {
         stop_leftover_cluster(gpun, &dir.join("cluster"))?;
         if dir.exists() {
             fs::remove_dir_all(dir)?;
@@ -101,12 +101,16 @@ impl MoveSite {
 
     /// Calls `scenario` with a new cluster, and removes that afterwards. After a failure, the job's folder and the logs
     /// are kept, and the error says where.
-    pub fn with_cluster<T>(&self, plan: ClusterPlan, scenario: impl FnOnce(&LinkedCluster) -> Result<T>) -> Result<T> {
+    pub(super) fn with_cluster<T>(
+        &self,
+        plan: ClusterPlan,
+        scenario: impl FnOnce(&LinkedCluster) -> Result<T>,
+    ) -> Result<T> {
         self.with_prepared_cluster(plan, |_| Ok(()), scenario)
     }
 
     /// Like [`Self::with_cluster`], but calls `prepare` once the folders exist, before the daemons start.
-    pub fn with_prepared_cluster<T>(
+    pub(super) fn with_prepared_cluster<T>(
         &self,
         plan: ClusterPlan,
         prepare: impl FnOnce(&LinkedCluster) -> Result<()>,
@@ -147,44 +151,44 @@ pub(super) struct LinkedCluster<'a> {
 }
 
 impl LinkedCluster<'_> {
-    pub fn machines(&self) -> [&Machine; 3] {
+    pub(super) fn machines(&self) -> [&Machine; 3] {
         [&self.network.labs[0], &self.network.labs[1], &self.network.home]
     }
 
     /// Returns the cluster's folder on a machine.
-    pub fn folder(&self, machine: &Machine) -> PathBuf {
+    pub(super) fn folder(&self, machine: &Machine) -> PathBuf {
         self.dir.join(machine.name)
     }
 
-    pub fn node_folder(&self, machine: &Machine) -> PathBuf {
+    pub(super) fn node_folder(&self, machine: &Machine) -> PathBuf {
         self.folder(machine).join("nodes").join(machine.name)
     }
 
     /// Returns the folder from which jobs are submitted.
-    pub fn work_folder(&self) -> PathBuf {
+    pub(super) fn work_folder(&self) -> PathBuf {
         self.dir.join("work")
     }
 
-    pub fn gpun(&self, machine: &Machine, arguments: &[&str]) -> Command {
+    pub(super) fn gpun(&self, machine: &Machine, arguments: &[&str]) -> Command {
         let mut command = machine.command(&self.site.gpun);
         command.args(arguments).env("GPUN_DIR", self.folder(machine));
         command
     }
 
     /// Runs `gpun` on a machine, and returns its output. Its warnings are shown only if it fails.
-    pub fn run_gpun(&self, machine: &Machine, arguments: &[&str]) -> Result<String> {
+    pub(super) fn run_gpun(&self, machine: &Machine, arguments: &[&str]) -> Result<String> {
         shell::output(&mut self.gpun(machine, arguments)).with_context(|| format!("on {}", machine.name))
     }
 
-    pub fn run_at_home(&self, arguments: &[&str]) -> Result<String> {
+    pub(super) fn run_at_home(&self, arguments: &[&str]) -> Result<String> {
         self.run_gpun(&self.network.home, arguments)
     }
 
-    pub fn write_node_settings(&self, machine: &Machine, writable: &[&Path]) -> Result<()> {
+    pub(super) fn write_node_settings(&self, machine: &Machine, writable: &[&Path]) -> Result<()> {
         Ok(fs::write(self.folder(machine).join("gpund.toml"), format!("find_gpus = false\nwritable = {writable:?}\n"))?)
     }
 
-    pub fn wait_until_labs_are_idle(&self) -> Result<()> {
+    pub(super) fn wait_until_labs_are_idle(&self) -> Result<()> {
         wait_until("both labs are idle", || {
             let states = self.run_at_home(&["sinfo", "--noheader", "--Node", "--format=%N %T."])?;
             Ok(self.network.labs.iter().all(|lab| states.contains(&format!("{} idle.", lab.name))).then_some(()))
@@ -239,7 +243,7 @@ impl LinkedCluster<'_> {
     }
 
     /// Takes all free space of a machine that has [`Storage::SmallDisks`].
-    pub fn fill_disk(&self, machine: &Machine) -> Result<()> {
+    pub(super) fn fill_disk(&self, machine: &Machine) -> Result<()> {
         // On ext4, `fallocate` keeps the blocks that it got before it failed.
         self.run_in_folder(
             machine,
@@ -248,7 +252,7 @@ impl LinkedCluster<'_> {
         )
     }
 
-    pub fn free_disk(&self, machine: &Machine) -> Result<()> {
+    pub(super) fn free_disk(&self, machine: &Machine) -> Result<()> {
         self.run_in_folder(machine, "rm disk/filler")
     }
 
@@ -268,21 +272,21 @@ impl LinkedCluster<'_> {
         result
     }
 
-    pub fn other_lab(&self, lab: &Machine) -> &Machine {
+    pub(super) fn other_lab(&self, lab: &Machine) -> &Machine {
         let [first, second] = &self.network.labs;
         if lab.name == first.name { second } else { first }
     }
 
-    pub fn drain_command(&self, lab: &Machine) -> Command {
+    pub(super) fn drain_command(&self, lab: &Machine) -> Command {
         self.gpun(lab, &["drain", "--now", "--grace", GRACE])
     }
 
-    pub fn drain(&self, lab: &Machine) -> Result<DrainReport> {
+    pub(super) fn drain(&self, lab: &Machine) -> Result<DrainReport> {
         DrainReport::of(&mut self.drain_command(lab))
     }
 
     /// Returns the pids of the daemons of all machines.
-    pub fn daemons(&self) -> Vec<u32> {
+    pub(super) fn daemons(&self) -> Vec<u32> {
         let mut pids = Vec::new();
         for machine in self.machines() {
             pids.extend(running(machine, "gpund"));

@@ -26,7 +26,7 @@ pub(super) enum LinkSpeed {
 }
 
 impl LinkSpeed {
-    pub fn label(self) -> &'static str {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::Unshaped => "unshaped",
             Self::Slow => "200 Mbit/s",
@@ -35,7 +35,7 @@ impl LinkSpeed {
         }
     }
 
-    pub fn mbit_per_s(self) -> Option<u32> {
+    pub(super) fn mbit_per_s(self) -> Option<u32> {
         match self {
             Self::Unshaped => None,
             Self::Slow => Some(200),
@@ -61,30 +61,30 @@ impl Machine {
     }
 
     /// Returns a command that runs on this machine, in the root folder.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub(super) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.namespaces.enter();
         command.arg(program).stdin(Stdio::null());
         command
     }
 
     /// Runs a shell script, which stops at its first failure.
-    pub fn run_script(&self, script: &str) -> Result<()> {
+    pub(super) fn run_script(&self, script: &str) -> Result<()> {
         shell::run(self.command("sh").args(["-ec", script]))
     }
 
-    pub fn pids(&self) -> Vec<u32> {
+    pub(super) fn pids(&self) -> Vec<u32> {
         let mut pids = processes::in_network(&self.network);
         pids.retain(|pid| *pid != self.namespaces.pid());
         pids
     }
 
     /// Returns the bytes that a lab's machine has sent, with their headers.
-    pub fn sent_bytes(&self) -> Result<u64> {
+    pub(super) fn sent_bytes(&self) -> Result<u64> {
         // Eight counters of what was received come first.
         self.link_counter(8)
     }
 
-    pub fn received_bytes(&self) -> Result<u64> {
+    pub(super) fn received_bytes(&self) -> Result<u64> {
         self.link_counter(0)
     }
 
@@ -108,7 +108,7 @@ pub(super) struct Network {
 }
 
 impl Network {
-    pub fn create(speed: LinkSpeed) -> Result<Self> {
+    pub(super) fn create(speed: LinkSpeed) -> Result<Self> {
         let home = Machine::create("home", "10.78.0.1")?;
         let gateway = home.address;
         home.run_script(&format!("ip link add hub up type bridge; ip address add {gateway}/24 dev hub"))?;

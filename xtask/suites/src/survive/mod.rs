@@ -54,7 +54,7 @@ use xtask::rocksdb::Archive;
 const LAB_JOURNEY: &str = "a lab starts with three commands, joins a campus, and borrows from its desks";
 
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
     /// `project` for a project in a conda environment, `training` for `--checkpoint=training`, `every page` for 20
     /// moves of a job that checks its memory, `fault` for moves during which something fails, `notebook` for JupyterLab
@@ -201,7 +201,7 @@ struct TestSite {
     work: PathBuf,
 }
 
-pub fn run(context: &mut Context, options: &Options) -> Result<()> {
+pub(crate) fn run(context: &mut Context, options: &Options) -> Result<()> {
     ensure!(is_root(), "this starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
     let filter = options.filter.as_str();
     let selected: Vec<_> =

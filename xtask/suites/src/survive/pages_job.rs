@@ -111,7 +111,7 @@ pub(super) struct PagesJob<'a> {
 
 impl<'a> PagesJob<'a> {
     /// Submits the program with these arguments, with which it holds `mib`, and waits for its first step.
-    pub fn start(cluster: &'a LinkedCluster<'a>, arguments: &str, mib: u64) -> Result<Self> {
+    pub(super) fn start(cluster: &'a LinkedCluster<'a>, arguments: &str, mib: u64) -> Result<Self> {
         if cluster.plan.kind == JobKind::Sealed {
             fetch_image_on_labs(cluster)?;
         }
@@ -130,12 +130,12 @@ impl<'a> PagesJob<'a> {
         String::from_utf8_lossy(&fs::read(self.cluster.work_folder().join(name)).unwrap_or_default()).into_owned()
     }
 
-    pub fn steps(&self) -> Vec<Step> {
+    pub(super) fn steps(&self) -> Vec<Step> {
         parse_steps(&self.read("out"))
     }
 
     /// Returns the answer of `gpun why --json`.
-    pub fn why(&self) -> Result<Value> {
+    pub(super) fn why(&self) -> Result<Value> {
         let mut answer: Value = serde_json::from_str(&self.cluster.run_at_home(&["why", "--json", &self.id])?)?;
         Ok(answer["jobs"][0].take())
     }
@@ -158,7 +158,7 @@ impl<'a> PagesJob<'a> {
     }
 
     /// Returns the lab on which the job runs, once it does.
-    pub fn lab(&self) -> Result<&'a Machine> {
+    pub(super) fn lab(&self) -> Result<&'a Machine> {
         wait_until("the job runs in a lab", || {
             let (state, node) = self.state_and_node()?;
             Ok(self.cluster.network.labs.iter().find(|lab| state == "RUNNING" && lab.name == node))
@@ -166,7 +166,7 @@ impl<'a> PagesJob<'a> {
     }
 
     /// Waits until the latest step satisfies `is_awaited`, and returns it. Fails if the job ends or starts again.
-    pub fn wait_for_step(&self, is_awaited: impl Fn(&Step) -> bool) -> Result<Step> {
+    pub(super) fn wait_for_step(&self, is_awaited: impl Fn(&Step) -> bool) -> Result<Step> {
         let mut polls: u32 = 0;
         wait_until("the job takes a step", || {
             polls += 1;
@@ -183,13 +183,13 @@ impl<'a> PagesJob<'a> {
     }
 
     /// Waits for a step that the job takes from now on. A sealed job's output arrives with a delay.
-    pub fn wait_until_running(&self) -> Result<Step> {
+    pub(super) fn wait_until_running(&self) -> Result<Step> {
         let since = now();
         self.wait_for_step(|step| step.time > since)
     }
 
     /// Runs `action`, waits until the job runs, and returns the longest standstill meanwhile with the action's result.
-    pub fn pause_during<T>(&self, action: impl FnOnce() -> Result<T>) -> Result<(f64, T)> {
+    pub(super) fn pause_during<T>(&self, action: impl FnOnce() -> Result<T>) -> Result<(f64, T)> {
         let since = now();
         let result = action()?;
         self.wait_until_running()?;
@@ -205,18 +205,18 @@ impl<'a> PagesJob<'a> {
     }
 
     /// Has `pages hold` map a page at a low address, and rewrite its share of memory.
-    pub fn rewrite(&self) -> Result<()> {
+    pub(super) fn rewrite(&self) -> Result<()> {
         let before = self.wait_until_running()?.rewrites;
         self.signal("USR1")?;
         self.wait_for_step(|step| step.rewrites > before).map(drop)
     }
 
-    pub fn checkpoint(&self) -> Result<()> {
+    pub(super) fn checkpoint(&self) -> Result<()> {
         self.cluster.run_at_home(&["checkpoint", "--wait", &self.id]).map(drop)
     }
 
     /// Checks that the job has left `source` and lost no work.
-    pub fn check_continued(&self, source: &Machine) -> Result<()> {
+    pub(super) fn check_continued(&self, source: &Machine) -> Result<()> {
         ensure!(self.lab()?.name != source.name, "the job has stayed on {}", source.name);
         let why = self.why()?;
         ensure!(why["last_move"]["course"] == "continues", "the job did not continue: {}", why["text"]);
@@ -224,7 +224,7 @@ impl<'a> PagesJob<'a> {
     }
 
     /// Has the job check all its pages and end, and checks its output.
-    pub fn finish(&self) -> Result<()> {
+    pub(super) fn finish(&self) -> Result<()> {
         wait_until("the job ends", || {
             // The signal is refused or lost while the job is between two nodes.
             let _ = self.signal("USR2");

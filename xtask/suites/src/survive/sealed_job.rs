@@ -18,19 +18,19 @@ pub(super) struct SealedJob<'a> {
 
 impl<'a> SealedJob<'a> {
     /// Runs `sbatch`, which must have `--parsable` and a working folder.
-    pub fn submit(home: &'a Cluster, sbatch: &mut Command) -> Result<Self> {
+    pub(super) fn submit(home: &'a Cluster, sbatch: &mut Command) -> Result<Self> {
         let id = shell::read(sbatch)?.trim().to_owned();
         let folder = sbatch.get_current_dir().context("sbatch has no working folder")?.to_owned();
         Ok(Self { home, id, folder })
     }
 
     /// Returns the output that has arrived at home.
-    pub fn output(&self) -> String {
+    pub(super) fn output(&self) -> String {
         let file = self.folder.join(format!("slurm-{}.out", self.id));
         String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
     }
 
-    pub fn has_ended(&self) -> Result<bool> {
+    pub(super) fn has_ended(&self) -> Result<bool> {
         let queued = self.home.run_gpun(&["squeue", "--noheader", "--format=%i"])?;
         Ok(!queued.lines().any(|id| id == self.id))
     }
@@ -40,12 +40,12 @@ impl<'a> SealedJob<'a> {
         Ok(answer["jobs"][0].take())
     }
 
-    pub fn last_move(&self) -> Result<Value> {
+    pub(super) fn last_move(&self) -> Result<Value> {
         Ok(self.why()?["last_move"].take())
     }
 
     /// Waits until `is_done` holds, and fails if the job ends first. `what` says what the job is to do.
-    pub fn wait_until(&self, what: &str, mut is_done: impl FnMut() -> bool) -> Result<()> {
+    pub(super) fn wait_until(&self, what: &str, mut is_done: impl FnMut() -> bool) -> Result<()> {
         wait_until(&format!("job {} {what}", self.id), || {
             let has_ended = self.has_ended()?;
             if is_done() {
@@ -56,7 +56,7 @@ impl<'a> SealedJob<'a> {
         })
     }
 
-    pub fn wait_until_completed(&self) -> Result<()> {
+    pub(super) fn wait_until_completed(&self) -> Result<()> {
         wait_until(&format!("job {} ends", self.id), || Ok(self.has_ended()?.then_some(())))?;
         let why = self.why()?;
         ensure!(why["state"] == "COMPLETED", "job {} has not completed: {}\n{}", self.id, why["text"], self.output());

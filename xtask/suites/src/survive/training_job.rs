@@ -24,16 +24,16 @@ struct EpochLine {
 
 impl<'a> TrainingJob<'a> {
     /// Runs `sbatch`, which must have `--parsable` and a working folder.
-    pub fn submit(home: &'a Cluster, sbatch: &mut Command, epochs: RangeInclusive<u32>) -> Result<Self> {
+    pub(super) fn submit(home: &'a Cluster, sbatch: &mut Command, epochs: RangeInclusive<u32>) -> Result<Self> {
         Ok(Self { sealed: SealedJob::submit(home, sbatch)?, epochs })
     }
 
-    pub fn id(&self) -> &str {
+    pub(super) fn id(&self) -> &str {
         &self.sealed.id
     }
 
     /// Drains the job's machine, and checks that the job continues on the other GPU and completes.
-    pub fn drain(&self, cluster: &GpuCluster) -> Result<()> {
+    pub(super) fn drain(&self, cluster: &GpuCluster) -> Result<()> {
         self.wait_for_next_epoch()?;
         cluster.lab_of(self.id())?.drain()?;
         self.wait_until_completed()?;
@@ -46,13 +46,13 @@ impl<'a> TrainingJob<'a> {
         self.sealed.output().lines().filter_map(parse_epoch_line).collect()
     }
 
-    pub fn wait_for_next_epoch(&self) -> Result<()> {
+    pub(super) fn wait_for_next_epoch(&self) -> Result<()> {
         let epochs_before = self.epoch_lines().len();
         self.sealed.wait_until("finishes an epoch", || self.epoch_lines().len() > epochs_before)
     }
 
     /// Waits for the job's end, and checks that it has completed with exactly its epochs.
-    pub fn wait_until_completed(&self) -> Result<()> {
+    pub(super) fn wait_until_completed(&self) -> Result<()> {
         self.sealed.wait_until_completed()?;
         let trained: Vec<u32> = self.epoch_lines().iter().map(|line| line.number).collect();
         let expected: Vec<u32> = self.epochs.clone().collect();
@@ -66,7 +66,7 @@ impl<'a> TrainingJob<'a> {
     }
 
     /// Checks by the job's own output that one process has trained on both machines.
-    pub fn check_both_gpus_were_used(&self) -> Result<()> {
+    pub(super) fn check_both_gpus_were_used(&self) -> Result<()> {
         let gpus: BTreeSet<String> = self.epoch_lines().into_iter().map(|line| line.gpu_uuid).collect();
         ensure!(gpus.len() == 2, "job {} has trained on {gpus:?} instead of two GPUs", self.id());
         Ok(())

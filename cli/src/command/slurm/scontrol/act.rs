@@ -28,7 +28,7 @@ use crate::{
 
 /// A command that applies to a list of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JobAction {
+pub(super) enum JobAction {
     Hold {
         /// Whether the hold counts as the user's own, so that the user may release it.
         as_user: bool,
@@ -86,7 +86,7 @@ enum ResolveError {
 }
 
 /// Runs `requeue` or `requeuehold`. `words` are the jobs, optionally after `Incomplete` and `State=SpecialExit`.
-pub fn requeue(hold: bool, mut words: &[String]) -> u8 {
+pub(super) fn requeue(hold: bool, mut words: &[String]) -> u8 {
     let mut incomplete = false;
     let mut special_exit = false;
     while let [word, rest @ ..] = words {
@@ -101,7 +101,7 @@ pub fn requeue(hold: bool, mut words: &[String]) -> u8 {
 }
 
 /// Applies `action` to every job that `words` name. If one word names no job, no job is changed.
-pub fn apply(action: JobAction, words: &[String]) -> u8 {
+pub(super) fn apply(action: JobAction, words: &[String]) -> u8 {
     let mut client = match controller::connect() {
         Ok(client) => client,
         Err(error) => return slurm::failed("slurm_suspend error: ", &error),
@@ -223,7 +223,7 @@ fn array_tasks(client: &mut BlockingClient, jobs: &JobRef) -> Option<String> {
 }
 
 /// Runs `scontrol update`.
-pub fn update(words: &[String], out: &mut Out) -> u8 {
+pub(super) fn update(words: &[String], out: &mut Out) -> u8 {
     let zone = crate::zone::local();
     let update = match update::parse(words, &slurm::context(&zone)) {
         Ok(update) => update,

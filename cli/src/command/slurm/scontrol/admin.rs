@@ -48,7 +48,7 @@ const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
 ];
 
 /// Returns the error message for an unsupported command, or `None` if `keyword` is not one of them.
-pub fn answer(keyword: &str, words: &[String], is_root: bool) -> Option<String> {
+pub(super) fn answer(keyword: &str, words: &[String], is_root: bool) -> Option<String> {
     let verb = UNSUPPORTED_VERBS.iter().find(|verb| verb.keyword == keyword)?;
     let needs_argument = matches!(keyword, "setdebugflags" | "schedloglevel" | "fsdampeningfactor" | "power");
     if needs_argument && words.is_empty() {

@@ -26,7 +26,7 @@ const LEVELS: [(&str, LogLevel); 10] = [
 ];
 
 /// Runs `scontrol setdebug`.
-pub fn set(words: &[String]) -> u8 {
+pub(super) fn set(words: &[String]) -> u8 {
     match words {
         [] => fail(&message::too_few("setdebug")),
         [level] => request(level, "slurm_set_debug_level error: "),
@@ -38,7 +38,7 @@ pub fn set(words: &[String]) -> u8 {
 }
 
 /// Runs `scontrol update` if its first word sets `SlurmctldDebug`, and otherwise returns `None`.
-pub fn update(words: &[String]) -> Option<u8> {
+pub(super) fn update(words: &[String]) -> Option<u8> {
     let level = value_of(words.first()?, "SlurmctldDebug")?;
     Some(if words.len() == 1 { request(level, "slurm_update error: ") } else { fail(&message::too_many("update")) })
 }

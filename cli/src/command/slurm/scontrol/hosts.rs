@@ -12,7 +12,7 @@ use crate::{
 
 /// Expands or compresses a host list. `hostnames` defaults to the current job's nodes, and the other two forms also
 /// take the absolute path of a file with names.
-pub fn show(form: Form, list: Option<&str>, out: &mut Out) -> u8 {
+pub(super) fn show(form: Form, list: Option<&str>, out: &mut Out) -> u8 {
     let text = match (list, form) {
         (Some(path), Form::List | Form::Sorted) if path.starts_with('/') => match fs::read_to_string(path) {
             Ok(names) => names.split_whitespace().collect::<Vec<_>>().join(","),

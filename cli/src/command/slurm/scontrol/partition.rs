@@ -10,7 +10,7 @@ use super::fail;
 use crate::{controller, slurm};
 
 /// Runs `scontrol create` or `scontrol delete`. Returns `None` if the words are not about a partition.
-pub fn run(keyword: &str, words: &[String]) -> Option<u8> {
+pub(super) fn run(keyword: &str, words: &[String]) -> Option<u8> {
     if keyword == "create" {
         return Some(match create_partition(words)? {
             Ok(act) => request_change(&act, "Error creating the partition: "),

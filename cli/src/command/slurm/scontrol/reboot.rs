@@ -20,7 +20,7 @@ const ERROR_PREFIX: &str = "scontrol_reboot_nodes error: ";
 const NO_NODES: &str = "Missing node list. Specify ALL|<NodeList>";
 
 /// Runs `scontrol reboot`. Nodes without a reboot program are named, and the others are rebooted all the same.
-pub fn request(words: &[String]) -> u8 {
+pub(super) fn request(words: &[String]) -> u8 {
     let (request, host_list) = match parse(words) {
         Ok(parsed) => parsed,
         Err(text) => return fail(&text),
@@ -70,7 +70,7 @@ fn refuse_names(client: &mut BlockingClient) -> u8 {
 }
 
 /// Runs `scontrol cancel_reboot`.
-pub fn cancel(words: &[String], out: &mut Out) -> u8 {
+pub(crate) fn cancel(words: &[String], out: &mut Out) -> u8 {
     match words {
         [nodes] => act::update(&[format!("NodeName={nodes}"), "State=CANCEL_REBOOT".to_owned()], out),
         [] => fail("too few arguments for keyword:cancel_reboot"),

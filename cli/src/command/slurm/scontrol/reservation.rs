@@ -17,7 +17,7 @@ const PARTITION_NOTE: &str = "Note, unless nodes are directly requested a reserv
                               If no partition is requested the default partition is assumed.";
 
 /// Runs `scontrol create` or `scontrol delete`, as `keyword` says.
-pub fn run(keyword: &str, words: &[String], out: &mut Out) -> u8 {
+pub(super) fn run(keyword: &str, words: &[String], out: &mut Out) -> u8 {
     let Some((first, rest)) = words.split_first() else {
         return fail(&format!("too few arguments for {keyword} keyword"));
     };
@@ -78,7 +78,7 @@ fn delete(as_typed: &str, name: &str) -> u8 {
 }
 
 /// Runs `scontrol update reservation=NAME ...`.
-pub fn update(client: &mut BlockingClient, change: ReservationUpdate, out: &mut Out) -> u8 {
+pub(super) fn update(client: &mut BlockingClient, change: ReservationUpdate, out: &mut Out) -> u8 {
     // `Users+=` and its like change the current lists, so those must be fetched first.
     let views = if change.users.is_some() || change.accounts.is_some() {
         match controller::list_reservations(client) {

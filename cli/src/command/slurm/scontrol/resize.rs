@@ -33,7 +33,7 @@ const SHELLS: [Shell; 2] = [
 /// Writes the scripts to the current folder, if the caller runs in one of `jobs`.
 ///
 /// `scontrol` cannot change the variables of the shell that called it, so that shell has to source a script.
-pub fn write_scripts(client: &mut BlockingClient, jobs: &JobRef, out: &mut Out) -> u8 {
+pub(crate) fn write_scripts(client: &mut BlockingClient, jobs: &JobRef, out: &mut Out) -> u8 {
     let Some(own_job) = slurm::variable("SLURM_JOB_ID") else { return 0 };
     let listed = match controller::list_jobs(client, &controller::request_jobs([jobs])) {
         Ok(listed) => listed,

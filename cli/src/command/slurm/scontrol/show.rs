@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Shows the records of the kind `entity` that have these names, or all of them if no name is given.
-pub fn run(options: &Options, entity: &str, names: &[String], out: &mut Out) -> u8 {
+pub(super) fn run(options: &Options, entity: &str, names: &[String], out: &mut Out) -> u8 {
     // `show node=n1` and `show JobId=17` are other ways to say `show node n1` and `show job 17`.
     if let Some((key, value)) = entity.split_once('=') {
         let key = key.to_ascii_lowercase();
@@ -330,7 +330,7 @@ fn show_config(out: &mut Out) -> u8 {
 }
 
 /// Runs `scontrol completing`, which lists the jobs that their nodes are still cleaning up.
-pub fn completing(out: &mut Out) -> u8 {
+pub(super) fn completing(out: &mut Out) -> u8 {
     let request = pb::ListJobsRequest { completing: true, ..Default::default() };
     match controller::connect().and_then(|mut client| controller::list_jobs(&mut client, &request)) {
         Ok(found) => {

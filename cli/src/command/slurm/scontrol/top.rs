@@ -18,7 +18,7 @@ use gpun_proto::{
 use crate::{controller, out::complain, slurm};
 
 /// Moves the jobs that `words` name to the front, in the order in which they are named.
-pub fn run(words: &[String]) -> u8 {
+pub(super) fn run(words: &[String]) -> u8 {
     let mut client = match controller::connect() {
         Ok(client) => client,
         Err(error) => return slurm::failed("slurm_top_job error: ", &error),

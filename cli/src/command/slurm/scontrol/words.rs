@@ -3,7 +3,7 @@
 use gpun_compat::{option::help, scontrol::options::COMMAND};
 
 /// The part of the usage line that follows the program's name.
-pub const SYNOPSIS: &str = "[OPTIONS...] [COMMAND [ARGS...]]";
+pub(crate) const SYNOPSIS: &str = "[OPTIONS...] [COMMAND [ARGS...]]";
 
 /// The syntax and a summary of each command that the help lists.
 const COMMAND_SUMMARIES: &[(&str, &str)] = &[
@@ -41,7 +41,7 @@ const COMMAND_SUMMARIES: &[(&str, &str)] = &[
 ];
 
 /// Returns the text of `scontrol help`.
-pub fn help() -> String {
+pub(super) fn help() -> String {
     let mut out = help::help(COMMAND.program, SYNOPSIS, &COMMAND.flags());
     out.push_str("\nCommands; without one they are read from standard input:\n");
     for (command, summary) in COMMAND_SUMMARIES {
@@ -52,7 +52,7 @@ pub fn help() -> String {
 }
 
 /// Splits a line at white space outside quotes, and removes the quotes.
-pub fn split(line: &str) -> Vec<String> {
+pub(super) fn split(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     // An empty word can exist too, if it is written as a pair of quotes.
     let mut current: Option<String> = None;

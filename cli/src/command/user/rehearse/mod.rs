@@ -45,7 +45,7 @@ use crate::{
 #[command(after_help = examples(&[
     ("gpun try --env=.venv --data=~/datasets/digits train.sh", "rehearse with the arguments of sbatch"),
 ]))]
-pub struct Options {
+pub(crate) struct Options {
     /// Options of sbatch, the script and its arguments
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
     arguments: Vec<String>,
@@ -60,7 +60,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OUTPUT_READ_MAX: u64 = 16 << 20;
 
 /// Runs the command and returns its exit status.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+pub(crate) fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let folder = nix::unistd::mkdtemp(&std::env::temp_dir().join("gpun-try-XXXXXX"))
         .context("cannot make a temporary folder for the job's output")?;
     let output = folder.join("output");

@@ -18,17 +18,17 @@ use serde_json::{Value, json};
 
 use crate::registry::digest_of;
 
-pub const ANONYMOUS: &str = "anonymous";
+pub(crate) const ANONYMOUS: &str = "anonymous";
 
 /// An endless body stalls after this many bytes, so that a client without a bound fails its test and not the machine.
 const ENDLESS_MAX_BYTES: usize = 128 << 20;
 
-pub fn password_of(user: &str) -> String {
+pub(crate) fn password_of(user: &str) -> String {
     format!("secret-of-{user}")
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Request {
+pub(super) struct Request {
     pub method: String,
     pub path: String,
     /// The user that the header `Authorization` names. It is empty without that header.
@@ -39,18 +39,18 @@ pub struct Request {
 }
 
 impl Request {
-    pub fn is_for(&self, part: &str) -> bool {
+    pub(crate) fn is_for(&self, part: &str) -> bool {
         self.path.contains(part)
     }
 }
 
-pub enum Ending {
+pub(super) enum Ending {
     Whole,
     CutAfter(usize),
     Endless,
 }
 
-pub struct Answer {
+pub(super) struct Answer {
     pub status: u16,
     pub headers: Vec<(&'static str, String)>,
     pub body: Vec<u8>,
@@ -58,21 +58,21 @@ pub struct Answer {
 }
 
 impl Answer {
-    pub fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
+    pub(super) fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
         Self { status, headers: Vec::new(), body: body.into(), ending: Ending::Whole }
     }
 
     /// Returns an error in the form of the distribution protocol.
-    pub fn error(status: u16, message: &str) -> Self {
+    pub(super) fn error(status: u16, message: &str) -> Self {
         Self::new(status, json!({ "errors": [{ "code": "UNKNOWN", "message": message }] }).to_string())
     }
 
-    pub fn challenge(host: &str) -> Self {
+    pub(crate) fn challenge(host: &str) -> Self {
         let challenge = format!(r#"Bearer realm="http://{host}/token",service="mock""#);
         Self::error(401, "authentication required").with_header("WWW-Authenticate", challenge)
     }
 
-    pub fn with_header(mut self, name: &'static str, value: String) -> Self {
+    pub(crate) fn with_header(mut self, name: &'static str, value: String) -> Self {
         self.headers.push((name, value));
         self
     }
@@ -93,12 +93,12 @@ struct MockState {
 }
 
 #[derive(Clone)]
-pub struct MockRegistry {
+pub(super) struct MockRegistry {
     pub host: String,
     state: Arc<Mutex<MockState>>,
 }
 
-pub struct PushedImage {
+pub(super) struct PushedImage {
     pub digest: Digest,
     pub layers: Vec<Digest>,
     /// The size of the configuration and the layers.
@@ -106,7 +106,7 @@ pub struct PushedImage {
 }
 
 impl MockRegistry {
-    pub fn start() -> Self {
+    pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let registry = Self { host: listener.local_addr().unwrap().to_string(), state: Arc::default() };
         let server = registry.clone();
@@ -120,7 +120,7 @@ impl MockRegistry {
     }
 
     /// Stores an index with one image for `x86_64`, under `REPOSITORY:TAG`.
-    pub fn push(&self, name: &str, layers: &[&[u8]], env: &[&str]) -> PushedImage {
+    pub(super) fn push(&self, name: &str, layers: &[&[u8]], env: &[&str]) -> PushedImage {
         let (repository, tag) = name.split_once(':').unwrap();
         let config = json!({ "architecture": "amd64", "os": "linux", "config": { "Env": env } }).to_string();
         let descriptors: Vec<Value> = layers.iter().map(|layer| self.put(repository, "blobs", layer)).collect();
@@ -136,36 +136,36 @@ impl MockRegistry {
     }
 
     /// Stores a blob or a manifest, and returns its descriptor.
-    pub fn put(&self, repository: &str, kind: &str, bytes: &[u8]) -> Value {
+    pub(super) fn put(&self, repository: &str, kind: &str, bytes: &[u8]) -> Value {
         let digest = format!("sha256:{}", digest_of(bytes));
         self.state.lock().files.insert(format!("/v2/{repository}/{kind}/{digest}"), bytes.to_vec());
         json!({ "digest": digest, "size": bytes.len() })
     }
 
-    pub fn make_private(&self, repository: &str, readers: &[&str]) {
+    pub(crate) fn make_private(&self, repository: &str, readers: &[&str]) {
         self.state.lock().readers.insert(repository.to_owned(), readers.iter().map(|user| user.to_string()).collect());
     }
 
-    pub fn set_fault(&self, fault: impl Fn(&Request, Answer) -> Answer + Send + Sync + 'static) {
+    pub(crate) fn set_fault(&self, fault: impl Fn(&Request, Answer) -> Answer + Send + Sync + 'static) {
         self.state.lock().fault = Some(Arc::new(fault));
     }
 
     /// Refuses each request whose path contains `part`.
-    pub fn refuse(&self, part: &'static str, status: u16, message: &'static str) {
+    pub(super) fn refuse(&self, part: &'static str, status: u16, message: &'static str) {
         self.set_fault(move |request, right| if request.is_for(part) { Answer::error(status, message) } else { right });
     }
 
-    pub fn mend(&self) {
+    pub(crate) fn mend(&self) {
         self.state.lock().fault = None;
     }
 
     /// Makes the port a proxy too. Each of its tunnels leads to this registry, with TLS.
-    pub fn accept_tunnels(&self, config: ServerConfig) {
+    pub(crate) fn accept_tunnels(&self, config: ServerConfig) {
         self.state.lock().tunnel = Some(Arc::new(config));
     }
 
     /// Returns the requests since the last call.
-    pub fn take_requests(&self) -> Vec<Request> {
+    pub(crate) fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut self.state.lock().requests)
     }
 

@@ -22,7 +22,7 @@ use crate::api::{
 };
 
 /// The result of an operation.
-pub enum Reply {
+pub(super) enum Reply {
     Whole(Answer),
     /// A list that is produced while the client reads it.
     Streamed(Response),
@@ -36,7 +36,7 @@ impl From<Answer> for Reply {
 
 /// The form in which a client wants its answer.
 #[derive(Clone)]
-pub struct ReplyFormat {
+pub(super) struct ReplyFormat {
     version: Version,
     operation: Option<&'static Operation>,
     meta: Value,
@@ -46,7 +46,7 @@ pub struct ReplyFormat {
 
 impl ReplyFormat {
     /// Returns `None` if the client accepts no media type that is served.
-    pub fn new(
+    pub(super) fn new(
         headers: &HeaderMap,
         version: Version,
         operation: Option<&'static Operation>,
@@ -81,7 +81,7 @@ impl ReplyFormat {
     }
 
     /// Returns the response for an answer that is complete in memory.
-    pub async fn whole(self, answer: Answer) -> Response {
+    pub(super) async fn whole(self, answer: Answer) -> Response {
         let status = answer.status();
         if status == 304 {
             return StatusCode::NOT_MODIFIED.into_response();

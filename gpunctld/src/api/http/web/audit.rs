@@ -25,7 +25,7 @@ const DEPOT_WAIT: Duration = Duration::from_secs(10);
 /// The answer to `GET audit` and `GET machines/NAME/guests`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Trail {
+pub(super) struct Trail {
     /// The latest is first.
     pub entries: Vec<TrailEntry>,
     /// There may be earlier entries.
@@ -34,7 +34,7 @@ pub struct Trail {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct TrailEntry {
+pub(super) struct TrailEntry {
     pub time: u64,
     pub user: Option<String>,
     pub origin: String,
@@ -58,7 +58,7 @@ impl Trail {
 /// A row of the answer to `GET people`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Person {
+pub(super) struct Person {
     pub name: String,
     pub uid: u32,
     pub accounts: Vec<String>,
@@ -70,7 +70,7 @@ pub struct Person {
     pub is_gone: bool,
 }
 
-pub async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let query: BTreeMap<_, _> = form_urlencoded::parse(query.unwrap_or_default().as_bytes()).into_owned().collect();
     let text = |name: &str| query.get(name).map(|value| value.trim().to_owned()).unwrap_or_default();
@@ -93,7 +93,7 @@ pub async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     Ok(Json::of(&Trail::of(&entries)))
 }
 
-pub async fn people(request: LoggedIn) -> JsonResult {
+pub(super) async fn people(request: LoggedIn) -> JsonResult {
     let service = request.permit(Call::ShowHealth)?.service;
     let socket = Path::new(&service.about.cluster_dir).join(DEPOT_SOCKET);
     let usage = ask_depot::<pb::DepotUsage>(socket, Ask::Usage(pb::DepotUsers::default()), DEPOT_WAIT).await;

@@ -13,7 +13,7 @@ use tokio::sync::OnceCell;
 use crate::api::Error;
 
 /// A map whose entries expire.
-pub struct Cache<K, V>(Mutex<HashMap<K, CacheEntry<V>>>);
+pub(super) struct Cache<K, V>(Mutex<HashMap<K, CacheEntry<V>>>);
 
 struct CacheEntry<V> {
     expires: Instant,
@@ -30,7 +30,7 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
     /// Returns the cached value, or else computes it with `make` and keeps it for `lifetime`.
     ///
     /// Concurrent callers wait for the same computation. Errors are not cached.
-    pub async fn get(
+    pub(super) async fn get(
         &self,
         key: K,
         lifetime: Duration,

@@ -34,7 +34,7 @@ use crate::{
 const GPUS_SHOWN_MAX: u32 = 256;
 
 /// Describes the caller, and the choices that the form for submitting offers.
-pub async fn me(request: LoggedIn) -> JsonResult {
+pub(super) async fn me(request: LoggedIn) -> JsonResult {
     let Browser { service, caller, login, .. } = request.permit(Call::UseDashboard)?;
     let state = service.view();
     // A lent machine has users of its own, so the cluster's name and home for this uid may be somebody else's.
@@ -75,7 +75,7 @@ fn are_all_gpus_apart(state: &State) -> bool {
 }
 
 /// Describes the nodes, and the page of the queue that the query asks for.
-pub async fn campus(request: LoggedIn, RawQuery(query): RawQuery) -> Result<impl IntoResponse, Error> {
+pub(super) async fn campus(request: LoggedIn, RawQuery(query): RawQuery) -> Result<impl IntoResponse, Error> {
     let browser = request.permit(Call::UseDashboard)?;
     let query = query.unwrap_or_default();
     let snapshot = browser.queue_snapshot().await?;
@@ -111,7 +111,7 @@ async fn describe_campus(browser: &Browser, snapshot: Arc<QueueSnapshot>, query:
 }
 
 /// Returns the positions of the GPUs that a job has on a node, whole or in shards.
-pub fn gpus_of(node: &Node, alloc: &NodeAlloc) -> Vec<u32> {
+pub(super) fn gpus_of(node: &Node, alloc: &NodeAlloc) -> Vec<u32> {
     node.inventory.gpus_used(&alloc.gres).iter().collect()
 }
 
@@ -158,7 +158,7 @@ fn describe_node<'a>(state: &'a State, caller: &Caller, view: &'a NodeView) -> t
 }
 
 /// Returns a time in seconds if it is in the foreseeable future. A lent machine may report any time.
-pub fn foreseeable_s(time: TimeMs, now: TimeMs) -> Option<u64> {
+pub(super) fn foreseeable_s(time: TimeMs, now: TimeMs) -> Option<u64> {
     if time > now && time.since_s(now) < FAR_S { Some(time.as_s()) } else { None }
 }
 

@@ -30,7 +30,7 @@ const SNAPSHOT_LIFETIME_MAX: Duration = Duration::from_secs(5);
 
 /// Counts the open streams. Each holds a clone.
 #[derive(Clone, Default)]
-pub struct OpenDashboards(Arc<()>);
+pub(super) struct OpenDashboards(Arc<()>);
 
 impl OpenDashboards {
     fn count(&self) -> usize {
@@ -96,7 +96,7 @@ impl ChangeStream {
 
 /// Streams a line at once, and another after each change of the state. While nothing changes, an occasional line shows
 /// that the controller is alive. Each line has the pace in milliseconds, to which pages also slow their polling.
-pub async fn follow(request: LoggedIn) -> Result<impl IntoResponse, Error> {
+pub(super) async fn follow(request: LoggedIn) -> Result<impl IntoResponse, Error> {
     let Browser { http, service, login, .. } = request.permit(Call::UseDashboard)?;
     let mut applied = service.store.watch_applied();
     // The refresh after the first line may get a snapshot from before the latest change.

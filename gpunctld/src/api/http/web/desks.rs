@@ -9,19 +9,19 @@ use super::{Json, JsonBody, JsonResult, LoggedIn};
 /// One element of each answer of this page.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct SignedIn {
+pub(super) struct SignedIn {
     pub machine: String,
     pub account: String,
     pub expires: Option<u64>,
 }
 
 #[derive(Deserialize)]
-pub struct Confirmation {
+pub(super) struct Confirmation {
     code: String,
 }
 
 #[derive(Deserialize)]
-pub struct Removal {
+pub(super) struct Removal {
     machine: String,
 }
 
@@ -34,19 +34,19 @@ fn answer(sign_ins: Vec<pb::SignedIn>) -> JsonResult {
     Ok(Json::of(&sign_ins.into_iter().map(listed).collect::<Vec<_>>()))
 }
 
-pub async fn list(request: LoggedIn) -> JsonResult {
+pub(super) async fn list(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::ManageSignIns)?;
     let mut sign_ins = browser.service.sign_ins(&browser.caller).await?.sign_ins;
     sign_ins.retain(|one| one.uid == browser.caller.uid());
     answer(sign_ins)
 }
 
-pub async fn confirm(request: LoggedIn, JsonBody(body): JsonBody<Confirmation>) -> JsonResult {
+pub(super) async fn confirm(request: LoggedIn, JsonBody(body): JsonBody<Confirmation>) -> JsonResult {
     let browser = request.permit(Call::ManageSignIns)?;
     answer(browser.service.confirm_sign_in(&browser.caller, &body.code, String::new()).await?.sign_ins)
 }
 
-pub async fn remove(request: LoggedIn, JsonBody(body): JsonBody<Removal>) -> JsonResult {
+pub(super) async fn remove(request: LoggedIn, JsonBody(body): JsonBody<Removal>) -> JsonResult {
     let browser = request.permit(Call::ManageSignIns)?;
     answer(browser.service.end_sign_ins(&browser.caller, &body.machine).await?.sign_ins)
 }

@@ -62,7 +62,7 @@ struct OpenDownload {
 /// A file or a folder of a job.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct JobFile {
+pub(super) struct JobFile {
     /// The path is relative to the job's working folder.
     pub path: String,
     /// This is null for a folder.
@@ -75,7 +75,7 @@ pub struct JobFile {
 /// The answer to `GET jobs/ID/files?folder=PATH`. Each of the two lists has at most 200 entries.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct JobFiles {
+pub(super) struct JobFiles {
     pub work_dir: String,
     /// The user's files and folders in that folder, newest first.
     pub entries: Vec<JobFile>,
@@ -89,7 +89,7 @@ pub struct JobFiles {
 /// The answer to `POST jobs/ID/download` with `{path, is_in_depot, is_archive}`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Download {
+pub(super) struct Download {
     /// The link works once, within a minute.
     pub link: String,
 }
@@ -113,7 +113,7 @@ fn job_file(entry: &pb::FileEntry, run_s: &RangeInclusive<u64>) -> JobFile {
     }
 }
 
-pub async fn list(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn list(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
     audit::name("list files");
     let browser = request.permit(Call::ReadOutput)?;
     let (attempts, view) = browser.find_attempts(id).await?;
@@ -140,7 +140,7 @@ pub async fn list(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQu
 }
 
 #[derive(Deserialize)]
-pub struct DownloadRequest {
+pub(super) struct DownloadRequest {
     path: String,
     is_in_depot: bool,
     is_archive: bool,
@@ -164,7 +164,11 @@ impl DownloadRequest {
 }
 
 /// Opens a file or an archive, and returns the link to it.
-pub async fn open(request: LoggedIn, Path(id): Path<u32>, JsonBody(wanted): JsonBody<DownloadRequest>) -> JsonResult {
+pub(super) async fn open(
+    request: LoggedIn,
+    Path(id): Path<u32>,
+    JsonBody(wanted): JsonBody<DownloadRequest>,
+) -> JsonResult {
     audit::name("download file");
     let browser = request.permit(Call::ReadOutput)?;
     let (_, view) = browser.find_attempts(id).await?;
@@ -232,7 +236,7 @@ fn keep_for_link(download: OpenDownload) -> String {
 }
 
 /// Sends the download of a link, unless the login that asked for it has ended.
-pub async fn send(
+pub(super) async fn send(
     State(http): State<Arc<HttpState>>,
     Extension(client): Extension<ClientConnection>,
     Path(secret): Path<String>,

@@ -7,7 +7,7 @@ use serde::Serialize;
 /// The use of some GPUs in one period. Null means that nothing was measured.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct MeasuredUse {
+pub(super) struct MeasuredUse {
     /// This and the next two are fractions of the measured time.
     pub owners: Option<f64>,
     pub guests: Option<f64>,
@@ -22,7 +22,7 @@ pub struct MeasuredUse {
 /// One lab's GPUs, or all, in both periods.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct ComparedUse {
+pub(super) struct ComparedUse {
     pub name: String,
     pub period: MeasuredUse,
     pub baseline: MeasuredUse,
@@ -31,7 +31,7 @@ pub struct ComparedUse {
 /// The second table of `gpun report`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct GpuUseReport {
+pub(super) struct GpuUseReport {
     /// The first and the last day, as text.
     pub period: String,
     pub baseline: String,

@@ -23,7 +23,7 @@ const NOT_RESPONDING_AFTER_S: u64 = 20;
 /// The answer to `GET health`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Health<'a> {
+pub(super) struct Health<'a> {
     pub controllers: Vec<ControllerHealth>,
     /// This is null if the depot does not answer.
     pub depot: Option<DepotHealth<'a>>,
@@ -36,7 +36,7 @@ pub struct Health<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct ControllerHealth {
+pub(super) struct ControllerHealth {
     pub id: u64,
     pub address: String,
     pub is_leader: bool,
@@ -47,7 +47,7 @@ pub struct ControllerHealth {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct DepotHealth<'a> {
+pub(super) struct DepotHealth<'a> {
     pub controller: u64,
     pub disk: Option<Disk>,
     pub is_full: bool,
@@ -59,7 +59,7 @@ pub struct DepotHealth<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Disk {
+pub(super) struct Disk {
     pub bytes: u64,
     /// The bytes that fit before caches give way.
     pub room: u64,
@@ -68,13 +68,13 @@ pub struct Disk {
 /// A node or a GPU that is out of service.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Fault {
+pub(super) struct Fault {
     pub name: String,
     pub state: String,
     pub reason: String,
 }
 
-pub async fn show(request: LoggedIn) -> JsonResult {
+pub(super) async fn show(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::ShowHealth)?;
     let service = &browser.service;
     let depot = health::depot_state(Path::new(&service.about.cluster_dir).join(DEPOT_SOCKET)).await;

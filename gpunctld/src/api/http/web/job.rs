@@ -31,7 +31,7 @@ const ATTEMPTS_SHOWN_MAX: usize = 32;
 /// The folder, image, environment and data of a job.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct JobSetup<'a> {
+pub(super) struct JobSetup<'a> {
     pub folder: &'a str,
     pub is_sealed: bool,
     pub has_script: bool,
@@ -46,7 +46,7 @@ pub struct JobSetup<'a> {
 /// A checkpoint from which a job can continue.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct KeptCheckpoint<'a> {
+pub(super) struct KeptCheckpoint<'a> {
     pub at: u64,
     pub node: Option<&'a str>,
     /// The job's run time until then.
@@ -57,7 +57,7 @@ pub struct KeptCheckpoint<'a> {
 /// The answer to `GET jobs/ID/script`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct JobScript {
+pub(super) struct JobScript {
     pub text: String,
     /// The text is only the beginning of the script.
     pub is_cut: bool,
@@ -66,7 +66,7 @@ pub struct JobScript {
 /// The answer to `GET jobs/ID/gpus`. Each value holds from its time until the next, and null means that it is unknown.
 #[derive(Default, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct GpuTimeline {
+pub(super) struct GpuTimeline {
     pub times: Vec<u64>,
     pub end: u64,
     /// The mean utilisation of a GPU.
@@ -77,7 +77,7 @@ pub struct GpuTimeline {
     pub measured_nodes: Option<usize>,
 }
 
-pub fn setup_of(job: &Job) -> JobSetup<'_> {
+pub(super) fn setup_of(job: &Job) -> JobSetup<'_> {
     let workspace = job.spec.workspace.as_deref();
     let environment = workspace.and_then(|workspace| workspace.environment.as_ref()).map(|used| used.path.as_str());
     let folders = workspace.into_iter().flat_map(|workspace| &workspace.folders).map(|folder| folder.path.as_str());
@@ -93,13 +93,13 @@ pub fn setup_of(job: &Job) -> JobSetup<'_> {
 }
 
 /// Returns whether any of these attempts was given a GPU, whole or in shards.
-pub fn has_had_gpus(records: &[AttemptRecord]) -> bool {
+pub(super) fn has_had_gpus(records: &[AttemptRecord]) -> bool {
     let runs = records.iter().filter_map(|record| record.view.job.run.as_ref());
     runs.flat_map(|run| &run.allocs).any(NodeAlloc::has_gpus)
 }
 
 /// Returns a job's checkpoints. The one from which it would continue is first.
-pub fn checkpoints_of<'a>(state: &'a State, job: &Job) -> Vec<KeptCheckpoint<'a>> {
+pub(super) fn checkpoints_of<'a>(state: &'a State, job: &Job) -> Vec<KeptCheckpoint<'a>> {
     let mut kept = Vec::new();
     for checkpoint in successors(job.checkpoint.as_ref(), |checkpoint| checkpoint.before.as_deref()) {
         let node = checkpoint.node.and_then(|id| state.node(id)).map(|node| node.name.as_str());
@@ -108,7 +108,7 @@ pub fn checkpoints_of<'a>(state: &'a State, job: &Job) -> Vec<KeptCheckpoint<'a>
     kept
 }
 
-pub async fn script(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn script(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::InspectJob)?;
     let mut bytes = browser.service.job_file(&browser.caller, JobId(id), JobFile::Script, true).await?;
     let is_cut = bytes.len() > SCRIPT_SHOWN_MAX_BYTES;
@@ -117,7 +117,7 @@ pub async fn script(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
 }
 
 /// Joins the histories in a job's records with those that its nodes have of the present attempt.
-pub async fn gpus(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn gpus(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::InspectJob)?;
     let (records, view) = browser.find_attempts(id).await?;
     crate::audit::name("read use of GPUs");

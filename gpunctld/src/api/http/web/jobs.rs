@@ -38,7 +38,7 @@ const WHY_CACHE_REFRESHES: u32 = 12;
 /// A recurring job can have 500,000 attempts in a year.
 const ATTEMPTS_READ_MAX: u32 = 1000;
 
-pub fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
+pub(super) fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
     let job = &*view.job;
     let row = JobRow::new(view);
     // An expected start in the far future only means that some job has no time limit.
@@ -63,7 +63,7 @@ pub fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
 }
 
 /// Returns when an attempt was launched, or when it was placed if it has not been launched.
-pub fn started_s(run: &Run) -> u64 {
+pub(super) fn started_s(run: &Run) -> u64 {
     run.launched.unwrap_or(run.placed).as_s()
 }
 
@@ -146,7 +146,7 @@ impl Browser {
     }
 }
 
-pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
@@ -194,7 +194,7 @@ fn stay_of(view: &JobView) -> Option<types::Stay> {
 }
 
 /// Reads a part of a job's standard output through a node that can reach the file.
-pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
     audit::name("read output");
     let browser = request.permit(Call::ReadOutput)?;
     let (attempts, view) = browser.find_attempts(id).await?;
@@ -246,7 +246,7 @@ fn whole_characters(bytes: &[u8]) -> &[u8] {
     if is_incomplete { &bytes[..bytes.len() - rest.len()] } else { bytes }
 }
 
-pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ControlJob)?;
     let (_, view) = browser.find_attempts(id).await?;
     // The bare id could also be that of the job's array, and would then cancel all of its tasks.
@@ -257,11 +257,11 @@ pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
 }
 
 #[derive(Deserialize)]
-pub struct ExtendRequest {
+pub(super) struct ExtendRequest {
     seconds: u64,
 }
 
-pub async fn extend(
+pub(super) async fn extend(
     request: LoggedIn,
     Path(id): Path<u32>,
     JsonBody(ExtendRequest { seconds }): JsonBody<ExtendRequest>,

@@ -24,7 +24,7 @@ const STEPS: usize = 96;
 const STEP_MS: u64 = 900_000;
 const CACHE_TIME: Duration = Duration::from_secs(60);
 
-pub async fn usage(request: LoggedIn) -> JsonResult {
+pub(super) async fn usage(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::UseDashboard)?;
     let compute = compute_usage(&browser.service, &browser.caller);
     Ok(Json::of(&browser.http.page_cache.usage.get((), CACHE_TIME, compute).await?))

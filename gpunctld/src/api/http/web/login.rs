@@ -22,7 +22,7 @@ const COOKIE_NAME: &str = "gpunion";
 /// The answer to `GET login`, which needs no login.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct LoginStatus<'a> {
+pub(super) struct LoginStatus<'a> {
     pub is_logged_in: bool,
     /// The person whom the site's proxy names, and whom `POST login` with `{campus: true}` logs in.
     pub person: Option<&'a str>,
@@ -31,7 +31,7 @@ pub struct LoginStatus<'a> {
 }
 
 #[derive(Deserialize)]
-pub struct LoginRequest {
+pub(super) struct LoginRequest {
     link: Option<String>,
     /// A campus login must say so in a JSON body, which a page of another site cannot send.
     #[serde(default)]
@@ -51,7 +51,7 @@ fn named_person<'a>(http: &HttpState, client: &ClientConnection, headers: &'a He
 }
 
 /// Returns the valid login that a request carries.
-pub fn of_request(http: &HttpState, client: &ClientConnection, headers: &HeaderMap) -> Option<Login> {
+pub(super) fn of_request(http: &HttpState, client: &ClientConnection, headers: &HeaderMap) -> Option<Login> {
     let proof = header_text(headers, "x-gpunion-proof").unwrap_or_default();
     let person = named_person(http, client, headers);
     // Another server of this host may have set a cookie of the same name.
@@ -60,7 +60,7 @@ pub fn of_request(http: &HttpState, client: &ClientConnection, headers: &HeaderM
     cookies.find_map(|cookie| http.service.authenticator().logged_in(cookie, proof, person))
 }
 
-pub async fn status(
+pub(super) async fn status(
     State(http): State<Arc<HttpState>>,
     Extension(client): Extension<ClientConnection>,
     headers: HeaderMap,
@@ -74,7 +74,7 @@ pub async fn status(
     Json::of(&LoginStatus { is_logged_in: of_request(&http, &client, &headers).is_some(), person, logout_url })
 }
 
-pub async fn log_in(
+pub(super) async fn log_in(
     State(http): State<Arc<HttpState>>,
     Extension(client): Extension<ClientConnection>,
     headers: HeaderMap,
@@ -93,7 +93,7 @@ pub async fn log_in(
     Ok((set_cookie(&http, &cookie, LOGIN_LIFETIME_S), Json::of(&types::Login { proof: &proof })))
 }
 
-pub async fn log_out(request: LoggedIn) -> Result<impl IntoResponse, Error> {
+pub(super) async fn log_out(request: LoggedIn) -> Result<impl IntoResponse, Error> {
     let browser = request.permit(Call::UseDashboard)?;
     browser.service.log_out(&browser.login).await?;
     // A lent machine can name any user, and its logins open no notebook.

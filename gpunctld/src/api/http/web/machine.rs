@@ -133,19 +133,19 @@ fn earned_by<'a>(state: &State, lab: &'a str) -> types::Earned<'a> {
     }
 }
 
-pub async fn show(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+pub(super) async fn show(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     let browser = request.permit(Call::OrderMachine)?;
     browser.machine_page(name, Ask::Look(pb::OwnerLook {})).await
 }
 
-pub async fn past_guests(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+pub(super) async fn past_guests(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     let browser = request.permit(Call::ListGuests)?;
     browser.ask_as_owner(&name, Ask::Look(pb::OwnerLook {})).await?;
     let request = pb::ListAuditRequest { machine: name, last: Some(ENTRIES_SHOWN_MAX), ..Default::default() };
     Ok(Json::of(&Trail::of(&browser.service.guests(&browser.caller, request).await?)))
 }
 
-pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+pub(super) async fn take_back(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     audit::note(Action::new("order node back", format!("node {name}")));
     let browser = request.permit(Call::OrderMachine)?;
     let drain =
@@ -153,18 +153,18 @@ pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> JsonResul
     browser.machine_page(name, Ask::Drain(drain)).await
 }
 
-pub async fn lend(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
+pub(super) async fn lend(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     audit::note(Action::new("order node to be lent", format!("node {name}")));
     let browser = request.permit(Call::OrderMachine)?;
     browser.machine_page(name, Ask::Resume(pb::OwnerResume {})).await
 }
 
 #[derive(Deserialize)]
-pub struct HoursRequest {
+pub(super) struct HoursRequest {
     hours: Vec<String>,
 }
 
-pub async fn set_hours(
+pub(super) async fn set_hours(
     request: LoggedIn,
     Path(name): Path<String>,
     JsonBody(HoursRequest { hours }): JsonBody<HoursRequest>,

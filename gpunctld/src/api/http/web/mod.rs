@@ -54,7 +54,7 @@ const BODY_MAX_BYTES: usize = 128 << 10;
 
 /// Answers that are too expensive to compute at each refresh of a page.
 #[derive(Default)]
-pub struct PageCache {
+pub(super) struct PageCache {
     usage: Cache<(), types::Usage>,
     report: report::ReportCache,
     image_downloads: notebook::DownloadCache,
@@ -64,7 +64,7 @@ pub struct PageCache {
     why: Cache<(u32, JobId, u32, String), String>,
 }
 
-pub fn routes() -> Router<Arc<HttpState>> {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
     let api = Router::new()
         .route("/login", get(login::status).post(login::log_in))
         .route("/logout", post(login::log_out))

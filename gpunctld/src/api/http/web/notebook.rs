@@ -38,12 +38,12 @@ static STARTING: Mutex<BTreeSet<(u32, String)>> = Mutex::new(BTreeSet::new());
 static SUBMISSIONS: SlowWork<(u32, StartRequest), JobId> = SlowWork::new();
 
 /// The downloads of images, by the user's uid and the image.
-pub type DownloadCache = Cache<(u32, Digest), Option<ImageDownload>>;
+pub(super) type DownloadCache = Cache<(u32, Digest), Option<ImageDownload>>;
 
 /// A kind of notebook. A value that is null is left to the cluster's defaults.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct OfferedPreset<'a> {
+pub(super) struct OfferedPreset<'a> {
     pub name: &'a str,
     pub app: &'static str,
     pub image: &'a str,
@@ -58,7 +58,7 @@ pub struct OfferedPreset<'a> {
 /// The answer to `GET presets`. `POST notebooks` with `{preset, project}` starts one, and answers as `POST jobs` does.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Presets<'a> {
+pub(super) struct Presets<'a> {
     pub presets: Vec<OfferedPreset<'a>>,
     /// The folders in the caller's `~/projects`.
     pub projects: Vec<&'a str>,
@@ -67,7 +67,7 @@ pub struct Presets<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
-pub enum NotebookStage {
+pub(super) enum NotebookStage {
     /// The depot is downloading the image.
     Downloading,
     /// A node is fetching the image from the depot.
@@ -88,7 +88,7 @@ pub enum NotebookStage {
 /// The part of an image that the depot has.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct ImageDownload {
+pub(super) struct ImageDownload {
     pub share: f64,
     /// The two sizes, such as `1.2 GiB of 4.0 GiB`.
     pub sizes: String,
@@ -99,7 +99,7 @@ pub struct ImageDownload {
 /// The answer to `GET notebooks/ID`, and a row of `GET notebooks`, which lists the caller's that have not ended.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct NotebookSession {
+pub(super) struct NotebookSession {
     pub id: u32,
     pub project: String,
     pub app: &'static str,
@@ -216,7 +216,7 @@ impl Browser {
     }
 }
 
-pub async fn presets(request: LoggedIn) -> JsonResult {
+pub(super) async fn presets(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::Submit)?;
     let owner = browser.service.owner(browser.caller.identity().clone()).await?;
     let task = Task::ListFolders(projects_folder(&owner));
@@ -240,7 +240,7 @@ pub async fn presets(request: LoggedIn) -> JsonResult {
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub struct StartRequest {
+pub(super) struct StartRequest {
     preset: String,
     project: String,
     /// The user has agreed to start without the files of a notebook in [`NotebookStage::Undelivered`].
@@ -249,7 +249,7 @@ pub struct StartRequest {
 }
 
 /// Starts a notebook. The answer has no id while the project's files are being sent, and the page then asks again.
-pub async fn start(request: LoggedIn, JsonBody(wanted): JsonBody<StartRequest>) -> JsonResult {
+pub(super) async fn start(request: LoggedIn, JsonBody(wanted): JsonBody<StartRequest>) -> JsonResult {
     let browser = request.permit(Call::Submit)?;
     let owner = browser.service.owner(browser.caller.identity().clone()).await?;
     let id = SUBMISSIONS.wait((owner.uid, wanted.clone()), submit(browser.service.clone(), owner, wanted)).await?;
@@ -297,7 +297,7 @@ async fn submit(service: Arc<Service>, owner: Owner, wanted: StartRequest) -> Re
     Ok(id)
 }
 
-pub async fn list(request: LoggedIn) -> JsonResult {
+pub(super) async fn list(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let uid = browser.caller.uid();
     let state = browser.service.fresh_view().await?;
@@ -309,7 +309,7 @@ pub async fn list(request: LoggedIn) -> JsonResult {
     .await
 }
 
-pub async fn show(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn show(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let state = browser.service.fresh_view().await?;
     let own = state.job(JobId(id)).filter(|job| state.owns(browser.caller.uid(), job));
@@ -327,7 +327,7 @@ pub async fn show(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
 }
 
 /// Puts a session that is asleep back into the queue.
-pub async fn wake(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn wake(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ControlJob)?;
     let state = browser.service.fresh_view().await?;
     let job = state.job(JobId(id)).ok_or(Refusal::UnknownJob)?;

@@ -22,7 +22,7 @@ use crate::{
 const USEFUL_MIN_S: u64 = 600;
 
 /// Answers as an extension does, or with null if the time limit stays.
-pub async fn shorten(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn shorten(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ControlJob)?;
     let _slot = browser.service.listings.slot(browser.caller.uid()).await?;
     let state = browser.service.fresh_view().await?;

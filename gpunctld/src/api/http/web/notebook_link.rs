@@ -100,7 +100,7 @@ impl Browser {
 }
 
 /// Returns a one-time link to a job's notebook.
-pub async fn open(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
+pub(super) async fn open(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ReadOutput)?;
     let (_, view) = browser.find_attempts(id).await?;
     let job = &*view.job;

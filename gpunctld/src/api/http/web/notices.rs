@@ -13,7 +13,7 @@ use crate::log::propose::clock_now;
 /// The answer to `GET notices`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Notices<'a> {
+pub(super) struct Notices<'a> {
     pub now: u64,
     /// The text of `gpun announce`.
     pub message: Option<&'a str>,
@@ -23,7 +23,7 @@ pub struct Notices<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Reservation<'a> {
+pub(super) struct Reservation<'a> {
     pub name: &'a str,
     pub is_maintenance: bool,
     /// A host list, such as `n[1-2]`.
@@ -33,7 +33,7 @@ pub struct Reservation<'a> {
     pub end: Option<u64>,
 }
 
-pub async fn show(request: LoggedIn) -> JsonResult {
+pub(super) async fn show(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::UseDashboard)?;
     let state = browser.service.view();
     let viewer = Viewer::new(&state, &browser.caller);

@@ -35,12 +35,12 @@ const CACHE_TIME: Duration = Duration::from_secs(60);
 const NAMED_PERIODS: [(&str, u64); 5] = [("day", 1), ("week", 7), ("month", 30), ("quarter", 90), ("year", 365)];
 
 /// The sums of the periods that end now, by their days and, if the caller sees only a part, by the caller's uid.
-pub type ReportCache = Cache<(u64, Option<u32>), PeriodUsage>;
+pub(super) type ReportCache = Cache<(u64, Option<u32>), PeriodUsage>;
 
 /// A row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct LabUsage {
+pub(super) struct LabUsage {
     pub name: String,
     /// The GPUs of the lab's machines. This is null in a partial report.
     pub owned: Option<u64>,
@@ -58,7 +58,7 @@ pub struct LabUsage {
 /// The time of one user's jobs in one lab.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct UserUsage {
+pub(super) struct UserUsage {
     pub user: String,
     pub lab: String,
     pub used_hours: f64,
@@ -68,7 +68,7 @@ pub struct UserUsage {
 /// The sums of the jobs' records over a period.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct PeriodUsage {
+pub(super) struct PeriodUsage {
     pub from: u64,
     pub until: u64,
     /// This is GPU or CPU.
@@ -86,7 +86,7 @@ pub struct PeriodUsage {
 /// A budget and its present use.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Budget {
+pub(super) struct Budget {
     /// Whose it is, such as `account physics`.
     pub owner: String,
     /// The unit that the budget counts, such as `GPU hours`.
@@ -99,7 +99,7 @@ pub struct Budget {
 /// `baseline_from` and `baseline_until` name the period with which the measured use is compared.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Report {
+pub(super) struct Report {
     pub usage: PeriodUsage,
     /// This is null if it is private.
     pub gpu_use: Option<GpuUseReport>,
@@ -168,7 +168,7 @@ fn query_time(query: &str, name: &str) -> Result<TimeMs, Error> {
     }
 }
 
-pub async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn show(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let state = browser.service.view();
     let query = query.as_deref().unwrap_or_default();

@@ -18,7 +18,7 @@ const REQUEST_WAIT: Duration = Duration::from_secs(15);
 const REPETITION_WINDOW: Duration = Duration::from_secs(10);
 
 /// The work for which no request is waiting at the moment.
-pub struct SlowWork<K, T>(Mutex<BTreeMap<K, UnfinishedWork<T>>>);
+pub(super) struct SlowWork<K, T>(Mutex<BTreeMap<K, UnfinishedWork<T>>>);
 
 struct UnfinishedWork<T> {
     task: JoinHandle<Result<T, Error>>,
@@ -26,13 +26,13 @@ struct UnfinishedWork<T> {
 }
 
 impl<K: Ord, T: Send + 'static> SlowWork<K, T> {
-    pub const fn new() -> Self {
+    pub(super) const fn new() -> Self {
         Self(Mutex::new(BTreeMap::new()))
     }
 
     /// Waits for the work of an earlier request with this key, or else begins `work`. Returns `None` if it is still in
     /// progress. It goes on even if this future is dropped.
-    pub async fn wait(
+    pub(super) async fn wait(
         &self,
         key: K,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,

@@ -14,7 +14,7 @@ use crate::{
 /// The answer to `GET ssh-keys`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct SshKeys<'a> {
+pub(super) struct SshKeys<'a> {
     pub keys: Vec<ListedKey<'a>>,
     pub lifetime_days: u64,
     /// The lines for `~/.ssh/config`.
@@ -23,23 +23,23 @@ pub struct SshKeys<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct ListedKey<'a> {
+pub(super) struct ListedKey<'a> {
     pub fingerprint: &'a str,
     pub comment: &'a str,
     pub expires: u64,
 }
 
 #[derive(Deserialize)]
-pub struct Addition {
+pub(super) struct Addition {
     key: String,
 }
 
 #[derive(Deserialize)]
-pub struct Removal {
+pub(super) struct Removal {
     fingerprint: String,
 }
 
-pub async fn list(request: LoggedIn) -> JsonResult {
+pub(super) async fn list(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::UseSshKeys)?;
     let user = browser.service.owner(browser.caller.identity().clone()).await?.user;
     let state = browser.service.view();
@@ -65,7 +65,7 @@ fn ssh_address(service: &Service) -> (String, u16) {
     (host.trim_matches(['[', ']']).to_owned(), port)
 }
 
-pub async fn add(request: LoggedIn, JsonBody(body): JsonBody<Addition>) -> JsonResult {
+pub(super) async fn add(request: LoggedIn, JsonBody(body): JsonBody<Addition>) -> JsonResult {
     let browser = request.permit(Call::UseSshKeys)?;
     let key = ssh_keys::parse(&body.key, clock_now()).map_err(|why| Error::Invalid(why.to_owned()))?;
     // A job can get a link to the dashboard, with which a key could otherwise renew itself.
@@ -78,7 +78,7 @@ pub async fn add(request: LoggedIn, JsonBody(body): JsonBody<Addition>) -> JsonR
     Ok(Json::of(&()))
 }
 
-pub async fn remove(request: LoggedIn, JsonBody(Removal { fingerprint }): JsonBody<Removal>) -> JsonResult {
+pub(super) async fn remove(request: LoggedIn, JsonBody(Removal { fingerprint }): JsonBody<Removal>) -> JsonResult {
     let browser = request.permit(Call::UseSshKeys)?;
     let state = browser.service.fresh_view().await?;
     if state.ssh_keys(browser.caller.uid(), clock_now()).any(|key| key.fingerprint == fingerprint) {

@@ -28,7 +28,7 @@ static SUBMISSIONS: Mutex<BTreeMap<(u32, String), Vec<Submission>>> = Mutex::new
 /// A sealed job of the form. `GET submissions` lists the caller's of the last day, newest first.
 #[derive(Clone, Default, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Submission {
+pub(super) struct Submission {
     pub number: u32,
     pub folder: String,
     pub since: u64,
@@ -45,13 +45,13 @@ impl Submission {
 }
 
 #[derive(Deserialize)]
-pub struct SubmitRequest {
+pub(super) struct SubmitRequest {
     script: String,
     directory: String,
 }
 
 /// Submits a script as `sbatch` would, with a minimal login environment.
-pub async fn submit(
+pub(super) async fn submit(
     request: LoggedIn,
     JsonBody(SubmitRequest { script, directory }): JsonBody<SubmitRequest>,
 ) -> JsonResult {
@@ -160,7 +160,7 @@ fn record_outcome(user: &(u32, String), number: u32, outcome: Result<(JobId, Vec
     }
 }
 
-pub async fn list(request: LoggedIn) -> JsonResult {
+pub(super) async fn list(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::Submit)?;
     let owner = browser.service.owner(browser.caller.identity().clone()).await?;
     let mut own = SUBMISSIONS.lock().get(&(owner.uid, owner.user)).cloned().unwrap_or_default();

@@ -11,7 +11,7 @@ use serde::Serialize;
 /// The body of every answer with a status of 400 or more.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Failure {
+pub(super) struct Failure {
     /// The message says what failed, why, and what to do.
     pub error: String,
 }
@@ -19,7 +19,7 @@ pub struct Failure {
 /// The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 10 s.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Me<'a> {
+pub(super) struct Me<'a> {
     pub cluster: &'a str,
     /// This is null for the owner of a lent machine, who has no jobs.
     pub user: Option<&'a str>,
@@ -44,7 +44,7 @@ pub struct Me<'a> {
 /// A job, as one row of a table shows it.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Job {
+pub(super) struct Job {
     pub id: u32,
     /// The id as `squeue` shows it, such as `17_3` or `17_[4-9]`.
     pub label: String,
@@ -70,7 +70,7 @@ pub struct Job {
 /// `partition` and `array`, and `sort` and `page`. Each task of an array counts as a job.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Jobs {
+pub(super) struct Jobs {
     pub now: i64,
     pub running: u64,
     pub waiting: u64,
@@ -91,7 +91,7 @@ pub struct Jobs {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
-pub enum GpuState {
+pub(super) enum GpuState {
     Free,
     /// A job is using the GPU.
     Lent,
@@ -104,7 +104,7 @@ pub enum GpuState {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Gpu<'a> {
+pub(super) struct Gpu<'a> {
     pub index: u32,
     pub kind: &'a str,
     pub state: GpuState,
@@ -124,7 +124,7 @@ pub struct Gpu<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Node<'a> {
+pub(super) struct Node<'a> {
     pub name: &'a str,
     /// The state as `sinfo` shows it.
     pub state: String,
@@ -139,7 +139,7 @@ pub struct Node<'a> {
 /// The answer to `GET campus`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Campus<'a> {
+pub(super) struct Campus<'a> {
     pub nodes: Vec<Node<'a>>,
     /// Everybody's unfinished jobs. By default, those that run come first, and then those that wait, by priority.
     pub queue: Jobs,
@@ -149,7 +149,7 @@ pub struct Campus<'a> {
 /// once a minute.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Usage {
+pub(super) struct Usage {
     pub start: u64,
     pub step: u64,
     pub gpus: Vec<f64>,
@@ -164,7 +164,7 @@ pub struct Usage {
 /// The nodes and the time of one attempt of a job.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Stay {
+pub(super) struct Stay {
     pub nodes: String,
     pub start: u64,
     pub end: Option<u64>,
@@ -175,7 +175,7 @@ pub struct Stay {
 /// A GPU that a job holds.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct JobGpu {
+pub(super) struct JobGpu {
     pub node: String,
     pub index: u32,
     pub percent: Option<u32>,
@@ -185,7 +185,7 @@ pub struct JobGpu {
 /// The answer to `GET jobs/ID`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct JobDetail<'a> {
+pub(super) struct JobDetail<'a> {
     pub now: i64,
     pub job: Job,
     pub comment: &'a str,
@@ -209,7 +209,7 @@ pub struct JobDetail<'a> {
 /// on, or the last 64 KiB if the file is shorter. `from` and `next` are offsets in bytes.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Output {
+pub(super) struct Output {
     pub path: String,
     pub from: u64,
     pub next: u64,
@@ -219,7 +219,7 @@ pub struct Output {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
-pub enum GuestStage {
+pub(super) enum GuestStage {
     Running,
     /// The job is being saved.
     Leaving,
@@ -230,7 +230,7 @@ pub enum GuestStage {
 /// A job on an owner's machine.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Guest<'a> {
+pub(super) struct Guest<'a> {
     pub job: u32,
     pub user: &'a str,
     pub since: Option<u64>,
@@ -244,7 +244,7 @@ pub struct Guest<'a> {
 /// The GPU time that a lab has lent, and the priority that this adds to its jobs.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Earned<'a> {
+pub(super) struct Earned<'a> {
     pub lab: &'a str,
     /// Without an account of its name, the lab earns nothing.
     pub has_account: bool,
@@ -261,7 +261,7 @@ pub struct Earned<'a> {
 /// How long it would take until a machine is free, if its owner took it back now.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct DrainForecast {
+pub(super) struct DrainForecast {
     pub seconds: u64,
     /// The time is the longest that it can take.
     pub is_limit: bool,
@@ -272,7 +272,7 @@ pub struct DrainForecast {
 /// The answer to `GET machines/NAME`, and to a `POST` to `take-back`, `lend` or `hours` (with `{hours}`) below it.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Machine<'a> {
+pub(super) struct Machine<'a> {
     pub now: u64,
     pub name: &'a str,
     pub guests: Vec<Guest<'a>>,
@@ -300,14 +300,14 @@ pub struct Machine<'a> {
 /// the login.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Login<'a> {
+pub(super) struct Login<'a> {
     pub proof: &'a str,
 }
 
 /// The answer to `POST jobs` with `{script, directory}`, which submits as `sbatch` does.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Submitted {
+pub(super) struct Submitted {
     /// This is null for a sealed job, whose files are sent first.
     pub id: Option<u32>,
     /// For a sealed job, this is its number in `GET submissions`.
@@ -317,14 +317,14 @@ pub struct Submitted {
 /// The answer to `POST jobs/ID/extend` with `{seconds}`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Extended<'a> {
+pub(super) struct Extended<'a> {
     pub message: &'a str,
 }
 
 /// The answer to `POST jobs/ID/notebook`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Notebook<'a> {
+pub(super) struct Notebook<'a> {
     /// The link works once. It is null while the app is starting, and the page then repeats its request.
     pub link: Option<&'a str>,
 }

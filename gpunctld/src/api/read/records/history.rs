@@ -102,7 +102,7 @@ pub(super) fn latest_keys(mirror: &dyn MirrorRead, job: JobId, most: u32) -> Res
 }
 
 /// Returns a job as its most recent record shows it.
-pub fn last_recorded_job(mirror: &dyn MirrorRead, job: JobId) -> Result<Option<Shared<Job>>, Error> {
+pub(crate) fn last_recorded_job(mirror: &dyn MirrorRead, job: JobId) -> Result<Option<Shared<Job>>, Error> {
     let Some(key) = latest_keys(mirror, job, 1)?.pop() else { return Ok(None) };
     let record = read_record(mirror, key)?.map(|bytes| decode::<AttemptRecord>(&bytes));
     Ok(record.transpose().map_err(damaged_record)?.map(|record| record.view.job))

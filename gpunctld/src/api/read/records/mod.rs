@@ -22,7 +22,7 @@ use gpun_proto::{decode, encode, pb};
 use gpun_raft_store::MirrorRead;
 use gpun_sched::Plan;
 
-pub use self::history::last_recorded_job;
+pub(crate) use self::history::last_recorded_job;
 use self::{
     filter::RecordFilter,
     history::damaged_record,
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The jobs whose records a listing may contain.
-pub enum Visibility {
+pub(crate) enum Visibility {
     All,
     Of(Caller),
 }
@@ -104,7 +104,7 @@ impl SortKey {
 }
 
 /// A listing of records in progress.
-pub struct RecordListing {
+pub(crate) struct RecordListing {
     request: pb::ListRecordsRequest,
     visibility: Visibility,
     users: Arc<UserDirectory>,
@@ -117,7 +117,7 @@ pub struct RecordListing {
 
 impl RecordListing {
     /// Creates the listing. Nothing is read before the first chunk.
-    pub fn new(
+    pub(crate) fn new(
         request: pb::ListRecordsRequest,
         visibility: Visibility,
         users: Arc<UserDirectory>,
@@ -129,7 +129,7 @@ impl RecordListing {
     }
 
     /// Returns the next chunk. If the request names an unknown user or group, the only chunk reports just that.
-    pub fn next_chunk(&mut self) -> Result<Chunk<pb::ListRecordsReply>, Error> {
+    pub(crate) fn next_chunk(&mut self) -> Result<Chunk<pb::ListRecordsReply>, Error> {
         let mut chunk = pb::ListRecordsReply::default();
         if self.remaining.is_none() {
             chunk.now_ms = clock_now().0;

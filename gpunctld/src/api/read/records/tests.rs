@@ -30,7 +30,7 @@ async fn write_history(store: &Store<StateMachine>, version: u16, days: u32, job
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn soak_a_report_of_the_first_week_reads_only_its_records() {
+async fn soak_only_a_report_of_the_first_week_reads_only_its_records() {
     let jobs_per_day = if std::env::var_os("GPUN_SOAK").is_some() { 2500 } else { 2 };
     let week = TimeMs(DAY_MS)..TimeMs(8 * DAY_MS - 1);
     for (version, days) in [(version::BROWSER, 40), (ENTRY_VERSION, 40), (ENTRY_VERSION, 400)] {

@@ -63,7 +63,7 @@ struct QueuedRequest {
 
 impl VaultPeer {
     /// Creates a client without connecting yet. `relay` is the controller's socket for relays.
-    pub fn new(at: SocketAddr, relay: Option<&Path>) -> Self {
+    pub(crate) fn new(at: SocketAddr, relay: Option<&Path>) -> Self {
         Self { at, relay: relay.map(Path::to_path_buf), state: Arc::new(Mutex::new(PeerState::Unconnected)) }
     }
 
@@ -71,7 +71,7 @@ impl VaultPeer {
     ///
     /// Fails with `NotFound` if the node does not have it, and with `TimedOut` if the node does not answer but may
     /// later.
-    pub async fn get(&self, kind: &str, name: &Hash) -> io::Result<Vec<u8>> {
+    pub(crate) async fn get(&self, kind: &str, name: &Hash) -> io::Result<Vec<u8>> {
         let request = StepObject { name: name.as_bytes().to_vec(), list: kind == LISTS, ..StepObject::default() };
         let at = self.at;
         match self.exchange(request).await {
@@ -86,7 +86,7 @@ impl VaultPeer {
     }
 
     /// Tells the node to remove a list that nobody needs any more.
-    pub async fn forget(&self, list: &SecretName) -> io::Result<()> {
+    pub(crate) async fn forget(&self, list: &SecretName) -> io::Result<()> {
         self.exchange(StepObject { forget: list.removal_token().to_vec(), ..list_request(list) }).await.map(drop)
     }
 

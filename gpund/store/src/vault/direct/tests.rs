@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use gpun_host::awaited_copies::AwaitedCopies;
 use gpun_proto::pb::{FromStep, RelayTo, StepChallenge, StepObject, ToStep, from_step, to_step};
 use gpun_proto::step::{first_frame, frame, from_tcp};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 
 use super::*;
 use crate::vault::place::VaultBackend;

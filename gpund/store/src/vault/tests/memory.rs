@@ -87,16 +87,6 @@ impl Scene {
         let list = json!({"salt": SALT, "entries": [folder, file]});
         self.fetch_pages(&self.put(LISTS, &LIST_SALT, list.to_string().as_bytes()))
     }
-
-    /// Returns whether 52651ca knows all kinds of entries in a list. It refuses the list otherwise.
-    fn is_read_by_52651ca(&self, manifest: &str) -> bool {
-        let text = self.vault.runtime.block_on(self.vault.read_list_text(manifest, None)).unwrap();
-        let list: Value = serde_json::from_slice(&text).unwrap();
-        let known = ["folder", "link", "fifo", "whiteout", "file", "packed", "same"];
-        let is_known =
-            |what: &Value| known.iter().any(|kind| what.as_str() == Some(*kind) || what.get(*kind).is_some());
-        list["entries"].as_array().unwrap().iter().all(|entry| is_known(&entry["what"]))
-    }
 }
 
 #[test]
@@ -113,9 +103,6 @@ fn a_new_page_at_a_low_address_is_all_that_is_stored_again() {
         let (manifest, added_bytes) = scene.store(&request());
         assert_eq!(added_bytes < 4 * PAGE, is_by_address, "{added_bytes}");
         assert!(scene.fetch_pages(&manifest).unwrap() == pages);
-        assert_eq!(scene.is_read_by_52651ca(&manifest), !is_by_address);
-        let pending = scene.vault.store_checkpoint(&request(), &mut |_| {}).unwrap();
-        assert_eq!(pending.has_cut_memory(), is_by_address);
     }
 }
 

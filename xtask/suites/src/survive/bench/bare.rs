@@ -28,7 +28,7 @@ pub(super) struct BareRound {
 
 impl BareRound {
     /// Returns the seconds until the dump is durable.
-    pub fn dump_s(&self) -> f64 {
+    pub(super) fn dump_s(&self) -> f64 {
         self.checkpoint_s + self.sync_s
     }
 }

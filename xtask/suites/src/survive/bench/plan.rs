@@ -17,7 +17,7 @@ const LARGE_ROUNDS: u32 = 3;
 
 #[derive(Args, Default, PartialEq)]
 #[command(next_help_heading = "Cases of `bench`")]
-pub struct Selection {
+pub(crate) struct Selection {
     /// The sizes of the job's memory or save [default: 256,2560]
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(1..=1 << 20))]
     pub(crate) mib: Vec<u64>,
@@ -51,13 +51,13 @@ pub(super) struct Case {
 }
 
 impl Case {
-    pub fn bytes(self) -> u64 {
+    pub(super) fn bytes(self) -> u64 {
         self.mib << 20
     }
 
     /// Returns whether two checkpoints precede the drain. Those of a large job that rewrites everything would share
     /// nothing with the last one, and would take twice its size on the disk.
-    pub fn has_earlier_checkpoints(self) -> bool {
+    pub(super) fn has_earlier_checkpoints(self) -> bool {
         self.mib < LARGE_MIB || self.rewritten_percent < 100
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct LabJob<'a> {
 }
 
 impl<'a> LabJob<'a> {
-    pub fn submit(cluster: &'a LinkedCluster<'a>, options: &[&str], script: &str) -> Result<Self> {
+    pub(super) fn submit(cluster: &'a LinkedCluster<'a>, options: &[&str], script: &str) -> Result<Self> {
         let mut sbatch = sbatch_command(cluster);
         sbatch.args(["--parsable", "--exclude=home", "--output=%j.out", "--error=%j.err"]).args(options);
         sbatch.arg(format!("--wrap=set -e; export OMP_NUM_THREADS=1 PYTHONDONTWRITEBYTECODE=1\n{script}"));
@@ -33,18 +33,18 @@ impl<'a> LabJob<'a> {
         String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
     }
 
-    pub fn output(&self) -> String {
+    pub(super) fn output(&self) -> String {
         self.read("out")
     }
 
     /// Returns the value of each step so far.
-    pub fn values(&self) -> Vec<f64> {
+    pub(super) fn values(&self) -> Vec<f64> {
         let output = self.output();
         let steps = output.split_inclusive('\n').filter_map(|line| line.strip_prefix("step ")?.strip_suffix('\n'));
         steps.filter_map(|step| step.rsplit(' ').next()?.parse().ok()).collect()
     }
 
-    pub fn resumed_steps(&self) -> Vec<usize> {
+    pub(super) fn resumed_steps(&self) -> Vec<usize> {
         numbers_after(&self.read("err"), RESUMED_PHRASE)
     }
 
@@ -53,7 +53,7 @@ impl<'a> LabJob<'a> {
     }
 
     /// Returns the lab that runs the job's script.
-    pub fn first_lab(&self) -> Result<&'a Machine> {
+    pub(super) fn first_lab(&self) -> Result<&'a Machine> {
         let name = self.field("%B")?;
         self.cluster.network.labs.iter().find(|lab| lab.name == name).with_context(|| format!("{name} is no lab"))
     }
@@ -63,7 +63,7 @@ impl<'a> LabJob<'a> {
     }
 
     /// Waits until the values of the steps satisfy `is_far_enough`. Fails if the job ends.
-    pub fn wait_for_steps(&self, is_far_enough: impl Fn(&[f64]) -> bool) -> Result<()> {
+    pub(super) fn wait_for_steps(&self, is_far_enough: impl Fn(&[f64]) -> bool) -> Result<()> {
         let mut polls: u32 = 0;
         wait_until("the training takes steps", || {
             polls += 1;
@@ -75,7 +75,7 @@ impl<'a> LabJob<'a> {
     }
 
     /// Waits until the job has completed, and returns its line `result`.
-    pub fn finish(&self) -> Result<String> {
+    pub(super) fn finish(&self) -> Result<String> {
         wait_until("the training ends", || Ok(self.has_ended()?.then_some(())))?;
         ensure!(self.field("%T")? == "COMPLETED", "job {} has failed:\n{}", self.id, self.read("err"));
         self.output().lines().find(|line| line.starts_with("result ")).map(str::to_owned).context("it has no result")

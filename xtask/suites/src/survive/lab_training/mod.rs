@@ -55,7 +55,7 @@ pub(super) struct LabSite<'a> {
 
 impl LabSite<'_> {
     /// Runs each row in a new cluster, prints a table, and fails unless all hold.
-    pub fn run(&self, rows: &[(&str, LabTest)], selection: &Selection) -> Result<()> {
+    pub(super) fn run(&self, rows: &[(&str, LabTest)], selection: &Selection) -> Result<()> {
         ensure!(shell::on_path("bindfs"), "the labs' slow shared folder needs bindfs: install that package");
         fs::create_dir_all(&self.site.models)?;
         print_table(rows.iter().copied(), &self.moves.dir, |test| match test {

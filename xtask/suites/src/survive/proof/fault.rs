@@ -125,7 +125,7 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    pub fn all(kind: JobKind) -> Vec<Self> {
+    pub(super) fn all(kind: JobKind) -> Vec<Self> {
         let mut faults = Vec::new();
         let mut stages = vec![Stage::Periodic, Stage::Dump, Stage::Store, Stage::Fetch, Stage::Restore];
         if kind == JobKind::Plain {
@@ -147,7 +147,7 @@ impl Fault {
     }
 
     /// Saves the job, so that it can roll back, and disturbs its next move or checkpoint. Returns once it runs again.
-    pub fn cause(self, cluster: &LinkedCluster, job: &PagesJob) -> Result<()> {
+    pub(super) fn cause(self, cluster: &LinkedCluster, job: &PagesJob) -> Result<()> {
         for delay_ms in DELAYS_MS {
             job.checkpoint()?;
             job.wait_until_running()?;

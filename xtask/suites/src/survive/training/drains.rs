@@ -11,7 +11,7 @@ use super::{TrainingSite, WITHOUT_MEMORY_CHECKPOINT, batch_line, batch_line_with
 const SAVED_PHRASE: &str = "saved at step ";
 
 /// The words before the step on the job's standard error.
-pub const RESUMED_PHRASE: &str = "training resumes at step ";
+pub(crate) const RESUMED_PHRASE: &str = "training resumes at step ";
 
 /// The way in which a job's script starts its program.
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ pub(super) enum Launcher {
 }
 
 impl Launcher {
-    pub fn label(self) -> &'static str {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::OneProcess => "as one process",
             Self::Torchrun => "under `torchrun`",
@@ -31,7 +31,7 @@ impl Launcher {
     }
 
     /// Returns the script's line that runs `program`.
-    pub fn command(self, program: &str) -> String {
+    pub(super) fn command(self, program: &str) -> String {
         match self {
             Self::OneProcess => format!("python $TRAINING/{program}"),
             Self::Torchrun => format!("torchrun --standalone --nproc-per-node 2 $TRAINING/{program}"),
@@ -75,7 +75,7 @@ pub(super) struct DrainedTraining {
 
 impl DrainedTraining {
     /// Runs the training through its drains, and returns what the table says of it.
-    pub fn check(&self, site: &mut TrainingSite) -> Result<String> {
+    pub(super) fn check(&self, site: &mut TrainingSite) -> Result<String> {
         let expected = self.undisturbed_lines(site)?;
         let checkpoint = match self.resumption {
             Resumption::FromTraining => WITHOUT_MEMORY_CHECKPOINT,
@@ -143,7 +143,7 @@ fn count_steps(output: &str) -> usize {
     output.lines().filter(|line| line.starts_with("step ")).count()
 }
 
-pub fn saved_step(report: &str) -> Result<usize> {
+pub(crate) fn saved_step(report: &str) -> Result<usize> {
     let steps = numbers_after(report, SAVED_PHRASE);
     steps.first().copied().with_context(|| format!("the drain names no step: {report}"))
 }

@@ -5,7 +5,7 @@
 
 mod query;
 mod snapshot;
-pub mod types;
+pub(super) mod types;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use gpun_core::{
 };
 use gpun_proto::pb;
 
-pub use self::snapshot::QueueSnapshot;
+pub(super) use self::snapshot::QueueSnapshot;
 use self::{
     query::{ListEntry, ListQuery},
     types::ArrayTasks,
@@ -53,7 +53,7 @@ struct EndedJob {
 type EndedJobs = BTreeMap<u32, EndedJob>;
 
 #[derive(Default)]
-pub struct ListCache {
+pub(super) struct ListCache {
     snapshot: Cache<(), Arc<QueueSnapshot>>,
     /// The key is a uid.
     ended: Cache<u32, Arc<EndedJobs>>,
@@ -102,7 +102,7 @@ impl Browser {
 }
 
 /// Lists the caller's jobs: those in the state, and recent ones that are only in the history.
-pub async fn own_jobs(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn own_jobs(request: LoggedIn, RawQuery(query): RawQuery) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let uid = browser.caller.uid();
     let ended = browser.http.page_cache.lists.ended.get(uid, ENDED_CACHE_TIME, browser.read_ended_jobs()).await?;

@@ -25,7 +25,7 @@ enum Phase {
 }
 
 /// The facts by which a job's record is filtered and sorted. They cost far less than the row that shows it.
-pub struct ListEntry {
+pub(crate) struct ListEntry {
     pub id: u32,
     pub array: Option<u32>,
     /// The task's number in its array. The record of the tasks that still wait has `u32::MAX`.
@@ -47,7 +47,7 @@ pub struct ListEntry {
 
 impl ListEntry {
     /// Creates the entry. `priority` counts only for a job that waits.
-    pub fn new(job: &Job, priority: u32, partitions: Vec<String>, nodes: &[String]) -> Self {
+    pub(crate) fn new(job: &Job, priority: u32, partitions: Vec<String>, nodes: &[String]) -> Self {
         let (phase, weight) = match job.state {
             JobState::Running | JobState::Suspended => (Phase::Running, 0),
             JobState::Pending => (Phase::Waiting, u64::from(priority)),
@@ -91,7 +91,7 @@ impl ListEntry {
 
 /// Numbers of jobs. Each task of an array counts as a job.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct JobCounts {
+pub(super) struct JobCounts {
     pub running: u64,
     pub waiting: u64,
     pub ended: u64,
@@ -111,13 +111,13 @@ impl JobCounts {
         }
     }
 
-    pub fn total(&self) -> u64 {
+    pub(super) fn total(&self) -> u64 {
         self.running + self.waiting + self.ended
     }
 }
 
 /// A row shows one record, or all matching records of an array.
-pub struct ListRow<'a> {
+pub(super) struct ListRow<'a> {
     /// The record that the row shows. Of an array, it is the first in the default order.
     pub entry: &'a ListEntry,
     pub counts: JobCounts,
@@ -140,7 +140,7 @@ impl<'a> ListRow<'a> {
     }
 }
 
-pub struct ListPage<'a> {
+pub(super) struct ListPage<'a> {
     pub rows: Vec<ListRow<'a>>,
     /// The jobs of the whole list, whatever the filters.
     pub all: JobCounts,
@@ -184,7 +184,7 @@ const SORT_COLUMNS: [(&str, SortColumn); 5] = [
 
 /// The filters, the order and the page that a request asks for.
 #[derive(Default)]
-pub struct ListQuery {
+pub(super) struct ListQuery {
     /// The words of the search, in lower case. A job must have all of them.
     words: Vec<String>,
     state: Option<StateFilter>,
@@ -203,7 +203,7 @@ pub struct ListQuery {
 impl ListQuery {
     /// Parses the query of an address. People edit addresses, so an invalid value does not fail the list: it is left
     /// out, and explained in [`Self::problems`].
-    pub fn parse(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let mut query = Self::default();
         for (key, value) in form_urlencoded::parse(text.as_bytes()) {
             if let Err(why) = query.set(&key, value.trim()) {
@@ -262,7 +262,7 @@ impl ListQuery {
     }
 
     /// Returns the page that was asked for, or the last one if the list is shorter.
-    pub fn select<'a>(&self, entries: impl Iterator<Item = &'a ListEntry>) -> ListPage<'a> {
+    pub(super) fn select<'a>(&self, entries: impl Iterator<Item = &'a ListEntry>) -> ListPage<'a> {
         let mut all = JobCounts::default();
         let mut matching = 0;
         let mut rows: Vec<ListRow<'a>> = Vec::new();

@@ -15,7 +15,7 @@ use super::{super::cache::Cache, query::ListEntry};
 use crate::api::service::may_see;
 
 /// A state and a plan, with a [`ListEntry`] for each job.
-pub struct QueueSnapshot {
+pub(crate) struct QueueSnapshot {
     pub state: Arc<State>,
     pub plan: Arc<Plan>,
     jobs: Vec<SnapshotJob>,
@@ -32,7 +32,7 @@ struct SnapshotJob {
 }
 
 impl QueueSnapshot {
-    pub fn new(state: Arc<State>, plan: Arc<Plan>) -> Self {
+    pub(crate) fn new(state: Arc<State>, plan: Arc<Plan>) -> Self {
         let mut jobs = Vec::with_capacity(state.job_count());
         for job in state.jobs() {
             let entry = entry_of(&state, &plan, job);
@@ -42,7 +42,7 @@ impl QueueSnapshot {
     }
 
     /// Returns the entries of the unfinished jobs that the caller may see.
-    pub fn queue<'a>(&'a self, caller: &'a Caller) -> impl Iterator<Item = &'a ListEntry> {
+    pub(crate) fn queue<'a>(&'a self, caller: &'a Caller) -> impl Iterator<Item = &'a ListEntry> {
         // `may_see` decides. It is slow for private jobs, so it is not asked about those that it is sure to refuse.
         let is_coordinator = self.state.book().user_of(caller.uid()).is_some_and(|user| !user.coordinates.is_empty());
         let sees_others = is_coordinator || !Viewer::new(&self.state, caller).is_barred_from(PrivateData::Jobs);
@@ -51,7 +51,7 @@ impl QueueSnapshot {
     }
 
     /// Returns the entries of all of a user's jobs in the state.
-    pub fn jobs_of(&self, uid: u32) -> impl Iterator<Item = &ListEntry> {
+    pub(crate) fn jobs_of(&self, uid: u32) -> impl Iterator<Item = &ListEntry> {
         self.jobs.iter().filter(move |job| job.uid == uid && self.state.owns(uid, &job.job)).map(|job| &job.entry)
     }
 }

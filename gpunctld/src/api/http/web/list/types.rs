@@ -5,7 +5,7 @@ use serde::Serialize;
 /// The tasks of an array that one row of a table represents. Only those that match the filters count.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
-pub struct ArrayTasks {
+pub(crate) struct ArrayTasks {
     /// The id of the job in that row.
     pub job: u32,
     pub array: u32,
