@@ -87,6 +87,8 @@ fn from_controller(opening: Opening) -> Option<Forwarded> {
         Opening::JobLog(_) | Opening::MachineSettings | Opening::Reload(_) | Opening::CampusCheck => return None,
         Opening::LoginSocket => Destination::LoginSocket,
         Opening::Errand(Preamble::Http(None)) => Destination::RestAddress,
+        // A command that has the cluster's key calls as root.
+        Opening::Errand(Preamble::Calls(user)) => Destination::Socket(UserSocket::Calls, Caller::User(user.who)),
         Opening::Errand(_) => return None,
     };
     Some(Forwarded { destination, local: None })
