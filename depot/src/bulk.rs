@@ -57,7 +57,7 @@ pub fn send_file(stream: &TcpStream, file: &File) -> io::Result<()> {
 pub struct BulkConnection(TcpStream);
 
 impl BulkConnection {
-    /// Fails if the depot offers none: it is of an earlier version, or on this machine.
+    /// Fails if the depot offers none: it is on this machine.
     pub fn open(depot: &mut Depot, class: TrafficClass) -> io::Result<Self> {
         let offer: DepotBulkOffer = depot.call(Ask::OpenBulk(class == TrafficClass::Background))?;
         let mut tries = offer.address.to_socket_addrs()?.map(|at| TcpStream::connect_timeout(&at, OPEN_TIMEOUT));

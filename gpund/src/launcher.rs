@@ -436,7 +436,7 @@ impl NodeSettings {
     }
 }
 
-/// Returns a sealed job's data folders and environment. A controller of an earlier version sends none.
+/// Returns a sealed job's data folders and environment.
 fn project_of(launch: &pb::Launch) -> Result<Project, BadLaunch> {
     if launch.workspace.is_empty() {
         return Ok(Project::default());

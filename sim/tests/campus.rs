@@ -132,7 +132,7 @@ fn a_large_job_does_not_starve_among_small_ones_that_never_stop_coming() {
 }
 
 #[test]
-fn ten_users_of_equal_share_stay_within_five_percent_over_a_month() {
+fn soak_only_ten_users_of_equal_share_stay_within_five_percent_over_a_month() {
     let length = 30 * 24 * HOUR;
     let mut dice = Dice::new(1);
     let mut work = Vec::new();

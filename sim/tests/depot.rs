@@ -246,7 +246,7 @@ fn morning(returns_within: Ms, disk_rate: u64) -> Scenario {
 }
 
 #[test]
-fn the_queue_halves_the_median_time_until_the_jobs_of_a_morning_are_safe() {
+fn soak_only_the_queue_halves_the_median_time_until_the_jobs_of_a_morning_are_safe() {
     for (returns_within, disk_rate) in [(0, 2 * GB), (HOUR, 2 * GB), (0, GB / 2), (HOUR, GB / 2)] {
         let mut scenario = morning(returns_within, disk_rate);
         let queued = scenario.simulate(Arm::Defaults).depot;

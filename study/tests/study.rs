@@ -443,7 +443,7 @@ fn morning(changes: &[(&str, &str)]) -> CampusDescription {
 }
 
 #[test]
-fn a_morning_without_the_queue_takes_as_long_as_the_depot_needs_for_its_bytes() {
+fn soak_only_a_morning_without_the_queue_takes_as_long_as_the_depot_needs_for_its_bytes() {
     let at_once = ("within_minutes = 60", "within_minutes = 0");
     // The median and the longest minutes are those of a separate fluid model of 200 states, which have 6.7 TB. The
     // example's have 7.1 TB.

@@ -25,7 +25,7 @@ enum Task {
     Demo(commands::demo::Options),
     /// Run the quick checks and the tests that need no daemons: for before each commit
     Check(commands::check::Options),
-    /// Run every check and every test
+    /// Run every check, and every test that is not left to `soak`
     Test(commands::test::Options),
     /// Run the long proofs, optimised, and print their figures
     Soak(commands::soak::Options),

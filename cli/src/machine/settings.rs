@@ -203,8 +203,7 @@ fn read_file(dir: &Path) -> anyhow::Result<toml::Table> {
 /// Returns the text from which the cluster's current settings were recorded.
 fn cluster_source(dir: &Path) -> anyhow::Result<SettingsSource> {
     controller::show_cluster(&mut controller::connect_to(dir, CONNECT_TIMEOUT)?)?.settings.source.context(
-        "an earlier version recorded the cluster's settings, so they cannot be compared: upgrade all controllers. If \
-         you already did, the next change to gpunion.toml is accepted without this check",
+        "an earlier version recorded the cluster's settings, so they cannot be compared. The next change to gpunion.toml is accepted without this check",
     )
 }
 

@@ -14,8 +14,7 @@
 //!   node, which comments call "the job's home".
 //! - A *sync agent* is a process on the submitting machine that writes output and results at home, as the user. A
 //!   *pull* (`gpun workspace pull`) does the same on request.
-//! - *Version 20* is the release that wrote version 20 of the log's entries. Its nodes, sync agents and records are
-//!   still understood.
+//! - *Version 20* is the release that wrote version 20 of the log's entries. Its records are still read.
 //!
 //! | module | duty |
 //! | --- | --- |

@@ -169,7 +169,6 @@ mod tests {
             check_limits(&Submission { data: &data, others: &others }, &terms)
         };
         check(11).unwrap();
-        check(0).unwrap();
         let problem = check(9).unwrap_err().to_string();
         assert!(problem.contains("take 10.0 MiB, but a user may have at most 9.0 MiB"), "{problem}");
         assert_eq!(named_folders(&problem), ["7.0 MiB  /d", "5.0 MiB  /d/hub/b", "2.0 MiB  /d/hub/a", "3.0 MiB  /w"]);

@@ -175,7 +175,7 @@ pub(crate) fn assert_each_job_exists_once(login: &Site, history: &History) -> St
 }
 
 #[test]
-fn soak_three_machines_survive_what_happens_to_one() {
+fn soak_only_three_machines_survive_what_happens_to_one() {
     let campus = Campus::up(TOML);
     let login = &campus.0[3];
 

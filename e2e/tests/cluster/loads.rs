@@ -10,7 +10,7 @@ fn run_load(cluster: &Cluster, arguments: &str) -> Vec<String> {
 }
 
 #[test]
-fn another_cluster_is_compared_and_left_empty() {
+fn soak_only_another_cluster_is_compared_and_left_empty() {
     // A gpunion cluster takes the place of Slurm.
     let other = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], "[cluster]\nmin_job_age_s = 1\n");
     let sizes = "--rounds 1 --jobs 3 --calls 3 --pending 10";

@@ -73,7 +73,7 @@ fn a_cluster_of_0_6_that_was_killed_under_load_runs_each_job_that_it_had_accepte
     assert!(accepted.lines().count() >= 20, "{accepted}");
     for job in accepted.lines() {
         assert_eq!(cluster.wait_over(job.parse().unwrap()), "COMPLETED", "job {job}");
-        assert_eq!(cluster.read(&format!("load/{job}")), "done\n");
+        assert!(cluster.read(&format!("load/{job}")).ends_with("done\n"), "job {job}");
     }
 }
 

@@ -21,7 +21,8 @@ fn start_release(variable: &str) -> Campus {
     for site in &campus.0 {
         site.install(released_gpun(variable));
     }
-    campus.start(TOML);
+    // A node that is upgraded or cut off must not count as lost.
+    campus.start(&TOML.replace("node_down_s = 10", "node_down_s = 300"));
     campus.wait_whole(3);
     campus
 }

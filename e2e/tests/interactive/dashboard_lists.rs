@@ -28,7 +28,7 @@ fn until_rows(cluster: &Cluster, browser: &Browser, labels: &[&str]) {
 }
 
 #[test]
-fn a_queue_is_folded_filtered_and_sorted_by_its_address() {
+fn soak_only_a_queue_is_folded_filtered_and_sorted_by_its_address() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], REST_TOML);
     let alice = Account::new(&cluster, "alice", 61001);
     let bob = Account::new(&cluster, "bob", 61002);

@@ -669,7 +669,7 @@ fn what_cannot_be_saved_starts_again_and_is_told_why() {
 /// The mover is the process that calls the driver to take a job off its GPUs, and to put it back. It dies once during
 /// each of those calls, and once after each.
 #[test]
-fn the_mover_may_be_killed_at_each_step() {
+fn soak_only_the_mover_may_be_killed_at_each_step() {
     let world = start_certified_world(&["n1"]);
     let job = GpuJob::start(&world, &["--gpus=1"], "program 1 fork");
     for call in ["lock", "checkpoint", "init", "restore", "unlock"] {

@@ -85,7 +85,7 @@ fn rewrite_and_save(cluster: &Cluster, job: u32, name: &str) {
 }
 
 #[test]
-fn fifty_checkpoints_take_at_most_three_times_the_job_and_go_with_it() {
+fn soak_only_fifty_checkpoints_take_at_most_three_times_the_job_and_go_with_it() {
     let vault = SmallVault::up(128);
     let cluster = &vault.cluster;
     let job = start_rewriting(cluster, ALICE, "a", 6);

@@ -78,7 +78,7 @@ fn soak_idle_connections_of_one_user_keep_nobody_out() {
 }
 
 #[test]
-fn soak_unread_listings_of_one_user_stop_nothing() {
+fn soak_only_unread_listings_of_one_user_stop_nothing() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML);
     // The controller notices that nobody reads a listing only if it is larger than all the buffers on its way.
     let path = format!("/{}", "x".repeat(4000));

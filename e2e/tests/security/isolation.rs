@@ -242,7 +242,7 @@ fn signals_reach_steps() {
 }
 
 #[test]
-fn folders_without_end_cost_nobody_anything() {
+fn soak_only_folders_without_end_cost_nobody_anything() {
     let cluster = start_cluster();
 
     // A job leaves 20,000 nested folders in its `/tmp`.

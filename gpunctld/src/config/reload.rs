@@ -59,7 +59,7 @@ impl LiveConfig {
                 let why = if cluster.source.is_some() {
                     "the order of tables"
                 } else {
-                    "unknown, until all controllers are upgraded"
+                    "unknown, because an earlier version has recorded the settings"
                 };
                 reply.lacking = vec![why.to_owned()];
             }

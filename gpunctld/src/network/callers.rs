@@ -87,9 +87,11 @@ fn from_controller(opening: Opening) -> Option<Forwarded> {
         Opening::JobLog(_) | Opening::MachineSettings | Opening::Reload(_) | Opening::CampusCheck => return None,
         Opening::LoginSocket => Destination::LoginSocket,
         Opening::Errand(Preamble::Http(None)) => Destination::RestAddress,
-        // A command that has the cluster's key calls as root.
-        Opening::Errand(Preamble::Calls(user)) => Destination::Socket(UserSocket::Calls, Caller::User(user.who)),
-        Opening::Errand(_) => return None,
+        // This comes from a command that has the cluster's key, or from a node that stands in for its machine's controller.
+        Opening::Errand(preamble) => {
+            let (socket, user) = UserSocket::of(preamble).filter(|(_, user)| user.lent.is_none())?;
+            Destination::Socket(socket, Caller::User(user.who))
+        }
     };
     Some(Forwarded { destination, local: None })
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask test` runs every check and every test.
+//! `cargo xtask test` runs every check, and every test but those named `soak_only`.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -97,7 +97,7 @@ struct ControllerRow {
     member: pb::Member,
     /// The number of log entries that the member has yet to apply.
     lag: u64,
-    /// The leader's view of the member. `None` if the leader is of an earlier version, which does not report it.
+    /// The leader's view of the member. `None` if it has never answered this leader.
     contact: Option<pb::ControllerContact>,
     problem: Option<String>,
 }

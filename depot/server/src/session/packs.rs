@@ -1,6 +1,6 @@
 //! Serves the packs of a job's save or checkpoint to its next node.
 //!
-//! A save is also decrypted for those who ask for one of its files: pulls, and nodes of earlier versions.
+//! A save is also decrypted for a pull, which asks for one of its files.
 
 use std::{
     collections::HashSet,

@@ -517,8 +517,8 @@ fn the_results_in_a_record_of_version_20_come_home() {
     let job = world.submit(JobSpec::default());
     let attempt = world.start();
     write(&attempt.files.workspace, "result", "new");
-    world.with_depot_for(Some("lab"), || attempt.deposit(DepotOccasion::Ended)).unwrap();
     world.end(&attempt, EndKind::Exited);
+    world.with_depot_for(Some("lab"), || attempt.deposit(DepotOccasion::Ended)).unwrap();
 
     let note = JobKey::of(&world.job(job)).folder(&world.open_depot().store).join("note");
     let results = JobRecord::decode(&*fs::read(&note).unwrap()).unwrap().snapshot.unwrap().results;

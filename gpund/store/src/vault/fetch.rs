@@ -300,7 +300,7 @@ impl Vault {
     }
 
     /// Returns whether [`Vault::replicate`] may wait until `job` runs, because the node at `from` has agreed to stay
-    /// for it. A node of an earlier version leaves as soon as the job runs.
+    /// for it.
     pub fn postpone_replica(&self, manifest: &str, from: Option<SocketAddr>, job: u32) -> io::Result<bool> {
         let list = SecretName::parse(manifest)?;
         Ok(self.peer(from).is_some_and(|peer| self.runtime.block_on(peer.announce_copy(&list, job))))
